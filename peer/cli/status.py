@@ -22,6 +22,7 @@ from peer.cli.status_view import (
     UNKNOWN,
     bytes_,
     number,
+    piped_view,
     plain_table,
     print_wide,
     seconds,
@@ -60,7 +61,9 @@ STDIN = 0
 @click.command()
 @folder_argument
 @json_option
-@click.option("--all", "shows_all", is_flag=True, help="Also show network, trainer, checkpoint and addresses.")
+@click.option(
+    "--all", "shows_all", is_flag=True, help="Also show network, trainer, checkpoint and addresses, as in a pipe."
+)
 @click.option("--watch", is_flag=True, help="Refresh every second until q or Ctrl-C.")
 def status(folder: Path, as_json: bool, shows_all: bool, watch: bool) -> None:
     """Show the progress, the neighbours and the problems of the device in DIR (default: here)."""
@@ -78,7 +81,10 @@ def status(folder: Path, as_json: bool, shows_all: bool, watch: bool) -> None:
 
     def current() -> RenderableType:
         found, swarm = status_of(peer), swarm_view_of(peer)
-        return view(found, swarm) if shows_all else short_view(found, swarm, folder, console.width)
+        if shows_all:
+            return view(found, swarm)
+        chosen_view = short_view if console.is_terminal else piped_view
+        return chosen_view(found, swarm, folder, console.width)
 
     if watch:
         _watch(console, current, WATCH_INTERVAL_S)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import sys
 import textwrap
 import time
 from collections.abc import Collection, Iterable, Sequence
@@ -138,14 +139,32 @@ def short_view(status: Status, swarm: SwarmView | None, folder: Path, width: int
     """Return the progress, the neighbours and the problems of a device. The last line is the gain, if it is known."""
     from rich.text import Text
 
+    return Text("\n").join([*_labelled(_short_rows(status, swarm, folder), width), *_gain(status)])
+
+
+def piped_view(status: Status, swarm: SwarmView | None, folder: Path, width: int) -> RenderableType:
+    """Return the short view and the rest of the long one, because scripts read both. No row appears twice."""
+    from rich.console import Group
+
+    rows = _short_rows(status, swarm, folder)
+    shown_labels = {label for label, value in rows if value}
+    rest = [(label, value) for label, value in _rows(status) if label not in shown_labels]
+    unwrapped = _labelled(rest, sys.maxsize)
+    return Group(*_labelled(rows, width), *unwrapped, *_links(status, swarm), *_gain(status))
+
+
+def _labelled(rows: Sequence[tuple[str, str]], width: int) -> list[Text]:
+    """Return the rows that have a value, with their labels right-aligned."""
+    from rich.text import Text
+
     lines = []
-    rows = [(visible(label), value) for label, value in _short_rows(status, swarm, folder) if value]
+    rows = [(visible(label), value) for label, value in rows if value]
     indent = max(LABEL_WIDTH, *(len(label) for label, _ in rows)) + 2
     for label, value in rows:
         line = Text("\n".join(wrapped(f"{label}  ".rjust(indent), value, width, indent=indent)))
         line.stylize("bold yellow" if label == "attention" else "dim", 0, indent)
         lines.append(line)
-    return Text("\n").join([*lines, *_gain(status)])
+    return lines
 
 
 def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[tuple[str, str]]:
@@ -249,7 +268,14 @@ def view(status: Status, swarm: SwarmView | None = None) -> RenderableType:
     for name, value in _rows(status):
         if value:
             facts.add_row(Text(visible(name)), Text(visible(value)))
-    parts: list[RenderableType] = [facts]
+    return Group(facts, *_links(status, swarm), *_gain(status))
+
+
+def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
+    """Return the table of neighbours and this device's addresses, each after an empty line."""
+    from rich.text import Text
+
+    parts: list[RenderableType] = []
     if status.neighbours:
         headings = ("neighbour", "link", "round", "lag", "age", "mixed last")
         names = _names(swarm)
@@ -257,7 +283,7 @@ def view(status: Status, swarm: SwarmView | None = None) -> RenderableType:
         parts += [Text(), plain_table(headings, rows, right=("round", "lag", "age"))]
     if status.addresses:
         parts += [Text(), *(Text(visible(address), no_wrap=True, overflow="ignore") for address in status.addresses)]
-    return Group(*parts, *_gain(status))
+    return parts
 
 
 def _rows(status: Status) -> list[tuple[str, str]]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from rich.console import Console
+from rich.text import Text
 
 from peer.cli.main import exit_code_of
 from peer.cli.status_view import SwarmView, bytes_, decode, seconds, short_view, view
@@ -79,7 +80,8 @@ def test_the_short_status_has_names_and_ends_with_the_gain(
     answers = {"/status": status, "/view": swarm_of(status)}
     monkeypatch.setattr("peer.control.status.ask", lambda _socket, path: msgspec.json.encode(answers[path]))
     assert exit_code_of(["status", str(device)]) == 0
-    assert capsys.readouterr().out.splitlines() == [
+    piped = capsys.readouterr().out.splitlines()
+    short = [
         "      device  cleveland",
         "       swarm  digits",
         "       state  training",
@@ -89,8 +91,21 @@ def test_the_short_status_has_names_and_ends_with_the_gain(
         "",
         "Together 84 %, alone 71 %",
     ]
+    assert piped[: len(short) - 2] + piped[-2:] == short
+    with monkeypatch.context() as on_terminal:
+        on_terminal.setattr(Console, "is_terminal", True)
+        assert exit_code_of(["status", str(device)]) == 0
+    assert Text.from_ansi(capsys.readouterr().out).plain.splitlines() == short
     assert exit_code_of(["status", str(device), "--all"]) == 0
     assert re.search(r"^budapest +up, relayed", capsys.readouterr().out, re.MULTILINE)
+
+
+def test_a_pipe_gets_each_row_of_the_long_status_once(device: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert exit_code_of(["status", str(device)]) == 0
+    lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
+    for label in ("peer", "round", "loss", "swarm size", "trainer", "saved", "daemon", "neighbours", "neighbour"):
+        assert sum(line.startswith(f"{label}  ") for line in lines) == 1, label
+    assert a_status().addresses[0] in lines
 
 
 def test_the_status_has_the_number_of_samples_and_since_when() -> None:
