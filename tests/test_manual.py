@@ -18,8 +18,8 @@ from netsim.scenario.reading import read_scenario
 from netsim.scenario.scenario_file import Scenario
 from peer.cli import main
 from peer.cli.init import PORTS
-from peer.cli.swarm_new import PATIENCE
 from peer.config.checks import check_pieces
+from peer.config.fitting import PATIENCE
 from peer.config.knobs import knobs_of
 from peer.config.peer_file import DataSettings, PeerFile, TrainSettings
 from peer.config.reading import read_swarm_file

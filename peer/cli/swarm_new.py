@@ -42,13 +42,13 @@ from peer.cli.init import (
 from peer.cli.swarm_access import agrees_to_public_network, public_network_option
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, passphrase_for, peer_file_in
 from peer.cli.trained_model import device_in
-from peer.cli.trial import after_trial, prepare_trial, suited, wants_trial, with_classes_of
+from peer.cli.trial import after_trial, prepare_trial, wants_trial
 from peer.config.checks import check_pieces, least_members
 from peer.config.components import run_command
+from peer.config.fitting import drafted, fitted, with_classes_of, with_method
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
-from peer.config.reading import IN_SWARM, settings_of
-from peer.config.swarm_file import MembershipSettings, SwarmFile, example_swarm
+from peer.config.swarm_file import MembershipSettings, SwarmFile
 from peer.config.task_files import reads_local_data
 from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.errors import ConfigError
@@ -58,7 +58,6 @@ from peer.train.task import tasks
 from topology.registry import Piece
 
 DEFAULT_METHOD = "d-psgd"
-PATIENCE = 200  # `rounds.patience` of new swarms
 TEMPLATES = ["table", "images", "text", "language"]
 ADMISSIONS = {
     "invite": "devices with a ticket from you",
@@ -157,7 +156,7 @@ def new(
             method = _asked("Method (if unsure, press Enter; see `murmuration methods recipes`)", DEFAULT_METHOD, yes)
             params = {**_suited_parameters(task, method), **chosen.piece.params}
             chosen = chosen._replace(piece=Piece(chosen.piece.name, params))
-        follows = suited(_with_method(method, chosen.piece), chosen.piece)
+        follows = drafted(method, chosen.piece)
     else:
         chosen, follows = _successor(
             origins, task, data, test, given, added, method, takes_default=yes, keeps_optimizer=keep_optimizer
@@ -173,6 +172,8 @@ def new(
     discovery = _discovery(folder, origin, public_network, takes_default=yes)
     if wants_trial(chosen) and not no_train:
         follows = after_trial(follows, chosen, is_settled=origin is not None)
+    elif origin is None:
+        follows = fitted(follows, None)
 
     key = key_in(folder)
     founder = Identity.load(key, make_key(key, passphrase=passphrase) or passphrase_for(key))
@@ -271,7 +272,7 @@ def _successor(
     folder = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))
     ask = partial(_asked_of_data, takes_default=takes_default)
     chosen = succeeding_task(devices, task, path, test, given, added, ask, folder, keeps_optimizer=keeps_optimizer)
-    named = None if method is None else suited(_with_method(method, chosen.piece), chosen.piece)
+    named = None if method is None else drafted(method, chosen.piece)
     return chosen, with_classes_of(succeeding(settings_now(old.peer) or old.swarm, chosen.piece, named), chosen.piece)
 
 
@@ -284,7 +285,7 @@ def _suited_parameters(task: str, method: str | None) -> Mapping[str, str]:
     kind = tasks.piece(task)
     if not issubclass(kind, PretrainedTask):
         return {}
-    algorithm = _with_method(method, Piece(task)).method.algorithm
+    algorithm = with_method(method, Piece(task)).method.algorithm
     return kind.embedding if algorithms.build(algorithm.name, algorithm.params).embeds else {}
 
 
@@ -315,22 +316,6 @@ def _settle(folder: Path, chosen: ChosenTask) -> None:
         change_setting(folder / PEER_FILE, "data", "path", str(chosen.data))
     if chosen.code_sha256:
         change_setting(folder / PEER_FILE, "train", "trusts", [chosen.code_sha256])
-
-
-def _with_method(name: str, task: Piece) -> SwarmFile:
-    """Return the default settings of a new swarm with the recipe `name`. Raises `ConfigError`."""
-
-    example = example_swarm()
-    table = {
-        "name": example.name,
-        "task": {"name": task.name, **task.params},
-        "rounds": {"interval_s": example.rounds.interval_s},
-        "recipe": name,
-    }
-    swarm = settings_of(table, SwarmFile, "--method", places=IN_SWARM)
-    if swarm.protocol.name != "rounds" or swarm.rounds.patience:
-        return swarm
-    return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, patience=PATIENCE))
 
 
 def _swarm(name: str, follows: SwarmFile, admission: str, members_invite: bool, founder: Identity) -> SwarmFile:

@@ -16,7 +16,8 @@ from peer.cli.chosen_task import ChosenTask
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
 from peer.cli.terminal import peer_file_in
 from peer.cli.trained_model import device_in
-from peer.cli.trial import _traffic, after_trial, settings_after, suited, wants_trial
+from peer.cli.trial import _traffic, after_trial, wants_trial
+from peer.config.fitting import settings_after, suited
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from peer.config.task_files import MAX_BYTES

@@ -16,7 +16,7 @@ from peer.cli.join import _make_settings
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED
 from peer.cli.swarm import _shown
 from peer.cli.swarm_access import show_code, ticket_in
-from peer.cli.swarm_new import _with_method
+from peer.config.fitting import with_method
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import canonical, example_swarm, swarm_id
 from peer.control.shared import MembershipResult
@@ -67,8 +67,8 @@ def test_the_founder_is_asked_and_can_take_what_is_proposed(says: Says) -> None:
 
 def test_only_protocols_that_can_rest_get_patience() -> None:
     for method, patience in (("modest", 0), ("prototypes", 5)):
-        assert _with_method(method, Piece("digits-mlp")).rounds.patience == patience
-    old, modest = (_with_method(method, Piece("digits-mlp")) for method in ("d-psgd", "modest"))
+        assert with_method(method, Piece("digits-mlp")).rounds.patience == patience
+    old, modest = (with_method(method, Piece("digits-mlp")) for method in ("d-psgd", "modest"))
     assert succeeding(old, old.task, modest).rounds.patience == 0
     assert succeeding(old, old.task, None).rounds.patience == 200
 
