@@ -29,7 +29,7 @@ $(VENV)/.installed: pyproject.toml constraints.txt
 	@echo "[4/4] Compiling the modules of daemon and trainer"
 	@$(BIN)/python -c 'import peer.daemon, peer.train.trainer'
 	@# js-libp2p, which some tests talk to where Node.js is present.
-	@if command -v npm >/dev/null; then cd tests/interop && npm ci --silent --no-audit --no-fund; fi
+	@if command -v npm >/dev/null; then cd tests/system/interop && npm ci --silent --no-audit --no-fund; fi
 	@# libp2p brings trio-typing: stubs of the trio of 2022, which hide trio's own types from mypy.
 	@rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	@touch $@

@@ -9,13 +9,18 @@ import os
 import signal
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
 import structlog
 
 from tests import idle_clock
+
+if TYPE_CHECKING:
+    from tests.processes.devices import Devices
 
 pytest_plugins = ["tests.workers"]
 
@@ -64,6 +69,16 @@ def forked_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.forked_commands import fork_commands  # here: it imports all that they need
 
     fork_commands(monkeypatch)
+
+
+@pytest.fixture
+def devices(tmp_path: Path) -> Iterator[Devices]:
+    """Real devices in a folder of the test. Their processes end with it."""
+    from tests.processes.devices import Devices
+
+    devices = Devices(tmp_path)
+    yield devices
+    devices.kill()
 
 
 def pytest_runtest_teardown(item: pytest.Item) -> None:

@@ -2,7 +2,7 @@
 
 Each is a process as before: with its own pid, session, folder, sockets and log, ended by the same signals. So is the
 trainer that a daemon among them starts. Only the start of a new Python is left out, which costs seconds of work;
-`processes/test_local_swarm.py` has it, and `make demo`.
+`tests/system/daemons/test_local_swarm.py` has it, and `make demo`.
 """
 
 from __future__ import annotations

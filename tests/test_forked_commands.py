@@ -11,11 +11,9 @@ from pathlib import Path
 import click
 import pytest
 
-from netsim.namespaces.spaces import FOLDER, Space, new_run
 from netsim.processes.local_swarm import LocalDaemon
 from peer.cli import main
 from tests.forked_commands import OWN
-from tests.netsim.namespaces.conftest import skip_without_lab
 
 pytestmark = pytest.mark.usefixtures("forked_commands")
 NETWORK = Path("/proc/self/ns/net")
@@ -104,15 +102,3 @@ def test_daemons_of_a_local_swarm_are_forked(tmp_path: Path, monkeypatch: pytest
     assert daemon.process is not None
     assert daemon.process.wait() == 3
     assert daemon.log_path.read_text().split()[0] == str(daemon.process.pid)
-
-
-def test_a_command_runs_in_the_namespace_that_goes_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    skip_without_lab()
-    monkeypatch.setattr(main, "exit_code_of", tell)
-    space = Space(f"{new_run()}fork")
-    space.create()
-    try:
-        told = subprocess.run([*space.prefix, *OWN], capture_output=True, text=True, check=False).stdout
-        assert int(told.split()[2]) == (FOLDER / space.name).stat().st_ino
-    finally:
-        space.remove()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from .test_join import LISTEN, devices  # noqa: F401  a fixture
+from tests.processes.devices import LISTEN
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
@@ -21,7 +21,7 @@ def quick_start():
     return [words[1:] for words in lines if words[:1] == ["murmuration"]]
 
 
-def finish(devices):  # noqa: F811  the fixture
+def finish(devices):
     def statuses():
         return [one for name in NAMES if (one := devices.status(name)) and one.round]
 
@@ -34,7 +34,7 @@ def finish(devices):  # noqa: F811  the fixture
     devices.until(lambda: devices.status("cleveland").gain)
 
 
-def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices):  # noqa: F811  the fixture
+def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices):
     """A logistic regression with all data in one place: 83 %. The best hospital alone: 80 %.
 
     Unlike a user, the test listens on loopback, has no pause between rounds, and ends after 50 rounds of all four.

@@ -2,7 +2,7 @@
 
 Each is a process as in the daemon: with its own pid, its end of the socket, its output in a pipe, killed in the same
 ways. Only the start of a new Python is left out: that takes two seconds, and `test_process.py` and
-`tests/processes/test_local_swarm.py` have it.
+`tests/system/daemons/test_local_swarm.py` have it.
 """
 
 from __future__ import annotations

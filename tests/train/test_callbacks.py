@@ -1,4 +1,4 @@
-"""The callbacks for the trainers of transformers and Lightning. `processes/test_scripts.py` runs the examples."""
+"""The callbacks for the trainers of transformers and Lightning. `test_scripts.py` runs the examples."""
 
 from __future__ import annotations
 

@@ -168,7 +168,7 @@ class Session(AioquicConnection):
         if not stream.receiver.is_finished and stream.receiver._stop_error_code is None:
             stream.receiver.stop(QuicErrorCode.NO_ERROR)
         if is_reset:
-            stream.sender.reset(QuicErrorCode.NO_ERROR)
+            stream.sender.reset(error_code=QuicErrorCode.NO_ERROR)
 
     def send_ack_along(self, now: float) -> None:
         """Add a pending ACK to the packet that is sent now (RFC 9000 §13.2.1)."""

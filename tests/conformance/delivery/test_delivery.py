@@ -3,11 +3,11 @@
 Here all kinds are held to their promise in the same way: in memory, and with every message crossing libp2p. Where else:
 
     kind    every order that hypothesis finds          real daemons, one killed
-    LATEST  tests/core/test_exchange_properties.py     tests/processes/test_local_swarm.py
-    STREAM  tests/core/test_stream_properties.py       tests/processes/test_public_copies.py
-    PAIR    tests/core/test_pairing_properties.py      tests/processes/test_pairs.py
-    MASS    tests/core/test_mass_properties.py         tests/processes/test_pushes.py
-    GROUP   tests/core/test_grouping_properties.py     tests/processes/test_last_exchange.py
+    LATEST  tests/core/test_exchange_properties.py     tests/system/daemons/test_local_swarm.py
+    STREAM  tests/core/test_stream_properties.py       tests/system/daemons/test_public_copies.py
+    PAIR    tests/core/test_pairing_properties.py      tests/system/daemons/test_pairs.py
+    MASS    tests/core/test_mass_properties.py         tests/system/daemons/test_pushes.py
+    GROUP   tests/core/test_grouping_properties.py     tests/system/daemons/test_last_exchange.py
 """
 
 from __future__ import annotations

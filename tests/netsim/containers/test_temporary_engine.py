@@ -1,4 +1,4 @@
-"""Finding or starting an engine, with stand-ins for Docker's programs. test_live.py starts a real one."""
+"""Finding or starting an engine, with stand-ins for Docker's programs. The system tests start a real one."""
 
 import os
 import subprocess

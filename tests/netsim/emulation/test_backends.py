@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.emulation.backends import LIVE_WORLDS, Spaces, host_of, line_loss, links_of, plan_of
+from netsim.emulation.backends import Spaces, line_loss, links_of, plan_of
 from netsim.emulation.population import LivePopulation
 from netsim.namespaces.lab import Network
 from netsim.namespaces.plan import LinkPlan
@@ -14,7 +14,6 @@ from netsim.namespaces.spaces import Cabling
 from netsim.scenario.reading import read_scenario
 from peer.cli.main import exit_code_of
 from tests.netsim.emulation.scenarios import behind, happening, small
-from tests.netsim.namespaces.conftest import hears, skip_without_lab, udp
 
 LINKS = """
 [links]
@@ -30,31 +29,6 @@ def test_two_lines_have_together_what_the_scenario_says_of_a_pair(tmp_path: Path
     assert one.delay_ms == pytest.approx(5.0)
     assert 1 - (1 - one.loss) ** 2 == pytest.approx(0.19)
     assert one.rate_mbit_s == pytest.approx(2.0)
-
-
-def test_partitions_and_losses_reach_the_packets(tmp_path: Path) -> None:
-    skip_without_lab()
-    near = "[links]\nlatency_s = { name = 'constant', value = 0.002 }"
-    with LIVE_WORLDS["namespaces"].backend(LivePopulation(read_scenario(small(tmp_path, near)), 1), tmp_path) as spaces:
-
-        def talk(one: int, other: int, *, is_due: bool = True) -> bool:
-            network: Network = spaces._network
-            with udp(network, host_of(one)) as sender, udp(network, host_of(other)) as receiver:
-                sender.sendto(b"hello", (network.address(host_of(other)), receiver.getsockname()[1]))
-                return hears(receiver, b"hello", is_due=is_due)
-
-        spaces.partition([0, 0, 1])
-        assert talk(0, 1)
-        assert not talk(0, 2, is_due=False)
-        spaces.partition([0, 1, 1])
-        assert talk(1, 2)
-        assert not talk(0, 1, is_due=False)
-        spaces.partition(None)
-        assert talk(2, 0)
-        spaces.lose(0.9999)
-        assert not talk(0, 1, is_due=False)
-        spaces.lose(-1.0)
-        assert talk(0, 1)
 
 
 def test_losses_and_capacities_change_from_those_of_the_beginning(tmp_path: Path) -> None:

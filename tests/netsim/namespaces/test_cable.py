@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import random
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from netsim.namespaces.spaces import MAX_HELD, QUEUE_S, CableSpec, Cabling, Direction, LabError, Qualities
-from tests.netsim.namespaces.conftest import skip_without_lab
+from netsim.namespaces.spaces import MAX_HELD, QUEUE_S, Direction, Qualities
 
 
 def direction(**qualities: float) -> Direction:
@@ -69,10 +67,3 @@ def test_what_is_on_its_way_is_bounded() -> None:
     for _ in range(MAX_HELD + 10):
         way.send(b"x", 0.0)
     assert (len(way.held), way.num_dropped) == (MAX_HELD, 10)
-
-
-def test_cables_that_cannot_be_laid_say_why() -> None:
-    skip_without_lab()
-    cable = CableSpec(name="x", ends=(("mur-none-a", "a"), ("mur-none-b", "b")), qualities=Qualities())
-    with pytest.raises(LabError, match="mur-none-a"), Cabling([cable], seed=1):
-        pass

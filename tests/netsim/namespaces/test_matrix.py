@@ -13,7 +13,6 @@ from netsim.reference import markers
 from peer.config.knobs import Knob, knobs_of
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
-from tests.netsim.namespaces.conftest import skip_without_lab
 
 ABOUT = Circumstances(command="matrix", date="2026-01-01", machine="2 cores")
 
@@ -81,12 +80,6 @@ def test_summary_takes_medians_and_counts_only_what_can_be_direct() -> None:
 
 
 PAGE = (Path(__file__).parents[3] / "docs" / "network-details.md").read_text()
-
-
-def test_example_runs() -> None:
-    skip_without_lab()
-    (example,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-    exec(compile(example, "docs/network-details.md", "exec"), {})
 
 
 def test_settings_that_are_named_exist() -> None:

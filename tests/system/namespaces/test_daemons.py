@@ -14,7 +14,7 @@ from netsim.namespaces.matrix import HIDDEN, run_pair
 from netsim.namespaces.plan import RELAY, LinkPlan, can_be_direct, pairs
 from netsim.processes.local_swarm import LocalDaemon
 from peer.config.net_settings import NetSettings
-from tests.netsim.namespaces.conftest import skip_without_lab
+from tests.system.namespaces.conftest import skip_without_lab
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]

@@ -35,7 +35,7 @@ __all__ = ["says"]
 pytestmark = pytest.mark.processes
 slow = pytest.mark.slow
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 HEART = ROOT / "examples" / "heart"
 METHOD = MethodSettings(selector=Piece("trained"), step=Piece("adam", {"lr": 0.01}))
 TORCH, RUNTIME = ("torch",), ("onnxruntime",)

@@ -14,11 +14,11 @@ import pytest
 
 from netsim.namespaces.daemons import num, when
 from peer.cli.main import EXIT_FAILED
-from tests.interop.kubo import NODES, homes_with, why_not
+from tests.system.interop.kubo import NODES, homes_with, why_not
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
-HEART = Path(__file__).parents[2] / "examples" / "heart"
+HEART = Path(__file__).parents[3] / "examples" / "heart"
 HOSPITALS = ("cleveland", "budapest", "zurich", "long-beach")
 LARGE_MODEL = ("--param", "hidden=1024")  # 300 kB, more than a circuit carries
 PUNCH_BYTES = 16_000  # per circuit: handshakes, identify and the messages of a punch

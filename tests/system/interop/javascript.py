@@ -20,7 +20,7 @@ def why_not() -> str:
     if shutil.which("node") is None:
         return "node is not installed"
     if not (HERE / "node_modules" / "libp2p").is_dir():
-        return "tests/interop/node_modules is missing: run `npm ci` in tests/interop"
+        return "tests/system/interop/node_modules is missing: run `npm ci` in tests/system/interop"
     version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=False).stdout.strip()
     return "" if int(version.lstrip("v").partition(".")[0] or 0) >= 20 else f"node {version} is older than 20"
 

@@ -13,7 +13,7 @@ import pytest
 from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import HostPlan, LinkPlan, Plan, RouterPlan, names, read_plan
 from netsim.namespaces.spaces import FOLDER, LabError, Space, leftovers, new_run
-from tests.netsim.namespaces.conftest import HANG_S, hears, skip_without_lab, udp
+from tests.system.namespaces.conftest import HANG_S, hears, skip_without_lab, udp
 from tests.waiting import OTHERS_GUARD_S
 
 SMALL = Plan(name="small", hosts=(HostPlan(name="one"), HostPlan(name="two")))

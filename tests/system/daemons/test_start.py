@@ -11,15 +11,15 @@ import pytest
 
 from peer.train.spare import WORKER
 from tests.cli.clinic import FOUND, LISTEN, SHA256, write_clinic
-from tests.processes.test_join import Devices, devices  # noqa: F401  the fixture
+from tests.processes.devices import Devices
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.usefixtures("forked_commands")]
-HEART = Path(__file__).parents[2] / "examples" / "heart"
+HEART = Path(__file__).parents[3] / "examples" / "heart"
 UNFORKED = [sys.executable, "-c", "from peer.cli.main import main; main()"]
 
 
 @pytest.mark.parametrize("has_team_code", [False, True])
-def test_the_trial_becomes_the_trainer_unless_team_code_ran(devices: Devices, has_team_code: bool) -> None:  # noqa: F811
+def test_the_trial_becomes_the_trainer_unless_team_code_ran(devices: Devices, has_team_code: bool) -> None:
     write_clinic(devices.folder)
     table = ("swarm", "new", "clinic", "--data", str(HEART / "cleveland.csv"), "--yes", *LISTEN)
     assert devices.does(*(FOUND if has_team_code else table), "--no-train").returncode == 0

@@ -10,7 +10,7 @@ from netsim.namespaces.daemons import LabSwarm, pair_swarm
 from netsim.namespaces.lab import lab
 from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from peer.config.net_settings import NetSettings
-from tests.netsim.namespaces.conftest import skip_without_lab
+from tests.system.namespaces.conftest import skip_without_lab
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]

@@ -12,7 +12,7 @@ from netsim.experiments.report.page import write_report
 from netsim.scenario.reading import read_scenario, with_settings
 from tests.netsim.emulation.scenarios import behind, small
 from tests.netsim.experiments.inline import leave_out_plots
-from tests.netsim.namespaces.conftest import skip_without_lab
+from tests.system.namespaces.conftest import skip_without_lab
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 GUARD_S = 240.0

@@ -58,7 +58,7 @@ def test_two_homes_leave_the_relay(homes):
     """Port-restricted NATs on both sides; with one transport at a time, so that it is the one that succeeds."""
     spaces = [homes.space(host).name for host in ("relay", "a", "b")]
     done = subprocess.run(
-        [sys.executable, "-m", "tests.net.punch.travellers", homes.address("relay"), *spaces, "tcp", "udp"],
+        [sys.executable, "-m", "tests.system.namespaces.travellers", homes.address("relay"), *spaces, "tcp", "udp"],
         cwd=ROOT,
         env=os.environ | {"OMP_NUM_THREADS": "1"},
         capture_output=True,

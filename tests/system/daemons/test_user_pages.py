@@ -20,11 +20,9 @@ from pathlib import Path
 import pytest
 
 from tests.manual import ROOT, USER_PAGES, Line, blocks, lines_of
+from tests.processes.devices import COMMAND, LISTEN, Devices
 from tests.third_party.test_package import installed_in
 from tests.waiting import OTHERS_GUARD_S
-
-from . import test_join
-from .test_join import LISTEN, Devices, devices  # noqa: F401  a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
@@ -79,7 +77,7 @@ class Reader:
                 self._runs(name, _on_loopback(words))
             case ["run", name, "--", "python", *script]:
                 with self._monkeypatch.context() as patch:  # not forked, because a forked script gets no arguments
-                    patch.setattr(test_join, "COMMAND", [sys.executable, "-u", *test_join.COMMAND[1:]])
+                    patch.setattr("tests.processes.devices.COMMAND", [sys.executable, "-u", *COMMAND[1:]])
                     self._runs(name, ["run", name, "--", sys.executable, *script])
             case ["run", name]:
                 self._runs(name, words)
@@ -197,7 +195,7 @@ def write_own_files(folder: Path) -> None:
         (folder / name).write_text(scenario)
 
 
-def test_every_command_works(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811  the fixture
+def test_every_command_works(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
     importlib.import_module("peer.train.trainer")  # once for all commands, which are forked
     write_own_files(devices.folder)
     reader = Reader(devices, monkeypatch)

@@ -1,6 +1,6 @@
 """A program for network namespaces: a relay, and a caller who reaches the called one through it and then without it.
 
-    python -m tests.net.punch.travellers ADDRESS NAMESPACE NAMESPACE NAMESPACE LISTEN..
+    python -m tests.system.namespaces.travellers ADDRESS NAMESPACE NAMESPACE NAMESPACE LISTEN..
 
 The namespaces are the relay's (whose address is ADDRESS), the caller's and that of the called one. For each LISTEN
 (`tcp`, `udp`, `tcp+udp`: what both listen on and dial) a new pair meets, and one JSON object is written: the path

@@ -19,7 +19,7 @@ from tests.waiting import OTHERS_GUARD_S
 from topology.registry import Piece
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 WINE = EXAMPLES / "wine"
 ROUNDS = 60
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.processes
 def test_they_mix_the_models_that_they_receive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "site").mkdir()
     shutil.copy(missing_names.__file__, tmp_path / "site" / "sitecustomize.py")
-    paths = [str(tmp_path / "site"), str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")]
+    paths = [str(tmp_path / "site"), str(Path(__file__).parents[3]), os.environ.get("PYTHONPATH", "")]
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
     file = SwarmFile(
         name="elsewhere",

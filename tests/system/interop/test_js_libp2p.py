@@ -28,7 +28,7 @@ from peer.net.public.dht import PublicDht
 from peer.net.public.network import PublicNetwork
 from peer.net.reachability import Reachability, ReachConfig
 from peer.version import AGENT
-from tests.interop.javascript import Javascript, why_not
+from tests.system.interop.javascript import Javascript, why_not
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import until
 

@@ -3,88 +3,18 @@
 from __future__ import annotations
 
 import base64
-import os
 import shutil
-import signal
 import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from peer.admission.tickets import MembershipCard, read_card, write_card
-from peer.control.status import NoAnswerError, Status, ask
+from peer.control.status import ask
 from peer.core.admission import Ticket, read_ticket, ticket_text
-from tests.waiting import OTHERS_GUARD_S as GUARD_S
+from tests.processes.devices import LISTEN, Devices
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
-COMMAND = [sys.executable, "-m", "peer.cli.main"]
-LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
-
-
-class Devices:
-    """Folders with a device each, and the processes that run in them."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-
-    def does(self, *words: str, given: str = "") -> subprocess.CompletedProcess[str]:
-        """Run a command to its end."""
-        return subprocess.run(
-            [*COMMAND, *words],
-            cwd=self.folder,
-            input=given,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=GUARD_S,
-        )
-
-    def starts(self, name: str, *words: str, given: str = "") -> None:
-        """Start a command that goes on."""
-        with (self.folder / f"{name}.log").open("ab") as log:
-            process = subprocess.Popen(
-                [*COMMAND, *words],
-                cwd=self.folder,
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        assert process.stdin is not None
-        process.stdin.write(given.encode())
-        process.stdin.close()
-        self.processes[name] = process
-
-    def status(self, name: str) -> Status | None:
-        with suppress(NoAnswerError, msgspec.DecodeError):
-            return msgspec.json.decode(ask(self.folder / name / "control.sock", "/status"), type=Status)
-        return None
-
-    def until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + GUARD_S
-        while not condition():
-            is_hopeless = time.monotonic() > deadline or any(one.poll() is not None for one in self.processes.values())
-            assert not is_hopeless, "\n".join(self.log(name)[-1500:] for name in self.processes)
-            time.sleep(0.2)
-
-    def log(self, name: str) -> str:
-        return (self.folder / f"{name}.log").read_text(errors="replace")
-
-
-@pytest.fixture
-def devices(tmp_path: Path) -> Iterator[Devices]:
-    devices = Devices(tmp_path)
-    yield devices
-    for process in devices.processes.values():
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
 
 
 def test_a_founder_and_three_devices_train_and_a_stranger_gets_nothing(devices: Devices) -> None:

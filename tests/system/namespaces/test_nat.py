@@ -10,7 +10,7 @@ import pytest
 from netsim.namespaces.lab import Network
 from netsim.namespaces.nat import SHIFT, Inside, router_rules
 from netsim.namespaces.plan import Inbound, Nat
-from tests.netsim.namespaces.conftest import hears, patience_s, tcp, udp
+from tests.system.namespaces.conftest import hears, patience_s, tcp, udp
 
 PORT = 4001
 

@@ -7,14 +7,13 @@ import signal
 import pytest
 
 from tests.cli.clinic import FOUND, LISTEN, SHA256, write_clinic
-
-from .test_join import Devices, devices  # noqa: F401  a fixture
+from tests.processes.devices import Devices
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
 
 def test_nothing_of_the_file_runs_before_consent(
-    devices: Devices,  # noqa: F811  the fixture
+    devices: Devices,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     write_clinic(devices.folder)
