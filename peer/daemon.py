@@ -187,6 +187,7 @@ class Daemon:
         self._greeting = self._access_control.greeting(AGENT)
         self._links = self._make_links()
         self.node = self._make_node(trains=executor is not None)
+        self._links.has_room_for = self.node.membership.has_room_for
         self.state = self.node.state = self._make_state()
         self.admission = self._access_control.guard(self.node, transport, self.state, self._ip_of or _no_ip)
         self.admission.discovery = peer.discovery

@@ -86,6 +86,8 @@ _EXCHANGES = {
 
 _MEMBERS = {
     "newcomer_admitted": "A new device has joined the swarm.",
+    "swarm_full": "A device tried to join, but the swarm is full. A founder can raise the limit with "
+    "`murmuration swarm set limits.max_members NUMBER`.",
     "newcomer_refused": "A device tried to join, and was rejected. If it should join, give it a new ticket.",
     "member_expelled": "A device is no longer a member, so its link is closed.",
     "not_let_in": "A member rejects this device. If no link remains, `murmuration doctor` shows the remedy.",

@@ -18,8 +18,9 @@ import structlog
 import trio
 
 from peer.admission import statements
+from peer.admission.seats import Seats
 from peer.admission.settings import Settings
-from peer.admission.statements import Sources, Written, names_of, register_of
+from peer.admission.statements import Sources, Written, members_of, names_of, register_of
 from peer.admission.tickets import (
     DAY_S,
     MAX_VALID_S,
@@ -45,6 +46,7 @@ from peer.core.admission import (
     Place,
     Refused,
     TicketError,
+    TooOld,
     Welcome,
     digest_of,
     knew_all,
@@ -122,6 +124,7 @@ class AdmissionService:
         self._gatekeeper = Gatekeeper(
             judge, identity.public_key, sign=identity.sign, own_grants=own_grants, verify=verify, peer_id_of=peer_id_of
         )
+        self._seats = Seats(self._seated, lambda peer: peer in judge.banned)
         self.settings = Settings(swarm, identity.peer_id, self, is_founder=lambda: identity.peer_id in judge.founders)
         self.read()
 
@@ -133,6 +136,7 @@ class AdmissionService:
             if known is None or known.entries is not entries:  # a changed document is a new object
                 known = Written(entries, statements.statements_in(entries))
             self._statements[author] = known
+        self._seats.note_arrived({peer_id_of(author) for author in self._statements})
         if self.judge.read(
             {peer_id_of(author): document.statements for author, document in self._statements.items()},
             [peer_id_of(author) for author in self._documents.electors()],
@@ -170,6 +174,11 @@ class AdmissionService:
         """Return the time of the hybrid clock."""
         return self._documents.tell_time()
 
+    def check_limit(self, limit: int) -> None:
+        """Raise `ConfigError` if `limits.max_members` cannot change to `limit`."""
+        self.read()
+        self._seats.check_limit(limit, self._swarm.limits.max_members, self._sources().documents)
+
     async def say(self, changes: statements.Changes) -> None:
         """Write into this device's document, and read the result. Raises `StateError` or `StoreError`."""
         async with self._lock:
@@ -192,6 +201,8 @@ class AdmissionService:
                 now_s=self.now_s(),
                 at=self._documents.tell_time(),
             )
+            if not decision.fault and (rejection := self._without_seat(peer, knock)):
+                return rejection
             if knock.only_looks and not decision.fault:
                 return Welcome(canonical(self._swarm))
             if decision.use is not None:
@@ -202,6 +213,8 @@ class AdmissionService:
                     log.warning("admission_not_written", peer=peer, reason=str(error))
                     return Refused("no_room")
                 log.info("newcomer_admitted", peer=peer, may_invite=decision.use.may_invite)
+            if not decision.fault and known is None and self.judge.charter.is_private:
+                self._seats.reserve(peer)
         if decision.fault == "not_here":
             self._refer(peer)
             return Elsewhere(self._places(lambda record: self.judge.may_invite(record.author, record.grants)))
@@ -210,6 +223,26 @@ class AdmissionService:
             return Refused(decision.fault)
         *newer, first = self._door_keys() or (DoorKey(b""),)
         return Welcome(canonical(self._swarm), decision.grants, first.key, self._places(), newer_keys=tuple(newer))
+
+    def _without_seat(self, peer: PeerId, knock: Knock) -> Refused | TooOld | None:
+        """Return the answer to a newcomer that the limit of members keeps out, or None."""
+        if peer in self._members():
+            return None
+        taken, limit = self._seats.taken(), self.settings.coming().limits.max_members
+        if peer not in taken and len(taken) >= limit:
+            log.warning("swarm_full", peer=peer, max_members=limit)
+            return Refused("no_room", limit)
+        if limit != self._swarm.limits.max_members and not knock.knows_limit:
+            log.info("newcomer_refused", peer=peer, reason="its version is older than 0.4.0")
+            return TooOld()
+        return None
+
+    def _seated(self) -> set[PeerId]:
+        """Return the members that count against the limit."""
+        if not self.judge.charter.is_private:
+            return set(self._members())
+        self.read()  # a member may have left
+        return {PeerId(row.peer) for row in members_of(self._sources())}
 
     def _refer(self, peer: PeerId) -> None:
         self._referred.pop(peer, None)
@@ -281,9 +314,12 @@ class AdmissionService:
     def register(self) -> Register:
         """Return the members, founders, bans and tickets."""
         self.read()  # names and other changes that do not affect admission
+        return register_of(self._sources())
+
+    def _sources(self) -> Sources:
         documents = {peer_id_of(author): document for author, document in self._statements.items()}
         own, live, notes = self._identity.peer_id, self._members().keys(), self._tickets.tickets()
-        return register_of(Sources(own, self.judge, documents, self._shown(), live, notes, self.now_s()))
+        return Sources(own, self.judge, documents, self._shown(), live, notes, self.now_s())
 
     def ticket(self, terms: Terms) -> str:
         """Issue a ticket, which is secret. Raises `ConfigError` if this device may not invite, or `StoreError`."""

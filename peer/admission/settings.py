@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -38,6 +38,8 @@ class Documents(Protocol):
     def revisions(self) -> list[DatedRevision]: ...
 
     def tell_time(self) -> int: ...
+
+    def check_limit(self, limit: int) -> None: ...
 
     async def say(self, changes: Changes) -> None: ...
 
@@ -99,7 +101,7 @@ class Settings:
         check_pieces(after, Path("the new settings"))
         if after == self.coming():
             raise ConfigError("the settings already have these values")
-        return await self._publish(Revision(dict(changes), self._begins(pace)))
+        return await self._publish(Revision(dict(changes), self._begins(pace, changes)))
 
     async def undo(self, pace: RoundPace) -> DatedRevision:
         """Undo the newest change that is still in force. Raises `ConfigError` if there is none."""
@@ -107,7 +109,7 @@ class Settings:
         standing = in_force(self._documents.revisions(), 2**53)
         if not standing:
             raise ConfigError("nothing has been changed since the swarm began")
-        newest, begins = standing[-1], self._begins(pace)
+        newest, begins = standing[-1], self._begins(pace, standing[-1].revision.set)
         if newest.revision.from_round > pace.round:  # it may break the trainer, so that no later round is reached
             begins = min(begins, newest.revision.from_round)
         return await self._publish(Revision({}, begins, undoes=newest.at))
@@ -147,20 +149,26 @@ class Settings:
         others = [one for one in revisions if one.author != self._own]
         return forgotten(one.at for one in overtaken(own, others, own[-KEPT_REVISIONS].at))
 
-    def _begins(self, pace: RoundPace) -> int:
-        """Return the round in which a change takes effect, or 0 (at once) if training would end before that round."""
+    def _begins(self, pace: RoundPace, paths: Collection[str]) -> int:
+        """Return the round in which a change takes effect. 0 means at once, as when training would end before it."""
+        if set(paths) == {"limits.max_members"}:  # a newcomer waits, and rounds do not depend on it
+            return 0
         begins = _from_round(pace)
         total = effective(self.genesis, self._documents.revisions(), begins).rounds.total
         return 0 if 0 < total <= begins else begins
 
     async def _publish(self, revision: Revision) -> DatedRevision:
         at = self._documents.tell_time()
+        written = DatedRevision(at, self._own, revision)
+        limit = effective(self.genesis, [*self._documents.revisions(), written], 2**53).limits.max_members
+        if limit != self.coming().limits.max_members:
+            self._documents.check_limit(limit)
         try:
             changes = revised(revision, at)
         except ValueError as error:
             raise ConfigError(f"this change is too large ({error}); change fewer settings at once") from None
         await self._documents.say(changes)
-        return DatedRevision(at, self._own, revision)
+        return written
 
     def _must_be_founder(self) -> None:
         if not self.genesis.membership.founder:

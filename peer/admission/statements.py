@@ -279,7 +279,7 @@ class Sources(NamedTuple):
 def register_of(found: Sources) -> Register:
     """Return the whole register."""
     return Register(
-        members=tuple(_members(found)),
+        members=tuple(members_of(found)),
         founders=tuple(_founders(found)),
         bans=tuple(_bans(found)),
         tickets=tuple(_tickets(found)),
@@ -298,7 +298,8 @@ def names_of(documents: Mapping[PeerId, Written]) -> dict[str, str]:
     return {peer: name for peer, name in names.items() if name}
 
 
-def _members(found: Sources) -> Iterable[MemberRow]:
+def members_of(found: Sources) -> Iterable[MemberRow]:
+    """Yield the online members, and the offline ones that have neither left nor been banned."""
     judge = found.judge
     joined = {peer for peer, document in found.documents.items() if JOINED in document.entries}
     for peer in sorted({*found.live, *joined}):

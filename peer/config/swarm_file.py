@@ -247,7 +247,7 @@ class LimitSettings(Section, frozen=True, kw_only=True):
     max_members: Annotated[
         int,
         knob(
-            "Maximum number of members that a device tracks. Further ones are ignored.",
+            "Maximum number of members. A full swarm rejects further devices.",
             unit="members",
             ge=2,
             le=100_000,

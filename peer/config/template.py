@@ -59,6 +59,7 @@ IN_PLACE = (
     "method.batch_size",
     "rounds",
     "limits.norm_cap_factor",
+    "limits.max_members",
     "membership.probe_interval_s",
     "membership.probe_timeout_s",
     "membership.indirect_probes",

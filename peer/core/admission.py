@@ -12,6 +12,7 @@ A newcomer gets its chain with a `Ticket`, in one request on `/murmuration/join/
                ◀───────────── Welcome     the swarm file, the grants, and addresses of members
                ◀───────────── Elsewhere   the invitation is valid, but other members must admit the newcomer
                ◀───────────── Refused     a key of `FAULTS`
+               ◀───────────── TooOld      the newcomer's version cannot follow the swarm's settings
 
 Without an invitation the answer is `not_invited`, even if the peer knows the swarm id.
 """
@@ -48,6 +49,8 @@ from peer.core.messages import (
 BROKE_A_RULE: Final = "broke_a_rule"
 TOLD_TWO_STORIES: Final = "told_two_stories"
 WRONG_VERSION: Final = "wrong_version"
+SWARM_FULL: Final = "swarm_full"
+RAISE_LIMIT: Final = "`murmuration swarm set limits.max_members NUMBER FOUNDER_DIR`"
 
 FAULTS: Final[Mapping[str, str]] = {
     # faults in a peer's grants
@@ -74,6 +77,7 @@ OTHER_CAUSES: Final[Mapping[str, str]] = {
     BROKE_A_RULE: "it has broken a rule of the protocol, so it is rejected for a minute",
     TOLD_TWO_STORIES: "its key was used by two devices, so the key is banned permanently",
     WRONG_VERSION: "they run another version of Murmuration",
+    SWARM_FULL: "the swarm is full",
 }
 """Reasons for rejecting a member whose grants are valid."""
 
@@ -86,6 +90,7 @@ def explain_rejection(fault: str, peer: PeerId, folder: str) -> tuple[str, str]:
         BROKE_A_RULE: "Install the same version of Murmuration on all devices; the log has details.",
         TOLD_TWO_STORIES: f"{join[:-1]} --new-key` makes this device a member again, with another key.",
         WRONG_VERSION: "Install the same version of Murmuration on all devices.",
+        SWARM_FULL: f"This device keeps trying. A founder can raise the limit with {RAISE_LIMIT}.",
     }
     why = FAULTS.get(fault) or OTHER_CAUSES[fault]
     return (
@@ -309,6 +314,7 @@ class Knock(Message, frozen=True):
     proof: Signature = b""
     wants_files: bool = True  # of the swarm's task
     only_looks: bool = False  # only read the settings (an older version admits the device anyway)
+    knows_limit: bool = False  # the sender follows a changed `limits.max_members`
 
 
 class Welcome(Message, frozen=True):
@@ -333,12 +339,20 @@ class Elsewhere(Message, frozen=True):
 
 
 class Refused(Message, frozen=True):
-    """Rejects the newcomer. `reason` is a key of `FAULTS`, or `busy`."""
+    """Rejects the newcomer. `reason` is a key of `FAULTS`, or `busy`.
+
+    A full swarm sends `no_room` and its limit, because older versions ignore a reason that they do not know.
+    """
 
     reason: Word
+    max_members: Count = 0  # 0: the swarm is not full
 
 
-JoinAnswer = Welcome | Elsewhere | Refused
+class TooOld(Message, frozen=True):
+    """Rejects a newcomer without `Knock.knows_limit`. It cannot decode this, so it asks its user to update."""
+
+
+JoinAnswer = Welcome | Elsewhere | Refused | TooOld
 
 
 PREFIX: Final = "murmur1"

@@ -259,9 +259,10 @@ class MembershipCore(QueuedCore[MembershipEvent]):
         self._rumors.add((self.own_id, None), self.own_record)
 
     def set_pace(self, config: MembershipConfig) -> None:
-        """Apply new settings for pings and suspicions."""
+        """Apply new settings for pings, suspicions and the number of members."""
         self.config = config
         self._news = PeerTokenBuckets(NEWS_BURST, 1 / config.probe_interval_s, config.max_members)
+        self._checks = PeerTokenBuckets(CHECKS_AT_ONCE, CHECKS_PER_S, config.max_members)
         self._suspects.set_pace(config.probe_interval_s, config.suspicion_mult, config.max_members)
         self._probing.set_pace(config.probe_interval_s, config.probe_timeout_s, config.indirect_probes)
 
@@ -353,6 +354,10 @@ class MembershipCore(QueuedCore[MembershipEvent]):
     def is_alive(self, peer: PeerId) -> bool:
         """Return whether `peer` is a live member other than this device."""
         return peer in self._roster.live
+
+    def has_room_for(self, peer: PeerId) -> bool:
+        """Return whether the table has `peer` or could take it."""
+        return peer in self._roster.entries or len(self._roster.live) < self.config.max_members - 1
 
     def addresses_of(self, peer: PeerId) -> tuple[str, ...]:
         """Return the addresses in a member's record, or none for an unknown peer."""

@@ -33,7 +33,7 @@ import structlog
 import trio
 
 from peer.core.addresses import scope_of, split_peer, subnet_of
-from peer.core.admission import BROKE_A_RULE, FAULTS, OTHER_CAUSES, WRONG_VERSION
+from peer.core.admission import BROKE_A_RULE, FAULTS, OTHER_CAUSES, SWARM_FULL, WRONG_VERSION
 from peer.core.discovery import Source
 from peer.core.membership import KEY_IN_USE, KeyUse, OtherDevice, is_another, started_later
 from peer.core.messages import NOT_A_MEMBER, Goodbye, Hello, Message, PeerId
@@ -194,6 +194,7 @@ class Links:
         self.refused_by: dict[PeerId, str] = {}
         """Members that rejected our last greeting, with the reason: a key of `FAULTS` or `OTHER_CAUSES`."""
         self.on_refusal: Callable[[], None] = lambda: None  # called when `refused_by` changes
+        self.has_room_for: Callable[[PeerId], bool] = lambda peer: True  # noqa: ARG005  # in the table of members
         self._log = structlog.get_logger()
         self._send_event, self.events = trio.open_memory_channel[LinkEvent](self.settings.max_events)
         self._nursery: trio.Nursery | None = None
@@ -446,6 +447,8 @@ class Links:
         """Return the reason to reject a link to `peer`, or "" to accept it."""
         if self._is_leaving:
             return LEAVING
+        if not self.has_room_for(peer):
+            return SWARM_FULL
         rival = self._links.get(peer)
         if rival is not None and is_another(hello, rival.hello):
             return ""  # the remote has restarted, and the old link will be replaced

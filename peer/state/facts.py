@@ -51,6 +51,8 @@ ENTRIES_PER_S = 2.0  # of all members together
 LOOK_S = 2.0
 SETTLE_S = 0.5  # after the first document with a model, because the others arrive with it
 KNOWS_SETTINGS = "can:settings"  # a capability: the member follows changed settings, unlike the first release
+KNOWS_LIMIT = "can:limit"  # a capability since 0.4.0: the member follows a changed `limits.max_members`
+CAPABILITIES = (KNOWS_SETTINGS, KNOWS_LIMIT)
 MAX_JUDGED = 24  # scores that a member publishes; each takes 100 bytes on every device
 MAX_ALONE = 4  # models that a member measures for the gain of their authors
 OTHER_FIGURES = 6  # accuracy, loss and the longest sums
@@ -234,11 +236,18 @@ def pause_s(num_members: int) -> float:
     return max(LEAST_PAUSE_S, num_members / ENTRIES_PER_S)
 
 
+def capabilities_in(entries: Entries) -> tuple[str, ...]:
+    """Return the capabilities that the author of a document publishes."""
+    text = entries.get(("member", "capabilities"))
+    return () if text is None else tuple(read("member", "capabilities", text))
+
+
 def _fixed_facts(state: SharedState, name: str) -> Changes:
     own = state.own_entries
+    devices = [word for word in capabilities_in(own) if not word.startswith("can:")]
     return {
         ("meta", "schema"): as_text(SCHEMA),
-        ("member", "capabilities"): own.get(("member", "capabilities")) or as_text([KNOWS_SETTINGS]),
+        ("member", "capabilities"): as_text([*devices, *CAPABILITIES]),
         ("member", "joined"): own.get(("member", "joined")) or as_text(state.tell_time()),
         ("member", "name"): as_text(name) if name else None,
     }
@@ -262,7 +271,7 @@ def _current_facts(state: SharedState, facts: Facts) -> Changes:
         changes.update(_opinions(state, facts.round, facts.standings, room))
         changes.update(shared_sums(facts.held_out, facts.round, state.own_entries))
     if facts.device:
-        changes["member", "capabilities"] = as_text([facts.device, KNOWS_SETTINGS])
+        changes["member", "capabilities"] = as_text([facts.device, *CAPABILITIES])
     if facts.snapshot is not None:
         cid, snapshot = facts.snapshot
         changes.update(dict.fromkeys(key for key in state.own_entries if key[0] == "snapshots"))

@@ -11,7 +11,7 @@ import msgspec
 from peer.admission.service import AdmissionService
 from peer.admission.statements import Changes
 from peer.admission.tickets import TicketBook, TicketNote, charter_of
-from peer.config.swarm_file import MembershipSettings, SwarmFile, swarm_id
+from peer.config.swarm_file import LimitSettings, MembershipSettings, SwarmFile, swarm_id
 from peer.core.admission import DoorKey
 from peer.core.judge import Judge
 from peer.core.messages import Grants, PeerId, PeerRecord, PublicKey
@@ -29,9 +29,11 @@ def person(name: str) -> Identity:
 FOUNDER = person("founder")
 
 
-def swarm_file(admission: str = "invite", inviters: str = "founder") -> SwarmFile:
+def swarm_file(admission: str = "invite", inviters: str = "founder", max_members: int = 1024) -> SwarmFile:
     membership = MembershipSettings(admission=admission, founder=FOUNDER.peer_id, inviters=inviters)  # type: ignore[arg-type]
-    return SwarmFile(name="birds", task=Piece("digits-mlp"), membership=membership)
+    return SwarmFile(
+        name="birds", task=Piece("digits-mlp"), membership=membership, limits=LimitSettings(max_members=max_members)
+    )
 
 
 class Table:

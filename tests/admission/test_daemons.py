@@ -48,6 +48,7 @@ class Village:
         self._folder = folder
         self._nursery = nursery
         self.daemons: dict[Identity, Daemon] = {}
+        self.swarm = swarm_file()
 
     def peer_file(self, who: Identity, bootstrap: tuple[str, ...] = ()) -> PeerFile:
         folder = self._folder / who.peer_id[-6:]
@@ -67,7 +68,7 @@ class Village:
         peer = self.peer_file(who, bootstrap)
         write_card(peer.swarm.card, card)
         transport = Libp2pTransport(who.seed, ["/ip4/127.0.0.1/tcp/0"])
-        daemon = self.daemons[who] = Daemon(peer, swarm_file(), who, transport, None)
+        daemon = self.daemons[who] = Daemon(peer, self.swarm, who, transport, None)
         await self._nursery.start(daemon.run)
         return daemon
 
@@ -353,3 +354,22 @@ async def test_a_copied_folder_gets_a_key_of_its_own_and_keeps_the_rest(
 async def test_a_device_without_grants_does_not_start(village: Village) -> None:
     with pytest.raises(ConfigError, match="no member of 'birds'"):
         await village.starts(ANN, MembershipCard(door_key=b"d" * 32))
+
+
+async def test_a_member_without_a_seat_learns_why_and_enters_when_the_limit_is_raised(
+    tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    village = Village(tmp_path, nursery)
+    village.swarm = swarm_file(max_members=2)
+    with trio.fail_after(GUARD_S):
+        founder = await village.starts(FOUNDER, MembershipCard(door_key=b"d" * 32))
+        await village.starts(ANN, await village.admission_of(ANN, village.ticket()))
+        await village.all_see(FOUNDER, ANN)
+        grants = founder.admission._gatekeeper.grant(BOB.public_key, 1, may_invite=False)  # from long ago
+        bob = await village.starts(BOB, MembershipCard(door_key=b"d" * 32, grants=grants))
+        await until(lambda: any("the swarm is full" in notice.says for notice in bob.notices.all()))
+        await until(lambda: all("can:limit" in row.capabilities for row in founder.members().peers))
+        await village.does(FOUNDER, "swarm", "set", "limits.max_members", "3")
+        await village.all_see(FOUNDER, ANN, BOB)
+        assert not bob.notices.all()
+    nursery.cancel_scope.cancel()

@@ -35,8 +35,10 @@ ANN, BOB, CAT, EVE = (person(name) for name in ("ann", "bob", "cat", "eve"))
 class Street(House):
     """A house whose members answer at their doors."""
 
-    def __init__(self, nursery: trio.Nursery, admission: str = "invite", inviters: str = "founder") -> None:
-        super().__init__(swarm_file(admission, inviters))
+    def __init__(
+        self, nursery: trio.Nursery, admission: str = "invite", inviters: str = "founder", max_members: int = 1024
+    ) -> None:
+        super().__init__(swarm_file(admission, inviters, max_members))
         self.network = MemoryNetwork()
         self._nursery = nursery
         self.transports: dict[PeerId, MemoryTransport] = {}

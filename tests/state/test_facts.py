@@ -18,7 +18,7 @@ from peer.control.status import CommonStatus, GainStatus
 from peer.node.metrics_history import HeldOutMetric, _jump
 from peer.node.reporting import people
 from peer.state.facts import (
-    KNOWS_SETTINGS,
+    CAPABILITIES,
     LEAST_PAUSE_S,
     MAX_JUDGED,
     AloneModel,
@@ -48,7 +48,7 @@ async def test_others_read_what_a_daemon_tells_of_itself(tmp_path: Path, autojum
         assert trio.current_time() - begin < 10
         told = people(b.membership, b.state, lambda _: "direct", 0.0).peers[1]
         assert (told.name, told.state, told.path, told.round) == ("desk", "alive", "direct", 3)
-        assert (told.accuracy, told.loss, told.capabilities) == (0.5124, None, ("cpu", KNOWS_SETTINGS))
+        assert (told.accuracy, told.loss, told.capabilities) == (0.5124, None, ("cpu", *CAPABILITIES))
         seq = a.state.core.head(a.identity.public_key)[0]
         await trio.sleep(10 * LEAST_PAUSE_S)
         assert a.state.core.head(a.identity.public_key)[0] == seq, "nothing new, nothing written"

@@ -17,7 +17,20 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from peer.core.addresses import endpoint_of, is_circuit
-from peer.core.admission import FAULTS, Elsewhere, JoinAnswer, Knock, Place, Refused, Ticket, Welcome, proof_text
+from peer.core.admission import (
+    FAULTS,
+    RAISE_LIMIT,
+    SWARM_FULL,
+    Elsewhere,
+    JoinAnswer,
+    Knock,
+    Place,
+    Refused,
+    Ticket,
+    TooOld,
+    Welcome,
+    proof_text,
+)
 from peer.core.messages import NOT_A_MEMBER, PROTOCOL_VERSION, Grants, Hello, PeerId
 from peer.errors import FramingError, NetError, RefusedEntryError
 from peer.identity import Identity, peer_id_of, public_key_of
@@ -213,9 +226,11 @@ async def ask_to_join(
                     refusal = refusal or "not_here"
                 case Refused(reason="busy"):
                     busy.append(place)
+                case Refused(max_members=limit) if limit:
+                    raise RefusedEntryError(SWARM_FULL, _full_message(limit))
                 case Refused(reason=reason) if reason in FAULTS:
                     refusal = reason
-                case "of another version":
+                case TooOld() | "of another version":
                     is_other_version = True
                 case "unreachable":
                     unreachable.append(place)
@@ -255,7 +270,7 @@ async def ask_again(transport: Transport, member: PeerId, swarm: bytes) -> Welco
 
 async def _try_member(
     transport: Transport, place: Place, knock: Knock
-) -> Admitted | Elsewhere | Refused | Literal["unreachable", "no direct path", "of another version"]:
+) -> Admitted | Elsewhere | Refused | TooOld | Literal["unreachable", "no direct path", "of another version"]:
     """Contact one member. It counts as busy if it accepts the connection and then fails slowly."""
     member, asked_at = peer_id_of(place.member), trio.current_time()
     has_answered = False
@@ -283,10 +298,11 @@ async def _try_member(
 
 
 def _knock(ticket: Ticket, identity: Identity, place: Place, *, only_looks: bool) -> Knock:
+    knock = Knock(ticket.swarm, wants_files=not only_looks, only_looks=only_looks, knows_limit=True)
     if ticket.invitation is None:
-        return Knock(ticket.swarm, wants_files=not only_looks, only_looks=only_looks)
+        return knock
     proof = Identity(ticket.secret).sign(proof_text(ticket.swarm, identity.public_key, place.member))
-    return Knock(ticket.swarm, ticket.invitation, proof, wants_files=not only_looks, only_looks=only_looks)
+    return msgspec.structs.replace(knock, invitation=ticket.invitation, proof=proof)
 
 
 async def _is_connected(transport: Transport, member: PeerId, place: Place) -> bool:
@@ -305,7 +321,7 @@ async def _is_connected(transport: Transport, member: PeerId, place: Place) -> b
     return await race.run(place.addresses)
 
 
-async def _answer(transport: Transport, member: PeerId, knock: Knock) -> Admitted | Elsewhere | Refused:
+async def _answer(transport: Transport, member: PeerId, knock: Knock) -> Admitted | Elsewhere | Refused | TooOld:
     """Send the request to a connected member and read its answer. Raises `NetError` or `trio.TooSlowError`."""
     with trio.fail_after(ANSWER_S) as scope:
         try:
@@ -337,6 +353,13 @@ async def _files(reader: MessageReader[JoinAnswer], sizes: tuple[int, ...]) -> t
     for file in files:
         await receive_exactly(reader, memoryview(file), FILE_PACE)
     return tuple(map(bytes, files))
+
+
+def _full_message(limit: int) -> str:
+    return (
+        f"the swarm is full, because it has {limit:,} members. The ticket was not used. Try again when a member has "
+        f"left, or when a founder has raised the limit: {RAISE_LIMIT}"
+    )
 
 
 def _unreachable_message(num_asked: int, places: Sequence[Place]) -> str:
