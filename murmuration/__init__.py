@@ -22,6 +22,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from murmuration.name_clash import FOR_SIMULATION, FOR_TRAINING, check_packages
+
 if TYPE_CHECKING:
     from torch import nn
 
@@ -70,6 +72,7 @@ def join(
 
     Without a daemon (`python train.py`) the script trains alone and prints a warning.
     """
+    check_packages(FOR_TRAINING)
     from peer.train.joined import join_swarm
 
     return join_swarm(model, samples, evaluate, keep)
@@ -85,6 +88,7 @@ def callback(*, samples: int | None = None, evaluate: Callable[[nn.Module], floa
     `samples` and `evaluate` are as in `join`. By default, `samples` is the length of the training set. After a restart,
     the optimizer, the schedule and the number of steps continue, unless the script passes `resume_from_checkpoint`.
     """
+    check_packages(FOR_TRAINING)
     from peer.errors import need
 
     need("transformers")
@@ -105,6 +109,7 @@ def lightning_callback(*, samples: int | None = None, evaluate: Callable[[nn.Mod
     `samples` and `evaluate` are as in `join`. By default, `samples` is the length of the training set. After a restart,
     the optimizers, the schedules and the epoch continue, unless the script passes `ckpt_path`.
     """
+    check_packages(FOR_TRAINING)
     from murmuration.callbacks import LightningSwarm, lightning_base
 
     return LightningSwarm.with_base(lightning_base(), samples, evaluate)
@@ -132,6 +137,7 @@ def simulate(
     Each run writes a folder in `out`, and a run whose folder exists is not repeated. `workers` is the number of
     processes; 0 means one per core. `progress` shows progress bars and a line for each run.
     """
+    check_packages(FOR_SIMULATION)
     from netsim.experiments import running
 
     return running.simulate(scenario, settings or {}, over or {}, seeds, Path(out), workers, progress=progress)
@@ -139,6 +145,7 @@ def simulate(
 
 def results(*folders: str | Path) -> Runs:
     """Read the runs of `sim`, `sweep`, `emulate` or `simulate` from their folders, or from parent folders."""
+    check_packages(FOR_SIMULATION)
     from netsim.experiments.running import results_in
 
     return results_in([Path(folder) for folder in folders])

@@ -39,7 +39,14 @@ class RunFailedError(MurmurationError):
 
 
 def run_shown(
-    tasks: Sequence[Task], out: Path, *, workers: int, threads: int, dask: str, console: Console
+    tasks: Sequence[Task],
+    out: Path,
+    *,
+    workers: int,
+    threads: int,
+    dask: str,
+    console: Console,
+    is_command: bool = True,
 ) -> list[Result]:
     """Run the tasks with progress bars, and print a line for each finished run.
 
@@ -49,7 +56,8 @@ def run_shown(
     workers = min(workers or os.cpu_count() or 1, max(1, num_missing))
     if not dask and (why := why_none()):  # this compiles the C code once, before the workers start
         console.print(f"Simulations are slower here than they could be: {why}", highlight=False, soft_wrap=True)
-    with _without_working_folder(), _executor(workers, dask) as executor, _Bars(tasks, console) as bars:
+    pool = _executor(workers, dask, is_command=is_command)
+    with _without_working_folder(), pool as executor, _Bars(tasks, console) as bars:
         try:
             results = run_campaign(
                 tasks,
@@ -149,8 +157,8 @@ def _without_working_folder() -> contextlib.AbstractContextManager[None]:
     return environment({"PYTHONSAFEPATH": "1"})
 
 
-def _executor(workers: int, dask: str) -> contextlib.AbstractContextManager[Executor]:
-    return _dask_executor(dask, workers) if dask else local_workers(workers)
+def _executor(workers: int, dask: str, *, is_command: bool = True) -> contextlib.AbstractContextManager[Executor]:
+    return _dask_executor(dask, workers) if dask else local_workers(workers, is_command=is_command)
 
 
 @contextlib.contextmanager
@@ -352,7 +360,7 @@ def simulate(
     tasks = tasks_of(read, grid, str(scenario))
     need_packages(tasks, "", report=True)
     console = Console(quiet=not progress)
-    results = run_shown(tasks, out, workers=workers, threads=1, dask="", console=console)
+    results = run_shown(tasks, out, workers=workers, threads=1, dask="", console=console, is_command=False)
     return results_in([result.folder for result in results])
 
 

@@ -44,7 +44,7 @@ def environment(values: Mapping[str, str]) -> Iterator[None]:
 @contextlib.contextmanager
 def command_imports() -> Iterator[None]:
     """Import the modules of a command so that it can fork. Otherwise numpy starts a thread for each core."""
-    with lasting_objects(), environment({name: os.environ.get(name, "1") for name in ONE_THREAD}):
+    with lasting_objects(), _one_thread():
         yield
 
 
@@ -56,27 +56,34 @@ def import_simulator() -> None:
 
 
 @contextlib.contextmanager
-def local_workers(count: int) -> Iterator[Executor]:
-    """Yield `count` worker processes. On Linux they end with this process."""
+def local_workers(count: int, *, is_command: bool = True) -> Iterator[Executor]:
+    """Yield `count` worker processes, each with one thread. On Linux they end with this process.
+
+    Only a command imports torch for its workers. In a user's program, that torch would keep its single thread.
+    """
     from netsim.processes.local_swarm import die_with_parent
 
-    for name in ONE_THREAD:
-        os.environ.setdefault(name, "1")  # the runs are parallel already
-    forks = "torch" not in sys.modules and _has_one_thread()
-    if forks and count > 1:
-        import_simulator()
-        forks = _has_one_thread()
-    pool = _Processes(
-        max_workers=count,
-        mp_context=multiprocessing.get_context("fork" if forks else "spawn"),
-        initializer=die_with_parent if sys.platform == "linux" else None,
-    )
-    try:
-        if forks:
-            pool.submit(int)  # forks all workers now, before a progress bar starts its thread
-        yield pool
-    finally:
-        pool.shutdown(cancel_futures=True)
+    with _one_thread():  # the runs are parallel already
+        forks = "torch" not in sys.modules and _has_one_thread()
+        if forks and count > 1 and is_command:
+            import_simulator()
+            forks = _has_one_thread()
+        pool = _Processes(
+            max_workers=count,
+            mp_context=multiprocessing.get_context("fork" if forks else "spawn"),
+            initializer=die_with_parent if sys.platform == "linux" else None,
+        )
+        try:
+            if forks:
+                pool.submit(int)  # forks all workers now, before a progress bar starts its thread
+            yield pool
+        finally:
+            pool.shutdown(cancel_futures=True)
+
+
+def _one_thread() -> contextlib.AbstractContextManager[None]:
+    """Give one thread to libraries that load in this block, unless the user has chosen a number."""
+    return environment({name: os.environ.get(name, "1") for name in ONE_THREAD})
 
 
 def _has_one_thread() -> bool:

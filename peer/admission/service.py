@@ -371,7 +371,7 @@ class AdmissionService:
         self._must_invite()
         async with self._lock:
             if peer in self.judge.banned:
-                raise MurmurationError(f"{peer} is banned; `murmuration swarm unban` first")
+                raise MurmurationError(f"{peer} is banned; `murmuration swarm unban {peer}` first")
             at = self._documents.tell_time()
             grants = self._gatekeeper.grant(public_key_of(peer), at, may_invite=may_invite)
             await self._write(statements.allowed({peer: grants}))
@@ -503,7 +503,7 @@ class AdmissionService:
             raise ConfigError(str(error)) from None
         if invitation is None:
             raise ConfigError(
-                "this ticket only helps to find the swarm, so it cannot be revoked; use `murmuration swarm ban`"
+                "this ticket only helps to find the swarm, so it cannot be revoked; use `murmuration swarm ban NAME`"
             )
         return invitation.id
 

@@ -94,7 +94,7 @@ class Settings:
             if not can_change(path):
                 raise ConfigError(
                     f"{path} cannot change in a swarm that runs, because all members must use one value from the "
-                    "start. Begin a new swarm with this one's model: `murmuration swarm new NEW_DIR --from .`"
+                    "start. Begin a new swarm with this one's model: `murmuration swarm new NEW_DIR --from DIR`"
                 )
         if needs_new_file(self.genesis, after):
             raise ConfigError("topology: the other members do not have this graph file; choose another graph")
@@ -174,7 +174,7 @@ class Settings:
         if not self.genesis.membership.founder:
             raise ConfigError(
                 "this swarm has no founder who could change its settings; begin a new one with its model: "
-                "`murmuration swarm new NEW_DIR --from .`"
+                "`murmuration swarm new NEW_DIR --from DIR`"
             )
         if not self._is_founder():
             raise ConfigError("only founders can change settings; `murmuration swarm founders` shows who they are")

@@ -15,7 +15,7 @@ import click
 import msgspec
 
 from peer.cli.status_view import status_of, wrapped
-from peer.cli.terminal import PEER_FILE, echo_json, folder_argument, json_option, peer_file_in, with_start_command
+from peer.cli.terminal import PEER_FILE, echo_json, folder_argument, json_option, peer_file_in, with_commands
 from peer.config.checks import check_attacker, check_pieces
 from peer.config.components import needs_script
 from peer.config.peer_file import PeerFile
@@ -178,7 +178,7 @@ def doctor(folder: Path, as_json: bool) -> int:
             does_not_answer=does_not_answer,
         )
     )
-    found = [msgspec.structs.replace(one, do=with_start_command(one.do, folder, peer)) for one in found]
+    found = [msgspec.structs.replace(one, do=with_commands(one.do, folder, peer)) for one in found]
     is_well = all(finding.level != "problem" for finding in found)
     if as_json:
         echo_json({"ok": is_well, "findings": found})

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from peer.cli.advice import for_device
 from peer.cli.status_view import (
     UNKNOWN,
     bytes_,
@@ -82,7 +83,7 @@ def status(folder: Path, as_json: bool, shows_all: bool, watch: bool) -> None:
     def current() -> RenderableType:
         found, swarm = status_of(peer), swarm_view_of(peer)
         if shows_all:
-            return view(found, swarm)
+            return view(found, swarm, folder)
         chosen_view = short_view if console.is_terminal else piped_view
         return chosen_view(found, swarm, folder, console.width)
 
@@ -160,12 +161,12 @@ def top(folder: Path) -> None:
 
     peer, console = peer_file_in(folder), Console()
     if console.is_terminal:
-        _watch(console, lambda: screen(VIEW.send(peer)), TOP_INTERVAL_S)
+        _watch(console, lambda: screen(VIEW.send(peer), folder), TOP_INTERVAL_S)
     else:
-        console.print(screen(VIEW.send(peer)))  # a pipe gets one screen
+        console.print(screen(VIEW.send(peer), folder))  # a pipe gets one screen
 
 
-def screen(view: View) -> RenderableType:
+def screen(view: View, folder: Path = Path()) -> RenderableType:
     """Return the screen of `top`: headline, problems, members and daily totals."""
     from rich.console import Group
     from rich.text import Text
@@ -176,10 +177,8 @@ def screen(view: View) -> RenderableType:
     head = Text.assemble(
         (visible(view.swarm), "dim"), "  ", (view.headline + at, "bold"), f"  round {view.round:,}{total}"
     )
-    problems = [
-        Text.assemble(("! ", "bold yellow"), visible(f"{finding.topic}: {finding.says} {finding.do}".strip()))
-        for finding in view.cares
-    ]
+    texts = (f"{finding.topic}: {finding.says} {for_device(finding.do, folder)}".strip() for finding in view.cares)
+    problems = [Text.assemble(("! ", "bold yellow"), visible(text)) for text in texts]
     members = _members(view)
     if more := view.num_members - members.row_count:
         members.add_row(Text(f"and {more} more", style="dim"))

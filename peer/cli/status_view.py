@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from peer.cli.terminal import command_for
+from peer.cli.advice import for_device
 from peer.control.shared import STATUS, VIEW, Call, Empty, PeerRow
 from peer.control.status import (
     SCHEMA,
@@ -171,7 +171,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
     """Return rows that change at most once a round."""
     problems = status.notices if swarm is None else swarm.cares
     is_explained = any(problem.topic == "trainer" and status.state == "waiting" for problem in problems)
-    waiting = _waiting(status).replace("`murmuration resume`", f"`{command_for('resume', folder)}`")
+    waiting = _waiting(status)
     is_training = status.state in ("gathering", "mixing") or status.waiting_for == BETWEEN_ROUNDS
     rows = [
         ("device", status.name or _names(swarm).get(status.peer) or short(status.peer)),
@@ -189,7 +189,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
     ]
     for problem in problems:
         rows += [("attention", f"{problem.topic}: {problem.says}"), ("", problem.do)]
-    return rows
+    return [(label, for_device(value, folder)) for label, value in rows]
 
 
 def _names(swarm: SwarmView | None) -> dict[str, str]:
@@ -256,7 +256,7 @@ def _not_judged(status: Status) -> str:
     return f"{', '.join(status.not_judged)}: this system cannot check it" if status.not_judged else ""
 
 
-def view(status: Status, swarm: SwarmView | None = None) -> RenderableType:
+def view(status: Status, swarm: SwarmView | None = None, folder: Path = Path()) -> RenderableType:
     """Return all facts, a row for each neighbour, and the addresses. Addresses are not cut, so they can be copied."""
     from rich.console import Group
     from rich.table import Table
@@ -267,7 +267,7 @@ def view(status: Status, swarm: SwarmView | None = None) -> RenderableType:
     facts.add_column(overflow="fold")
     for name, value in _rows(status):
         if value:
-            facts.add_row(Text(visible(name)), Text(visible(value)))
+            facts.add_row(Text(visible(name)), Text(visible(for_device(value, folder))))
     return Group(facts, *_links(status, swarm), *_gain(status))
 
 

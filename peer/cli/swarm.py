@@ -26,7 +26,7 @@ from peer.cli.swarm_access import (
     warning_about,
 )
 from peer.cli.swarm_new import new
-from peer.cli.terminal import echo_json, folder_argument, json_option, peer_file_in
+from peer.cli.terminal import command_for, echo_json, folder_argument, json_option, peer_file_in
 from peer.config.knobs import knobs_of, toml_value
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
@@ -383,7 +383,9 @@ def ban(peer: str, folder: Path, reason: str, with_invited: bool) -> None:
     click.echo(f"{peer} is banned" if result.is_banned else f"{peer} will be banned when more members ban it")
     if result.is_banned and result.num_tickets:
         tickets = "1 ticket is open" if result.num_tickets == 1 else f"{result.num_tickets} tickets are open"
-        click.echo(f"{tickets}. Anyone who has one can still join, from any device: `murmuration swarm tickets`")
+        click.echo(
+            f"{tickets}. Anyone who has one can still join, from any device: `{command_for('swarm tickets', folder)}`"
+        )
 
 
 @swarm.command()

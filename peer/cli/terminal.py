@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from peer.cli.advice import for_device
 from peer.config.components import run_command
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file, read_swarm_file
@@ -107,9 +108,10 @@ def start_command(folder: Path, peer: PeerFile) -> str:
         return command_for("run", folder)
 
 
-def with_start_command(text: str, folder: Path, peer: PeerFile) -> str:
-    """Complete each bare `murmuration run` in `text`. Parts below the command line do not know the typed folder."""
+def with_commands(text: str, folder: Path, peer: PeerFile) -> str:
+    """Complete the commands in `text` for this device. Parts below the command line do not know the typed folder."""
     bare = "`murmuration run`"
+    text = for_device(text, folder)
     return text.replace(bare, f"`{start_command(folder, peer)}`") if bare in text else text
 
 
@@ -120,7 +122,7 @@ def with_folder(error: MurmurationError, ctx: click.Context) -> str:
         if isinstance(error, NoDaemonError) and str(peer.control.socket) in str(error):
             return f"{name_of(folder)} is not running. Start it: {start_command(folder, peer)}"
         if len(devices) == 1:
-            return with_start_command(str(error), folder, peer)
+            return with_commands(str(error), folder, peer)
     return str(error)
 
 

@@ -86,7 +86,7 @@ def explain_rejection(fault: str, peer: PeerId, folder: str) -> tuple[str, str]:
     """Return two sentences: why members reject the device `peer` in `folder`, and how to fix that."""
     join = f"`murmuration join TICKET {shlex.quote(folder)}`"
     helps = {
-        "banned": f"The member that banned it can run `murmuration swarm unban {peer}`.",
+        "banned": f"The member that banned it can run `murmuration swarm unban {peer} DIR`.",
         BROKE_A_RULE: "Install the same version of Murmuration on all devices; the log has details.",
         TOLD_TWO_STORIES: f"{join[:-1]} --new-key` makes this device a member again, with another key.",
         WRONG_VERSION: "Install the same version of Murmuration on all devices.",

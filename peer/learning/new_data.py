@@ -112,7 +112,7 @@ class NewData:
             log.info("data_loaded", samples=answer.data.samples, held_out=answer.data.held_out)
             self._note_loaded(version)
             if progress.state == "done":
-                do = "A founder can add rounds with `murmuration swarm set rounds.total=NUMBER`."
+                do = "A founder can add rounds with `murmuration swarm set rounds.total NUMBER FOUNDER_DIR`."
                 self._notices.say(TOPIC, "The data has changed, but all rounds are done.", do)
 
     def _note_loaded(self, version: str) -> None:

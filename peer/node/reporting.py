@@ -109,7 +109,7 @@ def note_labels(notices: Notices, doubts: LabelDoubts, name: Callable[[PeerId], 
         notices.say("labels", says, do)
     elif members:
         says = f"The models of {members} do worse on your data than all others. Are the labels of {members} right?"
-        do = f"Ask the owner whether {mistake} there. `murmuration swarm ban` can exclude a device until then."
+        do = f"Ask the owner whether {mistake} there. `murmuration swarm ban NAME` can exclude a device until then."
         notices.say("labels", says, do)
     else:
         notices.end("labels")

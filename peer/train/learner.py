@@ -211,7 +211,7 @@ def check_statistics(model: nn.Module, space: ParamSpace) -> None:
     if moving:
         raise TrainerError(
             f"privacy: the model learns {moving[0]} from the data, which noise does not hide; begin with a model that"
-            " knows it (`murmuration swarm new --from`), or take one without"
+            " knows it (`murmuration swarm new NEW_DIR --from OLD_DIR`), or take one without"
         )
 
 

@@ -122,7 +122,7 @@ async def test_a_ban_reaches_everybody_and_spares_whom_the_banned_one_invited(
         await village.does(ANN, command, code=code)
         said = " ".join(capsys.readouterr().out.split())
         assert "Members reject this device: this device is banned from the swarm." in said
-        assert f"`murmuration swarm unban {ANN.peer_id}`" in said
+        assert f"`murmuration swarm unban {ANN.peer_id} DIR`" in said
     posted = village.ticket(uses=0)
     await village.does(FOUNDER, "swarm", "withdraw", ticket_text(posted))
     assert "ticket revoked" in capsys.readouterr().out
@@ -131,7 +131,7 @@ async def test_a_ban_reaches_everybody_and_spares_whom_the_banned_one_invited(
     with pytest.raises(RefusedEntryError, match="banned"):
         await village.admission_of(ANN, village.ticket())
     await village.does(FOUNDER, "swarm", "allow", ANN.peer_id, code=EXIT_FAILED)
-    assert "is banned; `murmuration swarm unban` first" in capsys.readouterr().err
+    assert f"is banned; `murmuration swarm unban {ANN.peer_id} /" in capsys.readouterr().err
     await village.does(FOUNDER, "swarm", "unban", ANN.peer_id)
     await village.does(FOUNDER, "swarm", "allow", ANN.peer_id)
     capsys.readouterr()

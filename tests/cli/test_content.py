@@ -118,7 +118,7 @@ def test_damage_is_shown_and_is_a_failure(device: Path, capsys: pytest.CaptureFi
     assert exit_code_of(["store", "verify", str(device)]) == EXIT_FAILED
     printed = capsys.readouterr()
     assert f"damaged: {broken.cid}: " in printed.out
-    assert printed.err == "murmuration: damaged files: 1; `murmuration fetch CID` gets them again\n"
+    assert printed.err == f"murmuration: damaged files: 1; `murmuration fetch CID {device}` gets them again\n"
     assert exit_code_of(["store", "verify", str(device), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["damaged"] == []
 

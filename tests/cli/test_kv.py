@@ -66,7 +66,7 @@ async def test_keys_are_written_read_listed_and_deleted(device: Path, says: Says
 
 async def test_what_is_wrong_is_one_line(device: Path, says: Says) -> None:
     mistakes = [
-        (["get", "nope"], EXIT_FAILED, "there is no key 'nope'; `murmuration kv list` shows all"),
+        (["get", "nope"], EXIT_FAILED, f"there is no key 'nope'; `murmuration kv list {device}` shows all"),
         (["delete", "nope"], EXIT_FAILED, "there is no key 'nope'"),
         (["set", "x", "hello"], EXIT_CONFIG, "VALUE is not JSON"),
         (["set", "x", "null"], EXIT_CONFIG, "null is not a value; `murmuration kv delete x` deletes the key"),

@@ -130,7 +130,7 @@ def test_the_gain_names_its_samples() -> None:
 
 
 def test_the_short_status_has_problems_with_whole_commands() -> None:
-    command = f"`murmuration swarm unban {PEER}`"
+    command = f"`murmuration swarm unban {PEER} DIR`"
     status = a_status(notices=(Notice(topic="membership", says="Banned\x1b[2J.", do=f"A member types {command}."),))
     assert in_short(status)[-3:] == [r"attention  membership: Banned\x1b[2J.", "A member types", f"{command}."]
     full = swarm_of(status, Finding("disk", "problem", "It is full.", "Make room."))

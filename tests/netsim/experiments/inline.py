@@ -24,7 +24,7 @@ class Inline(Executor):
 
 
 @contextlib.contextmanager
-def inline_executor(workers: int, dask: str) -> Iterator[Executor]:
+def inline_executor(workers: int, dask: str, *, is_command: bool = True) -> Iterator[Executor]:
     """Stand in for `running._executor`."""
     del workers, dask
     yield Inline()

@@ -36,6 +36,16 @@ print([name for name in ("trio", "pycrdt", "libp2p", "sklearn", "pandas") if nam
 """
 
 
+CALLER = """
+import os, sys
+from netsim.experiments.workers import ONE_THREAD, local_workers
+
+with local_workers(2, is_command=False) as workers:
+    print(workers.submit(os.getenv, "OMP_NUM_THREADS").result())
+print([name for name in ONE_THREAD if name in os.environ], "torch" in sys.modules)
+"""
+
+
 def output_of(script: str) -> list[str]:
     environment = {name: value for name, value in os.environ.items() if name not in ONE_THREAD}
     done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True, check=False)
@@ -45,6 +55,10 @@ def output_of(script: str) -> list[str]:
 
 def test_a_command_forks_its_workers_unless_it_has_threads():
     assert output_of(INHERITS) == ["True", "False"]
+
+
+def test_only_the_workers_of_a_program_get_one_thread():
+    assert output_of(CALLER) == ["1", "[] False"]
 
 
 @pytest.mark.slow

@@ -1,0 +1,32 @@
+"""Completes the commands in errors and notices with the device's folder, so that they work as printed.
+
+The daemon does not know how its user names the folder, so it writes `murmuration doctor`. The command line adds it.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+from peer.control.status import visible
+
+_WORD = r"(?:[^\s`']|'[^`']*')+"  # one argument, which may be quoted
+ON_THIS_DEVICE = (
+    "doctor|export|models|open|peers|resume|status|kv list|swarm (?:founders|members|tickets)",
+    f"(?:fetch|kv delete|swarm (?:ban|promote|unban|withdraw)) {_WORD}",
+    f"swarm set {_WORD} {_WORD}",
+)
+"""Commands that lack only their folder. Advice for another device names a folder itself, such as FOUNDER_DIR."""
+
+_COMMAND = re.compile(rf"(?:(?<=`)|(?<=; ))murmuration (?:{'|'.join(ON_THIS_DEVICE)})(?=`|; murmuration )")
+_SOURCE = re.compile(r"(?<=--from )DIR\b")
+
+
+def for_device(text: str, folder: Path) -> str:
+    """Return `text` with `folder` in each command that is meant for this device."""
+    name = visible(shlex.quote(str(folder)))
+    text = _SOURCE.sub(lambda _: name, text)
+    if folder == Path():
+        return text
+    return _COMMAND.sub(lambda command: f"{command[0]} {name}", text)
