@@ -4,47 +4,68 @@ VENV   ?= .venv
 BIN    := $(VENV)/bin
 DEMO   ?=
 SIM    ?=
+INTEROP := tests/system/interop
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/pytest
+BUDGET := $(BIN)/python .ci/budget.py
 # Tests and the demo start dozens of Python programs: each would compile all modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help kubo setup demo sim test lint types unit quick lowest pretrained slow methods soak experiments bench docs clean
+# Installations share .venv, and the tests use all cores by themselves.
+.NOTPARALLEL:
+.PHONY: help setup setup-all kubo demo sim test test-all test-system lint types unit quick lowest pretrained slow \
+	methods soak experiments bench docs clean
 
 help:            ## Show the targets
-	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
 
-setup: $(VENV)/.installed  ## Create .venv and install everything that demo and test need
-
-$(VENV)/.installed: pyproject.toml constraints.txt
+# What `demo` and `sim` need. Python compiles each module when it is first imported; those of daemon and trainer here.
+$(VENV)/.demo: pyproject.toml constraints.txt deploy/install.py
 	@$(PYTHON) -c 'import sys; sys.exit("Murmuration needs Python 3.11 or newer; this is " + sys.version.split()[0]) if sys.version_info < (3, 11) else None'
-	@echo "[1/4] Checking the compiler and the headers"
-	@sh deploy/system-packages.sh
-	@echo "[2/4] Creating $(VENV)"
+	@PYTHON=$(PYTHON) sh deploy/system-packages.sh setup
+	@echo "Creating $(VENV)"
 	@$(PYTHON) -m venv $(VENV)
 	@$(BIN)/pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
 	@# What an older revision installed, when the distribution was called `murmuration`: both have the command.
 	@! $(BIN)/pip show --quiet murmuration 2>/dev/null || $(BIN)/pip uninstall --quiet --yes murmuration
-	@# Not all is compiled, only what is imported: here what daemon and trainer need, the rest when it is first used.
-	@echo "[3/4] Installing torch, libp2p and the other packages (a few minutes)"
-	@$(BIN)/pip install --quiet --no-compile --constraint constraints.txt --editable '.[demo,sim,optimal,hpc,pretrained,onnx,datasets,privacy]' --group dev
-	@echo "[4/4] Compiling the modules of daemon and trainer"
+	@echo "Installing torch, libp2p and the other packages (a few minutes)"
+	@$(BIN)/python deploy/install.py demo,sim
 	@$(BIN)/python -c 'import peer.daemon, peer.train.trainer'
-	@# js-libp2p, which some tests talk to where Node.js is present.
-	@if command -v npm >/dev/null; then cd tests/system/interop && npm ci --silent --no-audit --no-fund; fi
+	@touch $@
+
+$(VENV)/.installed: $(VENV)/.demo
+	@echo "Installing the optional packages and the tools for tests"
+	@$(BIN)/python deploy/install.py optimal,hpc,pretrained,onnx,datasets,privacy --group dev
 	@# libp2p brings trio-typing: stubs of the trio of 2022, which hide trio's own types from mypy.
 	@rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	@touch $@
 	@echo "Done. In each new terminal, type: . $(BIN)/activate"
 
+setup: $(VENV)/.installed  ## Create .venv with the optional packages and the tools for tests
+
+# js-libp2p, which some tests talk to where Node.js is present.
+$(INTEROP)/node_modules/.package-lock.json: $(INTEROP)/package-lock.json
+	@if command -v npm >/dev/null; then cd $(INTEROP) && npm ci --silent --no-audit --no-fund; fi
+
+setup-all: setup $(INTEROP)/node_modules/.package-lock.json ## Also what test-all needs: js-libp2p, and as root the tools for NATs
+	@sh deploy/system-packages.sh test-all
+
 kubo: setup      ## Install kubo from conda-forge, for the tests of the public network (needs micromamba; they need root)
 	test -x $(VENV)/kubo/bin/ipfs || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubo -c conda-forge kubo=0.40
 
-demo: setup      ## Eight real daemons on this machine learn digits together (options: DEMO="--kill-one --method monna")
+demo: $(VENV)/.demo ## Eight real daemons on this machine learn digits together (options: DEMO="--kill-one --method monna")
 	$(BIN)/murmuration demo $(DEMO)
 
-sim: setup       ## A hundred peers in virtual time lose their hubs; a report at the end (options: SIM="--seed 2")
+sim: $(VENV)/.demo ## A hundred peers in virtual time lose their hubs; a report at the end (options: SIM="--seed 2")
 	$(BIN)/murmuration sim demo $(SIM)
 
-test: setup lint types unit  ## Lint, types, tests
+test: setup      ## Lint, types and the short tests, with one real swarm; needs no root
+	@$(BUDGET) 'make test' 480 $(MAKE) --no-print-directory lint types unit
+
+test-all: setup-all ## `test`, and the system tests: daemons under faults, NATs, browser, containers, exports
+	@$(BUDGET) 'make test-all' 1800 $(MAKE) --no-print-directory test test-system
+
+test-system: setup-all $(if $(KUBO),kubo) ## Only the system tests (KUBO=1 installs kubo first)
+	$(PYTEST) --workers 0 tests/system
 
 lint: setup      ## ruff and flake8-async
 	$(BIN)/ruff check .
@@ -57,24 +78,29 @@ lint: setup      ## ruff and flake8-async
 types: setup     ## mypy strict
 	$(BIN)/mypy
 
-unit: setup $(if $(KUBO),kubo) ## pytest, several files of tests at once (KUBO=1 installs kubo first)
-	OMP_NUM_THREADS=1 $(BIN)/pytest --workers 0
+unit: setup      ## The short tests, several files at once
+	$(PYTEST) --workers 0 --ignore tests/system
 
 quick: setup     ## Tests of what has changed since the branch main, for a minute at most
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.quick
 
-lowest:          ## Some quick tests with the lowest versions that pyproject.toml admits (two minutes)
+# An ordinary installation, with all packages that libp2p requires.
+$(VENV)-lowest/.installed: pyproject.toml
+	@PYTHON=$(PYTHON) sh deploy/system-packages.sh pip
 	$(PYTHON) -m venv --clear $(VENV)-lowest
 	$(VENV)-lowest/bin/pip install --quiet --disable-pip-version-check uv
 	$(VENV)-lowest/bin/uv pip install --quiet --python $(VENV)-lowest --resolution lowest-direct .
 	$(VENV)-lowest/bin/uv pip install --quiet --python $(VENV)-lowest pytest pytest-trio hypothesis cbor2
+	@touch $@
+
+lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions that pyproject.toml admits
 	$(VENV)-lowest/bin/python -m pytest -p no:cacheprovider tests/admission/test_daemons.py tests/cli/test_main.py \
-		tests/control/test_http.py tests/test_logs.py tests/topology/test_graph_files.py
+		tests/control/test_http.py tests/net/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py
 
 pretrained: setup ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
-	OMP_NUM_THREADS=1 $(BIN)/pytest -m slow tests/acceptance/test_own_data.py -k images
+	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images
 
-slow: setup      ## The papers' experiments (minutes); writes what they measured to docs/claims.md
+slow: setup-all  ## The papers' experiments (minutes); writes what they measured to docs/claims.md
 	$(BIN)/pip install --quiet --constraint constraints.txt --group slow
 	$(BIN)/pytest -m slow tests/acceptance --figures docs/claims.md
 	$(BIN)/pytest -m slow tests --ignore tests/acceptance

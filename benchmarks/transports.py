@@ -27,6 +27,9 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
+import peer.net  # noqa: F401  before libp2p, which would need coincurve otherwise
+
+# isort: split
 import trio
 from libp2p.connection_types import ConnectionType
 from libp2p.crypto.keys import PrivateKey, PublicKey

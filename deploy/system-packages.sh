@@ -1,24 +1,47 @@
 #!/bin/sh
-# libp2p depends on fastecdsa, which has no wheel: building it needs a C compiler, Python's headers and GMP's.
-# Installs them where that can be done without asking (root on a Debian system), says what is missing otherwise.
-# The tests behind real NATs want iproute2, nftables and conntrack; without them, or without root, they are skipped.
+# Checks the system packages that the README names for one purpose: `sh deploy/system-packages.sh [pip|setup|test-all]`.
+# As root on Debian or Ubuntu it installs the missing ones. Otherwise it names them.
 set -eu
+purpose=${1:-pip}
 missing=""
-command -v cc >/dev/null 2>&1 || missing="$missing gcc"
-[ -n "$(find /usr/include /usr/local/include -name gmp.h 2>/dev/null | head -n 1)" ] || missing="$missing libgmp-dev"
-"${PYTHON:-python3}" -c 'import os, sys, sysconfig
-sys.exit(not os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h")))' || missing="$missing python3-dev"
-"${PYTHON:-python3}" -c 'import ensurepip' 2>/dev/null || missing="$missing python3-venv"
-can_install=""
-[ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1 && can_install=yes
-if [ -n "$can_install" ]; then
-    command -v ip >/dev/null 2>&1 || missing="$missing iproute2"
-    command -v nft >/dev/null 2>&1 || missing="$missing nftables"
-    command -v conntrack >/dev/null 2>&1 || missing="$missing conntrack"
-fi
+
+has_program() { command -v "$1" >/dev/null 2>&1; }
+python_runs() { "${PYTHON:-python3}" -c "import os, sys, sysconfig; $1" 2>/dev/null; }
+need() { missing="$missing $1"; }
+need_compiler() {
+    has_program cc || need gcc
+    python_runs 'assert os.path.exists(sysconfig.get_path("include") + "/Python.h")' || need python3-dev
+}
+
+case $purpose in
+pip)  # libp2p requires fastecdsa, which has no wheel
+    python_runs 'import ensurepip' || need python3-venv
+    need_compiler
+    [ -n "$(find /usr/include /usr/local/include -name gmp.h 2>/dev/null | head -n 1)" ] || need libgmp-dev
+    ;;
+setup)
+    python_runs 'import ensurepip' || need python3-venv
+    python_runs 'assert sys.version_info < (3, 14)' || need_compiler  # miniupnpc has no wheel for 3.14
+    ;;
+test-all)  # for the tests behind real NATs, which only root can run
+    [ "$(id -u)" = 0 ] || exit 0
+    has_program ip || need iproute2
+    has_program nft || need nftables
+    has_program conntrack || need conntrack
+    ;;
+*)
+    echo "Unknown purpose '$purpose'; choose pip, setup or test-all" >&2
+    exit 2
+    ;;
+esac
+
 [ -n "$missing" ] || exit 0
-if [ -n "$can_install" ]; then
-    apt-get update -q && DEBIAN_FRONTEND=noninteractive apt-get install -q -y $missing
+if [ "$(id -u)" = 0 ] && has_program apt-get; then
+    echo "Installing system packages:$missing"
+    apt-get update -q
+    DEBIAN_FRONTEND=noninteractive apt-get install -q -y $missing
+elif [ "$purpose" = test-all ]; then
+    echo "The tests behind real NATs are skipped, because they need:$missing"
 else
     echo "Please install first:$missing   (Debian, Ubuntu: sudo apt-get install$missing)" >&2
     exit 1

@@ -242,6 +242,7 @@ async def test_more_bytes_than_the_window_cost_the_connection(stage):
 
 async def test_a_frame_that_was_not_agreed_on_costs_the_connection(stage):
     connection = await stage.session()
+    connection.session._remote_max_datagram_frame_size = 1000  # otherwise aioquic does not send it
     connection.session.send_datagram_frame(b"never negotiated")
     connection.settle()
     await stage.attacker_is_out("bad_muxer_frame")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 PROGRAM = """
 import sys
+sys.modules.update(coincurve=None, fastecdsa=None)  # `make setup` leaves them out
 from peer.imports import import_structlog
 import_structlog()
 import peer.daemon

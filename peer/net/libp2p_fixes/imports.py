@@ -3,6 +3,8 @@
 The library's packages import all their modules: each transport, three HTTP clients, a DNS resolver and a second DHT.
 After `defer_unused`, each module in `DEFERRED` runs only when a name from it is used. So all of the library still
 works. `tests/net/test_libp2p_imports.py` fails if a release of the library loads the unused parts in another way.
+
+A daemon therefore needs neither coincurve nor fastecdsa, and `deploy/install.py` leaves them out.
 """
 
 from __future__ import annotations
@@ -10,10 +12,10 @@ from __future__ import annotations
 import importlib
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 DEFERRED: dict[str, tuple[str, ...]] = {
@@ -24,6 +26,9 @@ DEFERRED: dict[str, tuple[str, ...]] = {
     "Crypto.Signature.pkcs1_15": (),
     "dns.asyncresolver": (),  # only the public network needs this, RSA and cbor2
     "libp2p": (),
+    "libp2p.crypto.ecc": ("ECCPublicKey",),  # this and the next one need fastecdsa, and only secio uses them
+    "libp2p.crypto.key_exchange": ("create_ephemeral_key_pair",),
+    "libp2p.crypto.secp256k1": ("Secp256k1PrivateKey", "Secp256k1PublicKey"),  # needs coincurve
     "libp2p.discovery.mdns": (),
     "libp2p.discovery.mdns.mdns": ("MDNSDiscovery", "create_mdns_discovery"),
     "libp2p.kad_dht": (),
@@ -69,13 +74,26 @@ class _Loader(SourceFileLoader):
 
         def missing(name: str) -> Any:
             if name in DEFERRED[self.name]:
-                return _Resolver if name == "DNSResolver" else lambda *args, **kwargs: real(name)(*args, **kwargs)
+                return _stand_in(name, real)
             is_probe = name.startswith("__") and name not in ("__all__", "__version__")
             if is_probe or PathFinder.find_spec(name, names.get("__path__", [])):  # Python then imports this submodule
                 raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
             return real(name)
 
         names["__getattr__"] = missing
+
+
+def _stand_in(name: str, real: Callable[[str], Any]) -> Any:
+    """Return what the library gets for a name in `DEFERRED`. `real` runs the module, and returns the original."""
+    if name == "DNSResolver":
+        return _Resolver
+    if name == "Secp256k1PublicKey":
+        from peer.net.libp2p_fixes.secp256k1 import Secp256k1PublicKey  # here: it imports the library
+
+        return Secp256k1PublicKey
+    if name == "Secp256k1PrivateKey":
+        return SimpleNamespace(from_bytes=lambda data: real(name).from_bytes(data))
+    return lambda *args, **kwargs: real(name)(*args, **kwargs)
 
 
 class _Resolver:

@@ -10,6 +10,7 @@ and a reset ends both directions.
   `grant_stream` and `grant_connection` (RFC 9000 §4.2).
 - It lets the remote open 128 streams of each kind. We set the number, and allow no unidirectional streams.
 - Only a private attribute of its TLS context makes it request a client certificate.
+- It ends a handshake after 10 s. The endpoint has its own deadline, and counts such handshakes as faults.
 - It reports a remote's close only after the draining period. `end` reports it at once.
 - It sends an ACK in a separate packet after 1 ms, even if data is sent earlier. See `send_ack_along`.
 - Its send buffer is unbounded. `unacknowledged` lets the writer wait.
@@ -89,6 +90,7 @@ class Session(AioquicConnection):
         super()._initialize(peer_cid)
         self.tls._request_client_certificate = not self._is_client
         self.tls._signature_algorithms = list(SIGNATURES)
+        self._handshake_deadline = None
 
     # Private state of aioquic
 

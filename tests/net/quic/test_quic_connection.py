@@ -1,6 +1,7 @@
 """A QUIC connection over a network of our own: handshake, streams, windows, silence. Virtual time, no sockets."""
 
 import itertools
+from contextlib import suppress
 
 import pytest
 import trio
@@ -73,7 +74,12 @@ async def test_nobody_there_is_noticed(nursery, autojump_clock):
 
 async def test_a_rejected_handshake_ends_at_once_on_both_ends(nursery, autojump_clock):
     pair = Pair(nursery)
-    nursery.start_soon(pair.dial)
+
+    async def dial():
+        with suppress(SecurityUpgradeFailure):  # the server's close may overtake a part of its answer
+            await pair.dial()
+
+    nursery.start_soon(dial)
     await trio.sleep(1.5 * DELAY_S)  # the first packet has arrived
     pair.server.refuse(SecurityUpgradeFailure("too many handshakes"))
     with pytest.raises(SecurityUpgradeFailure, match="too many handshakes"):
@@ -82,6 +88,14 @@ async def test_a_rejected_handshake_ends_at_once_on_both_ends(nursery, autojump_
         await pair.client.event_closed.wait()
     assert pair.client_end.is_forgotten
     assert pair.server_end.is_forgotten
+
+
+async def test_a_stalled_handshake_is_left_to_the_deadline_of_the_endpoint(nursery, autojump_clock):
+    pair = Pair(nursery)
+    pair.server_end.loss = 1.0
+    nursery.start_soon(pair.dial)
+    await trio.sleep(Limits().handshake_s + 1)
+    assert not pair.server.is_closed
 
 
 # Streams

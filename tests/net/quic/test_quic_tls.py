@@ -7,7 +7,6 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from libp2p.crypto.secp256k1 import create_new_key_pair as create_secp256k1
 from libp2p.peer.id import ID
 from libp2p.security.tls.certificate import (
     LIBP2P_CERT_PREFIX,
@@ -20,6 +19,7 @@ from libp2p.security.tls.certificate import (
 from libp2p.transport.exceptions import SecurityUpgradeFailure
 
 from peer.net.libp2p_fixes.quic_tls import QuicIdentity, proved_peer
+from tests.net import secp256k1
 
 from .wire import key, peer_id
 
@@ -112,7 +112,7 @@ BAD = {
     "no identity": lambda: [without_extension()],
     "garbage for an identity": lambda: [with_garbage(1)],
     "much garbage for an identity": lambda: [with_garbage(1000)],
-    "secp256k1": lambda: [certificate(signer=create_secp256k1())],
+    "secp256k1": lambda: [certificate(signer=secp256k1.key_pair())],
 }
 
 
