@@ -19,14 +19,26 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextC
 
 from netsim.experiments.campaign import POLL_S, Result, Shard, Task, load_scenario, remove_parts, run_campaign, tasks_of
 from netsim.experiments.histories import metric_rows
-from netsim.experiments.report.curves import Pool, differing, flat, named, pools_of, shown_value, write_event_files
-from netsim.experiments.report.page import read_runs, write_report
+from netsim.experiments.report.curves import (
+    Estimate,
+    Pool,
+    differing,
+    flat,
+    named,
+    pools_of,
+    shown_value,
+    write_event_files,
+)
+from netsim.experiments.report.page import conclusion, read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import COLUMN, PAGE, Look, drawn_with, load_for_command, look_of, pdf, png, svg
 from netsim.experiments.run_folder import Run, remarks
 from netsim.experiments.workers import end_workers, environment, local_workers
 from netsim.virtual.native import why_none
+from peer.cli.status import has_desktop
+from peer.cli.status_view import plain_table, print_wide, ratio
+from peer.control.status import visible
 from peer.errors import ConfigError, MurmurationError, need
 from peer.imports import lasting_objects
 
@@ -81,19 +93,48 @@ def run_shown(
 
 
 def run_and_report(
-    tasks: Sequence[Task], out: Path, page: Path | None, *, workers: int, threads: int, dask: str
-) -> bool:
-    """Run the tasks of a command, and write their report to `page` if it is given. Return whether it was written."""
+    tasks: Sequence[Task], out: Path, page: Path | None, *, workers: int, threads: int, dask: str, opens: bool | None
+) -> None:
+    """Run the tasks of a command. If `page` is given, print their results and write their report there.
+
+    `opens` shows the report in a browser. None means that a terminal with a desktop does.
+    """
     need_packages(tasks, dask, report=page is not None)
     console = Console()
     results = run_shown(tasks, out, workers=workers, threads=threads, dask=dask, console=console)
     if page is None or not results:
-        return False
+        return
+    folders = [result.folder for result in results]
     with lasting_objects():  # matplotlib, and the figures
+        _print_results(read_runs(folders))
         load_for_command()
-        write_report([result.folder for result in results], page)
+        write_report(folders, page)
     print_line(console, f"Report: {page}")
-    return True
+    if console.is_terminal and has_desktop() if opens is None else opens:
+        click.launch(str(page))
+
+
+def _print_results(runs: Sequence[Run]) -> None:
+    """Print the end of each scenario, averaged over its seeds, and the conclusion."""
+    pools = pools_of(runs)
+    if len(pools) > 1:
+        figures_shown = ("accuracy", "worst peer", "online", "components")
+        rows = [
+            (
+                pool.label,
+                ratio(_known(pool.final("accuracy_mean"))),
+                ratio(_known(pool.final("accuracy_min"))),
+                f"{pool.final('num_alive').mean:.0f}",
+                f"{pool.final('num_components').mean:.0f}",
+            )
+            for pool in pools
+        ]
+        print_wide(plain_table(("at the end", *figures_shown), rows, right=figures_shown))
+    click.echo(visible(conclusion(pools)))
+
+
+def _known(estimate: Estimate) -> float | None:
+    return estimate.mean if estimate.num_runs else None
 
 
 def print_line(console: Console, line: str) -> None:
@@ -209,6 +250,7 @@ def common_options(command: Any) -> Any:
         click.option("--dask", default="", metavar="ADDRESS", help="Run on a Dask cluster; `local` starts one here."),
         click.option("--shard", default="1/1", metavar="I/N", help="Do only part I of N: for array jobs."),
         click.option("--report/--no-report", default=True, help="Write a report when all is done."),
+        click.option("--open/--no-open", "opens", default=None, help="Open the report; the default on a desktop."),
     ]
     for option in reversed(options):
         command = option(command)

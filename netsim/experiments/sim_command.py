@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from rich.console import Console
 
 from netsim.experiments.workers import command_imports
 from peer.errors import ConfigError
@@ -21,7 +20,6 @@ with command_imports():
 @click.option("--show", is_flag=True, help="Print the scenario file instead of running it.")
 @click.option("--seed", "seeds", multiple=True, type=click.IntRange(0, 2**53), help="Only this seed; may be repeated.")
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Override a setting of the scenario.")
-@click.option("--open/--no-open", "opens", default=None, help="Open the report; the default on a terminal.")
 @common_options
 def sim(
     scenario: str | None,
@@ -55,6 +53,4 @@ def sim(
     changed = {key: (value,) for key, value in map(parse_setting, settings)}
     tasks = tasks_of(read, changed, scenario, shard=parse_shard(shard))
     page = out / f"{file_name(read.name)}.html"
-    has_page = run_and_report(tasks, out, page if report else None, workers=workers, threads=threads, dask=dask)
-    if has_page and (Console().is_terminal if opens is None else opens):
-        click.launch(str(page))
+    run_and_report(tasks, out, page if report else None, workers=workers, threads=threads, dask=dask, opens=opens)

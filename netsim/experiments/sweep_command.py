@@ -42,6 +42,7 @@ def sweep(
     dask: str,
     shard: str,
     report: bool,
+    opens: bool | None,
 ) -> None:
     """Run SCENARIO with all combinations of the values given by --over, for each seed.
 
@@ -64,4 +65,4 @@ def sweep(
                 click.echo(f"{task.folder}  same   {twin}")
         return
     page = out / f"{file_name(read.name)}-sweep.html"
-    run_and_report(tasks, out, page if report else None, workers=workers, threads=threads, dask=dask)
+    run_and_report(tasks, out, page if report else None, workers=workers, threads=threads, dask=dask, opens=opens)

@@ -22,6 +22,7 @@ from netsim.experiments.report.measured import Measured
 from netsim.experiments.report.style import (
     FAINT,
     GREY,
+    GRID,
     INK,
     PAGE,
     PALETTE,
@@ -50,7 +51,8 @@ if TYPE_CHECKING:
 
 MOST_EDGES = 40_000
 DENSE_EDGES = 1_500
-COLOURS = "cividis"
+ON_PAPER = "cividis"  # also readable in grey
+ON_PAGE = ("#d9480f", "#e9b949", "#12998f")  # from low to high accuracy; readable on a light and on a dark page
 SIDE_IN = 4.4  # of a picture whose marks have their full size
 NUM_PICTURES = 4  # in a strip
 MOST_FRAMES, FRAMES_PER_S, FRAME_DPI = 60, 5, 110
@@ -70,13 +72,14 @@ class _Painter:
     """Draws scenes of one run with the same layout and colours, in pictures that are `side_in` wide."""
 
     def __init__(self, record: RunRecord, accuracies: Vector, side_in: float) -> None:
-        from matplotlib.colors import Normalize
+        from matplotlib.colors import LinearSegmentedColormap, Normalize
 
         self._points, self.how = layout(record, _edges([*record.edges_before, *record.edges_after]))
         self._is_bad = np.array([peer.is_byzantine for peer in record.peers])
         self._count, self._scale = len(record.peers), side_in / SIDE_IN
         known = 100 * accuracies[np.isfinite(accuracies)]
         self._norm = Normalize(min(known.min(), known.max() - 0.5), known.max()) if len(known) else None
+        self._colours = LinearSegmentedColormap.from_list("page", ON_PAGE) if look() == PAGE else ON_PAPER
         self._kinds: dict[str, tuple[dict[str, Any], int]] = {}
 
     def draw(self, axes: Axes, scene: Scene) -> int:
@@ -110,7 +113,7 @@ class _Painter:
         mark(~online, "offline", color=GREY, marker="x", linewidths=0.8 * line, zorder=1.5)
         mark(honest & ~is_known, "not measured", color="white", edgecolors=FAINT, linewidths=0.6 * line, zorder=2)
         if (known := honest & is_known).any():
-            colours: dict[str, Any] = {"c": 100 * scene.accuracy[known], "cmap": COLOURS, "norm": self._norm}
+            colours: dict[str, Any] = {"c": 100 * scene.accuracy[known], "cmap": self._colours, "norm": self._norm}
             x, y = self._points[known].T
             axes.scatter(x, y, s=size[known], edgecolors=FAINT, lw=0.3 * line, zorder=3, **colours)
         mark(online & self._is_bad, "Byzantine", color=PALETTE[1], marker="s", edgecolors=INK, lw=0.5 * line, zorder=4)
@@ -123,7 +126,7 @@ class _Painter:
         from matplotlib.transforms import ScaledTranslation
 
         if self._norm is not None:
-            colours, shrink = ScalarMappable(self._norm, COLOURS), min(0.7, 2.8 / look().width_in)
+            colours, shrink = ScalarMappable(self._norm, self._colours), min(0.7, 2.8 / look().width_in)
             bar = figure.colorbar(colours, ax=list(axes), location="bottom", shrink=shrink, aspect=34, pad=0.02)
             bar.set_label(name, fontsize=points(8.5), color=INK)
             bar.ax.tick_params(labelsize=points(8))
@@ -136,17 +139,18 @@ class _Painter:
         self._kinds = {}
 
 
-def graph_plots(record: RunRecord, final_accuracy_N: Vector, of: str = "") -> list[Plot]:
+def graph_plots(record: RunRecord, final_accuracy_N: Vector, of: str = "", scale: Vector | None = None) -> list[Plot]:
     """Plot the graph before and after, or once if it did not change. `of` is the first line of the titles.
 
-    Both plots have the same layout, and show each peer as it is at the end.
+    Both plots have the same layout, and show each peer as it is at the end. The colours span the accuracies in
+    `scale`, so that several runs can be compared. By default they span those of this run.
     """
     if not record.peers:
         return []
     before, after = _edges(record.edges_before), _edges(record.edges_after)
     is_online = np.isin(np.arange(len(record.peers)), record.alive_after)
     side_in = min(0.85 * look().width_in, points(SIDE_IN))
-    painter = _Painter(record, final_accuracy_N, side_in)
+    painter = _Painter(record, final_accuracy_N if scale is None else scale, side_in)
 
     def plot(name: str, title: str, edges: Edges, num_peers: int) -> Plot:
         title = f"{of}\n{title}".strip()
@@ -190,7 +194,7 @@ def graph_strip(measured: Measured, of: str = "") -> list[Plot]:
         axes.set(xticks=[], yticks=[])
         axes.xaxis.set_visible(False)
         axes.yaxis.set_visible(False)
-        axes.spines[:].set_color("#d8d8d8")
+        axes.spines[:].set_color(GRID)
     painter.explain(figure, grid, "accuracy, %")
     caption = f"The measurements before and after the largest changes, and the last one. {painter.how}"
     return [Plot("graph-strip", title, caption, figure, is_dense=num_marks > DENSE_EDGES)]

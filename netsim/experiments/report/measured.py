@@ -6,13 +6,14 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from netsim.experiments.histories import metric_rows
 from netsim.experiments.report.curves import Vector, column
 from netsim.experiments.report.style import Unit, time_unit
-from netsim.experiments.run_folder import Run
+from netsim.experiments.run_folder import EventRecord, Run
 
 
 class Measured:
@@ -47,6 +48,15 @@ class Measured:
 def time_label(runs: Sequence[Run], unit: Unit) -> str:
     """Return the name of an axis of time. The time of real daemons is not virtual."""
     return f"{'virtual ' * all(run.record.live is None for run in runs)}time, {unit.name}"
+
+
+def events_along(run: Run, field: str) -> list[EventRecord]:
+    """Return the events of a run for an axis of `field`. Their `at_s` is the value of that field at their time."""
+    events = run.record.events
+    if field == "at_s":
+        return list(events)
+    places = np.interp([event.at_s for event in events], column(run.totals, "at_s"), column(run.totals, field))
+    return [msgspec.structs.replace(event, at_s=float(at)) for event, at in zip(events, places, strict=True)]
 
 
 class Series(NamedTuple):

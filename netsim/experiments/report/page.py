@@ -6,6 +6,7 @@ Plots are embedded as data URIs, because the element ids of several inline SVGs 
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path
@@ -22,6 +23,7 @@ from netsim.experiments.report.curves import (
     time_to,
 )
 from netsim.experiments.report.factors import UNSET
+from netsim.experiments.report.page_colours import in_page_colours
 from netsim.experiments.report.plots import colours_of, pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import Plot, own_settings, png, svg
@@ -32,43 +34,53 @@ from peer.store.atomic import plain_reason
 from peer.version import VERSION
 
 STYLE = """
-:root { color-scheme: light; --paper: #fff; --ink: #222; --faint: #5c5c5c; --line: #e3e3df; --shade: #f5f5f3; }
+:root { --paper: #eef2f4; --sheet: #fbfcfd; --ink: #16232e; --soft: #566775; --line: #d3dce2; --all: #0a716d; }
 @media screen and (prefers-color-scheme: dark) {
-  :root { color-scheme: dark; --paper: #141414; --ink: #e4e4e4; --faint: #a6a6a6; --line: #383838; --shade: #1f1f1f; }
-  figure img, .key { filter: invert(.92) hue-rotate(180deg); } /* white becomes --paper, and hues stay */
+  :root { --paper: #0f171e; --sheet: #16212a; --ink: #e6edf2; --soft: #9db0bf; --line: #2a3946; --all: #55c7ba; }
 }
 * { box-sizing: border-box; }
-body { margin: 0 auto; padding: 1.2rem clamp(.8rem, 3vw, 2.5rem) 3rem; max-width: 84rem; background: var(--paper);
-  color: var(--ink); font: 16px/1.5 system-ui, -apple-system, "Segoe UI", Roboto, "DejaVu Sans", sans-serif; }
-h1 { font-size: 1.7rem; line-height: 1.2; margin: 0 0 .3rem; overflow-wrap: anywhere; }
-h2 { font-size: 1.2rem; margin: 2.2rem 0 .7rem; padding-bottom: .2rem; border-bottom: 1px solid var(--line); }
-p { margin: .3rem 0 .8rem; max-width: 46rem; }
-.conclusion { font-size: 1.15rem; font-weight: 600; }
-.faint, figcaption, th { color: var(--faint); }
-pre { background: var(--shade); border: 1px solid var(--line); border-radius: 4px; padding: .6rem .8rem;
-  font: .82rem/1.45 ui-monospace, "DejaVu Sans Mono", monospace; white-space: pre-wrap; overflow-wrap: anywhere;
-  overflow-x: auto; }
-.tiles { display: grid; grid-template-columns: repeat(auto-fit, minmax(9.5rem, 1fr)); gap: .7rem; margin: 1rem 0; }
-.tile { border: 1px solid var(--line); border-radius: 4px; padding: .5rem .8rem; }
-.tile b { display: block; font-size: 1.35rem; font-weight: 600; line-height: 1.3; }
-.tile span { font-size: .82rem; color: var(--faint); }
-.plots { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 27rem), 1fr)); gap: 1.4rem 1.6rem; }
+html { color-scheme: light dark; }
+body { margin: 0 auto; padding: 20px clamp(12px, 3vw, 28px) 36px; max-width: 1400px; background: var(--paper);
+  color: var(--ink); font: 15px/1.5 system-ui, -apple-system, "Segoe UI", Roboto, "Liberation Sans", Arial, sans-serif;
+  font-variant-numeric: tabular-nums; }
+h1 { font-size: 16px; margin: 0; overflow-wrap: anywhere; }
+h2 { font-size: 20px; font-weight: 650; margin: 36px 0 12px; }
+p { margin: 8px 0 16px; max-width: 90ch; color: var(--soft); }
+.conclusion { margin-top: 20px; max-width: 62ch; color: var(--ink); font-size: clamp(20px, 2.4vw, 30px);
+  line-height: 1.2; font-weight: 700; letter-spacing: -.015em; text-wrap: balance; overflow-wrap: anywhere; }
+.conclusion em { color: var(--all); font-style: normal; white-space: nowrap; }
+figure, pre, .tile, .wide { background: var(--sheet); border-radius: 14px; padding: 16px 20px; }
+pre, code { font: 13px/1.6 ui-monospace, "SF Mono", Menlo, Consolas, "DejaVu Sans Mono", monospace; }
+pre { white-space: pre-wrap; overflow-wrap: anywhere; }
+.tiles { display: grid; grid-template-columns: repeat(auto-fit, minmax(150px, 1fr)); gap: 16px; margin: 16px 0; }
+.tile b { display: block; color: var(--all); font-size: 26px; line-height: 1.25; letter-spacing: -.01em; }
+.tile span { display: block; }
+.tile span, figcaption, footer { color: var(--soft); font-size: 13px; line-height: 1.4; }
+.plots { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 460px), 1fr)); gap: 16px; }
+.plots.lead { display: flex; flex-wrap: wrap; }
+.lead figure { flex: 2 1 280px; }
+.lead figure:first-child { flex: 3 1 420px; }
 figure { margin: 0; break-inside: avoid; }
-figure img { width: 100%; height: auto; display: block; }
-figcaption { font-size: .82rem; line-height: 1.4; margin-top: .2rem; }
+figure img { width: 100%; height: auto; max-height: 560px; object-fit: contain; display: block; margin-bottom: 6px; }
 .wide { overflow-x: auto; }
-table { border-collapse: collapse; font-size: .87rem; font-variant-numeric: tabular-nums; }
-th { text-align: left; font-weight: 500; vertical-align: bottom; }
-th, td { padding: .25rem .8rem .25rem 0; border-bottom: 1px solid var(--line); vertical-align: top; }
+table { border-collapse: collapse; width: 100%; font-size: 14px; }
+th { color: var(--soft); text-align: left; font-weight: 400; vertical-align: bottom; }
+th, td { padding: 6px 14px 6px 0; vertical-align: top; }
+thead + tbody td, tr + tr td { border-top: 1px solid var(--line); }
 td.n, th.n { text-align: right; }
 td.n, td.k { white-space: nowrap; }
-.key { display: inline-block; width: .8em; height: .8em; border-radius: 2px; margin-right: .45em; }
-.facts td:first-child { color: var(--faint); white-space: nowrap; }
-.facts td:last-child { overflow-wrap: anywhere; }
-footer { margin-top: 3rem; font-size: .82rem; color: var(--faint); }
+.key { display: inline-block; width: .8em; height: .8em; border-radius: 3px; margin-right: .5em;
+  outline: 1px solid var(--soft); }
+.facts td:first-child { color: var(--soft); white-space: nowrap; }
+.facts td:last-child { overflow-wrap: anywhere; width: 100%; }
+summary { cursor: pointer; color: var(--soft); }
+footer { margin-top: 36px; }
 @media print { body { padding: 0; font-size: 11pt; max-width: none; } .plots { grid-template-columns: 1fr 1fr; }
   h2 { break-after: avoid; } .wide { overflow: visible; } }
 """
+"""The look of a device's page, `peer/control/page.html`."""
+
+MOST_LEADING_GRAPHS = 2
 
 
 def _document(title: str, body: str) -> str:
@@ -85,8 +97,19 @@ def figures(plots: Iterable[Plot]) -> str:
     return f'<div class="plots">{"".join(map(_figure, plots))}</div>'
 
 
+def _opening_and_rest(plots: Sequence[Plot]) -> tuple[str, list[str]]:
+    """Return the figures that open the page: the first plot and the final graphs. Return the sections with the rest."""
+    curves = [plot for plot in plots if not plot.name.startswith("graph")]
+    graphs = [plot for plot in plots if plot.name.startswith("graph")]
+    final = [plot for plot in graphs if not plot.name.startswith(("graph-before", "graph-strip"))]
+    leading = curves[:1] + (final if len(final) <= MOST_LEADING_GRAPHS else [])
+    sections = {"Curves": curves[1:], "Graphs": [plot for plot in graphs if plot not in leading]}
+    rest = [f"<h2>{heading}</h2>\n{figures(shown)}" for heading, shown in sections.items() if shown]
+    return f'<div class="plots lead">{"".join(map(_figure, leading))}</div>', rest
+
+
 def _figure(plot: Plot) -> str:
-    kind, content = ("png", png(plot.figure)) if plot.is_dense else ("svg+xml", svg(plot.figure))
+    kind, content = ("png", png(plot.figure)) if plot.is_dense else ("svg+xml", in_page_colours(svg(plot.figure)))
     source = f"data:image/{kind};base64,{base64.b64encode(content).decode('ascii')}"
     return (
         f'<figure id="{escape(plot.name)}"><img alt="{escape(plot.title)}" src="{source}">'
@@ -102,7 +125,7 @@ def tiles(entries: Iterable[tuple[str, str]]) -> str:
 
 def _facts_table(facts: Iterable[tuple[str, str]]) -> str:
     rows = (f"<tr><td>{escape(name)}</td><td>{escape(value)}</td></tr>" for name, value in facts)
-    return f'<table class="facts">{"".join(rows)}</table>'
+    return f'<div class="wide"><table class="facts">{"".join(rows)}</table></div>'
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]], numeric: Sequence[int] = ()) -> str:
@@ -196,25 +219,23 @@ def run_folders(folders: Sequence[Path]) -> list[Path]:
 def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
     record = run.record
     plots = run_plots(run)
+    opening, rest = _opening_and_rest(plots)
     title = f"{record.name}, seed {record.seed}"
     body = [
         f"<h1>{escape(record.name)}</h1>",
         _conclusion([Pool(record.name, [run], {})]),
         paragraph(record.scenario.get("about")),
+        opening,
         tiles(_glance(run)),
-        _facts_table(_facts(run)),
-        "<h2>To repeat this run</h2>",
-        _preformatted(record.command or "(not recorded)"),
         "<h2>Events</h2>",
         _events(run),
-        "<h2>Curves</h2>",
-        figures(plot for plot in plots if not plot.name.startswith("graph")),
-        "<h2>The graph</h2>",
-        figures(plot for plot in plots if plot.name.startswith("graph")),
+        *rest,
         *_counters(run),
         "<h2>The scenario</h2>",
-        '<p class="faint">With all defaults filled in.</p>',
-        _preformatted(as_toml(record.scenario)),
+        _scenario(run),
+        "<h2>To repeat this run</h2>",
+        _preformatted(record.command or "(not recorded)"),
+        _facts_table(_facts(run)),
     ]
     return title, "\n".join(body), plots
 
@@ -226,36 +247,43 @@ def _of_many(
     names = list(dict.fromkeys(run.record.name for run in runs))
     title = f"{', '.join(names[:4])}{', …' if len(names) > 4 else ''}: {len(runs)} runs"
     plots = pool_plots(pools)
-    what = f"the same {group_by}" if group_by else "one scenario under different seeds"
+    opening, rest = _opening_and_rest(plots)
     body = [
         f"<h1>{escape(title)}</h1>",
         _conclusion(pools),
         paragraph(runs[0].record.scenario.get("about")) if len(names) == 1 else "",
-        f"<p>Runs of {escape(what)} are one row and one curve: the mean, ± half the width of its 95 % confidence "
-        "interval over the runs (Student's t). A run that has ended counts with its last value.</p>",
+        opening,
         "<h2>Results</h2>",
+        paragraph(_how_pooled(group_by)) if len(runs) > len(pools) else "",
         _outcomes(pools),
         *_same(pools),
         *_what_differs(pools),
-        "<h2>Curves</h2>",
-        figures(plot for plot in plots if not plot.name.startswith("graph")),
     ]
-    graphs = [plot for plot in plots if plot.name.startswith("graph")]
-    if graphs:
-        body += ["<h2>The graphs</h2>", figures(graphs)]
-    if len(pools) == 1:
-        body += [f"<h2>Events (seed {runs[0].record.seed})</h2>", _events(runs[0])]
+    first = pools[0].runs[0]
+    if first.record.events:
+        body += [f"<h2>Events ({escape(pools[0].label)}, seed {first.record.seed})</h2>", _events(first)]
+    body += rest
+    body += ["<h2>The scenario</h2>" if len(pools) == 1 else "<h2>The first scenario</h2>", _scenario(first)]
     body += ["<h2>The runs</h2>", _runs(pools)]
-    body += ["<h2>The scenario</h2>"] if len(pools) == 1 else ["<h2>The first scenario</h2>"]
-    body += [
-        '<p class="faint">With all defaults filled in.</p>',
-        _preformatted(as_toml(pools[0].runs[0].record.scenario)),
-    ]
     return title, "\n".join(body), plots
 
 
+def _how_pooled(group_by: str) -> str:
+    what = f"the same {group_by}" if group_by else "one scenario under different seeds"
+    return (
+        f"Runs of {what} are one row and one curve: the mean, ± half the width of its 95 % confidence "
+        "interval over the runs (Student's t). A run that has ended counts with its last value."
+    )
+
+
+def _scenario(run: Run) -> str:
+    text = _preformatted(as_toml(run.record.scenario))
+    return f"<details><summary>All settings, with their defaults</summary>{text}</details>"
+
+
 def _conclusion(pools: Sequence[Pool]) -> str:
-    return f'<p class="conclusion">{escape(conclusion(pools))}</p>'
+    sentence = re.sub(r"[\d.]+ %", r"<em>\g<0></em>", escape(conclusion(pools)))
+    return f'<p class="conclusion">{sentence}</p>'
 
 
 def conclusion(pools: Sequence[Pool]) -> str:
@@ -318,7 +346,6 @@ def _facts(run: Run) -> list[tuple[str, str]]:
     facts = [
         ("seed", str(record.seed)),
         ("settings that give this run", "; ".join(run.same)),
-        ("scenario hash", record.scenario_hash),
         ("ended by", f"{record.outcome.reason}, at {seconds(record.outcome.at_s)}"),
         (
             "accuracy at the end",
@@ -347,19 +374,20 @@ def _facts(run: Run) -> list[tuple[str, str]]:
             f"{seconds(timing.wall_s)}, {timing.events_per_s:,.0f} events/s, {bytes_(timing.peak_rss_bytes)} of memory"
         )
         facts.append(("computed in", f"{cost}, on {timing.machine}"))
+    facts.append(("scenario hash", record.scenario_hash))
     return [(name, value) for name, value in facts if value]
 
 
 def _events(run: Run) -> str:
     events = run.record.events
     if not events:
-        return '<p class="faint">No event was on the timeline.</p>'
+        return "<p>No event was on the timeline.</p>"
     rows = [
         (escape(seconds(event.at_s)), escape(event.name), escape(event.text), str(len(event.peers) or ""))
         for event in events[:MOST_EVENTS]
     ]
     more = len(events) - len(rows)
-    rest = f'<p class="faint">And {more} more, which are in {RECORD}.</p>' if more > 0 else ""
+    rest = f"<p>And {more} more, which are in {RECORD}.</p>" if more > 0 else ""
     return table(("at", "event", "what", "peers"), rows, numeric=(0, 3)) + rest
 
 
@@ -373,6 +401,7 @@ def _counters(run: Run) -> list[str]:
 
 def _outcomes(pools: Sequence[Pool]) -> str:
     levels = thresholds([pool.final("accuracy_mean").mean for pool in pools])
+    count = "{:.1f}" if any(len(pool.runs) > 1 for pool in pools) else "{:.0f}"
     head = [
         "", "runs", "accuracy, %", "worst peer, %", "mean of models, %",
         *(f"{100 * level:.0f} % after" for level in levels), "sent", "online at the end", "components",
@@ -386,8 +415,8 @@ def _outcomes(pools: Sequence[Pool]) -> str:
             _estimate(pool.final("accuracy_merged"), 100, "{:.1f}"),
             *(_duration(pool.time_to(level), len(pool.runs)) for level in levels),
             _in_units(pool.final("bytes_sent"), _BYTES),
-            _estimate(pool.final("num_alive"), 1, "{:.1f}"),
-            _estimate(pool.final("num_components"), 1, "{:.1f}"),
+            _estimate(pool.final("num_alive"), 1, count),
+            _estimate(pool.final("num_components"), 1, count),
         ]
         for colour, pool in zip(colours_of(pools), pools, strict=True)
     ]
@@ -422,16 +451,16 @@ def _runs(pools: Sequence[Pool]) -> str:
         [
             escape(run.record.name),
             str(run.record.seed),
-            f"<code>{escape(run.record.scenario_hash[:12])}</code>",
             escape(ratio(run.totals[-1].accuracy_mean)),
             escape(seconds(run.record.outcome.at_s)),
             escape(run.record.outcome.reason),
             f"<code>{escape(run.record.command)}</code>",
+            f"<code>{escape(run.record.scenario_hash[:12])}</code>",
         ]
         for pool in pools
         for run in pool.runs
     ]
-    return table(("scenario", "seed", "hash", "accuracy", "ended at", "by", "to repeat it"), rows, numeric=(1, 3, 4))
+    return table(("scenario", "seed", "accuracy", "ended at", "by", "to repeat it", "hash"), rows, numeric=(1, 2, 3))
 
 
 def _estimate(estimate: Estimate, factor: float, form: str) -> str:

@@ -21,12 +21,13 @@ from netsim.experiments.report.curves import (
     straight,
 )
 from netsim.experiments.report.graph_plots import graph_plots, graph_strip
-from netsim.experiments.report.measured import Measured, Series, metric_series, time_label
+from netsim.experiments.report.measured import Measured, Series, events_along, metric_series, time_label
 from netsim.experiments.report.run_plots import VIOLINS, violin
 from netsim.experiments.report.style import (
     ACCURACY,
     DASHES,
     INK,
+    MOST_MARKED,
     PALETTE,
     Plot,
     Unit,
@@ -50,10 +51,11 @@ from netsim.experiments.report.style import (
     time_unit,
     wrapped,
 )
-from netsim.experiments.run_folder import Run
+from netsim.experiments.run_folder import EventRecord, Run
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.lines import Line2D
 
 
 COUNTS = ("num_alive", "largest_component")
@@ -61,6 +63,7 @@ MOST_GRAPHS = 4
 CURVES_WITH_BANDS = 8  # in one panel
 PANEL_LETTERS = 18  # the least width of a panel
 LINE_LETTERS = 76  # the width of a figure on the page
+SAME_PLACE = 0.015  # events of two curves within this share of the axis get one line
 PLAIN = Unit("", 1.0)
 PERCENT = Unit("%", 0.01)
 
@@ -184,7 +187,7 @@ def _curves(
 ) -> Plot | None:
     """Draw `values` over `x` for every pool."""
     is_logarithmic, is_count = y.field == "consensus", y.field in COUNTS
-    panels, means = _Panels(pools, title), []
+    panels, means, curves = _Panels(pools, title), [], []
     has_bands = len(panels.curves) <= CURVES_WITH_BANDS
     for pool, axes, place, colour in panels:
         xs, ys = [column(run.totals, x.field) for run in pool.runs], [values(run) / y.unit.size for run in pool.runs]
@@ -200,9 +203,9 @@ def _curves(
         means.append(mean)
         drawn: dict[str, Any] = {"color": colour, "drawstyle": "steps-post" if is_count else "default"}
         dashes = DASHES[place % len(DASHES)]
-        panels.name(
-            place, *axes.plot(grid / x.unit.size, mean, linewidth=line_width(1.6), ls=dashes, zorder=3 + place, **drawn)
-        )
+        (line,) = axes.plot(grid / x.unit.size, mean, linewidth=line_width(1.6), ls=dashes, zorder=3 + place, **drawn)
+        panels.name(place, line)
+        curves.append(_Curve(line, events_along(pool.runs[0], x.field)))
         if has_bands:
             step: Literal["post"] | None = "post" if is_count else None
             axes.fill_between(grid / x.unit.size, low, high, color=colour, alpha=0.22, linewidth=0, step=step)
@@ -224,9 +227,7 @@ def _curves(
         first.locator_params(axis="x", integer=True)
     panels.finish(x.label, y.label)
     caption = _caption(pools, "Geometric mean" if is_logarithmic else "Mean", has_bands=has_bands)
-    if x.field == "at_s":
-        caption += _events(pools, panels, x.unit)
-    return Plot(name, title, caption, panels.figure)
+    return Plot(name, title, caption + _events(panels, curves, x.unit), panels.figure)
 
 
 def _caption(pools: Sequence[Pool], mean: str, *, has_bands: bool) -> str:
@@ -238,15 +239,37 @@ def _caption(pools: Sequence[Pool], mean: str, *, has_bands: bool) -> str:
     return f"{mean} over {runs} runs{band}."
 
 
-def _events(pools: Sequence[Pool], panels: _Panels, unit: Unit) -> str:
-    """Mark the events in each panel whose pools have the same ones. Return a sentence that names them, if needed."""
-    named: dict[str, None] = {}
-    for number, axes in enumerate(panels.axes):
-        events = [pool.runs[0].record.events for pool in pools if pool.rank[1] == number]
-        if len({tuple((event.at_s, event.name) for event in each) for each in events}) == 1:
-            mark_events([axes], events[0], unit, has_names=len(panels.axes) == 1)
-            named |= dict.fromkeys(event.name for event in events[0])
-    return f" Marked events: {', '.join(named)}." if named and len(panels.axes) > 1 else ""
+class _Curve(NamedTuple):
+    """A pool's line in a plot, and the events of its first run at their places on the x axis."""
+
+    line: Line2D
+    events: Sequence[EventRecord]
+
+
+def _events(panels: _Panels, curves: Sequence[_Curve], unit: Unit) -> str:
+    """Mark events by lines where all curves of a panel share them, otherwise by rings. Return a sentence on them."""
+    lined: dict[str, None] = {}
+    ringed: dict[str, None] = {}
+    for axes in panels.axes:
+        here = [curve for curve in curves if curve.line.axes is axes]
+        near = SAME_PLACE * np.ptp(axes.get_xlim()) * unit.size
+        if here and all(_are_same(here[0].events, curve.events, near) for curve in here):
+            mark_events([axes], here[0].events, unit, has_names=len(panels.axes) == 1)
+            lined |= dict.fromkeys(event.name for event in here[0].events)
+            continue
+        for line, events in here:
+            if len(events) <= MOST_MARKED:
+                xs = [event.at_s / unit.size for event in events]
+                ys = np.interp(xs, *np.asarray(line.get_xydata()).T)
+                axes.scatter(xs, ys, s=points(5) ** 2, facecolors="white", edgecolors=line.get_color(), zorder=20)
+                ringed |= dict.fromkeys(event.name for event in events)
+    lines = f" Marked events: {', '.join(lined)}." if lined and len(panels.axes) > 1 else ""
+    return lines + (f" Rings: {', '.join(ringed)}." if ringed else "")
+
+
+def _are_same(one: Sequence[EventRecord], other: Sequence[EventRecord], near: float) -> bool:
+    pairs = zip(one, other, strict=False)
+    return len(one) == len(other) and all(a.name == b.name and abs(a.at_s - b.at_s) <= near for a, b in pairs)
 
 
 def _side_by_side(pools: Sequence[Pool], title: str, draw: Callable[[Pool, Axes, float, str, bool], None]) -> Any:
@@ -321,10 +344,10 @@ def _final_peers(pools: Sequence[Pool], name: str) -> Plot | None:
 
 
 def _graphs(pools: Sequence[Pool]) -> list[Plot]:
-    plots = []
-    for place, pool in enumerate(pools, 1):
-        run = pool.runs[0]
-        measured, of = Measured(run), f"{pool.label}, seed {run.record.seed}"
-        for plot in (*graph_plots(run.record, measured.final_accuracy(), of), *graph_strip(measured, of)):
+    plots, firsts = [], [Measured(pool.runs[0]) for pool in pools]
+    scale = np.concatenate([measured.final_accuracy() for measured in firsts])
+    for place, (pool, measured) in enumerate(zip(pools, firsts, strict=True), 1):
+        of = f"{pool.label}, seed {measured.record.seed}"
+        for plot in (*graph_plots(measured.record, measured.final_accuracy(), of, scale), *graph_strip(measured, of)):
             plots.append(plot._replace(name=f"{plot.name}-{place}" if len(pools) > 1 else plot.name))
     return plots

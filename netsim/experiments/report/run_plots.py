@@ -9,7 +9,7 @@ import numpy as np
 
 from netsim.experiments.report.curves import Bands, Vector, bands_over_peers
 from netsim.experiments.report.graph_plots import graph_plots, graph_strip
-from netsim.experiments.report.measured import Measured, Series, metric_series
+from netsim.experiments.report.measured import Measured, Series, events_along, metric_series
 from netsim.experiments.report.style import (
     ACCURACY,
     DASHES,
@@ -178,6 +178,7 @@ def _accuracy_over_bytes(measured: Measured) -> Plot | None:
     labels(axes, f"sent by all peers together, {unit.name}", ACCURACY)
     percent_axis(axes)
     legend(figure, axes)
+    mark_events([axes], events_along(measured.run, "bytes_sent"), unit)
     return Plot("accuracy-bytes", title, "Every byte counts that a peer handed to the network, lost ones too.", figure)
 
 

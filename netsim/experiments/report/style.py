@@ -205,7 +205,7 @@ PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#0
 
 ACCURACY = "accuracy on the test set, %"
 DASHES = ("-", "--", "-.", ":")
-INK, FAINT, GREY = "#222222", "#6b6b6b", "#8f8f8f"
+INK, FAINT, GREY, GRID = "#222222", "#6b6b6b", "#8f8f8f", "#e4e4e4"
 HEIGHT_IN = 3.2
 DOTS_PER_INCH, VECTOR_DOTS_PER_INCH = 150, 72
 MOST_MARKED = 14  # distinct events that still get a line and a label each; more are marks along the upper edge
@@ -272,7 +272,7 @@ def dress(axes: Axes) -> None:
     axes.spines[["top", "right"]].set_visible(False)
     axes.spines[["left", "bottom"]].set_color(FAINT)
     axes.tick_params(labelsize=points(8.5), colors=INK)
-    axes.grid(color="#e4e4e4", linewidth=0.7)
+    axes.grid(color=GRID, linewidth=0.7)
     axes.set_axisbelow(True)
 
 

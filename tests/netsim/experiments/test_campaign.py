@@ -289,6 +289,7 @@ def test_sim_demo_at_a_smaller_size(out, capsys, inline):
     assert [event.name for event in record.events] == ["hub-loss"]
     assert len(record.alive_after) == 11
     assert (out / "demo.html").stat().st_size > 10_000
+    assert "with 11 of 12 peers online" in capsys.readouterr().out
 
 
 def test_a_full_disk_is_one_line_and_leaves_nothing(scenario, out, capsys, monkeypatch, inline):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import html.parser
 import math
 import os
@@ -24,6 +25,7 @@ from netsim.experiments.report.graph_layout import by_degree, by_forces, layout
 from netsim.experiments.report.graph_plots import graph_plots
 from netsim.experiments.report.measured import Measured
 from netsim.experiments.report.page import conclusion, run_folders, write_report
+from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import (
     bytes_unit,
     mark_events,
@@ -134,6 +136,35 @@ def test_every_colour_of_the_page_has_a_dark_variant() -> None:
     light, dark = (set(re.findall(r"(--\w+):", root)) for root in re.findall(r":root \{.*", page_module.STYLE))
     assert light == dark == set(re.findall(r"var\((--\w+)\)", page_module.STYLE))
     assert "#" not in re.sub(r":root \{.*", "", page_module.STYLE)
+
+
+def test_the_page_opens_with_the_plot_and_the_graph_and_ends_with_the_hash(
+    page_of_one: Page, root: Path, folder: Path
+) -> None:
+    assert re.findall(r'<figure id="([\w-]+)"', (root / "one.html").read_text())[:2] == ["accuracy-time", "graph-after"]
+    assert re.search(rf"{read_run(folder).record.scenario_hash}\s*Written by", page_of_one.text)
+
+
+def test_the_plots_have_the_colours_of_the_page_on_both_screens(page_of_one: Page) -> None:
+    plot = base64.b64decode(page_of_one.loaded[0].partition(",")[2]).decode()
+    light, dark = (set(re.findall(r"(--\w+):", line)) for line in re.findall(r"svg \{.*", plot))
+    assert light == dark == set(re.findall(r"var\((--\w+)\)", plot))
+    assert not re.search("#ffffff|#222222|#000000", plot)
+
+
+@pytest.mark.parametrize(
+    ("name", "later_s", "caption"), [("accuracy-rounds", 0.0, ""), ("accuracy-time", 0.3, "Rings: hub-loss.")]
+)
+def test_events_are_marked_on_every_axis_and_on_each_curve_if_they_differ(
+    folder: Path, name: str, later_s: float, caption: str
+) -> None:
+    run = read_run(folder)
+    (event,) = run.record.events
+    moved = msgspec.structs.replace(event, at_s=event.at_s + later_s * run.totals[-1].at_s)
+    other = msgspec.structs.replace(run, record=msgspec.structs.replace(run.record, events=[moved]))
+    (plot,) = pool_plots([Pool("a", [run], {}), Pool("b", [other], {})], only=name)
+    assert plot.caption.endswith(caption)
+    assert [text.get_text() for text in plot.figure.axes[0].texts] == ([] if caption else ["hub-loss"])
 
 
 def test_every_plot_is_on_the_page_and_a_file(page_of_one: Page, root: Path) -> None:
