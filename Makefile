@@ -55,8 +55,8 @@ kubo: setup      ## Install kubo from conda-forge, for the tests of the public n
 demo: $(VENV)/.demo ## Eight real daemons on this machine learn digits together (options: DEMO="--kill-one --method monna")
 	$(BIN)/murmuration demo $(DEMO)
 
-sim: $(VENV)/.demo ## A hundred peers in virtual time lose their hubs; a report at the end (options: SIM="--seed 2")
-	$(BIN)/murmuration sim demo $(SIM)
+sim: $(VENV)/.demo ## A hundred simulated peers lose their hubs, with and without repair (options: SIM="--seed 2")
+	$(BIN)/murmuration sweep demo --over 'topology.upkeep=["repair", "static"]' $(SIM)
 
 test: setup      ## Lint, types and the short tests, with one real swarm; needs no root
 	@$(BUDGET) 'make test' 480 $(MAKE) --no-print-directory lint types unit
