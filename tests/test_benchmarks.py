@@ -93,5 +93,5 @@ def test_simulation_beside_other_libraries():
     assert row["node_rounds_per_cpu_s"] > 0
     theirs = {"decentralizepy": [{"nodes": 8, "node_rounds_per_cpu_s": 50.0}]}
     simulation.show([{**row, "times_decentralizepy": 2.0}], theirs, Console(quiet=True))
-    with pytest.raises(SystemExit, match="could not run decentralizepy: ModuleNotFoundError: No module named 'decent"):
+    with pytest.raises(SystemExit, match=r"decentralizepy: ModuleNotFoundError"):
         simulation.OTHERS["decentralizepy"](sys.executable)

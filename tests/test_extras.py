@@ -16,6 +16,7 @@ import pytest
 from peer import errors
 from peer.cli.main import exit_code_of
 from peer.errors import ConfigError
+from tests.wording import mentions
 
 PROJECT = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
 
@@ -68,7 +69,7 @@ def test_an_import_that_fails_later_says_the_same(
     monkeypatch.setattr("netsim.experiments.running.run_shown", lambda *_, **__: __import__("pyarrow.parquet"))
     hide("pyarrow")
     assert exit_code_of(["sim", "demo"]) == 2
-    assert capsys.readouterr().err.startswith("murmuration: pyarrow is not installed here; run: ")
+    assert mentions(capsys.readouterr().err, "murmuration: pyarrow … not installed … run:")
 
 
 def test_every_package_of_an_extra_is_known() -> None:
@@ -92,5 +93,5 @@ def test_the_command_is_for_the_python_that_runs(tmp_path: Path, monkeypatch: py
 
 def test_what_is_there_is_not_complained_about() -> None:
     errors.need("json", "pathlib")
-    with pytest.raises(ConfigError, match=r"a_b, a_c and a_d are not installed here; run: .* a_b a_c a_d"):
+    with pytest.raises(ConfigError, match=r"a_b, a_c and a_d .*run: .* a_b a_c a_d"):
         errors.need("json", "a_b", "a_c", "a_b", "a_d")

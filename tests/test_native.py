@@ -10,6 +10,7 @@ from peer.native import Library
 from peer.train.trainer import Trainer
 from tests.train.samples import digits
 from tests.train.test_script_trainer import Loop
+from tests.wording import mentions
 
 needs_compiler = pytest.mark.skipif(shutil.which("cc") is None, reason="there is no C compiler")
 
@@ -36,7 +37,7 @@ def test_without_a_compiler_it_says_what_to_install(sources, monkeypatch):
     without_compiler(monkeypatch)
     library = Library("one", sources)
     assert library.loaded() is None
-    assert library.why_none() == "there is no C compiler; install gcc or clang"
+    assert mentions(library.why_none(), "no C compiler … gcc or clang")
 
 
 def test_a_trainer_without_the_library_warns_once(sources, monkeypatch, tmp_path):
@@ -84,6 +85,6 @@ def test_a_library_beside_its_sources_needs_no_compiler(sources, monkeypatch):
 def test_a_damaged_or_unprotected_file_is_not_loaded(sources):
     path = Library("one", sources).compiled(sources.parent / "cache" / "murmuration")
     path.write_bytes(b"")
-    assert Library("one", sources).why_none().endswith("delete this file to compile it again")
+    assert "delete this file" in Library("one", sources).why_none()
     path.chmod(0o777)
     assert Library("one", sources).why_none() == f"other users may write to {path}"

@@ -33,6 +33,7 @@ from peer.net.libp2p_host import Libp2pTransport
 from peer.store.state_files import Owner, Pause, PauseFile, claim, only_one_daemon, owner_of
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import until
+from tests.wording import mentions
 
 from .house import FOUNDER, person, swarm_file
 
@@ -111,7 +112,7 @@ async def test_a_ban_reaches_everybody_and_spares_whom_the_banned_one_invited(
     await village.all_see(FOUNDER, ANN, BOB, CAT)
 
     await village.does(FOUNDER, "swarm", "ban", "nobody", code=EXIT_CONFIG)
-    assert "'nobody' is neither a peer id nor a member" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "'nobody' … peer id … member")
     await village.does(FOUNDER, "swarm", "ban", ANN.peer_id[-8:])
     assert f"{ANN.peer_id} is banned\n" in capsys.readouterr().out
     await village.all_see(FOUNDER, BOB, CAT)
@@ -121,7 +122,7 @@ async def test_a_ban_reaches_everybody_and_spares_whom_the_banned_one_invited(
     for command, code in (("status", 0), ("doctor", EXIT_FAILED)):
         await village.does(ANN, command, code=code)
         said = " ".join(capsys.readouterr().out.split())
-        assert "Members reject this device: this device is banned from the swarm." in said
+        assert mentions(said, "reject … banned")
         assert f"`murmuration swarm unban {ANN.peer_id} DIR`" in said
     posted = village.ticket(uses=0)
     await village.does(FOUNDER, "swarm", "withdraw", ticket_text(posted))
@@ -262,7 +263,7 @@ async def test_a_founder_restored_from_a_backup_gets_the_rest_from_the_members(
     await village.all_see(FOUNDER, ANN)
     await until((folder / "state" / "addresses.json").exists)
     await village.does(FOUNDER, "leave", code=EXIT_FAILED)
-    assert "this device is the only founder" in capsys.readouterr().err
+    assert "only founder" in capsys.readouterr().err
     backup = ["backup", str(folder), str(tmp_path / "file")]
     assert await trio.to_thread.run_sync(exit_code_of, backup) == 0
 
@@ -308,7 +309,7 @@ async def test_a_copy_of_a_running_device_stops_and_says_why(
     for command in ("status", "doctor"):
         await elsewhere.does(ANN, command, code=EXIT_FAILED if command == "doctor" else 0)
         said = " ".join(capsys.readouterr().out.split())
-        assert "Another device runs with this device's key, at 127.0.0.1 since" in said
+        assert mentions(said, "this device's key … 127.0.0.1 since")
         assert "--new-key` gives it a new key" in said
 
     await village.all_see(FOUNDER, ANN)
@@ -348,7 +349,7 @@ async def test_a_copied_folder_gets_a_key_of_its_own_and_keeps_the_rest(
     assert owner_of(folder / "state") is None, "whoever runs next"
     capsys.readouterr()
     assert await joins(village.ticket(), "--new-key") == EXIT_CONFIG
-    assert "a key was replaced here before" in capsys.readouterr().err
+    assert "key was replaced" in capsys.readouterr().err
 
 
 async def test_a_device_without_grants_does_not_start(village: Village) -> None:

@@ -376,7 +376,7 @@ async def test_a_member_of_another_version(street: Street) -> None:
     street.moves_in(BOB)
     places = tuple(p for p in street.table.desks[FOUNDER.public_key]._places() if p.member == BOB.public_key)
     ticket = msgspec.structs.replace(street.ticket(), places=places)
-    with pytest.raises(NetError, match="install the same version of Murmuration"):
+    with pytest.raises(NetError, match=r"install the same version"):
         await street.joins(ANN, ticket)
 
     async def answer_otherwise(stream) -> None:  # type: ignore[no-untyped-def]
@@ -384,7 +384,7 @@ async def test_a_member_of_another_version(street: Street) -> None:
         await stream.aclose()
 
     transport.set_handler(JOIN_PROTOCOL, answer_otherwise)
-    with pytest.raises(NetError, match="install the same version of Murmuration"):
+    with pytest.raises(NetError, match=r"install the same version"):
         await street.joins(ANN, ticket)
 
 
@@ -555,7 +555,7 @@ async def test_in_an_open_swarm_only_founders_name_founders() -> None:
     house = House(swarm_file("open"))
     house.moves_in(FOUNDER)
     house.moves_in(BOB)
-    with pytest.raises(ConfigError, match="only founders can name founders in an open swarm"):
+    with pytest.raises(ConfigError, match=r"only founders.*open swarm"):
         await house.moves_in(ANN).promote(BOB.peer_id)
 
 

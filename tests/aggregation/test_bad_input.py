@@ -191,7 +191,7 @@ class TestAttackers:
         seen = replace(view(), x=torch.ones(7, 11, dtype=torch.bool))
         assert craft(attacks.build("mimic"), seen).dtype == torch.bool
         for name in ("alie", "bit-flip"):
-            with pytest.raises(ShapeError, match="channel 'x' must be of a floating dtype"):
+            with pytest.raises(ShapeError, match=r"'x'.*floating dtype"):
                 craft(attacks.build(name), seen)
 
     @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])

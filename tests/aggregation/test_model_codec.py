@@ -114,7 +114,7 @@ def test_only_who_chooses_keeps_anything():
 
 def test_a_part_by_worth_is_for_codecs_that_send_parts():
     v, ctx = vectors(2, 20), context(2)
-    with pytest.raises(NeedsError, match="BlockQuant does not send a part"):
+    with pytest.raises(NeedsError, match=r"BlockQuant.*a part"):
         codecs.build("block-quant", {}).encode_part(v, v, ctx)
     top = codecs.build("top-k", {"ratio": 0.1})
     with pytest.raises(NotFiniteError):

@@ -72,8 +72,8 @@ def test_a_tensor_is_exchanged_or_private_never_both():
 @pytest.mark.parametrize(
     ("name", "params", "message"),
     [
-        ("regex", {"include": "("}, "include is not a regular expression"),
-        ("regex", {"exclude": "*"}, "exclude is not a regular expression"),
+        ("regex", {"include": "("}, r"include .*regular expression"),
+        ("regex", {"exclude": "*"}, r"exclude .*regular expression"),
         ("lora", {"a": "same", "b": "same"}, "a and b must differ"),
         ("head", {"layers": []}, "layers"),
     ],

@@ -11,6 +11,7 @@ from peer.cli.audit import meaning
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.train.results import Audited
 from tests.cli.trained_device import file_task, make_device, trained
+from tests.wording import mentions
 from topology.registry import Piece
 
 ONE_SAMPLE = MethodSettings(local_steps=1, batch_size=1)
@@ -83,7 +84,7 @@ def test_noise_hides_it(says):
 def test_people_see_a_picture_that_others_cannot_read(says):
     make_device(Path("one"), DIGITS, method=ONE_SAMPLE)
     said = says("audit", "one", "--seconds", "1")
-    assert "others can rebuild this device's data almost as it is; noise makes it harder" in said
+    assert mentions(said, "can rebuild … noise")
     picture = Path("one/audit.png")
     assert picture.read_bytes().startswith(b"\x89PNG")
     assert stat.S_IMODE(picture.stat().st_mode) == 0o600

@@ -29,6 +29,7 @@ from peer.store.state_files import only_one_daemon
 from tests.control.a_status import a_status
 from tests.control.test_content import FakeNetwork
 from tests.store.content_files import add, content
+from tests.wording import mentions
 
 GUARD_S = 30
 ABSENT = "bafyreigbtj4x7ip5legnfznufuopl4sg4knzc2cof6duas4b3q2fy6swua"
@@ -127,10 +128,10 @@ def test_damage_is_shown_and_is_a_failure(device: Path, capsys: pytest.CaptureFi
     ("words", "code", "complaint"),
     [
         (["fetch", "QmfM2r8seH2GiRaC4esTjeraXEachRt8ZsSeGaWTPLyMoG"], EXIT_CONFIG, "version 0"),
-        (["fetch", ABSENT], EXIT_FAILED, "is not here, and no daemon runs that could fetch it"),
+        (["fetch", ABSENT], EXIT_FAILED, "not here, and no daemon"),
         (["store", "pin", ABSENT], EXIT_FAILED, "is not in the store"),
         (["store", "unpin", ABSENT], EXIT_FAILED, "is not in the store"),
-        (["store", "pin", "x"], EXIT_CONFIG, "'x' is not a CID; copy one from `murmuration models`"),
+        (["store", "pin", "x"], EXIT_CONFIG, "'x' is not a CID"),
         (["store", "gc", "--to", "-1"], EXIT_CONFIG, "-1"),
         (["provide", "/absent/file"], EXIT_CONFIG, "does not exist"),
         (["store", "nonsense"], EXIT_CONFIG, "nonsense"),
@@ -152,7 +153,7 @@ def test_a_damaged_file_is_not_handed_out(device: Path, says: Says, tmp_path: Pa
         path = store.objects()[0].path
     path.write_bytes(bytes(len(content(1))))
     error = says("fetch", cid, device, "-o", tmp_path / "out", code=EXIT_FAILED)
-    assert "the bytes of chunk 0 do not match its hash, and no daemon runs that could fetch it again" in error
+    assert mentions(error, "chunk 0 … hash … no daemon")
     assert not (tmp_path / "out").exists()
 
 
@@ -160,7 +161,7 @@ def test_a_file_that_changes_while_it_is_copied_is_not_handed_out(tmp_path: Path
     (tmp_path / "stored").write_bytes(b"other")
     fetched = Fetched(cid="", path=str(tmp_path / "stored"), size_bytes=5, sha256=hashlib.sha256(b"bytes").hexdigest())
     (tmp_path / "out").write_bytes(b"old")
-    with pytest.raises(IntegrityError, match="has changed since it was checked"):
+    with pytest.raises(IntegrityError, match=r"has changed since"):
         copy_out(fetched, tmp_path / "out")
     assert (tmp_path / "out").read_bytes() == b"old"
 

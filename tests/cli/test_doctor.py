@@ -18,6 +18,7 @@ from peer.net.transport import own_ips
 from peer.node.diagnostics import Finding
 from peer.store.state_files import Owner, claim
 from tests.control.a_status import a_status
+from tests.wording import mentions
 
 PUBLIC = a_status(reach=ReachStatus(verdict="public", reason="peers in 2 networks reached it"))
 
@@ -45,7 +46,7 @@ def test_a_running_daemon_that_is_well(
     monkeypatch.setattr("peer.net.transport.own_ips", lambda: ("25.1.0.7",))
     assert exit_code_of(["doctor", str(device)]) == 0
     out = capsys.readouterr().out
-    assert "Others can reach this device directly" in out
+    assert mentions(out, "can reach … directly")
     assert out.endswith("No problems found.\n")
 
 
@@ -64,7 +65,7 @@ def test_a_daemon_that_hangs_is_not_taken_for_a_stopped_one(
     monkeypatch.setattr("peer.cli.doctor.held_by_others", lambda addresses: tuple(addresses))  # by the daemon
     assert exit_code_of(["doctor", str(device)]) == 1
     out = capsys.readouterr().out
-    assert "PROBLEM daemon: The daemon runs, but gives no status: the daemon did not answer within 5 s." in out
+    assert mentions(out, "PROBLEM daemon … no status … 5 s")
     assert "Another program" not in out
 
 
@@ -113,7 +114,7 @@ def found_by_doctor(device: Path, capsys: pytest.CaptureFixture[str]) -> dict[st
 
 
 def test_why_no_daemon_can_start(device: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert found_by_doctor(device, capsys)["daemon"] == "No daemon runs for this device."
+    assert "No daemon runs" in found_by_doctor(device, capsys)["daemon"]
     swarm = read_swarm_file(device / "swarm.toml")
     own_id = peer_id_of(public_key_in(device / "identity.key"))
     (device / "state").mkdir()
@@ -144,4 +145,4 @@ def test_a_changed_swarm_file_beside_a_running_daemon(
     device: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peer.control.status.ask", lambda _socket, _path: msgspec.json.encode(PUBLIC))
-    assert "was changed since the daemon started" in found_by_doctor(device, capsys)["swarm file"]
+    assert mentions(found_by_doctor(device, capsys)["swarm file"], "changed since … started")

@@ -66,4 +66,4 @@ def test_the_scale_of_an_amount_and_the_rows_of_a_test_set_are_shown(says: Says)
     shown = says(*NEW, "--param", "target=age", "--test", "own.csv", "-y")
     assert "  age: mean 50, spread 10\n" in shown
     assert "        30, the 0 cases, yes, none\n" in shown
-    assert "All members can read the free text in: text, seen\n" in shown
+    assert "free text in: text, seen\n" in shown

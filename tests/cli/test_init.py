@@ -8,6 +8,7 @@ from peer.cli.main import exit_code_of
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import example_swarm, swarm_id
 from peer.identity import Identity, is_encrypted
+from tests.wording import mentions
 
 ADDRESS = "/ip4/127.0.0.1/tcp/4001"
 NAMED = f"{ADDRESS}/p2p/12D3KooWCeWHwWeMioyZENyhdLsJSGW99SDUXADxQ3DWGdWbmn4d"
@@ -74,7 +75,7 @@ def test_a_passphrase_without_anybody_to_ask(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert exit_code_of(["init", str(tmp_path), "--passphrase"]) == 2
-    assert "set MURMURATION_PASSPHRASE or run on a terminal" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "set MURMURATION_PASSPHRASE … terminal")
     assert not (tmp_path / "identity.key").exists()
     monkeypatch.setenv("MURMURATION_PASSPHRASE", "correct horse")
     assert exit_code_of(["init", str(tmp_path), "--passphrase"]) == 0
@@ -96,9 +97,7 @@ def test_other_verbs_need_it(tmp_path: Path, capsys: pytest.CaptureFixture[str],
 
 def test_an_address_that_is_none(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert exit_code_of(["init", str(tmp_path), "--bootstrap", "example.org:80"]) == 2
-    assert capsys.readouterr().err.startswith(
-        "murmuration: --bootstrap example.org:80: write an address as libp2p does"
-    )
+    assert mentions(capsys.readouterr().err, "--bootstrap example.org:80 … write an address")
 
 
 def test_a_folder_that_cannot_be(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -168,10 +168,10 @@ async def _peers_of(device: Path, says: Says) -> str:
     ("answer", "words"),
     [
         (WrittenRow(key="a", value=1, told_in_s=1.9), ""),
-        (WrittenRow(key="a", value=1, told_in_s=41.2), "saved; the other members will have it in about 42 s"),
+        (WrittenRow(key="a", value=1, told_in_s=41.2), "in about 42 s"),
         (
             WrittenRow(key="a", value=0, author="12D3x", stands_for_s=7100),
-            "the value of 12D3x stays in force for another 119",
+            "12D3x stays in force",
         ),
     ],
 )

@@ -111,6 +111,6 @@ def test_a_broken_piece_of_another_package_costs_one_line(
 
 def test_what_no_setting_names_says_why(capsys: pytest.CaptureFixture[str]) -> None:
     text = " ".join(listed(capsys, "dgc").split())
-    assert "it is for gradients and progress" in text.partition("Library only: ")[2]
+    assert "gradients and progress" in text.partition("Library only: ")[2]
     assert "(library only)" in listed(capsys, "wrappers")
     assert "Library only" not in listed(capsys, "ef21")

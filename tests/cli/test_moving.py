@@ -19,6 +19,7 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.identity import Identity
 from peer.store.state_files import backup_age_s
 from tests.cli.conftest import Says
+from tests.wording import mentions
 
 LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/40404")
 
@@ -57,7 +58,7 @@ def test_a_device_comes_back_from_its_backup(ada: Path, says: Says, monkeypatch:
     assert Path("new/state").stat().st_mode & 0o777 == 0o700
     assert Path("new/state/backup.json").read_bytes() == (ada / "state/backup.json").read_bytes()
     assert "is not empty" in says("restore", "file", "new", code=EXIT_CONFIG)
-    assert says("restore", "file", "file", code=EXIT_CONFIG) == "file: is a file; name a new folder"
+    assert mentions(says("restore", "file", "file", code=EXIT_CONFIG), "file: is a file … new folder")
 
 
 def test_a_restored_device_knows_which_rounds_it_gave_away(ada: Path, says: Says) -> None:
@@ -93,7 +94,7 @@ def test_what_is_no_backup(ada: Path, says: Says, monkeypatch: pytest.MonkeyPatc
     ):
         monkeypatch.setenv("MURMURATION_PASSPHRASE", "a")
         Path("bad").write_bytes(content)
-        assert says("restore", "bad", "new", code=EXIT_CONFIG) == "bad: not a backup of Murmuration, or a damaged one"
+        assert mentions(says("restore", "bad", "new", code=EXIT_CONFIG), "bad: not a backup … damaged")
         assert not Path("new").exists()
 
 

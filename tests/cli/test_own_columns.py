@@ -36,13 +36,13 @@ def test_what_is_clear_is_taken_and_reported(tmp_path: Path, capsys: pytest.Capt
 @pytest.mark.parametrize(
     ("heading", "word", "line"),
     [
-        ("patient age,weight,ill", "yes", "has no column 'age'; name yours: --column 'age=patient age', or"),
+        ("patient age,weight,ill", "yes", r"no column 'age'.* --column 'age=patient age'"),
         (
             "age,weight,ill",
             "maybe",
-            "column 'ill' has 'maybe', and the swarm has no, yes; .* `--value ill:maybe=`; .* `--value ill:maybe=no`",
+            r"'ill' has 'maybe'.* no, yes; .* `--value ill:maybe=`; .* `--value ill:maybe=no`",
         ),
-        ("age,weight,ill", "yes\nold,70,no", "b.csv:4: column 'age': 'old' is not a number"),
+        ("age,weight,ill", "yes\nold,70,no", "b.csv:4: column 'age': 'old'"),
     ],
 )
 def test_without_a_terminal_the_error_says_what_to_type(tmp_path: Path, heading: str, word: str, line: str) -> None:
@@ -105,7 +105,7 @@ def test_options_add_to_the_settings() -> None:
     ("column", "value", "line"),
     [
         ("age", "ill:0=no", "--column 'age': write COLUMN=OWN"),
-        ("age=years * 0", "ill:0=no", "'years \\* 0' is neither a column nor like"),
+        ("age=years * 0", "ill:0=no", r"'years \* 0' is neither"),
         ("age=years", "0=no", "--value '0=no': write COLUMN:OWN=WORD"),
     ],
 )

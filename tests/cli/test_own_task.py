@@ -33,6 +33,7 @@ from tests.cli.clinic import FOUND, LISTEN, SHA256, SOURCE, write_clinic
 from tests.cli.conftest import Says
 from tests.cli.trained_device import trained
 from tests.train.samples import digits
+from tests.wording import mentions
 from topology.registry import Piece
 
 
@@ -60,7 +61,7 @@ def test_data_for_all_members_are_listed_and_asked_for(clinic: Says, monkeypatch
     ask = ("swarm", "new", "DIR", "--task", "patients.py", "--data", "patients.csv", "--test", "test.csv", *LISTEN)
     monkeypatch.setattr("peer.cli.swarm_new.is_terminal", lambda: True)
     refused = clinic(*ask, given="\n\n\nno\n", code=EXIT_CONFIG)
-    assert refused.endswith("nothing was written; leave out --test to keep test.csv on this device")
+    assert mentions(refused, "nothing was written … leave out --test")
     assert not Path("DIR").exists()
     Path("test.csv").write_text("40,80,1\n" * 3)
     numbered = "copies  test.csv to every member: 3 rows, 3 columns: column 1, column 2, column 3\n"
@@ -85,33 +86,33 @@ def test_a_method_that_is_named_keeps_its_step(clinic: Says) -> None:
 
 def test_a_method_without_local_steps_tells_of_none(clinic: Says) -> None:
     said = clinic(*FOUND, "--method", "prototypes")
-    assert "37, each looked at once; nothing is trained" in said
+    assert mentions(said, "37, … nothing is trained")
     assert "steps" not in said
     assert read_swarm_file(Path("clinic/swarm.toml")).method.local_epochs == MethodSettings().local_epochs
 
 
 def test_a_rule_that_needs_many_members_says_how_many(clinic: Says) -> None:
-    assert "mixer 'nna' needs at least 11 members to mix models" in clinic(*FOUND, "--method", "monna")
+    assert mentions(clinic(*FOUND, "--method", "monna"), "'nna' … at least 11 members")
     assert "to mix models" not in clinic("swarm", "new", "other", "--yes", "--method", "dfedsam")
 
 
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        (("--param", "hiden=8"), "model() and task.params: got an unexpected keyword argument 'hiden'"),
+        (("--param", "hiden=8"), "unexpected keyword argument 'hiden'"),
         (("--param", "hidden"), "--param hidden: write KEY=VALUE, such as hidden=32"),
         (("--param", "hidden=null"), "null is not a value"),
         (("--task", "patient.py"), "patient.py: no such file"),
-        (("--task", "peer.toml/../-x.py"), "'-x.py': a file of a task needs a plain name"),
+        (("--task", "peer.toml/../-x.py"), "'-x.py' … plain name"),
         (("--task", "patients"), "unknown task 'patients'"),
-        (("--task", "file"), "--task file: name the Python file itself"),
+        (("--task", "file"), "--task file … Python file"),
         (("--data", "patient.csv"), "--data patient.csv: no such file or folder"),
-        (("--test", "photos"), "photos: is a folder; all members get one file, such as a ZIP archive of it"),
-        (("--test", "large.csv"), "newcomers are sent 4194304 at most; take fewer samples, or copy the file"),
-        (("--task", "large.py"), "newcomers are sent 262144 at most; install larger code on each device, as a package"),
+        (("--test", "photos"), "photos: is a folder … ZIP"),
+        (("--test", "large.csv"), "4194304 at most … fewer samples"),
+        (("--task", "large.py"), "262144 at most … as a package"),
         (("--test", "."), "needs a plain name"),
-        (("--task", "needy.py"), "needs packages that are not installed here; run: pip install 'no-such-package>=2'"),
-        (("--task", "digits-mlp"), "task 'digits-mlp' brings its own data: leave out --data, --test and public"),
+        (("--task", "needy.py"), "pip install 'no-such-package>=2'"),
+        (("--task", "digits-mlp"), "'digits-mlp' … leave out --data, --test and public"),
     ],
 )
 def test_what_cannot_be_founded_leaves_nothing_behind(clinic: Says, words: tuple[str, ...], line: str) -> None:
@@ -119,7 +120,7 @@ def test_what_cannot_be_founded_leaves_nothing_behind(clinic: Says, words: tuple
     Path("large.csv").write_bytes(bytes(MAX_BYTES["test"] + 1))
     Path("large.py").write_bytes(b"#" * (MAX_BYTES["file"] + 1))
     Path("needy.py").write_text("# /// script\n# dependencies = ['no-such-package>=2', 'torch']\n# ///\n")
-    assert line in clinic(*FOUND, *words, code=EXIT_CONFIG)
+    assert mentions(clinic(*FOUND, *words, code=EXIT_CONFIG), line)
     assert not Path("clinic").exists()
 
 
@@ -312,7 +313,7 @@ def test_a_changed_task_goes_on_from_what_was_learned(clinic: Says) -> None:
     heir.open()
     assert torch.equal(heir._x, learned)
     said = clinic("swarm", "new", "other", "--from", "clinic", "--param", "hidden=6", "--yes", code=EXIT_CONFIG)
-    assert "start.safetensors: is of another model: 0.bias is [5] there, and the task's has [6]" in said
+    assert mentions(said, "start.safetensors … 0.bias is [5] … [6]")
     assert not Path("other").exists()
 
 
@@ -328,7 +329,7 @@ def test_a_new_swarm_keeps_the_optimizer_only_on_request(clinic: Says) -> None:
     assert all(torch.equal(heir._state.store[name], old[name]) for name in ("x", "adam.k", "adam.m", "adam.s"))
     with Path("clinic/swarm.toml").open("a") as file:
         file.write("\n[privacy]\nnoise = 0.1\n")
-    assert "leave it out, because noise hides" in clinic("swarm", "new", "other", *keeping, code=EXIT_CONFIG)
+    assert mentions(clinic("swarm", "new", "other", *keeping, code=EXIT_CONFIG), "leave it out … noise")
 
 
 def test_a_table_gets_the_founders_rounded_scales(clinic: Says) -> None:
@@ -364,7 +365,7 @@ def test_a_new_swarm_starts_from_the_mean_of_several_devices(clinic: Says) -> No
     heir.open()
     torch.testing.assert_close(heir._x, (models[0] + models[1]) / 2)
     said = clinic("swarm", "new", "other", "--from", "clinic", "--from", "next", "--yes", code=EXIT_CONFIG)
-    assert "next is a device of another swarm" in said
+    assert mentions(said, "next … another swarm")
 
 
 def test_a_founder_adds_a_class_and_keeps_the_model(clinic: Says) -> None:

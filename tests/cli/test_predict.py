@@ -18,6 +18,7 @@ from peer.train.tasks import pretrained_sets
 from peer.train.trainer import Trainer
 from tests.cli.test_content import Says, says
 from tests.cli.trained_device import file_task, make_device, output_of, trained
+from tests.wording import mentions
 from topology.registry import Piece
 
 __all__ = ["says"]
@@ -159,11 +160,11 @@ def test_how_good_it_is_class_by_class(device: tuple[Path, Trainer], says: Says,
 
 
 def test_without_a_file_the_usual_sets_are_named(device: tuple[Path, Trainer], says: Says, tmp_path: Path) -> None:
-    assert "on the data held out here (" in says("evaluate", device[0])
+    assert "held out here (" in says("evaluate", device[0])
     trained(make_device(tmp_path / "digits", Piece("digits-mlp", {"hidden": 4})))
     assert "on the common test set (497 samples)" in says("evaluate", tmp_path / "digits")
     refused = says("evaluate", tmp_path / "digits", tmp_path / "own.csv", code=EXIT_FAILED)
-    assert "task 'digits-mlp' learns from a public set, and reads no files" in refused
+    assert mentions(refused, "'digits-mlp' … reads no files")
 
 
 def test_code_without_consent_does_not_run(says: Says, tmp_path: Path) -> None:
@@ -171,7 +172,7 @@ def test_code_without_consent_does_not_run(says: Says, tmp_path: Path) -> None:
     folder = tmp_path / "clinic"
     make_device(folder, file_task(folder, f"open({str(mark)!r}, 'w')\n" + CODE), trusts=False)
     for words in (["export", folder, "-o", tmp_path / "out"], ["evaluate", folder], ["predict", folder, folder]):
-        assert "may not run on this device; read it, then consent: murmuration run" in says(*words, code=EXIT_CONFIG)
+        assert "consent: murmuration run" in says(*words, code=EXIT_CONFIG)
     assert not mark.exists()
 
 

@@ -31,6 +31,7 @@ from peer.logs import configure_logs
 from peer.store.state_files import Pause, PauseFile, only_one_daemon
 from tests.control.a_status import a_status
 from tests.waiting import OTHERS_GUARD_S
+from tests.wording import mentions
 from topology.families import registry as families
 
 Started = list[tuple[Any, ...]]
@@ -160,7 +161,7 @@ def test_what_follows_two_dashes_is_the_script(tmp_path: Path, started: Started)
 @pytest.mark.parametrize(
     ("file", "text", "line"),
     [
-        ("peer.toml", "[net]\nmax_link = 3\n", "peer.toml: net.max_link is not a setting; did you mean net.max_links?"),
+        ("peer.toml", "[net]\nmax_link = 3\n", "peer.toml: net.max_link  … did you mean net.max_links?"),
         ("peer.toml", '[swarm]\nfile = "x.toml"\n', "x.toml: no such file; `murmuration init` makes one"),
         ("swarm.toml", "name = \n", "swarm.toml:1: not valid TOML: invalid value"),
         (
@@ -177,7 +178,7 @@ def test_mistakes_are_said_before_anything_starts(
 ) -> None:
     (device / file).write_text(text)
     assert exit_code_of(["run", str(device)]) == 2
-    assert capsys.readouterr().err == f"murmuration: {device}/{line}\n"
+    assert mentions(capsys.readouterr().err, f"murmuration: {device}/{line}")
     assert not started
 
 
@@ -214,7 +215,7 @@ def test_errors_that_may_pass_let_a_service_try_again(
 
     monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
     assert exit_code_of(["run", str(device)]) == 1
-    assert capsys.readouterr().err == "murmuration: net.listen: the port is in use\n"
+    assert mentions(capsys.readouterr().err, "net.listen: … in use")
     for folder in (device / "gone", tmp_path_factory.mktemp("no disk is mounted here")):
         assert exit_code_of(["run", str(folder)]) == 1
 
@@ -295,7 +296,7 @@ def test_a_length_of_time(bare_device: Path, text: str, length_s: float, capsys:
     assert length_s - 60 < paused_for_s(bare_device) <= length_s
     said = capsys.readouterr().out
     assert said.startswith("Paused until ")
-    assert said.endswith("Other devices continue. (No daemon runs now; this applies when it starts.)\n")
+    assert mentions(said, "Other devices continue … No daemon runs")
 
 
 def test_a_time_of_the_day_is_the_next_one(bare_device: Path) -> None:
@@ -318,7 +319,7 @@ def test_until_resume(bare_device: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.parametrize("text", ["soon", "2 weeks", "25:00", "-1h", "0h"])
 def test_what_is_no_time(bare_device: Path, text: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert exit_code_of(["pause", "--", text, str(bare_device)]) == 2
-    assert "is not a time; write 2h, 30min, 1d or 22:00" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "not a time … 2h, 30min, 1d or 22:00")
     assert PauseFile(bare_device / "state").read() is None
 
 

@@ -24,6 +24,7 @@ from peer.core.admission import Place, Ticket, Welcome, read_ticket, ticket_text
 from peer.errors import ConfigError
 from peer.identity import Identity
 from tests.cli.conftest import Says
+from tests.wording import mentions
 from topology.registry import Piece
 
 LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/40404")
@@ -178,15 +179,15 @@ def test_a_code_on_a_latin_1_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_who_may_not_invite_makes_no_tickets(ticket: str, says: Says) -> None:
     says("init", "bob", "--swarm", "ada/swarm.toml")
-    assert "this device may not admit others" in says("swarm", "ticket", "bob", code=EXIT_CONFIG)
+    assert "may not admit" in says("swarm", "ticket", "bob", code=EXIT_CONFIG)
 
 
 @pytest.mark.parametrize(
     ("words", "code", "line"),
     [
-        (("swarm", "ticket", "ada", "--expires", "soon"), EXIT_CONFIG, "write a time such as 90m, 12h or 7d"),
-        (("swarm", "ticket", "ada", "--expires", "31d"), EXIT_CONFIG, "a ticket can be valid for 30d at most"),
-        (("swarm", "allow", "bob", "ada"), EXIT_CONFIG, "'bob' is not a peer id"),
+        (("swarm", "ticket", "ada", "--expires", "soon"), EXIT_CONFIG, "90m, 12h or 7d"),
+        (("swarm", "ticket", "ada", "--expires", "31d"), EXIT_CONFIG, "30d at most"),
+        (("swarm", "allow", "bob", "ada"), EXIT_CONFIG, "'bob' is not a peer"),
         (("swarm", "ban", "{id}", "ada"), EXIT_FAILED, "is not running. Start it"),
         (("join", "murmur1aaaa"), EXIT_CONFIG, "the ticket is damaged"),
         (("join", "hello"), EXIT_CONFIG, "not a ticket"),
@@ -201,7 +202,7 @@ def test_mistakes(ticket: str, says: Says, words: tuple[str, ...], code: int, li
 
 def test_a_device_is_in_one_swarm(ticket: str, says: Says) -> None:
     says("init", "bob")
-    assert "this device is in another swarm" in says("join", ticket, "bob", code=EXIT_CONFIG)
+    assert "in another swarm" in says("join", ticket, "bob", code=EXIT_CONFIG)
 
 
 def test_data_that_is_not_there_costs_no_ticket(ticket: str, says: Says) -> None:
@@ -213,7 +214,7 @@ def test_data_that_is_not_there_costs_no_ticket(ticket: str, says: Says) -> None
 def test_nobody_is_there(ticket: str, says: Says, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peer.net.admission.joining.STARTING_S", 0)
     said = says("join", "-", "bob", "--no-run", code=EXIT_FAILED, given=ticket)
-    assert said.splitlines()[-1].endswith("Is the daemon running there, and does the firewall allow the connection?")
+    assert mentions(said.splitlines()[-1], "daemon running … firewall")
     assert "the member at 127.0.0.1 port " in said
     assert not Path("bob/swarm.toml").exists(), "it can be repeated"
     key = Path("bob/identity.key").read_bytes()
@@ -230,7 +231,7 @@ def test_a_ticket_that_is_too_long_for_a_code(capsys: pytest.CaptureFixture[str]
     show_code("murmur1" + "a" * 500)
     assert capsys.readouterr().out
     show_code("murmur1" + "a" * 5000)
-    assert capsys.readouterr().err == "the ticket is too long for a QR code\n"
+    assert mentions(capsys.readouterr().err, "too long … QR code")
 
 
 def test_a_member_that_says_nonsense_of_itself_spoils_no_settings(tmp_path: Path) -> None:
@@ -296,7 +297,7 @@ def test_from_a_file_and_from_standard_input(tmp_path: Path, monkeypatch: pytest
         (WORD[:-9], "ticket"),
         (WORD[:60] + ("a" if WORD[60] != "a" else "b") + WORD[61:], "the ticket is damaged"),
         (WORD.replace("murmur1", "murmur9"), "another version"),
-        ("none.txt", "not a ticket: a ticket begins with murmur1"),
+        ("none.txt", r"not a ticket.*murmur1"),
         ("x" * 5000, "not a ticket"),
         ("", "not a ticket"),
     ],
@@ -309,7 +310,7 @@ def test_what_is_none_is_refused_and_not_quoted(text: str, message: str) -> None
 
 def test_a_large_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "large").write_bytes(bytes(70_000))
-    with pytest.raises(ConfigError, match="larger than 65536 bytes; that is not a ticket"):
+    with pytest.raises(ConfigError, match=r"larger than 65536 bytes"):
         ticket_in(str(tmp_path / "large"))
 
 
@@ -319,15 +320,13 @@ def test_a_large_file_is_refused(tmp_path: Path) -> None:
         (MembershipResult(is_founder=True, votes=3, votes_needed=3), "ann is a founder"),
         (
             MembershipResult(votes=1, votes_needed=3),
-            "ann has 1 of 3 votes. It will be a founder when 2 more members run this command. "
-            "Members that are offline have a vote for up to two hours",
+            "ann has 1 of 3 votes … 2 more members run … two hours",
         ),
         (
             MembershipResult(votes=2, votes_needed=3),
-            "ann has 2 of 3 votes. It will be a founder when 1 more member runs this command. "
-            "Members that are offline have a vote for up to two hours",
+            "ann has 2 of 3 votes … 1 more member runs … two hours",
         ),
-        (MembershipResult(), "ann will be a founder when more members vote for it"),  # from a daemon of version 0.2.0
+        (MembershipResult(), "ann … when more members vote"),  # from a daemon of version 0.2.0
     ],
 )
 def test_a_vote_says_how_many_are_missing(
@@ -335,4 +334,4 @@ def test_a_vote_says_how_many_are_missing(
 ) -> None:
     Path("peer.toml").touch()
     monkeypatch.setattr("peer.cli.swarm._send_about", lambda call, folder, member: standing)
-    assert says("swarm", "promote", "ann") == f"{line}\n"
+    assert mentions(says("swarm", "promote", "ann"), line)

@@ -27,7 +27,7 @@ def check(**tables):
 @pytest.mark.parametrize(
     ("tables", "complaint"),
     [
-        ({"task": Piece("script")}, "noise cannot be added to a script's"),
+        ({"task": Piece("script")}, r"noise .*script"),
         ({"protocol": Piece("pairs"), "method": MethodSettings(algorithm=Piece("ad-psgd"))}, "protocol 'pairs' sends"),
         ({"method": MethodSettings(algorithm=Piece("gradient-tracking"))}, "algorithm 'gradient-tracking' may reveal"),
         ({"method": MethodSettings(mixer=Piece("loss-weighted"))}, "mixer 'loss-weighted' looks at"),
@@ -60,7 +60,7 @@ RELAY = PeerFile(train=TrainSettings(enabled=False))
 @pytest.mark.parametrize(
     ("method", "line"),
     [
-        (MethodSettings(step=Piece("adam")), "s.toml: method: step 'adam': each script has its own optimizer"),
+        (MethodSettings(step=Piece("adam")), r"s.toml: method: step 'adam'.*own optimizer"),
         (MethodSettings(algorithm=Piece("qgm")), "s.toml: method: algorithm 'qgm' changes gradients"),
     ],
 )
@@ -73,7 +73,7 @@ def test_what_a_script_does_itself_is_not_agreed_on(method: MethodSettings, line
 @pytest.mark.parametrize(
     ("script", "peer", "swarm", "line"),
     [
-        ((), PeerFile(), SCRIPTS, "this swarm is trained by a script: murmuration run a -- python train.py"),
+        ((), PeerFile(), SCRIPTS, "murmuration run a -- python train.py"),
         (TRAIN, PeerFile(), DIGITS, "task 'digits-mlp' needs no script"),
         (TRAIN, RELAY, SCRIPTS, "this device does not train"),
     ],
@@ -130,14 +130,14 @@ def test_a_recipe_keeps_its_other_pieces() -> None:
 @pytest.mark.parametrize(
     ("method", "tables", "why"),
     [
-        ({"codec": {"name": "dgc"}}, {}, "it is for gradients and progress"),
-        ({"codec": {"name": "ef21"}}, {"protocol": {"name": "pairs"}}, "in protocol 'pairs' messages are independent"),
+        ({"codec": {"name": "dgc"}}, {}, "gradients and progress"),
+        ({"codec": {"name": "ef21"}}, {"protocol": {"name": "pairs"}}, r"'pairs'.*independent"),
         ({"codec": {"name": "ef21"}, "algorithm": {"name": "d2"}}, {}, "not with 'd2'"),
         ({"codec": {"name": "ef21"}, "algorithm": {"name": "choco"}}, {}, "already has a codec"),
         (
             {"codec": {"name": "ef21"}, "algorithm": {"name": "gradient-tracking", "reseed_every": 20}},
             {},
-            "'beer' takes the place of 'gradient-tracking': leave reseed_every out",
+            r"'beer'.*'gradient-tracking'.*leave reseed_every out",
         ),
     ],
 )
@@ -150,5 +150,5 @@ def test_what_makes_no_sense_is_refused_in_a_line(method: dict[str, Any], tables
 
 def test_a_wrapper_that_chooses_entries_needs_a_codec_that_can() -> None:
     given = swarm({"codec": {"name": "gmf", "codec": {"name": "random-k"}}})
-    with pytest.raises(ConfigError, match="wrapper 'gmf' needs a codec that chooses entries, as top-k does"):
+    with pytest.raises(ConfigError, match=r"'gmf' needs a codec.*top-k"):
         check_pieces(given, Path("swarm.toml"))

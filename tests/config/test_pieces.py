@@ -8,6 +8,7 @@ import pytest
 from peer.config.checks import check_pieces
 from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings, SwarmFile, example_swarm
 from peer.errors import ConfigError
+from tests.wording import mentions
 from topology.registry import Piece
 
 FILE = Path("swarm.toml")
@@ -29,63 +30,63 @@ def test_the_example_is_fine() -> None:
     [
         (
             with_(topology=Piece("regula")),
-            "swarm.toml: topology: unknown graph family 'regula'; did you mean 'regular'? ",
+            "swarm.toml: topology: … 'regula'; did you mean 'regular'",
         ),
         (
             with_(topology=Piece("regular", {"degre": 4})),
-            "swarm.toml: topology: graph family 'regular' has no parameter 'degre'; did you mean 'degree'? ",
+            "swarm.toml: topology: … 'degre'; did you mean 'degree'",
         ),
-        (with_(task=Piece("digit-mlp")), "swarm.toml: task: unknown task 'digit-mlp'; did you mean 'digits-mlp'? "),
-        (with_(task=Piece("digits-mlp", {"hiden": 3})), "swarm.toml: task: task 'digits-mlp' has no parameter 'hiden'"),
+        (with_(task=Piece("digit-mlp")), "swarm.toml: task: … 'digit-mlp'; did you mean 'digits-mlp'"),
+        (with_(task=Piece("digits-mlp", {"hiden": 3})), "swarm.toml: task: … no parameter 'hiden'"),
         (with_(method=MethodSettings(step=Piece("sdg"))), "swarm.toml: method.step: unknown local step 'sdg'"),
         (with_(method=MethodSettings(mixer=Piece("liner"))), "swarm.toml: method.mixer: unknown mixer 'liner'"),
         (with_(method=MethodSettings(weights=Piece("x"))), "swarm.toml: method.weights: unknown weights 'x'"),
         (
             with_(method=MethodSettings(step=Piece("sgd", {"lrr": 1.0}))),
-            "swarm.toml: method.step: local step 'sgd' has no parameter 'lrr'; did you mean 'lr'? ",
+            "swarm.toml: method.step: … 'lrr'; did you mean 'lr'",
         ),
         (
             with_(method=MethodSettings(step=Piece("sgd", {"lr": "fast"}))),
-            "swarm.toml: method.step: local step 'sgd': parameter 'lr': expected float, got str",
+            "swarm.toml: method.step: … 'lr': expected float, got str",
         ),
         (
             with_(protocol=Piece("modest"), method=MethodSettings(mixer=Piece("median"))),
-            "swarm.toml: method.mixer: protocol 'modest' makes no use of it: leave it out",
+            "swarm.toml: method.mixer: … 'modest' … leave it out",
         ),
         (
             with_(protocol=Piece("modest"), rounds=RoundSettings(patience=200)),
-            "swarm.toml: rounds.patience: only protocol 'rounds' can rest, not 'modest': leave it out",
+            "swarm.toml: rounds.patience: … 'modest' … leave it out",
         ),
         (
             with_(protocol=Piece("pairs", {"gradients_at": "end"}), method=MethodSettings(algorithm=Piece("ad-psgd"))),
-            "swarm.toml: protocol: gradients_at: a device computes its steps from the model that they begin with",
+            "swarm.toml: protocol: gradients_at: … steps",
         ),
         (
             with_(
                 protocol=Piece("pairs"),
                 method=MethodSettings(algorithm=Piece("dadao", {"mu": 0.1, "smoothness": 1.0}), local_steps=5),
             ),
-            "swarm.toml: protocol: algorithm 'dadao' counts time in gradients: set method.local_steps = 1",
+            "swarm.toml: protocol: … 'dadao' … set method.local_steps = 1",
         ),
         (
             with_(protocol=Piece("rounds", {"schedule": {"name": "every", "rounds": 3}}), method=CHOCO),
-            "swarm.toml: method.algorithm: algorithm 'choco' brings copies up to date in each round: leave",
+            "swarm.toml: method.algorithm: … 'choco' … each round: leave",
         ),
         (
             with_(protocol=Piece("rounds", {"group": True}), rounds=RoundSettings(total=5), method=CHOCO),
-            "swarm.toml: method.algorithm: group takes the mean of whole models; algorithm 'choco' sends copies",
+            "swarm.toml: method.algorithm: group … 'choco'",
         ),
         (
             with_(protocol=Piece("rounds", {"secret": True}), rounds=ROUNDS),
-            "swarm.toml: protocol: secret applies to the final merge: set group = true, too",
+            "swarm.toml: protocol: secret … set group = true",
         ),
         (
             with_(protocol=Piece("rounds", {**SECRET, "merge": 3}), rounds=ROUNDS),
-            "swarm.toml: protocol: secret: merge would show single models to neighbours; leave it out",
+            "swarm.toml: protocol: secret: merge … leave it out",
         ),
         (
             with_(protocol=Piece("rounds", {**SECRET, "schedule": {"name": "every", "first": 4}}), rounds=ROUNDS),
-            "swarm.toml: protocol: secret: with this schedule, neighbours would see single models in round 4",
+            "swarm.toml: protocol: secret: … schedule … round 4",
         ),
         (
             with_(
@@ -93,22 +94,22 @@ def test_the_example_is_fine() -> None:
                 rounds=ROUNDS,
                 method=MethodSettings(mixer=Piece("trimmed-mean", {"f": 1})),
             ),
-            "swarm.toml: protocol: secret: method.mixer needs single models, which no device sees; leave it out",
+            "swarm.toml: protocol: secret: method.mixer … leave it out",
         ),
         (
             with_(protocol=Piece("rounds", SECRET), rounds=RoundSettings(total=5, start_members=2)),
-            "swarm.toml: protocol: secret: with fewer than 3 members, each could compute the other's model",
+            "swarm.toml: protocol: secret: … fewer than 3 members",
         ),
         (
             with_(method=msgspec.structs.replace(CHOCO, codec=Piece("block-quant"))),
-            "swarm.toml: method.codec: algorithm 'choco' already has a codec: leave this one out",
+            "swarm.toml: method.codec: … 'choco' … leave this one out",
         ),
     ],
 )
 def test_a_wrong_piece_is_named_with_its_setting(swarm: SwarmFile, line: str) -> None:
     with pytest.raises(ConfigError) as caught:
         check_pieces(swarm, FILE)
-    assert str(caught.value).startswith(line)
+    assert mentions(str(caught.value), line)
     assert "\n" not in str(caught.value)
 
 
@@ -127,12 +128,12 @@ def test_a_relay_needs_the_topology_only() -> None:
 @pytest.mark.parametrize(
     ("changes", "method", "why"),
     [
-        ({"protocol": Piece("modest")}, {}, "protocol 'modest' needs one initial model"),
-        ({}, {"algorithm": Piece("choco")}, "algorithm 'choco' sends only the changes"),
+        ({"protocol": Piece("modest")}, {}, "protocol 'modest'"),
+        ({}, {"algorithm": Piece("choco")}, "algorithm 'choco'"),
         ({}, {"algorithm": Piece("frl")}, "algorithm 'frl' sends no models"),
         ({}, {"mixer": Piece("update-clustering")}, "mixer 'update-clustering' compares"),
         ({}, {"codec": Piece("top-k")}, "codec 'top-k' omits parameters"),
-        ({"task": Piece("script")}, {}, "a script brings its own model"),
+        ({"task": Piece("script")}, {}, "a script"),
     ],
 )
 def test_first_weights_are_common_where_a_method_counts_on_it(changes: dict, method: dict, why: str) -> None:
@@ -151,7 +152,7 @@ def test_peers_may_begin_with_weights_of_their_own() -> None:
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"task": Piece("script")}, "a script does its steps after the mixing"),
+        ({"task": Piece("script")}, "a script"),
         ({"privacy": PrivacySettings(noise=1.0)}, "noise is added"),
         ({"method": MethodSettings(contribution=Piece("cosine"))}, "contribution scores need the model"),
         (

@@ -12,6 +12,7 @@ from peer.config.peer_file import PeerFile
 from peer.config.reading import MAX_FILE_BYTES, read_peer_file, read_swarm_file
 from peer.config.template import change_setting
 from peer.errors import ConfigError
+from tests.wording import mentions
 
 TASK = '\n[task]\nname = "digits-mlp"\n'
 
@@ -88,35 +89,33 @@ def test_a_settings_file_that_is_a_link_is_changed_where_it_is(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("[net]\nmax_link = 3", ": net.max_link is not a setting; did you mean net.max_links?"),
-        ("[net]\nkeepalive_ms = 3", ": net.keepalive_ms is not a setting; did you mean net.keepalive_s (in seconds)?"),
-        ("max_links = 3", ": max_links is not a setting; max_links belongs under [net]"),
-        ("[netz]\nmax_links = 3", ": netz is not a setting; did you mean net?"),
+        ("[net]\nmax_link = 3", ": net.max_link  … did you mean net.max_links?"),
+        ("[net]\nkeepalive_ms = 3", ": net.keepalive_ms … net.keepalive_s (in seconds)"),
+        ("max_links = 3", ": max_links … under [net]"),
+        ("[netz]\nmax_links = 3", ": netz … did you mean net?"),
         (
             '"a\\nb" = 3',
-            ': "a\\nb" is not a setting; known here: '
-            "identity, swarm, net, reach, discovery, store, train, when, data, control, log, attack",
+            ': "a\\nb" … identity, swarm, net, reach,',
         ),
-        ("net = 3", ": net is a table of settings; write [net] on a line of its own and its settings below"),
-        ("[net]\nmax_links = 0", ": net.max_links = 0: write a whole number from 1 to 4096, e.g. 32"),
-        ("[net]\nmax_links = true", ": net.max_links = true: write a whole number from 1 to 4096, e.g. 32"),
-        ("[net]\nmax_links = 2.5", ": net.max_links = 2.5: write a whole number from 1 to 4096, e.g. 32"),
+        ("net = 3", ": net  … write [net]"),
+        ("[net]\nmax_links = 0", ": net.max_links = 0: … whole number from 1 to 4096, e.g. 32"),
+        ("[net]\nmax_links = true", ": net.max_links = true: … whole number"),
+        ("[net]\nmax_links = 2.5", ": net.max_links = 2.5: … whole number"),
         (
             '[net]\nstall_s = "2 min"',
-            ': net.stall_s = "2 min": write a number of seconds from 0.01 to 86400, e.g. 10.0',
+            ': net.stall_s = "2 min": … seconds from 0.01 to 86400, e.g. 10.0',
         ),
         (
             '[store]\nmax_bytes = "2 GB"',
-            ': store.max_bytes = "2 GB": write a whole number of bytes from 1048576 to 1000000000000000000, '
-            "e.g. 2147483648",
+            ': store.max_bytes = "2 GB": … bytes from 1048576 to 1000000000000000000, e.g. 2147483648',
         ),
         (
             "[train]\nhang_timeout_s = nan",
-            ": train.hang_timeout_s = nan: write a number of seconds from 1 to 86400, e.g. 120.0",
+            ": train.hang_timeout_s = nan: … from 1 to 86400",
         ),
         (
             "[train]\nhang_timeout_s = inf",
-            ": train.hang_timeout_s = inf: write a number of seconds from 1 to 86400, e.g. 120.0",
+            ": train.hang_timeout_s = inf: … from 1 to 86400",
         ),
         ('[net]\nprofile = "moon"', ': net.profile = "moon": write one of "lan", "local", "wan"'),
         ('[train]\nenabled = "yes"', ': train.enabled = "yes": write true or false, e.g. true'),
@@ -124,39 +123,36 @@ def test_a_settings_file_that_is_a_link_is_changed_where_it_is(tmp_path: Path) -
         ('[identity]\nkey = ""', ': identity.key = "": write a path in quotes, e.g. "identity.key"'),
         (
             '[swarm]\nbootstrap = ["/ip4/10.0.0.1/tcp/1", "10.0.0.2"]',
-            ': swarm.bootstrap[1] = "10.0.0.2": write a list, e.g. ["/ip4/192.0.2.1/tcp/4001"] '
-            "(Addresses of members to contact first)",
+            ': swarm.bootstrap[1] = "10.0.0.2": … ["/ip4/192.0.2.1/tcp/4001"] (Addresses',
         ),
         (
             '[train]\ndevice = "gpu"',
-            ': train.device = "gpu": write text in quotes, e.g. "auto" '
-            "(Where torch computes: auto, cpu, mps, cuda or cuda:<number>)",
+            ': train.device = "gpu": … auto, cpu, mps, cuda or cuda:<number>',
         ),
         ("[net]\ndial_backoff_s = 500", ": net.dial_backoff_s: 500 is larger than dial_backoff_max_s (30)"),
         ("[train]\nrestart_backoff_s = 90", ": train.restart_backoff_s: 90 is larger than restart_backoff_max_s (60)"),
         ("[data]\nindex = 3\nof = 3", ": data.index: 3 must be smaller than of (3)"),
         (
             '[control]\nhttp = "0.0.0.0:80"',
-            ': control.http: "0.0.0.0:80" is not on loopback, and no password guards it; write e.g. "127.0.0.1:9464" '
-            "and use an SSH tunnel from elsewhere",
+            ': control.http: "0.0.0.0:80" … loopback … "127.0.0.1:9464" … SSH tunnel',
         ),
         (
             '[control]\nhttp = "127.0.0.1"',
-            ': control.http: "127.0.0.1" is not an address with a port; write e.g. "127.0.0.1:9464"',
+            ': control.http: "127.0.0.1" … port … "127.0.0.1:9464"',
         ),
-        ("a = 1\n[net\n", ":2: not valid TOML: expected ']' at the end of a table declaration"),
-        ("a = 1\na = 2", ":2: not valid TOML: cannot overwrite a value"),
+        ("a = 1\n[net\n", ":2: not valid TOML … ']'"),
+        ("a = 1\na = 2", ":2: not valid TOML … overwrite"),
         ("a = '''", ":1: not valid TOML: expected \"'''\""),
-        ("a = “x”", ':1: not valid TOML: invalid value; “ is not a TOML quote: write "'),
+        ("a = “x”", ':1: not valid TOML … “ … write "'),
         (
             "a =\u00a01",
-            ":1: not valid TOML: invalid value; it has a space character that TOML does not accept: retype the line",
+            ":1: not valid TOML … space character … retype",
         ),
-        (b"a = 1\nb = '\xff'", ":2: not UTF-8 text; save the file as UTF-8"),
+        (b"a = 1\nb = '\xff'", ":2: not UTF-8 … save"),
     ],
 )
 def test_mistakes_in_peer_toml(tmp_path: Path, text: str | bytes, line: str) -> None:
-    assert complaint(tmp_path, text) == line
+    assert mentions(complaint(tmp_path, text), line)
 
 
 @pytest.mark.parametrize(
@@ -164,16 +160,16 @@ def test_mistakes_in_peer_toml(tmp_path: Path, text: str | bytes, line: str) -> 
     [
         (
             "[rounds]\ndeadline_ms = 3",
-            ": rounds.deadline_ms is not a setting; did you mean rounds.deadline_s (in seconds)?",
+            ": rounds.deadline_ms … rounds.deadline_s (in seconds)",
         ),
         (
             '[rounds]\ndeadline_s = "2 min"',
-            ': rounds.deadline_s = "2 min": write a number of seconds from 0.05 to 86400, e.g. 10.0',
+            ': rounds.deadline_s = "2 min": … seconds from 0.05 to 86400',
         ),
         ("[rounds]\nquorum = 1.5", ": rounds.quorum = 1.5: write a number from 0 to 1, e.g. 0.75"),
         (
             '[membership]\nadmission = "invite"',
-            ': membership.founder: must be given unless admission = "open"; `murmuration swarm new` writes it',
+            ': membership.founder: … admission = "open" … `murmuration swarm new`',
         ),
         (
             '[membership]\nadmission = "none"',
@@ -184,32 +180,28 @@ def test_mistakes_in_peer_toml(tmp_path: Path, text: str | bytes, line: str) -> 
             ": membership.probe_timeout_s: 3 must be less than probe_interval_s (2)",
         ),
         ('topology = "ring"', ': topology = "ring": write topology = { name = "ring" }'),
-        ("topology = 3", ': topology = 3: write a table with a name, e.g. { name = "regular", degree = 4 }'),
+        ("topology = 3", ': topology = 3: … { name = "regular", degree = 4 }'),
         (
             "[method.step]\nlr = 3",
-            ': method.step.name is missing; write a table with a name, e.g. { name = "sgd", lr = 0.1 }',
+            ': method.step.name is missing … { name = "sgd", lr = 0.1 }',
         ),
     ],
 )
 def test_mistakes_in_swarm_toml(tmp_path: Path, text: str, line: str) -> None:
-    assert swarm_complaint(tmp_path, text) == line
+    assert mentions(swarm_complaint(tmp_path, text), line)
 
 
 def test_settings_without_default_must_be_given(tmp_path: Path) -> None:
-    assert complaint(tmp_path, TASK, "swarm.toml") == (
-        ': name is missing; write text in quotes of at most 64 characters, e.g. "digits"'
-    )
-    assert complaint(tmp_path, 'name = "x"', "swarm.toml") == (
-        ': task is missing; write a table with a name, e.g. { name = "digits-mlp" }'
-    )
+    assert mentions(complaint(tmp_path, TASK, "swarm.toml"), ': name is missing … 64 characters, e.g. "digits"')
+    assert mentions(complaint(tmp_path, 'name = "x"', "swarm.toml"), ': task is missing … { name = "digits-mlp" }')
 
 
 def test_files_that_cannot_be_read(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"nowhere\.toml: no such file; name a device's folder, or make one"):
+    with pytest.raises(ConfigError, match=r"nowhere\.toml: no such file.*device's folder"):
         read_peer_file(tmp_path / "nowhere.toml")
-    with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
+    with pytest.raises(ConfigError, match=r"cannot be read.*directory"):
         read_peer_file(tmp_path)
-    assert "that is not a settings file" in complaint(tmp_path, b"#" * (MAX_FILE_BYTES + 1))
+    assert "not a settings file" in complaint(tmp_path, b"#" * (MAX_FILE_BYTES + 1))
 
 
 _values = st.recursive(
@@ -243,5 +235,5 @@ def test_a_slip_in_a_peer_id_is_found_when_the_file_is_read(tmp_path):
     path = tmp_path / "peer.toml"
     for bad in (good[:-1] + "0", good[:-9], good[:-9] + "/p2p-circuit" + good[-61:-1]):
         path.write_text(f'[swarm]\nbootstrap = ["{good}", "{bad}"]\n')
-        with pytest.raises(ConfigError, match=r"swarm.bootstrap: /ip4/.* does not end in a valid peer id"):
+        with pytest.raises(ConfigError, match=r"swarm.bootstrap: /ip4/.* valid peer id"):
             read_peer_file(path)

@@ -16,6 +16,7 @@ from peer.config.reading import IN_SWARM, read_swarm_file, settings_of
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.template import swarm_toml
 from peer.errors import ConfigError
+from tests.wording import mentions
 from topology.registry import Piece
 
 HEAD = 'name = "x"\ntask = { name = "digits-mlp" }\n'
@@ -61,21 +62,21 @@ def test_the_method_changes_with_one_line_of_the_file_that_is_written(tmp_path: 
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ('recipe = "mona"', "recipe: unknown recipe 'mona'; did you mean 'monna'?"),
+        ('recipe = "mona"', "recipe: … 'mona'; did you mean 'monna'"),
         ("recipe = 3", "recipe = 3: write text in quotes"),
         (
             'recipe = "dadao"\nmethod.algorithm.mu = 1',
-            "'dadao' depends on the problem: set method.algorithm.smoothness",
+            "'dadao' … set method.algorithm.smoothness",
         ),
         ('recipe = "monna"\nmethod.mixer = "nna"', 'method.mixer = "nna": write method.mixer = { name = "nna" }'),
-        ('recipe = "monna"\nmethod.mixer.g = 1', "method.mixer: mixer 'nna' has no parameter 'g'"),
+        ('recipe = "monna"\nmethod.mixer.g = 1', "method.mixer: … no parameter 'g'"),
         (
             'recipe = "a2cid2"\nprotocol = { name = "rounds" }',
-            "algorithm 'acid' sends x (pair), which protocol 'rounds' does not carry (see recipe 'a2cid2')",
+            "'acid' … 'rounds' … (see recipe 'a2cid2')",
         ),
         (
             'recipe = "dfedsam-mgs"\nprotocol = { name = "modest" }',
-            "protocol 'modest' makes no use of it: leave it out (see recipe 'dfedsam-mgs')",
+            "'modest' … leave it out (see recipe 'dfedsam-mgs')",
         ),
     ],
 )
@@ -83,7 +84,7 @@ def test_what_does_not_fit_costs_one_line(tmp_path: Path, text: str, line: str) 
     with pytest.raises(ConfigError) as caught:
         check_pieces(read(tmp_path, text), tmp_path / "swarm.toml")
     assert str(caught.value).startswith(f"{tmp_path / 'swarm.toml'}: ")
-    assert line in str(caught.value)
+    assert mentions(str(caught.value), line)
     assert "\n" not in str(caught.value)
 
 

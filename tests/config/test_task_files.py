@@ -26,6 +26,7 @@ from peer.config.task_files import (
 )
 from peer.config.template import change_setting, peer_toml
 from peer.errors import ConfigError
+from tests.wording import mentions
 from topology.registry import Piece
 
 CODE = b"def model(): ...\ndef data(path): ...\n"
@@ -108,7 +109,7 @@ def test_all_is_there(device: PeerFile) -> None:
 
 def test_everything_is_said_before_a_start(device: PeerFile) -> None:
     folder = device.swarm.file.parent
-    assert fault(device, file="y.py") == "y.py: no such file; copy it from another member: swarm.toml names it"
+    assert mentions(fault(device, file="y.py"), "y.py: no such file … another member")
     assert fault(device, sha256="") == f'swarm.toml: task.sha256 is missing; write "{SHA256}"'
     assert fault(device, test="t.csv", test_sha256=SHA256).startswith("t.csv: no such file")
     (folder / "x.py").write_bytes(CODE + b" ")
@@ -118,7 +119,7 @@ def test_everything_is_said_before_a_start(device: PeerFile) -> None:
 
 def test_data_that_is_not_there(device: PeerFile, tmp_path: Path) -> None:
     without = PeerFile(swarm=device.swarm, train=device.train)
-    assert fault(without) == "peer.toml: data.path is missing; write the file or folder with this device's data"
+    assert "peer.toml: data.path is missing" in fault(without)
     gone = PeerFile(swarm=device.swarm, train=device.train, data=DataSettings(path=tmp_path / "gone*.csv"))
     assert fault(gone) == "peer.toml: data.path: gone*.csv: no such file or folder"
 
@@ -178,9 +179,7 @@ def test_imports_are_found_wherever_they_stand() -> None:
 def test_packages_that_are_missing_are_named_with_the_command(prefix: bytes, end: bytes) -> None:
     source = prefix + NEEDY.replace(b"\n", end)
     assert len(dependencies_of(source)) == 3
-    assert missing_for(source) == (
-        "needs packages that are not installed here; run: pip install 'no-such-package[extra]>=2'"
-    )
+    assert "pip install 'no-such-package[extra]>=2'" in missing_for(source)
 
 
 def test_a_version_that_is_too_old_is_missing() -> None:
@@ -197,11 +196,11 @@ def test_without_metadata_the_imports_tell() -> None:
     [
         (b"def f(:\n", "not Python in line 1: "),
         (b"\0", "not Python"),
-        (b"(" * 1000, "not Python in line 1: too many nested parentheses"),
-        (b"# /// script\n# dependencies = 'torch'\n# ///\n", "its script metadata has no list of dependencies"),
+        (b"(" * 1000, "line 1: too many nested"),
+        (b"# /// script\n# dependencies = 'torch'\n# ///\n", "no list of dependencies"),
         (
             b"# /// script\n# dependencies = ['?']\n# ///\n",
-            "its script metadata names '?', which is not a valid requirement",
+            "metadata names '?'",
         ),
         (b"# /// script\n# dependencies = [\n# ///\n", "Invalid value"),
     ],

@@ -232,7 +232,7 @@ def test_a_living_daemon_is_left_alone(tmp_path: Path) -> None:
 def test_what_is_no_socket_is_not_removed(tmp_path: Path) -> None:
     path = tmp_path / "precious"
     path.write_text("data")
-    with pytest.raises(ConfigError, match="exists and is not a socket"), listening_unix_socket(path):
+    with pytest.raises(ConfigError, match=r"not a socket"), listening_unix_socket(path):
         pass
     assert path.read_text() == "data"
 

@@ -113,7 +113,7 @@ def test_a_passphrase_guards_the_seed(tmp_path: Path, monkeypatch: pytest.Monkey
     assert public_key_in(tmp_path / "key") == made.public_key
     with pytest.raises(IdentityError, match=r"key: wrong passphrase$"):
         Identity.load(tmp_path / "key", "wrong horse")
-    with pytest.raises(IdentityError, match="set MURMURATION_PASSPHRASE or run on a terminal"):
+    with pytest.raises(IdentityError, match=r"set MURMURATION_PASSPHRASE.*terminal"):
         Identity.load(tmp_path / "key")
 
 

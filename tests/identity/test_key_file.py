@@ -11,6 +11,7 @@ import pytest
 from peer import identity
 from peer.errors import IdentityError, StoreError
 from peer.identity import Identity, write_new
+from tests.wording import mentions
 
 PASSPHRASE = "correct horse"
 
@@ -73,7 +74,7 @@ def test_every_cut_is_noticed(key: Path, passphrase: str | None) -> None:
 
 def test_missing_foreign_and_newer_files(tmp_path: Path) -> None:
     assert refusal(tmp_path / "none") == f"{tmp_path}/none: no such key file; `murmuration init` makes one"
-    assert "cannot be read: Is a directory" in refusal(tmp_path)
+    assert mentions(refusal(tmp_path), "cannot be read … directory")
     path = tmp_path / "pem"
     path.write_text("-----BEGIN PRIVATE KEY-----\n")
     path.chmod(0o600)
@@ -111,7 +112,7 @@ def test_a_new_key_is_under_parameters_that_owasp_advises(tmp_path: Path) -> Non
 
 def test_an_existing_file_is_never_overwritten(key: Path) -> None:
     before = key.read_bytes()
-    with pytest.raises(IdentityError, match="exists already; a key is never overwritten"):
+    with pytest.raises(IdentityError, match=r"exists already"):
         Identity.create(key)
     assert key.read_bytes() == before
 

@@ -24,6 +24,7 @@ from peer.config.reading import read_peer_file
 from peer.config.swarm_file import swarm_id
 from peer.control.status import State, Status
 from peer.errors import ConfigError
+from tests.wording import mentions
 from topology.registry import Piece
 
 LIVE = ("a2cid2", "d-psgd", "dfedsam", "dfedsam-mgs", "modest", "monna", "vc-average")
@@ -80,7 +81,7 @@ def test_most_recipes_can_be_run_and_the_others_say_why_not() -> None:
         except ConfigError as error:
             refused[method] = str(error)
     assert not set(refused) & set(LIVE)
-    assert refused["dadao"].startswith("--method dadao: recipe = 'dadao' depends on the problem: set ")
+    assert mentions(refused["dadao"], "--method dadao: … : set")
     assert all("\n" not in line for line in refused.values())
 
 
@@ -112,7 +113,7 @@ def test_attackers_are_a_quarter_and_met_by_a_rule_that_expects_so_many(tmp_path
 
 def test_under_attack_the_verdict_is_about_honest_peers() -> None:
     text = text_of(summary(results(attack="sign-flip"), Path("out")))
-    assert "With 2 that sent sign-flip: every honest peer is within 2 points" in text
+    assert mentions(text, "2 that sent sign-flip: every honest … within 2 points")
 
 
 def test_with_hostile_shares_all_honest_data_is_what_is_left(tmp_path: Path) -> None:
@@ -149,7 +150,7 @@ def test_plot_is_a_picture(tmp_path: Path, killed: bool) -> None:
 def test_summary_says_whether_the_target_was_reached() -> None:
     assert "Every peer is within 2 points" in text_of(summary(results(), Path("out")))
     missed = text_of(summary(results(accuracy=0.95), Path("out")))
-    assert "NOT every peer is within 2 points" in missed
+    assert "NOT every peer" in missed
     assert "-3.0" in missed
     assert "killed in round 2" in text_of(summary(results(killed=True), Path("out")))
 

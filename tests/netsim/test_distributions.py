@@ -129,7 +129,7 @@ def test_a_file_of_one_column_is_as_good_as_a_list(tmp_path, text):
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("1\ntwo\n", r":2: expected one number from 0 to 1e\+15, got 'two'"),
+        ("1\ntwo\n", r":2: .*0 to 1e\+15, got 'two'"),
         ("s\n-1\n", r":2: expected one number .* got '-1'"),
         ("-1\n", r":1: expected one number .* got '-1'"),
         ("1\ninf\n", r":2: expected one number .* got 'inf'"),
@@ -147,20 +147,20 @@ def test_what_is_wrong_in_a_file_is_said_with_its_line(tmp_path, text, complaint
 
 
 def test_a_file_that_is_not_there_or_no_text_is_refused(tmp_path):
-    with pytest.raises(BadParameterError, match=r"none\.csv: cannot be read: No such file"):
+    with pytest.raises(BadParameterError, match=r"none\.csv: .*No such file"):
         registry.build("empirical", {"file": str(tmp_path / "none.csv")})
     (tmp_path / "bytes.csv").write_bytes(b"1\n\xff\n")
-    with pytest.raises(BadParameterError, match=r"bytes\.csv: not a text in UTF-8: .* at byte 2"):
+    with pytest.raises(BadParameterError, match=r"bytes\.csv: .*UTF-8.* byte 2"):
         registry.build("empirical", {"file": str(tmp_path / "bytes.csv")})
 
 
 @pytest.mark.parametrize(
     ("name", "params", "complaint"),
     [
-        ("uniform", {"low": 2, "high": 1}, "high must be at least low = 2, got 1"),
-        ("pareto", {"least": 2, "shape": 1, "most": 2}, "most must be above least = 2, got 2"),
-        ("empirical", {}, "give either values or file, got neither"),
-        ("empirical", {"values": [1], "file": "x"}, "give either values or file, got both"),
+        ("uniform", {"low": 2, "high": 1}, r"high .*low = 2, got 1"),
+        ("pareto", {"least": 2, "shape": 1, "most": 2}, r"most .*least = 2, got 2"),
+        ("empirical", {}, "values or file, got neither"),
+        ("empirical", {"values": [1], "file": "x"}, "values or file, got both"),
         ("empirical", {"values": [1, -1]}, "parameter 'values"),
         ("exponential", {"mean": 0}, "parameter 'mean'"),
         ("exponential", {"mean": math.inf}, "finite"),

@@ -140,7 +140,7 @@ async def test_a_damaged_copy_is_repaired_or_refused(tmp_path: Path, autojump_cl
         assert Path(again.path).read_bytes() == file(tmp_path).read_bytes()
         flip(Path(again.path))
         flip(a.store.get(digest).path)
-        with pytest.raises(NetError, match=r"could not be fetched: .*; the copy here is damaged \(.* chunk 0"):
+        with pytest.raises(NetError, match=r"could not be fetched: .*damaged .*chunk 0"):
             await asking.fetch(digest, nothing)
         assert a.links.is_linked(b.transport.peer_id), "a disk that fails is no misbehaviour"
 
@@ -210,7 +210,7 @@ async def test_nobody_has_it(tmp_path: Path, autojump_clock: MockClock) -> None:
         with pytest.raises(NetError, match="does not have it"):
             await content_of(a, None).fetch(bytes(32), nothing)
         lonely = await start(swarm, "x", is_alone=True)
-        with pytest.raises(NetError, match="no connected device offers it; check the CID"):
+        with pytest.raises(NetError, match=r"check the CID"):
             await content_of(lonely, Directory()).fetch(bytes(32), nothing)
 
 

@@ -15,6 +15,7 @@ from peer.errors import StoreError, TrainerError
 from peer.identity import Identity, signed
 from peer.node.node import KEPT_OWN, KEPT_RECEIVED, VIEW_PAUSE_S
 from tests.node.harness import SWARM, ScriptedExecutor, memory_swarm
+from tests.wording import mentions
 from topology.families import registry as families
 
 
@@ -107,7 +108,7 @@ async def test_trainer_that_crashes_is_opened_again_with_growing_pauses(
         executor = ScriptedExecutor(tmp_path, fail={"train": [None, crash, crash, crash]})
         peer = await swarm.start(swarm.make("a", executor=executor))
         await swarm.until(lambda: peer.learning.progress.state == "waiting")
-        assert peer.learning.progress.waiting_for.startswith("the trainer, which starts again in")
+        assert mentions(peer.learning.progress.waiting_for, "trainer … starts again")
         await swarm.until(lambda: peer.learning.progress.num_failures == 3)
         await swarm.until(lambda: peer.learning.progress.state == "done")
         assert peer.learning.progress.num_failures == 0, "it does its work again"

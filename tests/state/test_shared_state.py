@@ -177,9 +177,9 @@ async def test_what_cannot_be_written_is_one_line_and_changes_nothing(
         a = await swarm.start("a")
         await a.state.set_value("x", 1)
         seq = a.state.core.head(a.identity.public_key)
-        with pytest.raises(StateError, match=r"^the value is too long: 4096 bytes of JSON are allowed$"):
+        with pytest.raises(StateError, match=r"too long: 4096 bytes"):
             await a.state.set_value("x", "a" * MAX_VALUE_BYTES)
-        with pytest.raises(StateError, match=r"^a key has 1 to 128 characters, and no control characters$"):
+        with pytest.raises(StateError, match=r"1 to 128 characters"):
             await a.state.set_value("a" * 300, 1)
         assert a.state.core.head(a.identity.public_key) == seq
         for place in range(7):

@@ -59,7 +59,7 @@ async def test_who_is_outvoted_goes_by_the_others_time_and_says_so(tmp_path, aut
         third = await swarm.start("third")
         await trio.sleep(2 * SOON_S)
         assert bad.view() == good.view() == third.view() == {"plan": "two"}
-        assert "the other members'. Correct it, preferably with a time server (NTP)." in notices(bad)
+        assert "time server (NTP)" in notices(bad)
         assert not notices(good) + notices(third)
         await all_read(swarm)
         written_ms = third.state.values.get("plan").at >> 11

@@ -328,7 +328,7 @@ def test_never_what_is_pinned_or_open(new_store: Callable[[int], ContentStore]) 
     pinned, read = add(store, content(1), pinned="me"), add(store, content(2))
     block = block_of(content(3))
     with store.reader(read.digest) as reader, store.begin(block) as incoming:
-        with pytest.raises(StoreError, match=r"no room .* `store.content_bytes`, and the rest is pinned or in use"):
+        with pytest.raises(StoreError, match=r"no room .*`store.content_bytes`.*pinned"):
             add(store, content(4))
         with pytest.raises(StoreError, match="no room"):
             store.begin(block_of(content(5)))

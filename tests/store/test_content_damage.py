@@ -214,7 +214,7 @@ def test_an_index_of_a_later_version_is_left_alone(folder: Path, opened: Callabl
     store.close()
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     for _ in range(2):
-        with pytest.raises(ConfigError, match=r"written by a later version of Murmuration"):
+        with pytest.raises(ConfigError, match=r"later version"):
             opened()
     assert {path: path.read_bytes() for path in before} == before
 

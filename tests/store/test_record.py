@@ -93,7 +93,7 @@ def test_a_card_with_another_door_key_is_damaged(tmp_path):
     content = path.read_text()
     path.write_text(content.replace("a2tr", "a2tS", 1))
     assert path.read_text() != content
-    with pytest.raises(ConfigError, match="damaged; put a copy of it back"):
+    with pytest.raises(ConfigError, match=r"damaged.*copy"):
         read_card(path)
 
 

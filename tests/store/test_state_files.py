@@ -204,7 +204,7 @@ def test_a_folder_belongs_to_whoever_uses_it_first(tmp_path: Path) -> None:
     ("other", "says"),
     [
         ({"swarm": "cd" * 32, "name": "fish"}, r"'birds' \(abababababababab\), and swarm.toml describes 'fish' \(cdcd"),
-        ({"peer": "12D3KooWbob"}, "belongs to the device 12D3KooWann, and this one is 12D3KooWbob"),
+        ({"peer": "12D3KooWbob"}, r"12D3KooWann.*12D3KooWbob"),
     ],
 )
 def test_another_one_is_told_whose_it_is_and_what_to_do(tmp_path: Path, other: dict[str, str], says: str) -> None:

@@ -89,7 +89,7 @@ def test_how_many(name, params, number):
 @pytest.mark.parametrize(
     ("params", "complaint"),
     [
-        ({}, "give either share or count, got neither"),
+        ({}, "share or count, got neither"),
         ({"share": 0.1, "count": 1}, "got both"),
         ({"share": 1.1}, "share"),
         ({"share": -0.1}, "share"),

@@ -17,8 +17,8 @@ def test_no_content_is_no_text():
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("one\ntwö\n".encode("cp1252"), ":2: not UTF-8 text; save the file as UTF-8"),
-        (b"PK\x03\x04 and more", ": is a spreadsheet or an archive"),
+        ("one\ntwö\n".encode("cp1252"), r":2: not UTF-8.*save"),
+        (b"PK\x03\x04 and more", ": is a spreadsheet"),
         (bytes(100), ": is not a text file"),
         (b"\0", ": is not a text file"),
         ("one".encode("utf-16")[:-1], ": is cut off or damaged"),

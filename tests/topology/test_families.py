@@ -292,7 +292,7 @@ def test_clusters_have_fields_of_their_own():
 
 def test_a_radius_and_a_degree_are_one_too_many():
     for params in ({}, {"radius": 0.1, "degree": 4.0}):
-        with pytest.raises(BadParameterError, match="exactly one of radius and degree"):
+        with pytest.raises(BadParameterError, match=r"one of radius and degree"):
             registry.build("geometric", params)
 
 

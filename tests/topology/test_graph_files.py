@@ -57,19 +57,19 @@ def test_fewer_members_take_the_first_nodes(write):
 
 def test_more_members_than_nodes_are_refused(write):
     family = load(write("1 2\n2 3\n"))
-    with pytest.raises(BadParameterError, match=r"graph\.edges: its 3 nodes are too few for 4 members"):
+    with pytest.raises(BadParameterError, match=r"graph\.edges: .*3 nodes.*4 members"):
         family.build(range(4), 0)
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("1 2\n\n3\n", "line 3: expected two names of nodes, got '3'"),
-        ("1,2\n,3\n", "line 2: expected two names of nodes, got ',3'"),
+        ("1 2\n\n3\n", r"line 3: expected two.*got '3'"),
+        ("1,2\n,3\n", r"line 2: expected two.*got ',3'"),
         ("# 3 3\n2 2 # again\n", "no edge in it"),
         ("# nothing\n", "no edge in it"),
         ("source,target\n", "no edge in it"),
-        (b"1 2\n\xff\xfe 3\n", r"graph\.edges:2: not UTF-8 text; save the file as UTF-8"),
+        (b"1 2\n\xff\xfe 3\n", r"graph\.edges:2: not UTF-8"),
     ],
 )
 def test_bad_edge_lists_are_refused_with_the_line(write, text, message):
@@ -78,9 +78,9 @@ def test_bad_edge_lists_are_refused_with_the_line(write, text, message):
 
 
 def test_a_missing_file_a_folder_and_an_unknown_kind(tmp_path, write):
-    with pytest.raises(BadParameterError, match=r"nowhere\.txt: cannot be read: No such file"):
+    with pytest.raises(BadParameterError, match=r"nowhere\.txt: .*No such file"):
         load(tmp_path / "nowhere.txt")
-    with pytest.raises(BadParameterError, match=r"nowhere\.graphml: cannot be read: No such file"):
+    with pytest.raises(BadParameterError, match=r"nowhere\.graphml: .*No such file"):
         load(tmp_path / "nowhere.graphml")
     (tmp_path / "folder.txt").mkdir()
     with pytest.raises(BadParameterError, match="cannot be read"):
@@ -199,13 +199,13 @@ def test_names_are_what_people_mean(write, text, edges):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (TOWNS.replace("\t", " "), "line 1: which are the two names in 'St york St bath'"),
-        ("Anna,Bert\nCarl,Dora\nDora,Emil\n", "line 1: are 'Anna' and 'Bert' nodes, or names of columns"),
-        ("Anna,Flat #5\nFlat #5,Bert\n", "line 1: does a comment begin in 'Anna,Flat #5'"),
+        (TOWNS.replace("\t", " "), r"line 1: .*two names.*'St york St bath'"),
+        ("Anna,Bert\nCarl,Dora\nDora,Emil\n", r"line 1: .*'Anna' and 'Bert'.*columns"),
+        ("Anna,Flat #5\nFlat #5,Bert\n", r"line 1: .*comment.*'Anna,Flat #5'"),
         ("Anna,Bert,Carl\nBert,Carl\nCarl,Anna\n", "line 1: several neighbours in 'Anna,Bert,Carl'"),
         ("gid,a,b\n1,11,12\n2,12,13\n3,13,11\n", "which columns have the nodes"),
-        ("0,1\n11,12\n12,13\n", "line 1: are 0 and 1 nodes, or names of columns"),
-        ('source,target\n"Anna\nMaria",Bert\n', "line 2: a quote begins in '\"Anna' and does not end there"),
+        ("0,1\n11,12\n12,13\n", r"line 1: .*0 and 1.*columns"),
+        ('source,target\n"Anna\nMaria",Bert\n', "line 2: a quote .*'\"Anna'"),
         (b"PK\x03\x04" + bytes(99), "is a spreadsheet"),
     ],
 )

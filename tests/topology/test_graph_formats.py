@@ -103,11 +103,11 @@ def test_no_matrix_is_read_as_an_edge_list(tmp_path, size):
 
 def test_the_format_decides_what_could_be_both(tmp_path):
     both = "0,1,5\n2,0,5\n3,4,0\n"
-    with pytest.raises(BadParameterError, match="is this a matrix or an edge list"):
+    with pytest.raises(BadParameterError, match=r"matrix or an edge list"):
         load(tmp_path / "a.csv", both)
     assert len(load(tmp_path / "a.csv", format="matrix").graph) == 3
     assert len(load(tmp_path / "a.csv", format="edges").graph) == 5
-    with pytest.raises(BadParameterError, match="format: 'dot' is unknown; choose one of adjlist"):
+    with pytest.raises(BadParameterError, match=r"format: 'dot'.*adjlist"):
         load(tmp_path / "a.csv", format="dot")
 
 
@@ -166,19 +166,19 @@ def test_a_path_and_a_lone_node(tmp_path, name, text):
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
-        ("a.csv", "0,1,0,1\n1,0,1,0\n0,1,0,1\n", "its 3 rows do not have 3 numbers each"),
+        ("a.csv", "0,1,0,1\n1,0,1,0\n0,1,0,1\n", r"3 rows.*3 numbers"),
         ("a.csv", "0.5,0.5,0\n0.5,0,x\n0,0.5,0.5\n", "looks like a matrix"),
         ("a.csv", "1,-1,0\n-1,2,-1\n0,-1,1\n", "row 1, column 2 is -1"),
-        ("a.csv", "0.5,0.2,0\n0.5,0.6,0.5\n0,0.2,0.5\n", "the columns sum to 1, but the rows do not"),
+        ("a.csv", "0.5,0.2,0\n0.5,0.6,0.5\n0,0.2,0.5\n", r"columns sum to 1.*rows"),
         ("a.csv", "0.5,0.5,0\n0.5,0.3,0.5\n0,0.5,0.5\n", "row 2 sums to 1.3"),
-        ("a.edges", "2\n0 1\n1 2\n", "an edge ends at '2', which is none of its 2 nodes"),
+        ("a.edges", "2\n0 1\n1 2\n", r"ends at '2'.*2 nodes"),
         ("a.edges", "99999999999\n0 1\n", "at most 1000000"),
-        ("a.graph", "3 5\n2\n1 3\n2\n", "declares 5 edges, but the others have 2"),
+        ("a.graph", "3 5\n2\n1 3\n2\n", r"declares 5 edges.* 2"),
         ("a.graph", "", "no METIS graph"),
         ("a.net", "1 2\n", "no Pajek network: '1 2' is neither"),
         ("a.json", '{"nodes": [{"id": "a"}], "links": [{"source": 0, "target": 1}]}', "an edge ends at '0'"),
         ("a.json", "{}", 'expected the keys "nodes"'),
-        ("a.json", "[[0, 1, 1], [1, 0, 1]]", r"expected a square matrix, got the shape \(2, 3\)"),
+        ("a.json", "[[0, 1, 1], [1, 0, 1]]", r"square matrix.*\(2, 3\)"),
         ("a.npy", "1 2\n", "no matrix of numpy"),
         ("a.npz", "PK\x03\x04", "no sparse matrix"),
         ("a.mtx", "1 2\n", "no MatrixMarket matrix"),

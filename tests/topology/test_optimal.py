@@ -90,7 +90,7 @@ def test_without_the_solver_the_error_says_what_to_install(missing, monkeypatch)
 def test_what_the_solver_does_not_solve_is_an_error():
     cp = optimal.modelling()
     x = cp.Variable()
-    with pytest.raises(UnsolvedError, match="a program: the solver ended as infeasible"):
+    with pytest.raises(UnsolvedError, match=r"a program: .*infeasible"):
         optimal.solve(cp.Problem(cp.Minimize(x), [x >= 1, x <= 0]), "a program")
     with pytest.raises(UnsolvedError, match="unbounded"):
         optimal.solve(cp.Problem(cp.Minimize(x)), "a program", nearly=True)

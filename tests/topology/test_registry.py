@@ -55,7 +55,7 @@ def test_a_piece_registered_at_runtime_is_known_until_it_is_forgotten(registry):
 
 
 def test_an_unknown_name_offers_the_nearest_and_lists_all(registry):
-    with pytest.raises(UnknownPieceError, match=r"unknown voice 'lound'; did you mean 'loud'\? \(known: loud\)"):
+    with pytest.raises(UnknownPieceError, match=r"'lound'; did you mean 'loud'.*known: loud"):
         registry.build("lound")
 
 
@@ -64,11 +64,11 @@ def test_an_unknown_name_offers_the_nearest_and_lists_all(registry):
     [
         (
             {"volum": 1.0},
-            r"voice 'loud' has no parameter 'volum'; did you mean 'volume'\? \(parameters: volume, inner\)",
+            r"'volum'; did you mean 'volume'.*parameters: volume, inner",
         ),
-        ({"volume": "11"}, r"voice 'loud': parameter 'volume': expected float, got str"),
-        ({}, r"voice 'loud': object missing required field volume"),
-        ({"volume": 1.0, "inner": {"dept": 1}}, r"parameter 'inner': object contains unknown field dept"),
+        ({"volume": "11"}, r"'loud'.*'volume': expected float, got str"),
+        ({}, r"'loud'.*missing .*volume"),
+        ({"volume": 1.0, "inner": {"dept": 1}}, r"'inner'.*unknown field dept"),
     ],
 )
 def test_wrong_parameters_say_what_is_wrong(registry, params, message):

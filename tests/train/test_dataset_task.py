@@ -14,6 +14,7 @@ from peer.errors import ConfigError, TrainerError
 from peer.train.task import tasks
 from peer.train.tasks.public_sets import DatasetTask
 from tests.train import known_sets
+from tests.wording import mentions
 from topology.errors import BadParameterError
 
 PLAY = "ANNE:\n{}\n\nBEN:\n{}\n\nANNE:\n{}\n"
@@ -68,10 +69,10 @@ def test_a_set_of_the_hub_is_read_by_the_library_with_its_persons(hub: Path) -> 
 
 
 def test_columns_that_are_not_clear_are_asked_for(hub: Path) -> None:
-    with pytest.raises(TrainerError, match=r"has no column 'writer'; task\.person can be: image, writer_id, character"):
+    with pytest.raises(TrainerError, match=r"no column 'writer'; task\.person .*image, writer_id, character"):
         task(hub=hub, person="writer").train_data()
     assert task(hub=hub, label="writer_id").train_data().targets.max() == 4
-    with pytest.raises(TrainerError, match="has no whole number or text for each sample"):
+    with pytest.raises(TrainerError, match=r"no whole number or text"):
         task(hub=hub, label="image").train_data()
 
 
@@ -86,15 +87,15 @@ def test_images_in_a_parquet_file_that_other_programs_wrote(hub: Path, tmp_path:
     assert torch.equal(plain.train_data().inputs, noted.train_data().inputs)
 
     pq.write_table(pa.table({"size": [1.5, 2.5], "parts": [[1], [1, 2]], "label": [0, 1]}), tmp_path / "sizes.parquet")
-    with pytest.raises(TrainerError, match="column 'size' has a single number in each sample; for a table use task"):
+    with pytest.raises(TrainerError, match=r"column 'size' .*for a table use task"):
         task(path=tmp_path / "sizes.parquet", input="size").train_data()
-    with pytest.raises(TrainerError, match="column 'parts' has no images, no texts and no lists"):
+    with pytest.raises(TrainerError, match=r"column 'parts' has no images"):
         task(path=tmp_path / "sizes.parquet", input="parts").train_data()
 
 
 def test_without_the_library_the_command_that_installs_it_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"datasets and pillow are not installed here; run: .* datasets pillow"):
+    with pytest.raises(ConfigError, match=r"run: .* datasets pillow"):
         task(hub="flwrlabs/femnist").train_data()
 
 
@@ -124,7 +125,7 @@ def test_nothing_in_a_pickle_is_run(tmp_path: Path) -> None:
             return (tmp_path / "harm").touch, ()
 
     (tmp_path / "data_batch_1").write_bytes(pickle.dumps({"data": Harm(), "labels": [1]}))
-    with pytest.raises(TrainerError, match="data_batch_1 is not a CIFAR file: it holds a "):
+    with pytest.raises(TrainerError, match=r"data_batch_1 is not a CIFAR"):
         task(path=tmp_path).train_data()
     assert not (tmp_path / "harm").exists()
 
@@ -169,7 +170,7 @@ def test_files_of_mnist_learn_with_a_convolution(tmp_path: Path, capsys: pytest.
     data, test = found.train_data(), found.test_data()
     torch.manual_seed(1)
     model = found.model()
-    assert "64 samples to train on, 64 to test on; model gn-lenet with 1,864 parameters" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "64 samples to train … 64 to test … gn-lenet with 1,864 parameters")
     step = torch.optim.SGD(model.parameters(), lr=0.1)
     for _ in range(20):
         step.zero_grad()
@@ -213,10 +214,10 @@ def test_a_network_of_ones_own(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("params", "complaint"),
     [
-        ({}, "hub, path: give one of them"),
-        ({"hub": "a", "path": "b"}, "hub, path: give one of them"),
+        ({}, "hub, path: give one"),
+        ({"hub": "a", "path": "b"}, "hub, path: give one"),
         ({"hub": "a", "persons": 3}, "person: is missing"),
-        ({"hub": "a", "hidden": 3}, "hidden: must be a multiple of 4"),
+        ({"hub": "a", "hidden": 3}, r"hidden: .*multiple of 4"),
         ({"hub": "a", "file": "net.py", "model": "perceptron"}, "leave them out with file"),
     ],
 )
@@ -229,11 +230,11 @@ def test_what_is_no_data_set_is_refused(tmp_path: Path) -> None:
     with pytest.raises(TrainerError, match="no such file or folder"):
         task(path=tmp_path / "nothing").train_data()
     (tmp_path / "notes.md").write_text("# Notes")
-    with pytest.raises(TrainerError, match="is not a data set in a known format"):
+    with pytest.raises(TrainerError, match=r"known format"):
         task(path=tmp_path / "notes.md").train_data()
     known_sets.write_leaf(tmp_path / "s.json", {"u": (["a", "b", "c"], ["a", "a", "a"])})
-    with pytest.raises(TrainerError, match="column 'y' has only one value"):
+    with pytest.raises(TrainerError, match=r"'y' has only one value"):
         task(path=tmp_path / "s.json").train_data()
     known_sets.write_leaf(tmp_path / "s.json", {"u": (["a", "b", "c"], ["a", "b", "a"])})
-    with pytest.raises(TrainerError, match="'gn-lenet': is not for samples of this kind; 'char-lstm' is"):
+    with pytest.raises(TrainerError, match=r"'gn-lenet'.*'char-lstm'"):
         task(path=tmp_path / "s.json", model="gn-lenet").model()

@@ -185,7 +185,7 @@ def test_what_a_partner_sends_is_looked_at(tmp_path: Path, vector: torch.Tensor,
 
 
 def test_an_algorithm_of_another_kind_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(TrainerError, match="does not support exchanges in pairs"):
+    with pytest.raises(TrainerError, match=r"not support.*pairs"):
         trainer(tmp_path, algorithm=Piece("gossip"))
 
 

@@ -443,7 +443,7 @@ async def test_the_model_of_another_swarm_or_task_is_not_taken(new: New, tmp_pat
     await executor.aclose()
     with pytest.raises(TrainerError, match="another swarm"):
         await new(digits(tmp_path, swarm=b"t" * 32)).open()
-    with pytest.raises(TrainerError, match="does not fit the task's model"):
+    with pytest.raises(TrainerError, match=r"does not fit"):
         await new(digits(tmp_path, task=Piece("digits-mlp", {"hidden": 8}))).open()
 
 

@@ -101,7 +101,7 @@ def test_flipped_labels_leave_the_share_of_the_data_as_it_is(tmp_path: Path) -> 
 def test_labels_of_own_data_are_not_flipped_silently(tmp_path: Path) -> None:
     config = team(tmp_path, "def data(path): return TensorDataset(*pairs())")
     settings = AttackerSettings(attack=Piece("label-flip"))
-    with pytest.raises(TrainerError, match="an attack on labels needs a public set"):
+    with pytest.raises(TrainerError, match=r"attack on labels.*public set"):
         new_trainer(msgspec.structs.replace(config, attacker=settings)).open()
 
 

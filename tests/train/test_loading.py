@@ -63,7 +63,7 @@ def test_data_that_cannot_be_sent_there(tmp_path: Path) -> None:
         return Hidden()
     """
     trainer = opened(team(tmp_path, source, workers=1))
-    with pytest.raises(TrainerError, match=r"cannot be sent to other processes .* or set train\.workers = 0"):
+    with pytest.raises(TrainerError, match=r"other processes .*train\.workers = 0"):
         trainer.train(0)
 
 

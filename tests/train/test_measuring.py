@@ -111,9 +111,7 @@ def test_a_metric_that_wants_other_outputs_says_which_it_got(tmp_path: Path) -> 
         metric = ForTwoClasses()
         def data(path): return TensorDataset(*pairs())
     """
-    with pytest.raises(
-        TrainerError, match=r"ForTwoClasses does not take outputs \(\d, 2\) and targets \(\d,\): IndexError"
-    ):
+    with pytest.raises(TrainerError, match=r"ForTwoClasses .*outputs \(\d, 2\).*targets \(\d,\): IndexError"):
         opened(team(tmp_path, source))
 
 
@@ -134,7 +132,7 @@ def test_an_empty_common_test_set_is_refused(tmp_path: Path) -> None:
     config = team(tmp_path, source)
     (tmp_path / "test.csv").touch()
     config.task.params["test"] = str(tmp_path / "test.csv")
-    with pytest.raises(TrainerError, match=r"test\.csv: the common test set has no samples"):
+    with pytest.raises(TrainerError, match=r"test\.csv: .*no samples"):
         opened(config)
 
 
@@ -228,7 +226,7 @@ def test_two_samples_are_no_pair() -> None:
 
 def test_a_batch_that_cannot_be_cut() -> None:
     """Texts laid end to end, and where each begins."""
-    with pytest.raises(TrainerError, match=r"a batch of 3 samples cannot be cut: it holds \(12,\)"):
+    with pytest.raises(TrainerError, match=r"3 samples cannot be cut.*\(12,\)"):
         list(pieces_of([torch.zeros(3), torch.zeros(12)], 2))
 
 

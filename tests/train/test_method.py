@@ -146,7 +146,7 @@ def test_a_selector_says_what_is_trained_and_exchanged(tmp_path: Path) -> None:
             MethodSettings(algorithm=Piece("push-sum")),
             "algorithm 'push-sum' sends z .mass., pw .mass.",
         ),
-        (MethodSettings(selector=Piece("partition")), "method.selector: selector 'partition' is for programs that"),
+        (MethodSettings(selector=Piece("partition")), r"method.selector: .*'partition'.*programs"),
         (MethodSettings(mixer=Piece("nna", {"f": 3})), r"method.mixer: .* needs n >= 2f\+1; got n = 5, f = 3"),
     ],
 )

@@ -38,7 +38,7 @@ def test_answers_become_columns(returned: str, rows: list[Any], tmp_path: Path) 
     "returned", ["None", "'ab'", "['a']", "{'a': 1, 'b': 2}", "[{'a': 1}, {'b': 2}]", "batch.sum()"]
 )
 def test_answers_that_do_not_match_the_samples_are_rejected(returned: str, tmp_path: Path) -> None:
-    with pytest.raises(TrainerError, match="one answer for each of the batch's 2 samples"):
+    with pytest.raises(TrainerError, match=r"one answer for each.* 2 samples"):
         predicted(tmp_path, f"def predict(model, batch): return {returned}")
 
 

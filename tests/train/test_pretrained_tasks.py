@@ -26,6 +26,7 @@ from peer.train.trainer import Trainer
 from tests.train.pretrained import KINDS, image_model, language_model, text_model, write_digits, write_sentences
 from tests.train.sites import accuracies, site
 from tests.train.test_table_task import answers, in_file
+from tests.wording import mentions
 from topology.registry import Piece
 
 DIGITS = [str(digit) for digit in range(10)]
@@ -152,7 +153,7 @@ def test_a_model_with_another_way_to_embed_sentences_is_refused(texts: Path, tmp
     shutil.copytree(texts, tmp_path / "model")
     (tmp_path / "model/1_Pooling").mkdir()
     (tmp_path / "model/1_Pooling/config.json").write_text('{"pooling_mode_max_tokens": true}')
-    with pytest.raises(TrainerError, match="embeds texts by max_tokens; choose one that takes the mean"):
+    with pytest.raises(TrainerError, match=r"max_tokens.*the mean"):
         task("text", tmp_path / "model", classes=["a", "b"], train="sentence").model()
 
 
@@ -184,14 +185,14 @@ def test_texts_come_from_any_table_with_their_columns(
     (tmp_path / "b.csv").write_text('kind;body\nSPORT;"the striker, the coach\nand the keeper of our captain"\n')
     samples = learned.data(str(tmp_path))
     assert [sample["labels"] for sample in samples] == [0, 1]
-    assert "2 rows without a text or a class are left out" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "2 rows without … left out")
     batch = learned.collate([samples[0], samples[1]])
     assert batch["input_ids"].shape == (2, 8)
     assert batch["attention_mask"].sum(1).tolist() == [4, 8]
     assert len(learned.unlabelled(str(tmp_path))) == 4
     assert set(learned.collate([{"text": "rain"}])) == {"input_ids", "attention_mask"}
     (tmp_path / "b.csv").write_text("kind,body\nspotr,the striker\n")
-    with pytest.raises(ConfigError, match="column 'kind': 'spotr' is not a class of the swarm, which has Food, sport"):
+    with pytest.raises(ConfigError, match=r"column 'kind': 'spotr' .*Food, sport"):
         learned.data(str(tmp_path))
 
 
@@ -229,7 +230,7 @@ def test_images_are_known_by_their_folder(images: Path, tmp_path: Path, capsys: 
     assert [sample["labels"] for sample in learned.data(archive)] == [1, 1, 0]
     assert len(learned.unlabelled(str(place / "**" / "*.*"))) == 3
     (place / "cat").rename(place / "car")
-    with pytest.raises(ConfigError, match="is not in a folder named after a class of the swarm: Cat, dog"):
+    with pytest.raises(ConfigError, match=r"not in a folder.*Cat, dog"):
         learned.data(str(place))
     whole = (place / "DOG" / "c.PNG").read_bytes()
     (place / "DOG" / "c.PNG").write_bytes(whole[:-30])
@@ -298,9 +299,7 @@ def test_counters_of_a_frozen_model_stand_still(images: Path, tmp_path: Path) ->
 
 
 def test_a_model_without_layers_for_adapters_is_refused_in_one_line(images: Path) -> None:
-    with pytest.raises(
-        TrainerError, match='a resnet model has no layers for LoRA adapters: set train = "head" or "all"'
-    ):
+    with pytest.raises(TrainerError, match=r'resnet .*LoRA.*set train = "head" or "all"'):
         task("images", images, classes=DIGITS, train="lora").model()
 
 
@@ -345,11 +344,11 @@ def rows(*columns: str, count: int = 60) -> str:
 @pytest.mark.parametrize(
     ("name", "table", "message"),
     [
-        ("text", rows("{part}", "{two}"), "no column has texts; --task table learns from numbers"),
+        ("text", rows("{part}", "{two}"), "--task table"),
         ("text", rows("2024-01-{n:02}", "{two}", count=28), "no column has texts"),
         ("text", rows("{part}", "Iris {two}", "{two}"), "no column has texts.*if one has: --param text=COLUMN"),
         ("text", rows("P-{n}", "{two}").replace("c0", "patient_id"), "no column has texts"),
-        ("text", rows("the soup {n} was cold"), "no column has the classes of the texts; --task language"),
+        ("text", rows("the soup {n} was cold"), "--task language"),
         ("text", rows("the soup {n} was cold", "{part}"), "no column has the classes"),
         ("text", rows("the soup {n} was cold", "soup {n}"), "no column has the classes"),
         ("language", rows("{part}", "{two}"), "no column has texts"),

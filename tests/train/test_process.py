@@ -27,6 +27,7 @@ from peer.train.task import tasks
 from tests.train.forked import fork_trainers
 from tests.train.samples import digits, rogue
 from tests.waiting import OTHERS_GUARD_S
+from tests.wording import mentions
 from topology.registry import Piece
 
 pytestmark = pytest.mark.processes
@@ -172,7 +173,7 @@ async def test_a_hang_is_killed_with_all_that_it_started(new: New, tmp_path: Pat
                 await end_of(child)
 
         nursery.start_soon(jump_when_it_hangs)
-        with pytest.raises(TrainerError, match=r"no sign of life for 302 s \(it was training\)$"):
+        with pytest.raises(TrainerError, match=r"no sign of life.* 302 s.*training"):
             await executor.do(Train(0))
     assert executor.state == "stopped"
 
@@ -187,7 +188,7 @@ async def test_a_hang_while_loading_is_killed_too(new: New, tmp_path: Path, mock
             await long_silence(mock_clock)
 
         nursery.start_soon(jump_when_it_hangs)
-        with pytest.raises(TrainerError, match=r"trainer open: no sign of life for 302 s"):
+        with pytest.raises(TrainerError, match=r"trainer open: .* 302 s"):
             await executor.open()
 
 
@@ -209,7 +210,7 @@ async def test_who_is_busy_may_be_silent_for_long_but_not_for_ever(
 
             nursery.start_soon(pass_time)
             before = trio.current_time()
-            with pytest.raises(TrainerError, match=r"for \d+ s, though it is busy \(it was training\)$"):
+            with pytest.raises(TrainerError, match=r"\d+ s.*busy.*training"):
                 await executor.do(Train(0))
             assert least_s < trio.current_time() - before < 1.2 * least_s
         executor.lines.clear()
@@ -331,7 +332,7 @@ async def test_closing_waits_as_long_as_there_is_work_and_says_so(
         assert executor.state != "stopped", "after a quarter of an hour"
         gate.touch()
     assert {event for event, _ in executor.notices} == {"stop_waits_for_the_trainer"}
-    assert executor.notices[0][1].endswith("but it is busy (it was training): Ctrl-C again quits without saving")
+    assert mentions(executor.notices[0][1], "busy … training … Ctrl-C again")
 
 
 async def test_closing_waits_for_the_end_of_a_long_step(

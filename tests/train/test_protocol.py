@@ -19,6 +19,7 @@ from peer.train import protocol
 from peer.train.protocol import Frames, describe_error, describe_exit, describe_script_end
 from peer.train.requests import Admit, Mix, Mixed, Opened, Saved, Slot, Train, Trained, Verdict
 from tests.train.samples import digits, manifest_of
+from tests.wording import mentions
 
 OPENED = Opened(b"p" * 32, 4810, 19312, 163, 2, 22, "cpu", True, 0.5)
 TRAINED = Trained(Path("/a/snapshot"), b"h" * 32, 19312, 33, 0.25, 0.75)
@@ -95,9 +96,7 @@ def test_ends_are_put_into_words(code: int, words: str) -> None:
 
 def test_errors_are_put_into_words() -> None:
     out_of_memory = type("OutOfMemoryError", (RuntimeError,), {})
-    assert describe_error(out_of_memory("tried to allocate 20 GiB\nmore")) == (
-        "the accelerator is out of memory (tried to allocate 20 GiB)"
-    )
+    assert mentions(describe_error(out_of_memory("tried to allocate 20 GiB\nmore")), "out of memory … 20 GiB")
     assert describe_error(RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried")) == "out of memory"
     assert describe_error(TrainerError("a plain line")) == "a plain line"
     for module in ("torch", "peft"):

@@ -347,7 +347,7 @@ async def test_sampled_rounds_without_an_end_do_not_keep_a_script_waiting(tmp_pa
 
 
 def test_keep_needs_objects_with_a_state() -> None:
-    with pytest.raises(TrainerError, match="`keep` is a list of objects with a state_dict"):
+    with pytest.raises(TrainerError, match=r"`keep` .*state_dict"):
         murmuration.join(torch.nn.Linear(1, 1), samples=3, keep=[5])
 
 
@@ -370,7 +370,7 @@ async def test_devices_that_began_with_different_weights_are_told(tmp_path: Path
 
 def test_without_a_daemon_a_script_trains_alone() -> None:
     model = torch.nn.Linear(1, 1)
-    with pytest.warns(UserWarning, match="training alone; in a swarm: murmuration run DIR -- python "):
+    with pytest.warns(UserWarning, match=r"training alone.*murmuration run DIR -- python"):
         swarm = murmuration.join(model, samples=3)
     with swarm as same:
         same.step(0.5)

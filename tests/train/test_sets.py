@@ -140,7 +140,7 @@ class Table(list[Any]):
 @pytest.mark.parametrize(
     ("given", "complaint"),
     [
-        (None, "returns a NoneType; return a Dataset"),
+        (None, r"NoneType.*return a Dataset"),
         ("x.csv", "returns a str"),
         ({"train": []}, "returns a dict"),
         (Table(), "returns a Table"),

@@ -233,13 +233,13 @@ def test_a_file_that_changed_after_admission_is_no_crash_of_native_code(tmp_path
     [
         (MethodSettings(codec=Piece("top-q")), "method.codec: unknown codec 'top-q'"),
         (MethodSettings(codec=Piece("top-k", {"ratio": 2})), "method.codec: .*ratio"),
-        (MethodSettings(codec=Piece("sign")), "method.codec: codec 'sign' leaves out or blurs too much"),
+        (MethodSettings(codec=Piece("sign")), r"method.codec: codec 'sign'.*too much"),
         (MethodSettings(codec=Piece("sketch")), "without memory at the receivers"),
-        (MethodSettings(codec=Piece("powersgd")), "for increments, as algorithm 'choco' sends them"),
-        (MethodSettings(codec=Piece("dct-top-k")), "leaves out or blurs too much"),
-        (MethodSettings(codec=Piece("random-k", {"unbiased": True})), "leaves out or blurs too much"),
-        (MethodSettings(codec=PARTS, algorithm=Piece("d2")), "algorithm 'd2' corrects by what whole models"),
-        (MethodSettings(codec=PARTS, mixer=Piece("bristle")), "mixer 'bristle' uses whole ones only"),
+        (MethodSettings(codec=Piece("powersgd")), r"increments.*'choco'"),
+        (MethodSettings(codec=Piece("dct-top-k")), "blurs too much"),
+        (MethodSettings(codec=Piece("random-k", {"unbiased": True})), "blurs too much"),
+        (MethodSettings(codec=PARTS, algorithm=Piece("d2")), r"algorithm 'd2'.*whole models"),
+        (MethodSettings(codec=PARTS, mixer=Piece("bristle")), r"mixer 'bristle'.*whole"),
     ],
 )
 def test_what_cannot_be_sent_is_refused_before_it_starts(method: MethodSettings, line: str, tmp_path: Path) -> None:

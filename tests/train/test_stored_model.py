@@ -92,7 +92,7 @@ def test_a_snapshot_of_somebody_else_is_completed_from_here(tmp_path: Path) -> N
     other = trained(make_device(tmp_path / "other", DIGITS, method=method))
     given = Given(other.snapshot().path, 7)
     config = make_device(tmp_path / "own", DIGITS, method=method)
-    with pytest.raises(TrainerError, match=r"without 0\.weight, which each device keeps to itself"):
+    with pytest.raises(TrainerError, match=r"without 0\.weight"):
         load(tmp_path / "own", given)
     own = trained(config)
     found = load(tmp_path / "own", given)

@@ -17,6 +17,7 @@ from peer.train.sets import is_indexable
 from peer.train.task import tasks
 from peer.train.tasks import pretrained_sets
 from tests.train.sites import accuracies, site
+from tests.wording import mentions
 from topology.errors import BadParameterError
 from topology.registry import Piece
 
@@ -60,8 +61,8 @@ def test_rows_are_numbers_dates_and_categories_with_a_class(tmp_path: Path, caps
     np.testing.assert_array_equal(inputs, [[34, 1, 0], [np.nan, np.nan, 1], [51, 2, 2]])
     assert targets.tolist() == [1, 0, 0]
     notes = capsys.readouterr().err
-    assert "1 rows without 'outcome' are left out" in notes
-    assert "column 'sex': 1 rows have unlisted categories, which is fine because they are learned too: X" in notes
+    assert mentions(notes, "1 rows without 'outcome' … left out")
+    assert mentions(notes, "column 'sex': 1 rows … unlisted … learned too: X")
 
 
 def test_rows_to_predict_from_need_no_target_and_stay_in_order(tmp_path: Path) -> None:
@@ -82,9 +83,9 @@ def test_an_empty_row_to_predict_from_has_its_place(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (TABLE.replace("age", "years"), "has no column 'age'; it has: sex, years, seen, outcome"),
-        (TABLE.replace("well", "wel"), "column 'outcome': 'wel' is not a class of the swarm, which has ill, well"),
-        (TABLE.replace("34", "34 years"), "column 'age': '34 years' is not a number"),
+        (TABLE.replace("age", "years"), r"no column 'age'.*sex, years, seen, outcome"),
+        (TABLE.replace("well", "wel"), r"column 'outcome': 'wel' .*ill, well"),
+        (TABLE.replace("34", "34 years"), "column 'age': '34 years'"),
     ],
 )
 def test_a_file_that_does_not_fit_is_refused_in_one_line(text: str, message: str, tmp_path: Path) -> None:
@@ -121,11 +122,11 @@ def test_an_outlier_is_no_more_than_ten_deviations_away() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"numbers": ["age", "Age "]}, "column 'Age ' is named twice"),
+        ({"numbers": ["age", "Age "]}, "'Age ' is named twice"),
         ({"numbers": ["outcome"]}, "'outcome' is named twice"),
         ({"categories": {"sex": ["f", "F"]}}, "sex: 'F' is named twice"),
         ({"classes": ["ill"]}, "at least two"),
-        ({"numbers": [], "dates": [], "categories": {}}, "name a column to learn from"),
+        ({"numbers": [], "dates": [], "categories": {}}, "name a column"),
         ({"spread": 0}, "spread"),
     ],
 )

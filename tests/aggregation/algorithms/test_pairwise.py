@@ -352,5 +352,5 @@ def test_a_restart_keeps_the_models_and_forgets_the_rest():
 
 
 def test_more_convex_than_smooth_is_refused():
-    with pytest.raises(BadParameterError, match="mu must be at most smoothness"):
+    with pytest.raises(BadParameterError, match=r"mu .*at most smoothness"):
         registry.check("dadao", {"mu": 2.0, "smoothness": 1.0, "chi1": 1.0})

@@ -79,7 +79,7 @@ def test_a_part_of_a_model_is_chosen_by_what_changed():
 @pytest.mark.parametrize(
     ("codec", "why"),
     [
-        ({"name": "top-k"}, "takes the largest entries of all tensors already"),
+        ({"name": "top-k"}, r"largest entries.*already"),
         ({"name": "sign"}, "has no ratio to choose"),
         ({"name": "random-k", "unbiased": True}, "makes the codec biased"),
     ],

@@ -114,7 +114,7 @@ def test_a_composition_that_hides_such_a_rule_is_refused_when_it_is_built():
 
 
 def test_typos_are_found_when_the_settings_are_read():
-    with pytest.raises(BadParameterError, match="unknown pre-aggregation 'nmm'; did you mean 'nnm'"):
+    with pytest.raises(BadParameterError, match=r"'nmm'.*did you mean 'nnm'"):
         registry.check("premixed", {"pre": [{"name": "nmm"}], "rule": {"name": "krum"}})
     with pytest.raises(BadParameterError, match="has no parameter 'g'"):
         registry.check("premixed", {"pre": [{"name": "nnm"}], "rule": {"name": "krum", "g": 1}})

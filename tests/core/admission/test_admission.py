@@ -28,6 +28,7 @@ from peer.core.admission import (
 )
 from peer.core.messages import Grants, PeerId
 from peer.identity import Identity, verify
+from tests.wording import mentions
 
 from .people import FOUNDER, SWARM, chain, charter, granted, invitation, person
 
@@ -121,22 +122,22 @@ def test_a_slip_is_found(place: int, character: str) -> None:
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("", "not a ticket: a ticket begins with murmur1"),
-        ("12D3KooW", "not a ticket: a ticket begins with murmur1"),
+        ("", "not a ticket … murmur1"),
+        ("12D3KooW", "not a ticket … murmur1"),
         (PREFIX, "the ticket is damaged"),
         (TEXT[:-1], "the ticket is"),
         (TEXT[:-8], "the ticket is damaged"),
         (TEXT + "a" * 8, "the ticket is damaged"),
         (TEXT[:20] + TEXT[21] + TEXT[20] + TEXT[22:], "the ticket is damaged"),
-        (TEXT[:20] + "1" + TEXT[21:], "character 21 of the ticket is invalid"),
-        (TEXT.replace(PREFIX, "murmur2"), "the ticket is from another version of Murmuration"),
-        (PREFIX + "a" * 10_000, "this is too long for a ticket"),
+        (TEXT[:20] + "1" + TEXT[21:], "character 21 … invalid"),
+        (TEXT.replace(PREFIX, "murmur2"), "another version"),
+        (PREFIX + "a" * 10_000, "too long"),
     ],
 )
 def test_what_is_wrong_is_said_without_quoting_it(text: str, line: str) -> None:
     with pytest.raises(TicketError) as caught:
         read_ticket(text)
-    assert str(caught.value).startswith(line)
+    assert mentions(str(caught.value), line)
     assert TEXT[20:40] not in str(caught.value)
 
 

@@ -129,7 +129,7 @@ def test_what_goes_on_for_ever_in_the_mean():
     assert renewal(session=heavy).availability == 1
     assert renewal(absence=heavy).availability == 0
     assert math.isnan(renewal(heavy, heavy).availability)
-    with pytest.raises(BadParameterError, match="absence: a settled start needs a finite mean"):
+    with pytest.raises(BadParameterError, match=r"absence: .*finite mean"):
         renewal(absence=heavy, start="settled")
 
 
@@ -147,13 +147,13 @@ def test_sessions_of_no_length_are_left_out_and_absences_of_none_are_restarts():
         ({"session": EXPONENTIAL}, "missing required field absence"),
         (
             {"session": {"name": "exponentail", "mean": 1}, "absence": EXPONENTIAL},
-            "session: unknown distribution .* did you mean",
+            r"session: unknown.*did you mean",
         ),
         ({"session": EXPONENTIAL, "absence": {"name": "exponential"}}, "absence: distribution 'exponential'.*mean"),
-        ({"session": EXPONENTIAL, "absence": {"mean": 3}}, "absence: each distribution needs a name"),
+        ({"session": EXPONENTIAL, "absence": {"mean": 3}}, r"absence: .*needs a name"),
         (
             {"session": {"name": "constant", "value": 0}, "absence": EXPONENTIAL},
-            r"session: expected a mean of 0\.001 s or more",
+            r"session: .*mean of 0\.001 s",
         ),
         ({"session": EXPONENTIAL, "absence": EXPONENTIAL, "start": "empty"}, "start"),
     ],

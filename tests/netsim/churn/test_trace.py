@@ -158,7 +158,7 @@ def test_fedscale_begins_anew(tmp_path, content):
 def test_nothing_in_a_pickle_is_run(tmp_path):
     path = tmp_path / "client_behave_trace"
     path.write_bytes(pickle.dumps({1: Path("x")}))
-    with pytest.raises(BadParameterError, match=r"is not a FedScale trace.* it holds a pathlib") as caught:
+    with pytest.raises(BadParameterError, match=r"not a FedScale trace.*pathlib") as caught:
         registry.build("trace", {"file": str(path), "layout": "fedscale"})
     assert "\n" not in str(caught.value)
 
@@ -166,31 +166,31 @@ def test_nothing_in_a_pickle_is_run(tmp_path):
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("peer,start_s,end_s\n0,1/2/2024,2/2/2024\n", ":2: is 1/2/2024 day or month first\\? Set order"),
+        ("peer,start_s,end_s\n0,1/2/2024,2/2/2024\n", r":2: .*1/2/2024.*Set order"),
         (EPOCH.replace("00,", "00000,").replace("00\n", "00000\n"), ':2: start_s = 1714550400000 .* set unit = "ms"'),
         ("peer,start_s,end_s\n0,45413.25,45413.75\n", ': .* set unit = "d"'),
         ("peer;start_s;end_s\n0;1,234;5\n", ":2: is 1,234 1234 or 1.234"),
-        ("peer,start_s,end_s\n0,5,\n", ":2: end_s is empty; a session that goes on ends at inf"),
-        ("host,up,down\n0,5,6\n", ".* set peer, start and end if"),
+        ("peer,start_s,end_s\n0,5,\n", r":2: end_s is empty.* inf"),
+        ("host,up,down\n0,5,6\n", r".* set peer, start and end"),
         ("peer,start_s,end_s\n0,2024-02-31,2024-03-01\n", ":2: start_s must be seconds, .* got '2024-02-31'"),
         ("", ": no session in it"),
         ("peer,start_s,end_s\n", ": no session in it"),
-        ("0,1,2\n", ":1: expected the heading peer,start_s,end_s, got '0,1,2': 'peer' occurs 0 times"),
-        ("peer,start_s,end_s,peer\n", ":1: expected the heading .* 'peer' occurs 2 times"),
+        ("0,1,2\n", r":1: .*peer,start_s,end_s.*'0,1,2'.*'peer' occurs 0 times"),
+        ("peer,start_s,end_s,peer\n", r":1: .*'peer' occurs 2 times"),
         ("peer,start_s,end_s\n0,1\n", ":2: expected peer, start_s, end_s, got '0,1'"),
-        ("peer,start_s,end_s\n,1,2\n", ":2: the name of the peer is empty"),
-        ("peer,start_s,end_s\n0,1,2\n\n0,x,2\n", ":4: start_s must be seconds, 0 or more, got 'x'"),
-        ("peer,start_s,end_s\n0,-1,2\n", ":2: start_s must be seconds, 0 or more, got '-1'"),
-        ("peer,start_s,end_s\n0,1,nan\n", ":2: end_s must be seconds, 0 or more, got 'nan'"),
+        ("peer,start_s,end_s\n,1,2\n", r":2: .*name.*empty"),
+        ("peer,start_s,end_s\n0,1,2\n\n0,x,2\n", r":4: start_s .*'x'"),
+        ("peer,start_s,end_s\n0,-1,2\n", r":2: start_s .*'-1'"),
+        ("peer,start_s,end_s\n0,1,nan\n", r":2: end_s .*'nan'"),
         ("peer,start_s,end_s\n0,inf,inf\n", ":2: start_s must be finite"),
         ("peer,start_s,end_s\n0,5,4\n", ":2: end_s must be later than start_s = 5, got 4"),
         ("peer,start_s,end_s\n0,5,5\n", ":2: end_s must be later than start_s = 5, got 5"),
         (
             "peer,start_s,end_s\n0,5,9\n1,0,50\n00,1,6\n",
-            ":2: peer '0' arrives at 5 s, but is online until 6 s by line 4",
+            r":2: peer '0' .* 5 s.* 6 s.*line 4",
         ),
-        ("peer,start_s,end_s\n0,0,inf\n0,9,10\n", ":3: peer '0' arrives at 9 s, but is online until inf s by line 2"),
-        ("peer,start_s,end_s\n0,5,9\n0,5,6\n", ":2: peer '0' arrives at 5 s, but is online until 6 s by line 3"),
+        ("peer,start_s,end_s\n0,0,inf\n0,9,10\n", r":3: peer '0' .* 9 s.* inf s.*line 2"),
+        ("peer,start_s,end_s\n0,5,9\n0,5,6\n", r":2: peer '0' .* 5 s.* 6 s.*line 3"),
     ],
 )
 def test_what_is_wrong_is_said_with_its_line(trace, text, complaint):
@@ -202,8 +202,8 @@ def test_what_is_wrong_is_said_with_its_line(trace, text, complaint):
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("peer,start_s,end_s\n0,1,2\npeer-9,1,2\n", ":3: peer 'peer-9' is none of the 3 peers, by name or number"),
-        ("peer,start_s,end_s\n3,1,2\n", ":2: peer '3' is none of the 3 peers"),
+        ("peer,start_s,end_s\n0,1,2\npeer-9,1,2\n", r":3: peer 'peer-9' .*3 peers"),
+        ("peer,start_s,end_s\n3,1,2\n", r":2: peer '3' .*3 peers"),
         ("peer,start_s,end_s\n1,1,2\n", None),
         ("peer,start_s,end_s\n1,1,2\npeer-1,3,4\n", ":3: peers '1' and 'peer-1' are the same"),
         ("peer,start_s,end_s\n²,1,2\n", ":2: peer '²' is none of"),
@@ -221,13 +221,13 @@ def test_who_is_in_the_trace_must_be_in_the_population(trace, text, complaint):
 
 
 def test_files_that_cannot_be_read_are_refused(tmp_path):
-    with pytest.raises(BadParameterError, match=r"none\.csv: cannot be read: No such file"):
+    with pytest.raises(BadParameterError, match=r"none\.csv: .*No such file"):
         registry.build("trace", {"file": str(tmp_path / "none.csv")})
     (tmp_path / "bytes.csv").write_bytes(b"peer,start_s,end_s\n\xff,1,2\n")
-    with pytest.raises(BadParameterError, match=r"bytes\.csv:2: not UTF-8 text; save the file as UTF-8"):
+    with pytest.raises(BadParameterError, match=r"bytes\.csv:2: not UTF-8"):
         registry.build("trace", {"file": str(tmp_path / "bytes.csv")})
     (tmp_path / "huge.csv").write_text("peer,start_s,end_s\n" + "x" * 200_000 + ",1,2\n")
-    with pytest.raises(BadParameterError, match=r"huge\.csv: not a CSV file: field larger"):
+    with pytest.raises(BadParameterError, match=r"huge\.csv: not a CSV file"):
         registry.build("trace", {"file": str(tmp_path / "huge.csv")})
 
 

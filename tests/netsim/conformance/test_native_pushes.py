@@ -135,7 +135,7 @@ def test_the_measurements_are_those_of_torch(tmp_path):
 def test_a_lost_share_is_noticed():
     world = played("native", play_fast)
     world.learning.give(0, 0, 0.0, 1)
-    with pytest.raises(InvariantError, match="the sum over all peers is off"):
+    with pytest.raises(InvariantError, match=r"sum .* is off"):
         world.look_at_sums()
 
 

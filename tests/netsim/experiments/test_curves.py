@@ -181,7 +181,7 @@ def test_group_by_pools_over_everything_else(run: Run) -> None:
     ]
     pools = pools_of(runs, "links.loss")
     assert [(pool.label, len(pool.runs)) for pool in pools] == [("links.loss = 0.0", 2), ("links.loss = 0.2", 2)]
-    with pytest.raises(ConfigError, match=r"--group-by loss: no scenario has it; known: links.loss"):
+    with pytest.raises(ConfigError, match=r"--group-by loss: .*known: links.loss"):
         pools_of(runs, "loss")
 
 

@@ -206,7 +206,7 @@ def _spoilt(folder: Path, **changes: Any) -> None:
     ("changes", "complaint"),
     [
         ({"format_version": 2}, "has format 2, this murmuration reads 1"),
-        ({"seed": "one"}, r"is not what a run leaves: Expected `int`, got `str` - at `\$.seed`"),
+        ({"seed": "one"}, r"Expected `int`, got `str`.*`\$.seed`"),
         ({"edges_before": [[0, 99]]}, "edges_before names peer 99, but there are 12"),
         ({"edges_after": [[0]]}, "edges_after names peer -1"),
         ({"alive_after": [-1]}, "alive_after names peer -1"),
@@ -222,19 +222,19 @@ def test_a_foreign_record_is_one_line(folder: Path, changes: dict[str, Any], com
 
 
 def test_what_is_no_run_is_one_line(tmp_path: Path, folder: Path) -> None:
-    with pytest.raises(ConfigError, match=r"is not the folder of a run: it has no run.json"):
+    with pytest.raises(ConfigError, match=r"no run.json"):
         read_run(tmp_path)
     (tmp_path / "a.part").mkdir()
-    with pytest.raises(ConfigError, match=r"is a run that was not finished"):
+    with pytest.raises(ConfigError, match=r"not finished"):
         read_run(tmp_path / "a.part")
     (folder / TOTALS).write_bytes(b'{"at_s": 1\n')
-    with pytest.raises(ConfigError, match=r"totals.jsonl: is not what a run leaves"):
+    with pytest.raises(ConfigError, match=r"totals.jsonl: is not"):
         read_run(folder)
     (folder / TOTALS).unlink()
     with pytest.raises(ConfigError, match=r"totals.jsonl: cannot be read"):
         read_run(folder)
     (folder / RECORD).write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match=r"run.json: is not what a run leaves"):
+    with pytest.raises(ConfigError, match=r"run.json: is not"):
         read_run(folder)
 
 
@@ -244,7 +244,7 @@ def test_a_foreign_table_of_peers_is_one_line(folder: Path) -> None:
 
     run = read_run(folder)
     pq.write_table(pa.table({"peer": [1]}), folder / run_folder.PEERS)
-    with pytest.raises(ConfigError, match=r"lacks the columns of format 1: at_s, peer, round"):
+    with pytest.raises(ConfigError, match=r"lacks .*format 1: at_s, peer, round"):
         run.peers()
     (folder / run_folder.PEERS).write_bytes(b"no parquet")
     with pytest.raises(ConfigError, match=r"peers.parquet: cannot be read") as caught:

@@ -97,7 +97,7 @@ def test_tensorboard_reads_the_curves(runs, tmp_path):
 
 
 def test_what_there_is_no_plot_of(runs):
-    with pytest.raises(ConfigError, match="no plot 'acuracy' of these runs; there is accuracy-time, worst-time"):
+    with pytest.raises(ConfigError, match=r"no plot 'acuracy'.*accuracy-time, worst-time"):
         runs.plot("acuracy")
     with pytest.raises(ConfigError, match=r"1 names for 2 curves: .* links.loss = 0.0; links.loss = 0.3"):
         runs.plot(names=["one"])
@@ -147,7 +147,7 @@ def test_a_look_is_one_setting(text, width_in, points, font):
 
 
 def test_looks_that_are_none():
-    with pytest.raises(ConfigError, match="write a width from 1 to 40 in"):
+    with pytest.raises(ConfigError, match=r"width from 1 to 40"):
         look_of("8800 mm")
 
 

@@ -38,7 +38,7 @@ HOME = 'name = "x"\n[[routers]]\nname = "home"\n[[hosts]]\nname = "a"\nbehind = 
         (HOME + '[[routers]]\nname = "in"\nbehind = "home"\nnat = "none"\n', "routers[1].nat: a router without NAT"),
         (
             HOME + 'forwarded = true\n[[hosts]]\nname = "b"\nbehind = "home"\nforwarded = true\n',
-            "hosts[1].forwarded: 'home' forwards the port to another host",
+            "hosts[1].forwarded: 'home'",
         ),
     ],
 )

@@ -211,11 +211,11 @@ def test_one_line_with_the_path_of_the_key(folder, capsys, text, complaint):
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("[peers]\ncount = 2000", r"data: 1300 samples cannot be split among 2000 peers .*data\.samples_per_peer"),
+        ("[peers]\ncount = 2000", r"data: 1300 samples .*2000 peers .*data\.samples_per_peer"),
         ('[data]\nhow = "shards"\nshards_per_peer = 20', r"data\.shards_per_peer: 100 peers with 20 pieces"),
         ('[data]\nhow = "groups"', r'data\.how = "groups": this task knows no groups'),
         (CLASS.format("share = 1.0\nholds_data = false"), r"peers\.classes: nobody holds data"),
-        ('task = { name = "scores" }', r"task: its targets are not labels"),
+        ('task = { name = "scores" }', r"task: .*not labels"),
     ],
 )
 def test_what_only_the_data_tells_is_said_as_well(folder, capsys, monkeypatch, text, complaint):

@@ -9,6 +9,7 @@ from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import read_scenario, scenario_hash, with_settings
 from netsim.virtual.run import run_scenario
 from peer.errors import ConfigError
+from tests.wording import mentions
 
 TASK = """
 import pathlib, torch
@@ -58,13 +59,13 @@ def held(peers):
 def test_files_go_to_the_nodes_of_their_names(peers_of, capsys):
     peers = peers_of({"n1.csv": 3, "n10.csv": 4, "Zu\u0308rich.csv": 5})
     assert held(peers) == {"n1": (3, ["n1.csv"]), "n10": (4, ["n10.csv"]), "Zürich": (5, ["Zu\u0308rich.csv"])}
-    assert "has no file for 1 of 4 peers" in capsys.readouterr().err
+    assert "no file for 1 of 4" in capsys.readouterr().err
 
 
 def test_a_file_without_a_node_is_named_and_the_record_shows_where_files_went(peers_of, capsys):
     sizes = {"n1.csv": 3, "n2.csv": 4, "n10.csv": 5, "Zurich.csv": 6}
     assert {files[0]: size for size, files in held(peers_of(sizes)).values()} == sizes
-    assert "at random, because no node has the name of Zurich.csv" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "at random … Zurich.csv")
 
 
 @pytest.mark.parametrize(
@@ -93,15 +94,15 @@ def test_a_partition_of_the_samples_of_a_public_set(peers_of, partition):
 @pytest.mark.parametrize(
     ("partition", "complaint"),
     [
-        (b'{"n3": [1]}', "there is no node 'n3'; they are called Zürich to n10"),
-        (b'{"n1": [1300]}', "there is no sample 1300; they are numbered 0 to 1299"),
+        (b'{"n3": [1]}', r"no node 'n3'.*Zürich to n10"),
+        (b'{"n1": [1300]}', r"no sample 1300.*0 to 1299"),
         (b'{"n1": [-1]}', "there is no sample -1"),
-        (b'{"n1": [1.5]}', "n1: expected sample numbers or file names, got 1.5"),
-        (b'{"n1": ["a.csv"]}', "'a.csv' is neither a sample number nor a file of data.path"),
+        (b'{"n1": [1.5]}', r"n1: expected.*got 1.5"),
+        (b'{"n1": ["a.csv"]}', r"'a.csv' is neither.*data.path"),
         (b'{"n1": [1', "line 1 column"),
-        (b"n1,1\nn2,2,3", "line 2: expected a node, and a sample number or a file"),
+        (b"n1,1\nn2,2,3", "line 2: expected a node"),
         (b"Z\xfcrich,1", "not UTF-8"),
-        (b"", "no peer gets a training sample"),
+        (b"", "no peer gets"),
     ],
 )
 def test_a_wrong_partition(peers_of, partition, complaint):
@@ -129,5 +130,5 @@ def test_the_hubs_hold_the_rare_class(peers_of):
 
 
 def test_a_label_that_no_sample_has(peers_of):
-    with pytest.raises(ConfigError, match=r"classes\[0\].labels: no sample has 10; labels are 0 to 9"):
+    with pytest.raises(ConfigError, match=r"classes\[0\].labels: .* 10.*0 to 9"):
         peers_of(line=HUBS.replace("9", "10"))

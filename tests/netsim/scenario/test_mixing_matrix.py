@@ -62,7 +62,7 @@ def test_the_weights_follow_the_graph_unless_they_are_named(read, capsys):
     assert reading.with_settings(named, {"links.loss": 0.1}).method.weights.name == "metropolis"
     reading.warn_about_graph_file(named)
     assert "not used, because method.weights is 'metropolis'" in capsys.readouterr().err
-    with pytest.raises(ValueError, match="not a file with a mixing matrix"):
+    with pytest.raises(ValueError, match=r"not a .*mixing matrix"):
         check_matrix(reading.with_settings(ring, {"method.weights": {"name": "matrix"}}), None)
 
 

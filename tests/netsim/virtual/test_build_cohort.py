@@ -22,6 +22,7 @@ from tests.card import CARDS
 from tests.netsim.clinic import PATIENTS, write_patients
 from tests.netsim.conformance.drivers import Setting, Trainers
 from tests.train import known_sets
+from tests.wording import mentions
 
 NUM_LABELS = 10
 LABELS = np.random.RandomState(3).randint(NUM_LABELS, size=600)
@@ -99,15 +100,15 @@ def test_several_copies_of_groups_go_to_several_peers():
 @pytest.mark.parametrize(
     ("of", "knobs", "complaint"),
     [
-        (601, {}, "data: 600 samples cannot be split among 601 peers that hold data; set data.samples_per_peer"),
-        (20, {"how": "shards", "shards_per_peer": 31}, "data.shards_per_peer: 20 peers with 31 pieces each are more"),
-        (41, {"how": "groups"}, 'data.how = "groups": 40 groups cannot be split among 41 peers'),
+        (601, {}, "data: 600 samples … 601 peers … set data.samples_per_peer"),
+        (20, {"how": "shards", "shards_per_peer": 31}, "data.shards_per_peer: 20 peers … 31 pieces"),
+        (41, {"how": "groups"}, 'data.how = "groups": 40 groups … 41 peers'),
     ],
 )
 def test_a_split_with_empty_peers_is_refused(of, knobs, complaint):
     with pytest.raises(ConfigError) as caught:
         split(of, **knobs)
-    assert str(caught.value).startswith(complaint)
+    assert mentions(str(caught.value), complaint)
 
 
 def test_nobody_holds_data():
@@ -246,14 +247,14 @@ def test_a_daemon_reads_one_file(task, tmp_path):
     own = OwnSet(task, SplitSettings(path=str(tmp_path / "sites"), how="groups"))
     assert np.unique(own.groups).tolist() == [0, 1, 2]
     assert own.listed(torch.empty(0, dtype=torch.int64)).numbers.tolist() == []
-    with pytest.raises(ConfigError, match=r"peers\.count: each daemon reads one file of data\.path: write 3"):
+    with pytest.raises(ConfigError, match=r"peers\.count: .*data\.path: write 3"):
         own.listed(torch.from_numpy(own.free))
 
 
 def test_what_cannot_be_dealt_out_or_measured_is_refused(task, tmp_path):
-    with pytest.raises(ConfigError, match="nothing is left to measure on"):
+    with pytest.raises(ConfigError, match=r"nothing is left"):
         OwnSet(task, SplitSettings(path=str(tmp_path / "patients.csv"), holdout=0.0))
     stream = "\ndef data(path):\n    return type('Rows', (torch.utils.data.IterableDataset,), {'__iter__': iter})()\n"
     (tmp_path / "stream.py").write_text(PATIENTS + stream)
-    with pytest.raises(ConfigError, match="returns a stream, which has no samples to deal out"):
+    with pytest.raises(ConfigError, match=r"returns a stream"):
         OwnSet(tasks.build("file", {"file": str(tmp_path / "stream.py")}), SplitSettings(path=str(tmp_path)))

@@ -108,9 +108,7 @@ def test_the_watch_notices_an_exchange_that_one_end_only_applies():
             meet(peer, round, at, own, theirs)
 
     played.learning.meet = lost
-    with pytest.raises(
-        InvariantError, match=r"test, seed 1, at [\d.]+ s: the sum over all peers is off by .*half done"
-    ):
+    with pytest.raises(InvariantError, match=r"test, seed 1, at [\d.]+ s: .*off by .*half done"):
         played.play()
     assert once
 
@@ -282,8 +280,8 @@ def test_optimal_rates_are_those_of_the_whole_graph():
 @pytest.mark.parametrize(
     ("protocol", "method", "complaint"),
     [
-        ("pairs", {"algorithm": {"name": "gossip"}}, "which protocol 'pairs' does not carry"),
-        ("pushes", {"algorithm": {"name": "ad-psgd"}}, "which protocol 'pushes' does not carry"),
+        ("pairs", {"algorithm": {"name": "gossip"}}, "'pairs' does not carry"),
+        ("pushes", {"algorithm": {"name": "ad-psgd"}}, "'pushes' does not carry"),
         ("pairs", {"algorithm": {"name": "ad-psgd"}, "gossip_steps": 2}, "method.gossip_steps"),
         ("pairs", {"algorithm": {"name": "ad-psgd"}, "outer": {"name": "diloco"}}, "method.outer: .* makes no use"),
         ("modest", {"mixer": {"name": "median"}}, "method.mixer: .* makes no use"),

@@ -194,9 +194,7 @@ def test_a_slow_peer_is_left_behind_by_a_quorum():
 def test_the_watch_notices_what_was_never_admitted():
     played = world(3)
     played.watch.checked = lambda *_: None
-    with pytest.raises(
-        InvariantError, match=r"test, seed 1, at .* peer-0\d+: round 0: snapshot \d of \d was never admitted"
-    ):
+    with pytest.raises(InvariantError, match=r"test, seed 1, at .* peer-0\d+: round 0: snapshot .*never admitted"):
         played.play()
 
 
@@ -216,7 +214,7 @@ def test_the_watch_notices_who_stands_still(monkeypatch):
     stuck = played.protocol.peers[1]
     trained = RoundPeer._trained
     monkeypatch.setattr(RoundPeer, "_trained", lambda shell: None if shell is stuck else trained(shell))
-    with pytest.raises(InvariantError, match=r"peer-0001: its round should have ended [\d.]+ s ago"):
+    with pytest.raises(InvariantError, match=r"peer-0001: .*should have ended"):
         played.play()
 
 

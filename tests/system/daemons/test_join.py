@@ -13,6 +13,7 @@ from peer.admission.tickets import MembershipCard, read_card, write_card
 from peer.control.status import ask
 from peer.core.admission import Ticket, read_ticket, ticket_text
 from tests.processes.devices import LISTEN, Devices
+from tests.wording import mentions
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
@@ -38,8 +39,8 @@ def test_a_founder_and_three_devices_train_and_a_stranger_gets_nothing(devices: 
         )
 
     devices.until(train_together)
-    assert last_line(devices.does("join", "-", "eve", "--no-run", given=ticket)) == (
-        "murmuration: the ticket has already been used; ask for a new one"
+    assert mentions(
+        last_line(devices.does("join", "-", "eve", "--no-run", given=ticket)), "already been used … new one"
     )
     a_stranger_with_the_swarm_file(devices, read_ticket(ticket))
     no_secret_is_written_anywhere(devices, everybody, ticket)

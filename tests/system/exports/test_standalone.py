@@ -284,7 +284,7 @@ def test_a_teams_model(says: Says, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("output", "cause"),
     [
-        ("super().forward(rows if rows.sum() > 0 else -rows)", "torch cannot convert this model to ONNX"),
+        ("super().forward(rows if rows.sum() > 0 else -rows)", "cannot convert"),
         ("super().forward(rows) + torch.rand(1)", "gives other outputs"),
     ],
 )

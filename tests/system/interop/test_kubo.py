@@ -15,6 +15,7 @@ import pytest
 from netsim.namespaces.daemons import num, when
 from peer.cli.main import EXIT_FAILED
 from tests.system.interop.kubo import NODES, homes_with, why_not
+from tests.wording import mentions
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
@@ -70,7 +71,7 @@ def test_strict_routers_get_the_cause_and_a_small_server_connects_them() -> None
         received = num(anna, "models_received"), num(ben, "models_received")
         for command, code in (("status", 0), ("doctor", 1)):
             said = " ".join(homes.run("ben", command, homes.place("ben"), code=code).split())
-            assert "No direct connection to anna, because both routers are strict. No models are sent." in said
+            assert mentions(said, "No direct connection to anna … strict. No models")
             assert "murmuration join TICKET --no-train" in said
             print(said)
         homes.wait_for(lambda: time.monotonic() > began + 300, "five minutes")

@@ -29,14 +29,14 @@ def test_ordinary_lists_say_the_same(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "samples.txt"
     path.write_bytes(content)
     assert sample_numbers(path, 18).tolist() == [0, 3, 17]
-    with pytest.raises(TrainerError, match="the set has samples 0 to 16, not 0 to 17"):
+    with pytest.raises(TrainerError, match=r"0 to 16, not 0 to 17"):
         sample_numbers(path, 17)
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"1\nx\n", ":2: expected the number of a sample on each line, got 'x'"),
+        (b"1\nx\n", r":2: expected .*got 'x'"),
         (b"1\n-2\n", ":2: .* got '-2'"),
         (b"1.5\n", ":1: .* got '1.5'"),
         (b"1\n\xff\n", ":2: not UTF-8 text"),

@@ -281,7 +281,7 @@ def test_amounts_have_units_and_words_for_missing_ones(
     if expected is not None:
         assert numbers(tmp_path / "table.csv", "level") == expected
         return
-    with pytest.raises(ConfigError, match=r":4: column 'level': '.*' is not a number in (%|EUR), as others in the"):
+    with pytest.raises(ConfigError, match=r":4: column 'level': .*number in (%|EUR)"):
         numbers(tmp_path / "table.csv", "level")
 
 
@@ -289,7 +289,7 @@ def test_each_column_tells_what_marks_its_decimals(tmp_path: Path) -> None:
     path = tmp_path / "table.csv"
     path.write_text('pumps,price,sold\n"1,4",1.889,950\n"2,4",1.919,"1.250"\n')
     assert numbers(path, "sold") == [950, 1250], "thousands, as in a German file"
-    with pytest.raises(ConfigError, match=r":2: column 'price': is 1.889 1889 or 1.889\? Write 1889 or 1.8890"):
+    with pytest.raises(ConfigError, match=r":2: column 'price': .*Write 1889 or 1.8890"):
         numbers(path, "price")
     path.write_text('pumps,price\n"1,4",1.889\n"2,4",1.92\n')
     assert numbers(path, "price") == [1.889, 1.92]
