@@ -14,6 +14,7 @@ from aggregation.mixers.base import CoefMixer, ids_with_self, ok_with_self, rank
 from aggregation.mixers.stats import Stats
 from aggregation.neighbourhood import Ctx, Neighbourhood, Values
 from aggregation.store import Store
+from topology.errors import BadParameterError
 
 # B nodes, K slots, M = K + 1 with the local vector first, L = min(M, 12) vectors searched, W width of the channel
 
@@ -43,6 +44,18 @@ class NearestNeighbours(CoefMixer, Component):
                 " but mixes fewer vectors. Too small: an outlier enters the mean.",
             ),
         ] = 1
+        neighbours_per_f: Annotated[
+            int,
+            msgspec.Meta(
+                ge=0,
+                description="Lets f follow the swarm: f is at least the number of online neighbours, divided by this"
+                " and rounded down. 3 gives the largest f that MoNNA allows. 0: f is fixed.",
+            ),
+        ] = 0
+
+        def __post_init__(self) -> None:
+            if self.neighbours_per_f == 1:
+                raise BadParameterError("neighbours_per_f = 1 would drop all neighbours; write 2 or more")
 
     config: Config
     needs = frozenset({"norm"})
@@ -55,8 +68,14 @@ class NearestNeighbours(CoefMixer, Component):
 
         assert s.norm2 is not None
         place_BK = ranks(s.norm2.masked_fill(~s.meta.ok, torch.inf), s.meta.ids)
-        kept_B1 = (1 + s.meta.ok.sum(dim=1, keepdim=True) - self.config.f).clamp_min(1)
+        kept_B1 = (1 + s.meta.ok.sum(dim=1, keepdim=True) - self._f(ctx, place_BK.device)).clamp_min(1)
         return (place_BK < kept_B1 - 1) / kept_B1.double()
+
+    def _f(self, ctx: Ctx, device: torch.device) -> Tensor | int:
+        """Return f, int64 [B, 1] if it follows the neighbours. Those count even if their models are late."""
+        if not self.config.neighbours_per_f:
+            return self.config.f
+        return (ctx.neighbours[:, None].to(device) // self.config.neighbours_per_f).clamp_min(self.config.f)
 
 
 Byzantine = Annotated[

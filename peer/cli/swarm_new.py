@@ -48,6 +48,7 @@ from peer.config.components import run_command
 from peer.config.fitting import drafted, fitted, with_classes_of, with_method
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
+from peer.config.recipe_fits import LIMITS, needed_of_task
 from peer.config.swarm_file import MembershipSettings, SwarmFile
 from peer.config.task_files import reads_local_data
 from peer.config.template import change_setting, peer_toml, swarm_toml
@@ -156,6 +157,7 @@ def new(
             method = _asked("Method (if unsure, press Enter; see `murmuration methods recipes`)", DEFAULT_METHOD, yes)
             params = {**_suited_parameters(task, method), **chosen.piece.params}
             chosen = chosen._replace(piece=Piece(chosen.piece.name, params))
+        chosen = _fit_for(method, chosen)
         follows = drafted(method, chosen.piece)
     else:
         chosen, follows = _successor(
@@ -188,6 +190,8 @@ def new(
     make_file(folder / SWARM_FILE, swarm_toml(swarm))
     if (least := least_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
+    if swarm.recipe in LIMITS:
+        click.echo(f"note    {LIMITS[swarm.recipe]}")
     if yes and chosen.classes and origin is None and not added and "classes" not in given:
         _warn_of_other_classes(folder, chosen.classes)
     click.echo(f"\nNext:\n  {run_command(folder, peer_file_in(folder), swarm)}")
@@ -287,6 +291,16 @@ def _suited_parameters(task: str, method: str | None) -> Mapping[str, str]:
         return {}
     algorithm = with_method(method, Piece(task)).method.algorithm
     return kind.embedding if algorithms.build(algorithm.name, algorithm.params).embeds else {}
+
+
+def _fit_for(method: str, chosen: ChosenTask) -> ChosenTask:
+    """Return the task with the model that the method needs."""
+    name, params = chosen.piece.name, chosen.piece.params
+    needed = needed_of_task(method, chosen.piece)
+    if chosen.data is None or needed.keys() <= params.keys():
+        return chosen
+    kind: Any = tasks.piece(name)
+    return chosen._replace(piece=Piece(name, dict(kind.completed({**needed, **params}, str(chosen.data)))))
 
 
 def _chosen(

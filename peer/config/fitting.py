@@ -16,6 +16,7 @@ from aggregation.step_counts import Between
 from peer.config.checks import check_pieces
 from peer.config.components import SCRIPT_TASK
 from peer.config.reading import IN_SWARM, PLAIN, settings_of
+from peer.config.recipe_fits import fit
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.config.task_files import reads_local_data
 from peer.errors import ConfigError
@@ -52,12 +53,13 @@ def fitted(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
 
 def with_method(name: str, task: Piece) -> SwarmFile:
     """Return the default settings of a new swarm with the recipe `name`. Raises `ConfigError`."""
-    example = example_swarm()
+    example, fits = example_swarm(), fit(name, task)
     table = {
         "name": example.name,
         "task": {"name": task.name, **task.params},
-        "rounds": {"interval_s": example.rounds.interval_s},
         "recipe": name,
+        **fits,
+        "rounds": {"interval_s": example.rounds.interval_s, **fits.get("rounds", {})},
     }
     swarm = settings_of(table, SwarmFile, "--method", places=IN_SWARM)
     if swarm.protocol.name != "rounds" or swarm.rounds.patience:

@@ -92,7 +92,7 @@ def test_a_method_without_local_steps_tells_of_none(clinic: Says) -> None:
 
 
 def test_a_rule_that_needs_many_members_says_how_many(clinic: Says) -> None:
-    assert mentions(clinic(*FOUND, "--method", "monna"), "'nna' … at least 11 members")
+    assert mentions(clinic(*FOUND, "--method", "bridge"), "'trimmed-mean' … at least 3 members")
     assert "to mix models" not in clinic("swarm", "new", "other", "--yes", "--method", "dfedsam")
 
 

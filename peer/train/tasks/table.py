@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -33,6 +34,7 @@ LEAST_SHARE = 0.25
 MIN_ROWS = 20
 
 Scale = tuple[Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)], Annotated[float, msgspec.Meta(ge=1e-18, le=1e18)]]
+MARGIN = 2.0  # with a ridge, the numbers of a row may be this much longer than usual, in standard deviations
 ROUNDED = "rounded"  # the value of `scales` that `swarm new` replaces
 
 
@@ -40,7 +42,7 @@ class TableTask(LocalTask):
     """Predict the class or the amount in one column from numbers, dates and categories in others.
 
     The model is a perceptron. With `with_linear`, the default of new swarms, a linear model trains beside it and gets
-    more weight while there are few rows.
+    more weight while there are few rows. With `ridge`, the model is only linear, and its loss is strongly convex.
 
     Members agree on the columns. A member's file may have them in another order and case, and may have more. Unknown
     categories share `spares` + 1 inputs. A missing number is replaced by the mean. Rows without a target are skipped.
@@ -92,6 +94,31 @@ class TableTask(LocalTask):
                 " as `[privacy]` needs them. Empty: they are learned."
             ),
         ] = msgspec.field(default_factory=dict)
+        ridge: Annotated[
+            float,
+            msgspec.Meta(
+                ge=0,
+                le=1e3,
+                description="Above 0: a linear model whose loss has the penalty ridge/2 · ‖weights‖², as DADAO needs"
+                " it. Requires `scales`. Larger: converges sooner, but predictions stay closer to the middle.",
+            ),
+        ] = 0.0
+
+        @property
+        def radius(self) -> float:
+            """With `ridge`, the greatest length of an encoded row. K normalised numbers usually have the length √K."""
+            num_numbers = len(self.numbers) + len(self.dates)
+            numbers = math.sqrt(num_numbers) + MARGIN if num_numbers else 0.0
+            return math.sqrt(numbers**2 + len(self.categories))
+
+        @property
+        def smoothness(self) -> float:
+            """With `ridge`, a bound L on the curvature of the loss, for any rows.
+
+            In the model's outputs, cross-entropy has a curvature of at most ½, and the squared error has 2. The bias
+            adds 1 to the squared length of a row.
+            """
+            return (0.5 if self.classes else 2.0) * (self.radius**2 + 1) + self.ridge
 
         def __post_init__(self) -> None:
             if not (self.numbers or self.dates or self.categories):
@@ -110,6 +137,10 @@ class TableTask(LocalTask):
                 raise ValueError(f"scales: {others[0]!r} is not a column in `numbers` or `dates`")
             if self.scales and (missing := [name for name in scaled if name not in self.scales]):
                 raise ValueError(f"scales: give [mean, standard deviation] also for {', '.join(map(repr, missing))}")
+            if self.ridge and (self.hidden or self.with_linear):
+                raise ValueError("ridge: the model must be linear; write hidden = [], and leave with_linear out")
+            if self.ridge and scaled and not self.scales:
+                raise ValueError("ridge: set `scales` too, because learned ones would change the loss")
 
     step = Piece("adam", {"lr": 0.005})
 
@@ -140,18 +171,21 @@ class TableTask(LocalTask):
 
     @classmethod
     def completed(cls, params: Mapping[str, Any], path: str) -> Mapping[str, Any]:
-        """Replace `scales = "rounded"` with the founder's rounded statistics, and show them."""
+        """Make a model with `ridge` linear. Replace `scales = "rounded"` with the founder's statistics."""
+        if params.get("ridge"):
+            params = {"hidden": [], "scales": ROUNDED, **params, "with_linear": False}
         if params.get("scales") != ROUNDED:
             return params
         from peer.train.tasks.table_rows import rounded_scales
 
         others = {name: value for name, value in params.items() if name != "scales"}
         try:
-            config = msgspec.convert(others, cls.Config)
+            config = msgspec.convert({**others, "ridge": 0}, cls.Config)
         except msgspec.ValidationError:  # the check of the swarm file explains it
             return others
         scales = rounded_scales(config, path)
-        note("Members will see these scales (mean ± spread). Noise does not protect them:")
+        if scales:
+            note("Members will see these scales (mean ± spread). Noise does not protect them:")
         for name, (mean, spread) in scales.items():
             note(f"  {on_one_line(name)}: {mean:g} ± {spread:g}")
         return {**others, "scales": scales}
@@ -175,10 +209,14 @@ class TableTask(LocalTask):
         from peer.train.tasks.table_model import Columns, table_model
 
         model, config = table_model(**self.architecture), self.config
-        if config.scales:
+        if config.scales and not config.ridge:
             columns = next(layer for layer in model.modules() if isinstance(layer, Columns))
-            columns.fix([config.scales[name] for name in (*config.numbers, *config.dates)])
+            columns.fix(self._scales)
         return model
+
+    @property
+    def _scales(self) -> list[tuple[float, float]]:
+        return [self.config.scales[name] for name in (*self.config.numbers, *self.config.dates)]
 
     @property
     def architecture(self) -> dict[str, Any]:
@@ -191,6 +229,7 @@ class TableTask(LocalTask):
             "num_classes": len(config.classes),
             "scale": (config.mean, config.spread),
             "with_linear": config.with_linear,
+            "bounds": (self._scales, config.radius) if config.ridge else None,
         }
 
     def data(self, path: str) -> Any:
@@ -218,7 +257,10 @@ class TableTask(LocalTask):
 
         if isinstance(model, Blend) and model.training:
             return self._losses(model, batch).sum() + model.penalty()
-        return self._scaled(super().loss(model, batch))
+        loss = self._scaled(super().loss(model, batch))
+        if self.config.ridge and model.training:
+            return loss + self.config.ridge / 2 * sum(weights.square().sum() for weights in model.parameters())
+        return loss
 
     def _losses(self, model: Blend, batch: Any) -> Tensor:
         """Return the loss of each part of the model."""

@@ -81,6 +81,27 @@ class Columns(nn.Module):
         return torch.where(is_missing, torch.where(is_missing.all(dim=0), self.norm.running_mean, present), numbers)
 
 
+class BoundedColumns(Columns):
+    """`Columns` with constant `scales`, whose rows are shortened to the length `radius` if they are longer.
+
+    The radius bounds the curvature of a linear model's loss on any device's data. The scales are not part of the
+    model's state, because an algorithm such as DADAO would move them.
+    """
+
+    def __init__(self, sizes: Sequence[int], scales: Sequence[tuple[float, float]], radius: float) -> None:
+        super().__init__(len(scales), sizes)
+        self._radius = radius
+        if self.norm is not None:
+            self.fix(scales)
+            for name in ("running_mean", "running_var"):
+                self.norm.register_buffer(name, self.norm.get_buffer(name), persistent=False)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        features = super().forward(rows)
+        length = features.square().sum(dim=1, keepdim=True).sqrt()
+        return features * (self._radius / length.clamp_min(self._radius))
+
+
 class Amount(nn.Module):
     """Scales the last layer's output [N, 1] to an amount [N] with the agreed mean and spread."""
 
@@ -156,13 +177,20 @@ def table_model(
     num_classes: int,
     scale: tuple[float, float],
     with_linear: bool,
+    bounds: tuple[Sequence[tuple[float, float]], float] | None = None,
 ) -> nn.Module:
-    """Return a new model. Without classes, it predicts an amount whose mean and spread are `scale`."""
-    columns = Columns(num_numbers, sizes)
+    """Return a new model. Without classes, it predicts an amount whose mean and spread are `scale`.
+
+    `bounds` are the scales and the radius of `BoundedColumns`.
+    """
+    columns = Columns(num_numbers, sizes) if bounds is None else BoundedColumns(sizes, *bounds)
     amount = None if num_classes else Amount(*scale)
     if with_linear:
         return Blend(columns, hidden, num_classes or 1, amount)
     model = perceptron(columns, hidden, num_classes or 1)
+    if bounds is not None:  # a convex loss needs no random start
+        for parameter in model.parameters():
+            nn.init.zeros_(parameter)
     return model if amount is None else model.append(amount)
 
 

@@ -103,6 +103,23 @@ def test_slots_that_are_not_there_neither_count_nor_are_read():
     np.testing.assert_allclose(registry.build("nna", {"f": 1})(h, None)[0], mix("nna", z_MW, {"f": 1}), atol=1e-12)
 
 
+@pytest.mark.parametrize(
+    ("neighbours", "arrived", "least", "kept"),
+    [(1, 1, 0, 1), (2, 2, 0, 2), (3, 3, 0, 2), (3, 2, 0, 1), (6, 6, 0, 4), (25, 20, 0, 12), (2, 2, 1, 1)],
+)
+def test_f_follows_the_neighbours_also_if_their_models_are_late(neighbours, arrived, least, kept):
+    rule = registry.build("nna", {"f": least, "neighbours_per_f": 3})
+    v_BKW = torch.arange(1.0, arrived + 1).reshape(1, arrived, 1)
+    h = Neighbourhood.dense(torch.zeros(1, 1), v_BKW, Meta.single(range(arrived)))
+    ctx = Ctx.single(t=0, lr=0.0, neighbours=neighbours, space=None, rng=None)
+    assert float(rule(h, ctx)) == pytest.approx(kept / 2), "the mean of 0, 1, ..., kept"
+
+
+def test_f_cannot_be_all_neighbours():
+    with pytest.raises(BadParameterError, match="would drop all"):
+        registry.build("nna", {"neighbours_per_f": 1})
+
+
 def test_nna_the_condition_of_the_guarantee():
     registry.build("nna", {"f": 2}).require(5)
     with pytest.raises(ConditionError, match=r"n >= 2f\+1; got n = 4, f = 2"):
