@@ -14,7 +14,13 @@ import click
 import msgspec
 from rich.console import Console
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm, SwarmError, ends_all_on_second_interrupt
+from netsim.processes.local_swarm import (
+    LocalDaemon,
+    LocalSwarm,
+    SwarmError,
+    ends_all_on_second_interrupt,
+    num_attackers,
+)
 from netsim.processes.results import (
     POLL_S,
     Display,
@@ -68,7 +74,7 @@ class DemoOptions:
 
     @property
     def num_attackers(self) -> int:
-        return max(1, self.num_peers // 4) if self.attack else 0
+        return num_attackers(self.num_peers) if self.attack else 0
 
     @property
     def recipe(self) -> str:
@@ -299,7 +305,9 @@ class MissedTargetError(MurmurationError):
 @click.option("--by", default="", metavar="COLUMN", help="Split --data by this column; default: at random.")
 @click.option("--task", type=click.Choice(["table", "text", "images"]), help="The kind of --data; default: guessed.")
 @click.option("--param", multiple=True, metavar="KEY=VALUE", help="Parameter of the task, e.g. target=price.")
-@click.option("--peers", type=click.IntRange(2, 64), help="Number of daemons; default: 8, or 3 with --data.")
+@click.option(
+    "--peers", type=click.IntRange(2, 64), help="Number of daemons; default: 8, or 3 with --data (4 under attack)."
+)
 @click.option("--rounds", default=50, show_default=True, type=click.IntRange(1, 100_000), help="Number of rounds.")
 @click.option(
     "--seed", default=1, show_default=True, type=click.IntRange(0), help="Seed of the data split and the initial model."
@@ -333,19 +341,24 @@ def demo(
     --by file splits a folder of tables by file. --by folder splits images in SITE/CLASS/IMAGE by site.
 
     Without --data, eight daemons each get a private share of scikit-learn's digits. The exit code is 0 if every honest
-    peer is within 2 points of the model trained on all data in one place. With --attack, the default method is MoNNA,
-    which withstands attacks. Add --method d-psgd to see plain averaging under attack.
+    peer is within 2 points of the model trained on all data in one place.
+
+    With --attack, the default method is MoNNA, which withstands attacks if the devices have similar data. Add --method
+    d-psgd to see plain averaging under attack.
     """
     if data is not None:
-        if kill_one or method or attack:
-            raise click.UsageError("--kill-one, --method and --attack work only without --data")
+        if kill_one:
+            raise click.UsageError("--kill-one works only without --data")
         if data.resolve().is_relative_to(out.resolve()):
             raise ConfigError(f"{data} is in {out}, which the demo empties; choose another folder with --out")
         need("torch")
         from netsim.processes.user_data import DataOptions, run_on_data
 
+        hostile = demo_attack(DemoOptions(attack=attack))
+        method = method or (AGAINST_ATTACKS if attack else "")
+        peers = peers or (4 if attack else 3)
         _prepare(out)
-        run_on_data(DataOptions(data, out, by, task or "", param, peers or 3, rounds, seed), Console())
+        run_on_data(DataOptions(data, out, by, task or "", param, peers, rounds, seed, method, hostile), Console())
         return
     if by or task or param:
         raise click.UsageError("--by, --task and --param need --data FILE")

@@ -3,7 +3,8 @@
     read ─▶ `swarm new -y` on all samples ─▶ hold out a test set, split the rest ─▶ daemons, and trainers alone
 
 A child process (`python -m netsim.processes.user_data FOLDER ...`) trains each device's model alone, because that
-imports torch. Both sides have the same settings and test set, and are compared after the same number of rounds.
+imports torch. Alone, a device always uses the default method. Both sides have the same test set, and are compared after
+the same number of rounds.
 
 Shapes: N samples.
 """
@@ -11,6 +12,7 @@ Shapes: N samples.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import re
 import shlex
@@ -38,6 +40,8 @@ from netsim.processes.local_swarm import (
     SwarmError,
     die_with_parent,
     ends_all_on_second_interrupt,
+    log_events,
+    num_attackers,
     round_lines,
 )
 from netsim.processes.results import POLL_S, Display
@@ -45,6 +49,7 @@ from peer.cli.chosen_task import parameters
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MembershipSettings, SwarmFile
+from peer.config.template import swarm_toml
 from peer.control.status import CORRECTION, visible
 from peer.errors import ConfigError, need
 from peer.store.atomic import atomic_write
@@ -53,6 +58,7 @@ from peer.train.readers.column_map import category_key, key
 from peer.train.readers.files import TABLE_SUFFIXES, files_of
 from peer.train.readers.media import image_files
 from peer.train.results import ACCURACY, shown, uncertainty
+from topology.registry import Piece
 
 MOST_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}
 """Larger data is sampled, because a pretrained model must compute each text or image in the first rounds."""
@@ -64,6 +70,7 @@ ROUND_LIMIT_S, LEAST_LIMIT_S = 1.2, 60.0  # a slow machine stops after this time
 UNTIMED_ROUNDS = 5  # they load the model, and a pretrained one computes each sample once
 DEADLINE_S = 3600.0  # devices on one busy machine wait for each other
 MOST_FAILURES = 3  # of a trainer in a row
+ALONE_FILE = "alone.toml"  # the settings of the devices that train alone
 LONGEST_LIST = 60  # characters of a list of names in a message or a command
 
 
@@ -79,6 +86,8 @@ class DataOptions:
     num_devices: int = 3
     rounds: int = 50
     seed: int = 1
+    method: str = ""  # a recipe; empty: the default of `swarm new`
+    attack: Piece | None = None  # of the last quarter of the devices
 
 
 class Samples(NamedTuple):
@@ -202,7 +211,7 @@ def founded(data: Path, task: str, options: DataOptions) -> SwarmFile:
     """Return the settings that `swarm new -y` chooses for `data`, for an open swarm. Raises `ConfigError`."""
     with tempfile.TemporaryDirectory(prefix="murmuration-demo-") as folder:
         command = [sys.executable, "-P", "-m", "peer.cli.main", "swarm", "new", folder, "-y", "--name", "demo"]
-        command += ["--data", str(data), "--task", task, *_param_options(options.params)]
+        command += ["--data", str(data), "--task", task, *_swarm_options(options)]
         done = subprocess.run(  # noqa: S603  # our own command
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
         )
@@ -214,8 +223,10 @@ def founded(data: Path, task: str, options: DataOptions) -> SwarmFile:
     return replace(swarm, seed=options.seed, membership=MembershipSettings())
 
 
-def _param_options(params: Sequence[str]) -> list[str]:
-    return [word for param in params for word in ("--param", param)]
+def _swarm_options(options: DataOptions) -> list[str]:
+    """Return the options that the demo passes on to `swarm new`."""
+    method = ["--method", options.method] if options.method else []
+    return method + [word for param in options.params for word in ("--param", param)]
 
 
 class Share(NamedTuple):
@@ -239,9 +250,12 @@ def divide(
         return tested, _by_group(rest, groups, options)
     classes = np.unique([category_key(labels[number]) for number in rest], return_inverse=True)[1]
     order = np.argsort(rng.permutation(classes.max() + 1)[classes] + rng.random(len(rest)))
-    dealt = np.flatnonzero(rng.random(len(rest)) < DEALT_SHARE)
-    order[dealt] = rng.permutation(order[dealt])  # a Dirichlet split of few classes often gives equal mixes
-    parts = np.array_split(rest[order], options.num_devices)
+    if options.attack is None:
+        dealt = np.flatnonzero(rng.random(len(rest)) < DEALT_SHARE)
+        order[dealt] = rng.permutation(order[dealt])  # a Dirichlet split of few classes often gives equal mixes
+        parts = np.array_split(rest[order], options.num_devices)
+    else:  # robust rules assume similar data
+        parts = [rest[order[first :: options.num_devices]] for first in range(options.num_devices)]
     return tested, [Share(f"device {place}", np.sort(part)) for place, part in enumerate(parts, 1)]
 
 
@@ -276,7 +290,7 @@ class Device(msgspec.Struct, frozen=True):
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
-    """All devices after `rounds` rounds, alone and together. This is the content of results.json."""
+    """The honest devices after `rounds` rounds, alone and together. This is the content of results.json."""
 
     swarm: SwarmFile
     test: str
@@ -284,6 +298,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     devices: tuple[Device, ...]
     rounds: int = 0
     metric: str = ACCURACY
+    attack: Piece | None = None
+    attackers: tuple[Device, ...] = ()
 
 
 def run_on_data(options: DataOptions, console: Console) -> None:
@@ -297,7 +313,9 @@ def run_on_data(options: DataOptions, console: Console) -> None:
     numbers = np.sort(np.random.default_rng(options.seed).permutation(samples.size)[: MOST_SAMPLES[samples.task]])
     sampled = f" The demo uses a random {len(numbers):,} of them." if len(numbers) < samples.size else ""
     say(f"{options.data} has {samples.size:,} {samples.noun}.{sampled} Choosing a model ...")
-    swarm = founded(samples.write(numbers, folder / "all"), samples.task, options)
+    whole = samples.write(numbers, folder / "all")
+    swarm = founded(whole, samples.task, options)
+    plain = founded(whole, samples.task, dataclasses.replace(options, method="")) if options.method else swarm
     say(_task_line(swarm.task.params, samples.columns))
     labels = samples.labels(swarm.task.params)
     tested, shares = divide(numbers, labels, samples.groups, options)
@@ -310,12 +328,19 @@ def run_on_data(options: DataOptions, console: Console) -> None:
         data = samples.write(share.numbers, folder / (stem if share.values else f"device-{place}"))
         devices.append(Device(share.name, str(data), len(share.numbers)))
     rounds = replace(swarm.rounds, total=options.rounds, start_members=len(shares), deadline_s=DEADLINE_S, patience=0)
+    num_honest = len(devices) - (0 if options.attack is None else num_attackers(len(devices)))
     start = Comparison(
         swarm=replace(swarm, rounds=rounds),
         test=str(samples.write(tested, folder / "test")),
         test_samples=len(tested),
-        devices=tuple(devices),
+        devices=tuple(devices[:num_honest]),
+        attack=options.attack,
+        attackers=tuple(devices[num_honest:]),
     )
+    if options.method:
+        say(_method_lines(start))
+    alone = replace(plain, rounds=replace(plain.rounds, total=options.rounds))
+    atomic_write(options.out / ALONE_FILE, swarm_toml(alone).encode())
     found, ending = _train(start, options.out, console)
     if found.rounds:
         atomic_write(options.out / "results.json", msgspec.json.format(msgspec.json.encode(found)) + b"\n")
@@ -343,7 +368,20 @@ def _task_line(params: Mapping[str, Any], columns: Sequence[str]) -> str:
     return visible(f"The model predicts {target or 'the class'} ({kind}).{model}{ignores}")
 
 
+def _method_lines(start: Comparison) -> str:
+    line = f"Together, the devices use the method {start.swarm.recipe}. Alone, each uses the default method."
+    if start.attack is None:
+        return line
+    names = ", ".join(device.name for device in start.attackers)
+    line += f"\nThe attack {start.attack.name} comes from {names}. The results show only the honest devices."
+    if start.swarm.recipe == "monna" and len(start.devices) < 3 * len(start.attackers):
+        line += "\nMoNNA protects only swarms of 4 or more devices."
+    return line
+
+
 def _split_lines(shares: Sequence[Share], options: DataOptions) -> str:
+    if not options.by and options.attack is not None:
+        return f"Split at random over {len(shares)} devices, with similar data on each."
     if not options.by:
         return f"Split at random over {len(shares)} devices, with very different mixes of the labels."
     line = f"Split by {options.by} over {len(shares)} devices."
@@ -359,12 +397,16 @@ def _split_lines(shares: Sequence[Share], options: DataOptions) -> str:
 def _train(start: Comparison, out: Path, console: Console) -> tuple[Comparison, BaseException | None]:
     """Run the daemons and the trainers alone. Return the last comparison, and the error or interrupt that ended it."""
     test, total = Path(start.test).absolute(), start.swarm.rounds.total
-    data = [DataSettings(path=Path(device.data).absolute(), test=test) for device in start.devices]
+    devices, num_honest = start.devices + start.attackers, len(start.devices)
+    data = [DataSettings(path=Path(device.data).absolute(), test=test) for device in devices]
     swarm = LocalSwarm(out / "peers", start.swarm, len(data), data=data, checkpoint_every_s=60.0)
+    if start.attack is not None:
+        swarm.turn_hostile(range(num_honest, len(devices)), start.attack)
     found, stop_s = start, float("inf")
     log, logs = out / "alone.log", [daemon.log_path for daemon in swarm.daemons]
+    trainers = _alone(swarm.daemons[:num_honest], out / ALONE_FILE, log)
     try:
-        with ends_all_on_second_interrupt() as ended, swarm, _alone(swarm, log) as alone, Display(console) as display:
+        with ends_all_on_second_interrupt() as ended, swarm, trainers as alone, Display(console) as display:
             ended.append(swarm)
             display.draw(comparison_table(found, "starting"), f"Starting {len(data)} daemons ...")
             swarm.start()
@@ -377,7 +419,7 @@ def _train(start: Comparison, out: Path, console: Console) -> tuple[Comparison, 
                 display.draw(comparison_table(found, now), f"{now}. {verdict(found)}" if found.rounds else now)
                 if found.rounds >= total or display.elapsed_s > stop_s:
                     return found, None
-                for daemon, device in zip(swarm.daemons, start.devices, strict=True):
+                for daemon, device in zip(swarm.daemons, devices, strict=True):
                     _raise_if_stuck(daemon, device.name)
                 if alone.poll():
                     raise SwarmError(f"training alone failed; see {log}")
@@ -403,12 +445,12 @@ def _raise_if_stuck(daemon: LocalDaemon, name: str) -> None:
 
 
 @contextlib.contextmanager
-def _alone(swarm: LocalSwarm, log: Path) -> Iterator[subprocess.Popen[bytes]]:
+def _alone(daemons: Sequence[LocalDaemon], settings: Path, log: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Run the process that trains each device's model alone and writes the rounds to `log`."""
-    folders = [str(daemon.folder.absolute()) for daemon in swarm.daemons]
+    folders = [str(daemon.folder.absolute()) for daemon in daemons]
     with tempfile.TemporaryDirectory(prefix="murmuration-alone-") as scratch, log.open("wb") as file:
         process = subprocess.Popen(  # noqa: S603  # our own command
-            [sys.executable, "-P", "-m", "netsim.processes.user_data", scratch, *folders],
+            [sys.executable, "-P", "-m", "netsim.processes.user_data", scratch, str(settings), *folders],
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=file,
@@ -422,13 +464,13 @@ def _alone(swarm: LocalSwarm, log: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.wait()
 
 
-def train_alone(scratch: Path, folders: Sequence[Path]) -> None:
+def train_alone(scratch: Path, settings: Path, folders: Sequence[Path]) -> None:
     """Train the devices in `folders` in turns, without mixing, and print a JSON line after each round."""
     from peer.identity import Identity
     from peer.learning.trainer_setup import train_config
     from peer.train.trainer import Trainer
 
-    swarm, trainers = read_swarm_file(folders[0] / "swarm.toml"), []
+    swarm, trainers = read_swarm_file(settings), []
     for folder in folders:
         peer = read_peer_file(folder / "peer.toml")
         config = train_config(peer, swarm, Identity.load(peer.identity.key))
@@ -445,7 +487,7 @@ def train_alone(scratch: Path, folders: Sequence[Path]) -> None:
 
 def compare(start: Comparison, daemon_logs: Sequence[Path], alone_log: Path) -> Comparison:
     """Return the comparison after the last round that all devices have finished, both alone and together."""
-    logs = [list(round_lines(path)) for path in (alone_log, *daemon_logs)]
+    logs = [list(round_lines(alone_log)), *_rounds_together(start, daemon_logs)]
     if not all(logs):
         return start
     rounds = min(lines[-1].get("next_round", lines[-1]["round"] + 1) for lines in logs)  # a late device skips rounds
@@ -458,6 +500,18 @@ def compare(start: Comparison, daemon_logs: Sequence[Path], alone_log: Path) -> 
         for device, value, line in zip(start.devices, alone["alone"], together, strict=True)
     )
     return replace(start, devices=devices, rounds=rounds, metric=together[0]["metric"])
+
+
+def _rounds_together(start: Comparison, daemon_logs: Sequence[Path]) -> list[list[dict[str, Any]]]:
+    """Return the `round` lines of each honest device. With MoDeST all share one model, which they average in turns."""
+    if start.swarm.protocol.name != "modest":
+        return [list(round_lines(path)) for path in daemon_logs[: len(start.devices)]]
+    means = [line for path in daemon_logs for line in log_events(path, ("averaged",))]
+    lines = [
+        {"round": line["round"] - 1, "accuracy_mixed": line["accuracy"], "metric": line["metric"]}
+        for line in sorted(means, key=lambda line: line["round"])
+    ]
+    return [lines] * len(start.devices)
 
 
 def _finite(value: float | None) -> float | None:
@@ -499,17 +553,16 @@ def caveat(found: Comparison) -> str:
     if margin := uncertainty(found.metric, float(np.mean([together for _, together in pairs])), found.test_samples):
         lines.append(f"Each figure is uncertain by {margin}, because the test set has {found.test_samples:,} samples.")
     if (gaining := sum(together > alone for alone, together in pairs)) < len(pairs):
-        lines.append(
-            f"Devices that gained: {gaining} of {len(pairs)}. A site with enough varied data may learn as well alone."
-        )
+        cause = "" if found.attack else " A site with enough varied data may learn as well alone."
+        lines.append(f"Devices that gained: {gaining} of {len(pairs)}.{cause}")
     return "".join(f"{line}\n" for line in lines)
 
 
 def real_commands(found: Comparison, options: DataOptions, first_classes: set[str]) -> str:
     """Return the commands for real devices. They name the classes if the first device has only `first_classes`."""
-    task, (first, second, *_) = found.swarm.task, found.devices
+    task, (first, second, *_) = found.swarm.task, found.devices + found.attackers
     words = ["murmuration", "swarm", "new", "first", "--data", first.data, "-y"]
-    words += [*(["--task", task.name] if task.name != "table" else []), *_param_options(options.params)]
+    words += [*(["--task", task.name] if task.name != "table" else []), *_swarm_options(options)]
     new, classes = shlex.join(words), task.params.get("classes", ())
     if {category_key(name) for name in classes} - first_classes and "classes" not in parameters(options.params):
         listed = json.dumps(list(classes), separators=(",", ":"))
@@ -528,4 +581,4 @@ def real_commands(found: Comparison, options: DataOptions, first_classes: set[st
 
 
 if __name__ == "__main__":
-    train_alone(Path(sys.argv[1]), [Path(name) for name in sys.argv[2:]])
+    train_alone(Path(sys.argv[1]), Path(sys.argv[2]), [Path(name) for name in sys.argv[3:]])

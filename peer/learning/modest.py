@@ -329,7 +329,13 @@ class ModestLearning:
         paths = tuple(transfers.path(model.digest) for model in event.refs)
         self.progress.state, self.progress.waiting_for = "mixing", ""
         model = await self._write_model(transfers, Average(paths), event.round, "aggregated")
-        log.info("averaged", round=event.round - 1, num_models=len(paths), accuracy=self.progress.accuracy)
+        log.info(
+            "averaged",
+            round=event.round - 1,
+            num_models=len(paths),
+            accuracy=self.progress.accuracy,
+            metric=self.progress.metric,
+        )
         self._idle()
         self.exchange.aggregated(event.round, model)
 

@@ -128,6 +128,33 @@ def test_alone_and_together_are_compared_after_the_same_round(tmp_path: Path) ->
         assert (found.rounds, verdict(found)) == (3, "Together 0.20, alone 0.02 to 0.04 (R²)")
 
 
+def test_with_modest_all_devices_have_the_newest_mean_of_any_log(tmp_path: Path) -> None:
+    def log(name: str, event: str, rounds: range) -> Path:
+        fields = {"event": event, "alone": [0.5, 0.6], "metric": "accuracy"}
+        lines = ({**fields, "round": n, "accuracy": n / 10} for n in rounds)
+        (tmp_path / name).write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+        return tmp_path / name
+
+    start = comparison((0, 0), (0, 0))
+    start = replace(start, swarm=replace(start.swarm, protocol=Piece("modest")))
+    logs = [log("a", "averaged", range(1, 9, 2)), log("b", "averaged", range(2, 9, 2))]
+    found = compare(start, logs, log("alone", "round", range(9)))
+    assert (found.rounds, verdict(found)) == (8, "Together 80 %, alone 50 to 60 %")
+
+
+def test_under_attack_devices_get_similar_data() -> None:
+    def shares_of_yes(attack: Piece | None) -> list[float]:
+        _, shares = divide(np.arange(250), LABELS, (), DataOptions(Path(), Path(), num_devices=4, attack=attack))
+        return [float(np.mean(share.numbers % 2)) for share in shares]
+
+    assert np.ptp(shares_of_yes(Piece("sign-flip"))) < 0.05 < 0.6 < np.ptp(shares_of_yes(None))
+
+
+def test_the_commands_for_real_devices_name_the_method(tmp_path: Path) -> None:
+    options = DataOptions(Path(), tmp_path, method="dadao")
+    assert " --method dadao " in real_commands(comparison((0, 0), (0, 0)), options, {"no", "yes"})
+
+
 @pytest.mark.processes
 def test_devices_alone_use_the_settings_of_swarm_new_and_one_test_set(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -137,7 +164,7 @@ def test_devices_alone_use_the_settings_of_swarm_new_and_one_test_set(
     assert (len(swarm.task.params["classes"]), list(swarm.task.params["hidden"])) == (3, [8])
     data = [DataSettings(path=wine / f"{name}.csv", test=wine / "test.csv") for name in ("north", "test")]
     local = LocalSwarm(tmp_path, replace(swarm, rounds=replace(swarm.rounds, total=5)), 2, data=data)
-    train_alone(tmp_path / "alone", [daemon.folder for daemon in local.daemons])
+    train_alone(tmp_path / "alone", local.daemons[0].folder / "swarm.toml", [daemon.folder for daemon in local.daemons])
     *_, last = map(json.loads, capsys.readouterr().out.splitlines())
     assert last["round"] == 4
     assert last["alone"][0] < 0.85 < last["alone"][1], "north lacks a class, and no model is mixed"
@@ -228,6 +255,7 @@ def test_a_slow_or_interrupted_run_ends_with_results(
         (["--data", "absent.csv"], "does not exist"),
         (["--data", "my patients.csv", "--by", "clinic"], "it has: weight, ill, Hospital"),
         (["--data", "my patients.csv", "--kill-one"], "only without --data"),
+        (["--data", "my patients.csv", "--attack", "sign-flop"], "did you mean 'sign-flip'"),
         (["--data", "my patients.csv", "--out", "."], "which the demo empties"),
     ],
 )
