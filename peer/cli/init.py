@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from peer.cli.brief import note_made
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, new_passphrase, peer_file_in
 from peer.config.peer_file import MAX_NAME, IdentitySettings, PeerFile, StoreSettings, SwarmSettings
 from peer.config.reading import read_swarm_file
@@ -29,7 +30,7 @@ def make_file(path: Path, content: str | bytes, *, is_secret: bool = False) -> N
     """Write a file unless it exists, and print which happened. Raises `ConfigError`."""
     try:
         write_new(path, content.encode() if isinstance(content, str) else content, mode=0o600 if is_secret else 0o644)
-        click.echo(f"made    {near(path)}")
+        note_made(near(path))
     except FileExistsError:
         click.echo(f"kept    {near(path)}")
     except StoreError as error:
@@ -43,7 +44,7 @@ def make_key(key: Path, *, passphrase: bool) -> str | None:
         return None
     given = new_passphrase() if passphrase else None
     Identity.create(key, given)
-    click.echo(f"made    {near(key)}")
+    note_made(near(key))
     return given
 
 

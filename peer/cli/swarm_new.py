@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from aggregation.algorithms import registry as algorithms
+from peer.cli.brief import answered, is_brief, note_made, one_line_for_files
 from peer.cli.chosen_task import (
     ChosenTask,
     agree_to_copies,
@@ -177,22 +178,23 @@ def new(
     elif origin is None:
         follows = fitted(follows, None)
 
-    key = key_in(folder)
-    founder = Identity.load(key, make_key(key, passphrase=passphrase) or passphrase_for(key))
-    swarm = _swarm(name, follows, admission, members_invite, founder)
-    net, train = NetSettings(listen=listen or everywhere()), TrainSettings(enabled=not no_train)
-    device = PeerFile(identity=identity, net=net, discovery=discovery, train=train, store=store_for(swarm))
-    make_file(folder / PEER_FILE, peer_toml(device))
-    if peer_file_in(folder).discovery.public_network != discovery.public_network:
-        change_setting(folder / PEER_FILE, "discovery", "public_network", discovery.public_network)
-    _settle(folder, chosen)
-    _make_card(folder, swarm)
-    make_file(folder / SWARM_FILE, swarm_toml(swarm))
+    with one_line_for_files(near(folder)):
+        key = key_in(folder)
+        founder = Identity.load(key, make_key(key, passphrase=passphrase) or passphrase_for(key))
+        swarm = _swarm(name, follows, admission, members_invite, founder)
+        net, train = NetSettings(listen=listen or everywhere()), TrainSettings(enabled=not no_train)
+        device = PeerFile(identity=identity, net=net, discovery=discovery, train=train, store=store_for(swarm))
+        make_file(folder / PEER_FILE, peer_toml(device))
+        if peer_file_in(folder).discovery.public_network != discovery.public_network:
+            change_setting(folder / PEER_FILE, "discovery", "public_network", discovery.public_network)
+        _settle(folder, chosen)
+        _make_card(folder, swarm)
+        make_file(folder / SWARM_FILE, swarm_toml(swarm))
     if (least := least_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
     if swarm.recipe in LIMITS:
         click.echo(f"note    {LIMITS[swarm.recipe]}")
-    if yes and chosen.classes and origin is None and not added and "classes" not in given:
+    if yes and chosen.classes and origin is None and not added and "classes" not in given and not is_brief():
         _warn_of_other_classes(folder, chosen.classes)
     click.echo(f"\nNext:\n  {run_command(folder, peer_file_in(folder), swarm)}")
     click.echo(f"  murmuration swarm ticket {quoted(folder)}    in another terminal, to invite a device")
@@ -249,7 +251,7 @@ def _asked(question: str, default: str, takes_default: bool, choices: list[str] 
 def _asked_of_data(question: str, proposed: str, *, takes_default: bool) -> str:
     """Ask a question that the data leave open, or print the default that is used."""
     if takes_default and proposed:
-        click.echo(f"{question}: {proposed}")
+        click.echo("\n".join(answered(question, proposed)) if is_brief() else f"{question}: {proposed}")
     return _asked(question, proposed, takes_default)
 
 
@@ -351,4 +353,4 @@ def _make_card(folder: Path, swarm: SwarmFile) -> None:
     if swarm.membership.admission != "open":
         path = peer_file_in(folder).swarm.card
         write_card(path, MembershipCard(door_key=os.urandom(32)))
-        click.echo(f"made    {near(path)}")
+        note_made(near(path))

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from peer.cli.brief import is_brief
 from peer.cli.chosen_task import ChosenTask
+from peer.cli.init import near
 from peer.cli.status_view import bytes_, seconds
 from peer.config.fitting import ONE_NEIGHBOUR, fitted, may_fit_batches, only_looks, steps_in, with_room
 from peer.config.peer_file import DataSettings, PeerFile
@@ -74,9 +76,8 @@ def wants_trial(chosen: ChosenTask) -> bool:
 def _tried(swarm: SwarmFile, task: Piece, data: DataSettings, *, fits_batches: bool = False) -> Trial:
     from peer.train.trial import STEPS, tried
 
-    click.echo(
-        f"trying  {Path(task.params.get('file', task.name)).name}{f' on {data.path}' if data.path else ''}", err=True
-    )
+    path = near(data.path) if data.path and is_brief() else data.path
+    click.echo(f"trying  {Path(task.params.get('file', task.name)).name}{f' on {path}' if path else ''}", err=True)
     with tempfile.TemporaryDirectory(prefix="murmuration-") as folder:
         config = TrainConfig(
             swarm=bytes(32),
@@ -115,6 +116,13 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
             *_traffic(swarm, trial),
             deadline,
         ]
+    if is_brief():
+        parameters = f"{trial.parameters:,} parameters" + ("" if trained == "all" else f", {trained} trained")
+        return [
+            f"  samples     {samples}; a round takes {_time(steps * trial.step_s)} on {trial.device}",
+            f"  model       {parameters}; {sent}",
+            *_traffic(swarm, trial),
+        ]
     return [
         f"  samples     {samples}",
         f"  parameters  {trial.parameters:,}; {trained} trained",
@@ -138,11 +146,14 @@ def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
         return bytes_(round(2 * trial.bytes_in(swarm.method.gossip_steps * count)))
 
     each = "" if swarm.sampler == ONE_NEIGHBOUR else " for each neighbour"
-    lines = [f"  traffic     about {monthly(round_s)} a month{each}, sent and received"]
-    if rounds.patience and not rounds.total and rounds.rest_max_s > round_s:
-        lines.append(f"              {monthly(rounds.rest_max_s)} a month once the model stops improving")
-        lines.append(f"              {monthly(MONTH_S / SHORT_RUN)} if you stop after {SHORT_RUN} rounds")
-    return lines
+    busy = f"  traffic     about {monthly(round_s)} a month{each}, sent and received"
+    if not rounds.patience or rounds.total or rounds.rest_max_s <= round_s:
+        return [busy]
+    short_run = monthly(MONTH_S / SHORT_RUN)
+    resting = f"              {monthly(rounds.rest_max_s)} a month once the model stops improving"
+    if is_brief():  # a month at full speed would need a model that improves for a month
+        return [f"  traffic     {short_run} in {SHORT_RUN} rounds{each}, sent and received", resting]
+    return [busy, resting, f"              {short_run} if you stop after {SHORT_RUN} rounds"]
 
 
 def _time(value_s: float) -> str:

@@ -22,6 +22,8 @@ from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.control.status import CommonStatus
 from peer.learning.trainer_setup import note_secret_mean
 from peer.store.content_index import EXCHANGE, newest_for
+from peer.train.export.card import Facts, _readme
+from peer.train.results import ClassRow, Measured
 from peer.train.tensors import learned_values
 from tests.cli.test_content import Says, says, store_of
 from tests.cli.trained_device import file_task, make_device, output_of, trained
@@ -157,6 +159,15 @@ def test_the_readme_has_the_figure_of_all_members(device, says: Says, tmp_path: 
     says("export", device[0], "-o", tmp_path / "model")
     line = "- accuracy 0.8605 on the held-out data of 3 members, in a recent round (43 samples), likely 73 to 93 %"
     assert line in (tmp_path / "model" / "README.md").read_text().splitlines()
+
+
+@pytest.mark.parametrize(("healthy", "is_shown"), [(1, False), (10, True)])
+def test_the_readme_has_no_auc_of_a_few_samples(healthy: int, is_shown: bool) -> None:
+    sizes = {"no": healthy, "yes": 90}
+    rows = tuple(ClassRow(name=name, samples=size, precision=1.0, recall=1.0, f1=1.0) for name, size in sizes.items())
+    found = Measured(data="held-out data", samples=90 + healthy, metric="accuracy", value=0.9, classes=rows, auc=0.11)
+    readme = _readme(Facts(swarm="heart", swarm_id="", round=1, form="onnx", measured=(found,)), [])
+    assert ("AUC" in readme) == is_shown
 
 
 def test_another_swarm_begins_with_the_averages_of_all_members(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 import shutil
 from pathlib import Path
@@ -402,6 +403,20 @@ def test_a_founder_with_one_class_names_the_others(clinic: Says) -> None:
     assert "in its Python file" in clinic(*FOUND, "--add-class", "no", code=EXIT_CONFIG)
     clinic(*words, "--add-class", "no, never")
     assert read_swarm_file(Path("clinic/swarm.toml")).task.params["classes"] == ["yes", "no, never"]
+
+
+def test_a_terminal_gets_a_short_screen_without_alarms(
+    clinic: Says, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.copy(Path(__file__).parents[2] / "examples/heart/cleveland.csv", "heart.csv")
+    for stream in ("stdout", "stderr"):
+        monkeypatch.setattr(f"sys.{stream}.isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "80")
+    assert exit_code_of(["swarm", "new", "cleveland", "--data", "heart.csv", "-y", *LISTEN]) == 0
+    screen = "".join(capsys.readouterr())
+    assert sum(max(1, math.ceil(len(line) / 80)) for line in screen.splitlines()) <= 20
+    assert all(word in screen for word in ("disease", "st_depression", "reversible", "--add-class", "swarm.toml"))
+    assert not any(word in screen for word in ("GB", "warning", "unlisted"))
 
 
 def test_the_traffic_of_a_month() -> None:

@@ -242,7 +242,14 @@ def test_older_patients_are_not_taken_for_another_unit() -> None:
 
 def test_a_constant_for_missing_values_is_found() -> None:
     found = columns_unlike(["cholesterol"], torch.zeros(30, 1), torch.tensor([169.0]), torch.tensor([5000.0]))
-    assert list(found) == ["cholesterol: mean 0 here, 169 in the swarm so far; other units?"]
+    assert list(found) == ["cholesterol: always 0 here, but the swarm's mean is 169; not measured?"]
+
+
+def test_a_correct_site_is_not_blamed_for_the_zeros_of_another() -> None:
+    mean, variance = torch.tensor([150.0]), torch.tensor([5000.0])
+    assert not list(columns_unlike(["cholesterol"], torch.linspace(160.0, 340.0, 30).unsqueeze(1), mean, variance))
+    kelvin = torch.linspace(309.0, 312.0, 30).unsqueeze(1)  # an offset leaves the spread as it is
+    assert list(columns_unlike(["temperature"], kelvin, torch.tensor([105.0]), torch.tensor([1.0])))
 
 
 def test_two_sites_with_other_units_hear_of_it_once(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from peer.train.local_task import LocalTask
 from peer.train.sets import is_indexable
 from peer.train.task import tasks
 from peer.train.tasks import pretrained_sets
+from peer.train.tasks.table import TableTask
 from tests.train.sites import accuracies, site
 from tests.wording import mentions
 from topology.errors import BadParameterError
@@ -53,6 +54,17 @@ def answers(*given: str) -> Any:
     asked: list[str] = []
     ask.asked = asked  # type: ignore[attr-defined]
     return ask
+
+
+def test_a_terminal_shows_unlisted_categories_only_if_they_may_replace_a_listed_one(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    people = TableTask(TableTask.Config(target="ill", classes=("no", "yes"), categories={"sex": ("f", "m")}))
+    people.data(in_file(tmp_path, "sex,ill\nf,no\nm,yes\nx,no\n"))
+    assert not capsys.readouterr().err
+    people.data(in_file(tmp_path, "sex,ill\nw,no\nm,yes\n"))
+    assert "unlisted" in capsys.readouterr().err
 
 
 def test_rows_are_numbers_dates_and_categories_with_a_class(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

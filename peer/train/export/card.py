@@ -40,6 +40,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     files: tuple[str, ...] = ()  # all files of the export; a later export replaces only these
 
 
+LEAST_FOR_AUC = 10  # samples outside of the largest class
+
 STATISTICS = {
     "shared": "- batch normalisation uses running statistics of all members",
     "local": "- batch normalisation uses running statistics of one member's data, which the model reveals",
@@ -77,7 +79,7 @@ def _readme(facts: Facts, usage: list[str]) -> str:
     name = " ".join(facts.swarm.split())
     at = "" if facts.round is None else f", round {facts.round}"
     largest_first = sorted(facts.measured, key=lambda found: -found.samples)
-    measured = [f"- {found.in_words()}" for found in largest_first] or ["- not measured"]
+    measured = [f"- {_with_reliable_auc(found).in_words()}" for found in largest_first] or ["- not measured"]
     origin = f"by the members of swarm {facts.swarm_id[:16]}."
     if facts.awaits_merge:
         origin = f"on one device of swarm {facts.swarm_id[:16]}, before the secret merge of all models had ended."
@@ -95,6 +97,13 @@ def _readme(facts: Facts, usage: list[str]) -> str:
             *usage,
         ]
     )
+
+
+def _with_reliable_auc(found: Measured) -> Measured:
+    """Drop an AUC that rests on a few samples. The file for programs keeps it."""
+    sizes = [row.samples for row in found.classes]
+    is_chance = bool(sizes) and sum(sizes) - max(sizes) < LEAST_FOR_AUC
+    return msgspec.structs.replace(found, auc=None) if is_chance else found
 
 
 TABLE_USAGE = """## Predict

@@ -28,6 +28,12 @@ With two devices, the swarm's mean is halfway, and kilograms and pounds are 1.4 
 measure in the same way are at most 0.8 apart.
 """
 
+VERY_FAR = 3.0
+"""Up to this distance, the local spread must differ from the swarm's in the same direction as the mean.
+
+A factor between units changes both. Otherwise another site has moved the swarm's mean, for example by zeros.
+"""
+
 LEAST_SHARE = 0.25
 """The means must also differ by this share of the larger one. A smaller gap suggests other patients."""
 
@@ -328,10 +334,15 @@ def columns_unlike(names: Sequence[str], rows: Tensor, mean: Tensor, variance: T
         here = column[~column.isnan()]
         if len(here) < MIN_ROWS or (there, spread) == (0.0, 1.0):
             continue
-        local = float(here.mean())
-        deviation = max(float(here.var(correction=0)), spread) ** 0.5
-        if abs(local - there) > max(FAR * deviation, LEAST_SHARE * max(abs(local), abs(there))):
+        local, local_spread = float(here.mean()), float(here.var(correction=0))
+        is_scaled = (abs(local) > abs(there)) == (local_spread > spread)
+        limit = (FAR if is_scaled or not local_spread else VERY_FAR) * max(local_spread, spread) ** 0.5
+        if abs(local - there) <= max(limit, LEAST_SHARE * max(abs(local), abs(there))):
+            continue
+        if local_spread:
             yield f"{name}: mean {local:.4g} here, {there:.4g} in the swarm so far; other units?"
+        else:
+            yield f"{name}: always {local:.4g} here, but the swarm's mean is {there:.4g}; not measured?"
 
 
 def _repeated(names: Iterable[str]) -> str:

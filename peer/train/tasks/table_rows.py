@@ -8,6 +8,7 @@ from __future__ import annotations
 import difflib
 import math
 import re
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -185,6 +186,7 @@ class TableRows:
         self._known = {name: numbered(given) for name, given in schema.categories.items()}
         self._num_without_target = 0
         self._others: dict[str, Counter[str]] = {}
+        self._unseen: dict[str, set[int]] = {}  # the codes of listed categories that no row has
 
     def __iter__(self) -> Iterator[Rows]:
         schema = self._schema
@@ -194,6 +196,7 @@ class TableRows:
         cells: dict[Path, Cells] = {}
         self._num_without_target = 0
         self._others = {name: Counter() for name in schema.categories}
+        self._unseen = {name: set(known.values()) for name, known in self._known.items()}
         for file, rows in read_columns(self._path, own):
             reader = cells.setdefault(file, Cells(file))
             reader.look(rows, amounts)
@@ -207,11 +210,14 @@ class TableRows:
                 yield Rows(self._inputs(rows, reader), None)
 
     def notes(self) -> Iterator[str]:
-        """Yield log lines about the skipped rows and the unknown categories of the last pass."""
+        """Yield log lines about the skipped rows and the unknown categories of the last pass.
+
+        A terminal shows unknown categories only if a listed one is absent, because they may be other words for it.
+        """
         if self._num_without_target:
             yield f"{self._path}: {self._num_without_target} rows without {self._schema.target!r} are left out"
         for name, others in self._others.items():
-            if others:
+            if others and (self._unseen[name] or not sys.stderr.isatty()):
                 shown = ", ".join(text for text, _ in others.most_common(MAX_SHOWN))
                 unlisted = f"{others.total()} rows have unlisted categories, which is fine because they are learned too"
                 yield f"{self._path}: column {name!r}: {unlisted}: {shown}"
@@ -232,6 +238,7 @@ class TableRows:
         for name, known in self._known.items():
             written = next(given)
             found, others = codes(written, known)
+            self._unseen[name] = {code for code in self._unseen[name] if not (found == code).any()}
             if others:
                 self._others[name] += others
                 spare = {category_key(other): spare_code(other, len(known), self._schema.spares) for other in others}
