@@ -52,8 +52,8 @@ setup-all: setup $(INTEROP)/node_modules/.package-lock.json ## Also what test-al
 kubo: setup      ## Install kubo from conda-forge, for the tests of the public network (needs micromamba; they need root)
 	test -x $(VENV)/kubo/bin/ipfs || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubo -c conda-forge kubo=0.40
 
-demo: $(VENV)/.demo ## Eight real daemons on this machine learn digits together (options: DEMO="--kill-one --method monna")
-	$(BIN)/murmuration demo $(DEMO)
+demo: $(VENV)/.demo ## Four hospitals learn together on this machine, and one survives a kill (options: DEMO="--method modest")
+	$(BIN)/murmuration demo --data examples/heart --by file --test examples/heart/test.csv --kill-one $(DEMO)
 
 sim: $(VENV)/.demo ## A hundred simulated peers lose their hubs, with and without repair (options: SIM="--seed 2")
 	$(BIN)/murmuration sweep demo --over 'topology.upkeep=["repair", "static"]' $(SIM)

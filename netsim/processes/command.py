@@ -21,6 +21,7 @@ from netsim.processes.local_swarm import (
     ends_all_on_second_interrupt,
     num_attackers,
 )
+from netsim.processes.outage import Outage
 from netsim.processes.results import (
     POLL_S,
     Display,
@@ -37,7 +38,7 @@ from peer.config.checks import check_pieces
 from peer.config.peer_file import DataSettings, check_attack
 from peer.config.reading import IN_SWARM, settings_of
 from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile
-from peer.control.status import Status
+from peer.control.status import Status, short
 from peer.errors import ConfigError, MurmurationError, need
 from topology.errors import PieceError
 from topology.registry import Piece
@@ -135,7 +136,6 @@ def demo_swarm(options: DemoOptions) -> SwarmFile:
 
 STALL_S = 300.0  # the demo stops early if no daemon changes its state or round for this long
 MARKER = ".murmuration-demo"  # a folder without it is not ours to empty
-KILLED_FROM, AWAY_ROUNDS = 1 / 3, 8  # killed after this share of the rounds, restarted this many rounds later
 
 
 @dataclass
@@ -146,10 +146,7 @@ class Watch:
     statuses: list[Status | None] = field(default_factory=list)
     answered: dict[int, Status] = field(default_factory=dict)  # the last status of each daemon, by index
     changed_s: float = 0.0  # when a daemon last changed its state or round
-    note: str = ""
-    victim: LocalDaemon | None = None
-    killed_at_round: int | None = None
-    restarted_at_round: int | None = None
+    outage: Outage | None = None
 
     @property
     def elapsed_s(self) -> float:
@@ -162,6 +159,9 @@ class Watch:
                 before, self.answered[index] = self.answered.get(index), status
                 if before is None or (before.state, before.round) != (status.state, status.round):
                     self.changed_s = self.elapsed_s
+
+    def is_killed(self, daemon: LocalDaemon) -> bool:
+        return self.outage is not None and self.outage.is_down(daemon)
 
     def highest_round(self) -> int:
         return max((status.round for status in self.statuses if status), default=0)
@@ -182,6 +182,8 @@ def run_demo(options: DemoOptions, console: Console) -> Results:
         swarm = LocalSwarm(options.out / "peers", swarm_file, options.num_peers, data=demo_data(options))
         ended.append(swarm)
         honest = swarm.daemons[: options.num_peers - options.num_attackers]
+        outage = Outage(honest[-1], short(honest[-1].peer_id), options.rounds)
+        watch.outage = outage if options.kill_one else None
         if attack is not None:
             swarm.turn_hostile(range(len(honest), options.num_peers), attack)
         with swarm:
@@ -199,9 +201,9 @@ def run_demo(options: DemoOptions, console: Console) -> Results:
         seed=options.seed,
         seconds=learning_s,
         centralised=baselines.centralised,
-        killed_peer=watch.victim.peer_id if watch.victim else "",
-        killed_at_round=watch.killed_at_round,
-        restarted_at_round=watch.restarted_at_round,
+        killed_peer="" if outage.killed_at_round is None else outage.victim.peer_id,
+        killed_at_round=outage.killed_at_round,
+        restarted_at_round=outage.restarted_at_round,
         peers=tuple(
             _peer_result(daemon, watch.answered[daemon.index], alone)
             for daemon, alone in zip(honest, baselines.alone, strict=True)
@@ -227,11 +229,8 @@ def _watch_until_done(swarm: LocalSwarm, watch: Watch, options: DemoOptions, con
     with ThreadPoolExecutor(max_workers=len(swarm.daemons)) as pool, Display(console, watch.began) as display:
         while True:
             watch.update(list(pool.map(LocalDaemon.status, swarm.daemons)))
-            if options.kill_one:
-                note = watch.note
-                _kill_and_restart(swarm, watch, options)
-                if watch.note != note and not console.is_terminal:
-                    console.print(watch.note)
+            if watch.outage is not None:
+                watch.outage.advance(watch.statuses, console)
             _show(display, watch, swarm)
             if all(status is not None and status.state == "done" for status in watch.statuses):
                 return
@@ -245,41 +244,22 @@ def _watch_until_done(swarm: LocalSwarm, watch: Watch, options: DemoOptions, con
             time.sleep(POLL_S)
 
 
-def _kill_and_restart(swarm: LocalSwarm, watch: Watch, options: DemoOptions) -> None:
-    if watch.victim is None:
-        victim = swarm.daemons[-1 - options.num_attackers]
-        status = watch.statuses[victim.index]
-        if status is not None and status.round >= max(1, round(options.rounds * KILLED_FROM)):
-            victim.kill()
-            watch.victim, watch.killed_at_round = victim, status.round
-            watch.statuses[victim.index] = None
-            watch.note = f"{victim.peer_id[-8:]} was killed (SIGKILL) in round {status.round}; the others go on"
-    elif watch.restarted_at_round is None:
-        assert watch.killed_at_round is not None
-        others = watch.highest_round()
-        if others >= min(watch.killed_at_round + AWAY_ROUNDS, options.rounds):
-            watch.victim.start()
-            watch.restarted_at_round = others
-            watch.note = f"{watch.victim.peer_id[-8:]} was started again when the others were in round {others}"
-
-
 def _raise_if_one_died(swarm: LocalSwarm, watch: Watch) -> None:
     for daemon in swarm.daemons:
-        is_away = daemon is watch.victim and watch.restarted_at_round is None
-        if not daemon.is_running and not is_away:
+        if not daemon.is_running and not watch.is_killed(daemon):
             raise SwarmError(f"the daemon in {daemon.folder} ended; its log ends with:\n{daemon.last_words()}")
 
 
 def _show(display: Display, watch: Watch, swarm: LocalSwarm) -> None:
     rows = [
-        (daemon.peer_id, status, "starting" if daemon.is_running else "killed" if daemon is watch.victim else "down")
+        (daemon.peer_id, status, "starting" if daemon.is_running else "killed" if watch.is_killed(daemon) else "down")
         for daemon, status in zip(swarm.daemons, watch.statuses, strict=True)
     ]
     accuracies = [s.accuracy_mixed for s in watch.statuses if s is not None and s.accuracy_mixed is not None]
     mean = f", mean accuracy {100 * sum(accuracies) / len(accuracies):.1f} %" if accuracies else ""
     num_up = sum(status is not None for status in watch.statuses)
     line = f"{watch.elapsed_s:5.1f} s: {num_up} of {len(swarm.daemons)} peers up, round {watch.highest_round()}{mean}"
-    display.show(rows, watch.note, line)
+    display.show(rows, watch.outage.note if watch.outage else "", line)
 
 
 def _peer_result(daemon: LocalDaemon, status: Status, alone: float) -> PeerResult:
@@ -303,10 +283,15 @@ class MissedTargetError(MurmurationError):
     "--data", type=click.Path(path_type=Path, exists=True), help="Your table, table of texts, or folder of images."
 )
 @click.option("--by", default="", metavar="COLUMN", help="Split --data by this column; default: at random.")
+@click.option(
+    "--test", type=click.Path(path_type=Path, exists=True), help="A test set for --data; default: a fifth of --data."
+)
 @click.option("--task", type=click.Choice(["table", "text", "images"]), help="The kind of --data; default: guessed.")
 @click.option("--param", multiple=True, metavar="KEY=VALUE", help="Parameter of the task, e.g. target=price.")
 @click.option(
-    "--peers", type=click.IntRange(2, 64), help="Number of daemons; default: 8, or 3 with --data (4 under attack)."
+    "--peers",
+    type=click.IntRange(2, 64),
+    help="Number of daemons; default: 8, or one for each site of --by, up to 8. Without --by, --data has 3 or 4.",
 )
 @click.option("--rounds", default=50, show_default=True, type=click.IntRange(1, 100_000), help="Number of rounds.")
 @click.option(
@@ -321,6 +306,7 @@ class MissedTargetError(MurmurationError):
 def demo(
     data: Path | None,
     by: str,
+    test: Path | None,
     task: str | None,
     param: tuple[str, ...],
     peers: int | None,
@@ -333,8 +319,8 @@ def demo(
 ) -> None:
     """Watch real daemons on this machine learn together, on digits or on your data.
 
-    With --data, three daemons each get a part of your data. The demo compares each device alone with all together, on
-    samples that no device trains on:
+    With --data, each daemon gets a part of your data, such as one site. The demo compares each device alone with all
+    together, on samples that no device trains on:
 
       murmuration demo --data patients.csv --by hospital
 
@@ -347,21 +333,22 @@ def demo(
     d-psgd to see plain averaging under attack.
     """
     if data is not None:
-        if kill_one:
-            raise click.UsageError("--kill-one works only without --data")
-        if data.resolve().is_relative_to(out.resolve()):
-            raise ConfigError(f"{data} is in {out}, which the demo empties; choose another folder with --out")
+        for path in filter(None, (data, test)):
+            if path.resolve().is_relative_to(out.resolve()):
+                raise ConfigError(f"{path} is in {out}, which the demo empties; choose another folder with --out")
         need("torch")
-        from netsim.processes.user_data import DataOptions, run_on_data
+        from netsim.processes.samples import MOST_SITES, DataOptions
+        from netsim.processes.user_data import run_on_data
 
         hostile = demo_attack(DemoOptions(attack=attack))
         method = method or (AGAINST_ATTACKS if attack else "")
-        peers = peers or (4 if attack else 3)
+        peers = peers or (MOST_SITES if by else 4 if attack else 3)
         _prepare(out)
-        run_on_data(DataOptions(data, out, by, task or "", param, peers, rounds, seed, method, hostile), Console())
+        chosen = DataOptions(data, out, by, task or "", param, peers, rounds, seed, method, hostile, test, kill_one)
+        run_on_data(chosen, Console())
         return
-    if by or task or param:
-        raise click.UsageError("--by, --task and --param need --data FILE")
+    if by or test or task or param:
+        raise click.UsageError("--by, --test, --task and --param need --data FILE")
     need("torch", "sklearn", "matplotlib")
     options = DemoOptions(
         num_peers=peers or 8, rounds=rounds, seed=seed, kill_one=kill_one, method=method, attack=attack, out=out

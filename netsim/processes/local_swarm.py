@@ -22,7 +22,16 @@ import msgspec
 import psutil
 
 from peer.config.net_settings import NetSettings
-from peer.config.peer_file import AttackerSettings, DataSettings, LogSettings, PeerFile, SwarmSettings, TrainSettings
+from peer.config.peer_file import (
+    MAX_NAME,
+    AttackerSettings,
+    DataSettings,
+    IdentitySettings,
+    LogSettings,
+    PeerFile,
+    SwarmSettings,
+    TrainSettings,
+)
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import peer_toml, swarm_toml
 from peer.control.status import NoAnswerError, Status, ask
@@ -212,11 +221,13 @@ class LocalSwarm:
         num_peers: int,
         *,
         data: DataSettings | Sequence[DataSettings],
+        names: Sequence[str] = (),
         trains: bool = True,
         log: LogSettings = LogSettings(format="json", rounds_every_s=0.0),  # noqa: B008  frozen; rounds are read there
         checkpoint_every_s: float = 0.0,  # models are looked at there
     ) -> None:
         self.swarm = swarm
+        self._names = names or [""] * num_peers
         self._trains = trains
         self._log = log
         self._checkpoint_every_s = checkpoint_every_s
@@ -290,6 +301,7 @@ class LocalSwarm:
 
     def _write_settings(self, folder: Path, index: int, bootstrap: tuple[str, ...]) -> None:
         settings = PeerFile(
+            identity=IdentitySettings(name=self._names[index][:MAX_NAME]),
             swarm=SwarmSettings(bootstrap=bootstrap),
             net=NetSettings(profile="local"),
             train=TrainSettings(enabled=self._trains, checkpoint_every_s=self._checkpoint_every_s),

@@ -1,4 +1,4 @@
-"""The demo around the daemons: folders, logs, results, plot, verdict. The whole of it is run by CI's `make demo`."""
+"""The demo around the daemons: folders, logs, results, plot, verdict. `tests/system/daemons/test_demo.py` runs it."""
 
 from __future__ import annotations
 

@@ -17,17 +17,16 @@ from PIL import Image
 from rich.console import Console
 
 from netsim.processes import user_data
-from netsim.processes.local_swarm import LocalSwarm
+from netsim.processes.local_swarm import LocalDaemon, LocalSwarm
+from netsim.processes.outage import Outage
+from netsim.processes.samples import DataOptions, divide, given_test, read_samples
 from netsim.processes.user_data import (
     Comparison,
-    DataOptions,
     Device,
     _task_line,
     caveat,
     compare,
-    divide,
     founded,
-    read_samples,
     real_commands,
     train_alone,
     verdict,
@@ -38,6 +37,7 @@ from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
 from peer.train.readers.profile import profiles
 from peer.train.results import interval
+from tests.control.a_status import a_status
 from topology.registry import Piece
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -97,6 +97,41 @@ def test_values_stay_whole_and_no_device_gets_a_test_row(num_devices: int, names
     assert all({SITES[number] for number in share.numbers} == set(share.values) for share in shares)
 
 
+def test_a_site_with_too_few_rows_shares_a_device() -> None:
+    options = DataOptions(Path(), Path(), by="hospital", num_devices=8, test=Path("test.csv"))
+    tested, shares = divide(np.arange(222), LABELS, SITES, options)
+    assert (len(tested), [share.name for share in shares]) == (0, ["north", "south", "east + west"])
+
+
+def test_no_device_gets_a_given_test_set_that_lies_among_the_sites(tmp_path: Path) -> None:
+    options = DataOptions(EXAMPLES / "heart", tmp_path, by="file", test=EXAMPLES / "heart/test.csv")
+    assert set(read_samples(options).groups) == {"budapest", "cleveland", "long-beach", "zurich"}
+    _, tested = given_test(options, Piece("table", {"target": "disease", "classes": ["no", "yes"]}))
+    assert len(tested) == 254
+    with pytest.raises(ConfigError, match="no column 'ill'"):
+        given_test(options, TASK)
+
+
+def test_one_daemon_is_killed_restarted_and_awaited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    done: list[str] = []
+    for action in ("kill", "start"):
+        monkeypatch.setattr(LocalDaemon, action, lambda _, action=action: done.append(action))
+    outage, console = Outage(LocalDaemon(1, tmp_path, ""), "zurich", 30), Console(file=io.StringIO())
+    steps = [
+        ((11, 9), [], False),
+        ((11, 10), ["kill"], True),
+        ((17, None), ["kill"], True),
+        ((18, None), ["kill", "start"], True),
+        ((25, 10), ["kill", "start"], True),
+        ((26, 26), ["kill", "start"], False),
+    ]
+    for rounds, actions, is_behind in steps:
+        statuses = [None if round is None else a_status(round=round) for round in rounds]
+        outage.advance(statuses, console)
+        assert (done, outage.is_behind(statuses)) == (actions, is_behind)
+    assert (outage.killed_at_round, outage.restarted_at_round) == (10, 18)
+
+
 def test_a_random_split_has_different_mixes_and_no_unlabelled_rows() -> None:
     tested, shares = divide(np.arange(252), [*LABELS, "", ""], [], DataOptions(Path(), Path()))
     assert sorted(np.concatenate([tested, *(share.numbers for share in shares)])) == list(range(250))
@@ -123,6 +158,7 @@ def test_alone_and_together_are_compared_after_the_same_round(tmp_path: Path) ->
 
     start = comparison((0, 0), (0, 0))
     assert compare(start, [log("a", 3), log("b", 0)], log("alone", 9)) is start
+    assert compare(start, [log("a", 9), log("b", 3)], log("alone", 9), behind=1).rounds == 9
     for slow_daemon, slow_alone in ((3, 9), (9, 3)):
         found = compare(start, [log("a", 9), log("b", slow_daemon)], log("alone", slow_alone))
         assert (found.rounds, verdict(found)) == (3, "Together 0.20, alone 0.02 to 0.04 (R²)")
@@ -228,7 +264,7 @@ def test_a_slow_or_interrupted_run_ends_with_results(
             raise KeyboardInterrupt
 
     def compared(start: Comparison, *_: object) -> Comparison:
-        return comparison(*[(0.6, 0.8)] * 3, rounds=int(now_s - 3600) // 40) if now_s > 3600 else start
+        return comparison(*[(0.6, 0.8)] * 4, rounds=int(now_s - 3600) // 40) if now_s > 3600 else start
 
     monkeypatch.setattr(user_data, "founded", lambda *_: SwarmFile(name="demo", task=TASK))
     monkeypatch.setattr(user_data, "compare", compared)
@@ -243,7 +279,7 @@ def test_a_slow_or_interrupted_run_ends_with_results(
     code = exit_code_of(["demo", "--data", str(table), "--by", "hospital", "--out", str(tmp_path / "out")])
     assert code == (130 if is_interrupted else 0)
     assert "\nTogether 80 %, alone 60 %.\n" in printed.getvalue()
-    assert "--peers 4 gives each value a device" in printed.getvalue()
+    assert "Split by hospital over 4 devices.\n" in printed.getvalue()
     assert ("stopped after 7 of 50 rounds" in printed.getvalue()) != is_interrupted
     assert json.loads((tmp_path / "out" / "results.json").read_text())["rounds"] == (1 if is_interrupted else 7)
 
@@ -254,7 +290,7 @@ def test_a_slow_or_interrupted_run_ends_with_results(
         (["--by", "hospital"], "need --data"),
         (["--data", "absent.csv"], "does not exist"),
         (["--data", "my patients.csv", "--by", "clinic"], "it has: weight, ill, Hospital"),
-        (["--data", "my patients.csv", "--kill-one"], "only without --data"),
+        (["--data", "my patients.csv", "--test", "my patients.csv"], "no samples are left"),
         (["--data", "my patients.csv", "--attack", "sign-flop"], "did you mean 'sign-flip'"),
         (["--data", "my patients.csv", "--out", "."], "which the demo empties"),
     ],
