@@ -1,6 +1,6 @@
 """A learning method as a composition of components, and the order in which they run.
 
-    train     advance → local steps along direction(gradient) → local_done
+    train     advance → local steps along direction(gradient) → the site's share of the progress → local_done
     outbox    the tensor to send on each channel
     mix       judge → weights → rule of each channel; after the last gossip step: finish → outer optimizer
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -192,6 +192,13 @@ class ChannelCodec:
 ANCHOR = "outer.phi"
 
 
+class SlotWeights(NamedTuple):
+    """The weights of the slots in one mix, float64 [B, K]: by the mixing weights, and after the mixing rule."""
+
+    planned: Tensor
+    got: Tensor
+
+
 @dataclass(frozen=True)
 class Method:
     """The built components of a method. `mixers` has a rule for each mixed channel of the algorithm."""
@@ -220,14 +227,19 @@ class Method:
             return H.new_zeros(H.shape).double()
         if self.ledger is not None:
             self.ledger.begin(st)
-        wants_start = type(self.algorithm).local_done is not Algorithm.local_done
+        scales_progress = any(site.progress < 1 for site in ctx.sites)
+        wants_start = scales_progress or type(self.algorithm).local_done is not Algorithm.local_done
         x0_BD = st["x"].clone() if wants_start else st["x"]
         follows_gradient = type(self.algorithm).direction is Algorithm.direction
 
         def directed(g: Tensor) -> Tensor:
             return self.algorithm.direction(st, g, ctx)
 
+        if any(site.gradient < 1 for site in ctx.sites):
+            oracle = _with_scaled_gradients(oracle, ctx)
         loss_B = self.step.step(st, oracle, H, ctx, None if follows_gradient else directed)
+        if scales_progress:
+            _scale_progress(st["x"], x0_BD, ctx)
         self.algorithm.local_done(st, x0_BD, H, ctx)
         return loss_B
 
@@ -254,8 +266,8 @@ class Method:
                     enough_B &= num_vectors_B != count
         return enough_B
 
-    def mix(self, st: Store, inbox: Inbox, ctx: Ctx, *, last: bool = True, catching_up: bool = False) -> None:
-        """Weigh the received models and mix them into the state.
+    def mix(self, st: Store, inbox: Inbox, ctx: Ctx, *, last: bool = True, catching_up: bool = False) -> SlotWeights:
+        """Weigh the received models, mix them into the state, and return their weights.
 
         A node with too few models (`has_enough_models`) keeps its local model. `last` marks the last gossip step, which
         finishes the round. `catching_up` is explained at `weigh`.
@@ -266,9 +278,13 @@ class Method:
             self.ledger.judge(st, inbox, ctx)
         weighed = weigh(self.weights, inbox.meta, st, ctx, catching_up=catching_up)
         mix = self.algorithm.catch_up if catching_up else self.algorithm.mix
-        mix(st, replace(inbox, meta=weighed), self.mixers, ctx)
-        if not last and not catching_up:  # catching up ends the round
-            return
+        reported: list[Tensor] = []
+        mix(st, replace(inbox, meta=weighed), self.mixers, replace(ctx, on_weights=reported.append))
+        if last or catching_up:  # catching up ends the round
+            self._finish(st, ctx, catching_up=catching_up)
+        return SlotWeights(weighed.w, _first_fitting(reported, weighed))
+
+    def _finish(self, st: Store, ctx: Ctx, *, catching_up: bool) -> None:
         self.algorithm.finish(st, ctx)
         if catching_up:  # corrections, trackers and momenta must not count the jump as progress
             self.algorithm.on_view(st, ctx)
@@ -283,6 +299,38 @@ class Method:
             st["x"] = phi_BD.clone()
         else:
             phi_BD.copy_(st["x"])
+
+
+def _with_scaled_gradients(oracle: Oracle, ctx: Ctx) -> Oracle:
+    """Return an oracle whose gradients are multiplied by each site's factor."""
+
+    def scaled(x: Tensor, h: int) -> tuple[Tensor, Tensor]:
+        g_BD, loss_B = oracle(x, h)
+        return g_BD * g_BD.new_tensor([[site.gradient] for site in ctx.sites]), loss_B
+
+    return scaled
+
+
+def _scale_progress(x_BD: Tensor, x0_BD: Tensor, ctx: Ctx) -> None:
+    """Keep each site's share of the way from `x0_BD` to `x_BD`, in place.
+
+    The first round keeps its running statistics whole. Their initial values are arbitrary, and a cumulative average
+    would never forget them.
+    """
+    undone_B1 = x_BD.new_tensor([[1.0 - site.progress] for site in ctx.sites])
+    for span in ctx.space.parameters:
+        x_BD[:, span].lerp_(x0_BD[:, span], undone_B1)
+    is_later_B1 = (ctx.t > 0).to(x_BD)[:, None]
+    for span in ctx.space.spans("buffer"):
+        x_BD[:, span].lerp_(x0_BD[:, span], undone_B1 * is_later_B1)
+
+
+def _first_fitting(reported: Sequence[Tensor], meta: Meta) -> Tensor:
+    """Return the weights [B, K] that the first mixing rule has reported, or else the mixing weights in `meta`."""
+    b, k = meta.shape
+    if not reported or reported[0].shape[0] != b or reported[0].shape[1] < k:
+        return meta.w
+    return reported[0][:, :k].to(meta.w).masked_fill(~meta.ok, 0.0)  # a rule may have appended slots
 
 
 class Composition(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,7 +8,7 @@ neighbourhood.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Protocol
 
@@ -16,6 +16,7 @@ from aggregation.errors import NotFiniteError, ShapeError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng
+from aggregation.sites import Weighting
 
 # B nodes, K slots, W width of the channel, C columns of a piece, N nodes of a simulation
 
@@ -348,6 +349,10 @@ class Ctx:
     """float64: t / T where the number of rounds is known."""
     nodes: Sequence[str] = ()
     """The peer id of each row, where it is known."""
+    sites: Sequence[Weighting] = ()
+    """How each row's site counts. Empty: sizes are ignored."""
+    on_weights: Callable[[Tensor], None] | None = None
+    """A mixing rule calls it with the weights [B, K] that it has really given to the slots."""
 
     @classmethod
     def single(
@@ -364,6 +369,7 @@ class Ctx:
         public: Public | None = None,
         embedded: Embedded | None = None,
         node: str = "",
+        site: Weighting | None = None,
     ) -> Ctx:
         """Build for one node (B = 1)."""
         return cls(
@@ -378,6 +384,7 @@ class Ctx:
             embedded=embedded,
             frac=None if frac is None else _real(frac),
             nodes=(node,),
+            sites=() if site is None else (site,),
         )
 
     def rows(self, rows: Tensor) -> Ctx:
@@ -392,6 +399,8 @@ class Ctx:
             rng=lambda row, purpose: self.rng(index[row], purpose),
             frac=None if self.frac is None else self.frac[rows],
             nodes=self.nodes and [self.nodes[row] for row in index],
+            sites=self.sites and [self.sites[row] for row in index],
+            on_weights=None,
         )
 
 

@@ -308,6 +308,7 @@ class Daemon:
         nursery.start_soon(self._addresses.keep_address_book)
         nursery.start_soon(self._publish_facts)
         nursery.start_soon(self._history.run)
+        nursery.start_soon(self.reporting.watch_weights)
         if self.breaks is not None:
             nursery.start_soon(self.breaks.run, self.node, self.current.supervisor)
             nursery.start_soon(self._alone.run)
@@ -492,7 +493,8 @@ class Daemon:
     # Operations that need several parts ------------------------------------------------------------------------
 
     def members(self) -> PeerList:
-        return people(self.node.membership, self.state, self._transport.path, self._started, self.reporting.metric)
+        metric, weights = self.reporting.metric, self.reporting.weights()
+        return people(self.node.membership, self.state, self._transport.path, self._started, metric, weights)
 
     async def leave(self) -> PeerId | None:
         """Leave the swarm permanently. Returns a member that keeps our entries, or None if we are alone."""
@@ -523,7 +525,8 @@ class Daemon:
 
         def urgent() -> object:
             progress = self.current.supervisor().progress
-            return progress.state == "done" and progress.accuracy, self._alone.own, self._alone.measured
+            final = progress.state == "done" and progress.accuracy
+            return final, self._alone.own, self._alone.measured, self.reporting.is_apart
 
         if self.current.learning is None:
             await trio.sleep_forever()
@@ -549,6 +552,7 @@ class Daemon:
             held_out.sums if held_out is not None and not is_hidden else None,
             self._alone.own,
             self._alone.measured,
+            self.reporting.is_apart,
         )
 
 

@@ -95,6 +95,10 @@ class Graph(Generic[Node]):
                         component.append(other)
             yield component
 
+    def is_complete(self) -> bool:
+        """Return whether every node is a neighbour of every other."""
+        return all(len(neighbours) == len(self) - 1 for neighbours in self._adjacency.values())
+
     def is_connected(self) -> bool:
         """Return whether every node can reach every other. The empty graph is connected."""
         return len(next(self.components(), ())) == len(self)

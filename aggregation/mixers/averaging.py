@@ -155,7 +155,10 @@ class VarianceCorrected(FullMixer):
         require_fitting(h)
         a_BK = self._rule.coefficients(h, ctx).masked_fill(~h.meta.ok, 0.0).clamp_min(0.0).double()
         share_BK = a_BK / a_BK.sum(dim=1, keepdim=True).clamp_min(1e-300)
-        out_BW = combine(h, (1.0 - self.config.own_share) * share_BK, self.chunk_entries)
+        weight_BK = (1.0 - self.config.own_share) * share_BK
+        if ctx.on_weights is not None:
+            ctx.on_weights(weight_BK)
+        out_BW = combine(h, weight_BK, self.chunk_entries)
         space = ctx.space
         for segment in space.kernels if self.config.corrects == "kernels" else space.spread:
             self._correct(out_BW[:, segment.span], h.columns(segment.span), share_BK.to(out_BW.device))

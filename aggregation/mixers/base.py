@@ -106,7 +106,10 @@ class CoefMixer(Mixer):
     def __call__(self, h: Neighbourhood, ctx: Ctx, st: Store | None = None) -> Tensor:
 
         require_fitting(h)
-        return combine(h, self.coefficients(h, ctx), self.chunk_entries)
+        a_BK = self.coefficients(h, ctx)
+        if ctx.on_weights is not None:
+            ctx.on_weights(a_BK)
+        return combine(h, a_BK, self.chunk_entries)
 
 
 class CoordMixer(Mixer):

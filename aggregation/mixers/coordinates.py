@@ -24,9 +24,9 @@ import msgspec
 from aggregation import Component
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
-from aggregation.mixers.base import CoordMixer
+from aggregation.mixers.base import CoordMixer, ok_with_self
 from aggregation.mixers.stats import require_fitting
-from aggregation.neighbourhood import Ctx, Neighbourhood
+from aggregation.neighbourhood import Ctx, Neighbourhood, block
 from aggregation.store import Store
 
 # B nodes, K slots, M = K + 1 wires with the local vector first, C columns of a piece
@@ -163,6 +163,30 @@ def _sum(wires: list[Tensor]) -> Tensor:
     return total
 
 
+NUM_RUNS, RUN_COLUMNS = 8, 16  # the coordinates that `kept_weights` looks at
+
+
+def kept_weights(h: Neighbourhood, f: int | None) -> Tensor:
+    """Return each slot's mean weight in `middle_mean`, float64 [B, K], estimated from some of the coordinates.
+
+    Equal values share the weight of their ranks.
+    """
+    width, device = h.shape[2], h.meta.ok.device
+    starts = range(0, width, max(RUN_COLUMNS, -(-width // NUM_RUNS)))
+    runs = [slice(start, min(start + RUN_COLUMNS, width)) for start in starts]
+    own_BC = torch.cat([h.own[:, run] for run in runs], dim=1).to(device)
+    received_BKC = torch.cat([block(h.v, run, device) for run in runs], dim=2)
+    ok_BM1 = ok_with_self(h.meta)[:, :, None]
+    z_BMC = torch.cat([own_BC[:, None], received_BKC], dim=1)
+    z_BCM = z_BMC.masked_fill(~ok_BM1 | z_BMC.isnan(), torch.inf).transpose(1, 2).contiguous()
+    sorted_BCM = z_BCM.sort(dim=2).values
+    first_BCM, stop_BCM = (torch.searchsorted(sorted_BCM, z_BCM, right=right) for right in (False, True))
+    count_B11 = z_BCM.isfinite().sum(dim=2, keepdim=True)
+    trim_B11 = (count_B11 - 1) // 2 if f is None else ((count_B11 - 1) // 2).clamp_max(f)
+    kept_BCM = (stop_BCM.minimum(count_B11 - trim_B11) - first_BCM.maximum(trim_B11)).clamp_min(0).double()
+    return (kept_BCM / (stop_BCM - first_BCM) / (count_B11 - 2 * trim_B11)).mean(dim=1)[:, 1:]
+
+
 class _Middle(CoordMixer):
     """A rule that takes `middle_mean`."""
 
@@ -175,6 +199,8 @@ class _Middle(CoordMixer):
 
     def __call__(self, h: Neighbourhood, ctx: Ctx, st: Store | None = None) -> Tensor:
         require_fitting(h)
+        if ctx.on_weights is not None and h.shape[1]:
+            ctx.on_weights(kept_weights(h, self._dropped()))
         num_slots, mixed_BW = h.shape[1] + 1, None
         if type(self).coord is _Middle.coord and self.of_differences:  # a subclass may have changed the rule
             trim = _trim(num_slots, self._dropped())

@@ -35,12 +35,26 @@ def weigh(weights: Weights, meta: Meta, st: Store | None, ctx: Ctx, *, catching_
     s ≥ 1 in a row. The local model then counts as one more slot of factor 1, and the row is divided by 1 + s. So mixing
     is always a convex combination. Only shares that sum to exactly 1 leave nothing to the local model.
 
+    Sites that count by their rows in the mix (`ctx.sites`) then multiply each weight, also the local one, by the rows.
+
     `catching_up` means that the node was offline for so long that its neighbours would reject its model as too old. The
     local model then gets no weight, and the row is divided by s. With an empty neighbourhood it stays unchanged.
     """
     w_BK = weights.factor(meta, st, ctx).masked_fill(~meta.ok, 0.0)
     sum_B1 = w_BK.sum(dim=1, keepdim=True)
     if catching_up:
-        return meta.weighed(w_BK / sum_B1.masked_fill(sum_B1 == 0.0, 1.0))
+        return meta.weighed(_by_rows(w_BK / sum_B1.masked_fill(sum_B1 == 0.0, 1.0), meta, ctx))
     is_whole_B1 = sum_B1 < 1.0 if is_discount(weights) else sum_B1 <= 1.0
-    return meta.weighed(w_BK / (1.0 + sum_B1).masked_fill(is_whole_B1, 1.0))
+    return meta.weighed(_by_rows(w_BK / (1.0 + sum_B1).masked_fill(is_whole_B1, 1.0), meta, ctx))
+
+
+def _by_rows(w_BK: Tensor, meta: Meta, ctx: Ctx) -> Tensor:
+    """Return w_ij n_j / Σ_k w_ik n_k for the nodes that mix by rows, unless none of their models has rows."""
+    if not any(site.cap for site in ctx.sites):
+        return w_BK
+    cap_B1 = w_BK.new_tensor([[site.cap] for site in ctx.sites])
+    own_B1 = w_BK.new_tensor([[site.rows] for site in ctx.sites]).minimum(cap_B1)
+    counted_BK = w_BK * meta.samples.to(w_BK).minimum(cap_B1)
+    own_weight_B1 = (1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0)
+    total_B1 = own_weight_B1 * own_B1 + counted_BK.sum(dim=1, keepdim=True)
+    return (counted_BK / total_B1).where(total_B1 > 0, w_BK)

@@ -75,6 +75,19 @@ class Versions(msgspec.Struct, frozen=True, kw_only=True):
     backend: str = "torch"
 
 
+class PeerWeights(msgspec.Struct, frozen=True, kw_only=True):
+    """A peer's share in the model over the whole run: the one that was `due`, and the one that its models `got`.
+
+    `got` is None if it was not measured. `left_out` is a `peer.core.influence.Cause` if the peer got less than half.
+    `rounds_without_mix` counts its last rounds without a model of another peer.
+    """
+
+    due: float
+    got: float | None
+    left_out: str = ""
+    rounds_without_mix: int = 0
+
+
 class PeerRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A peer; its index in the record's list is its number everywhere else. `position` is (x, y) where there is one.
 
@@ -90,6 +103,7 @@ class PeerRecord(msgspec.Struct, frozen=True, kw_only=True):
     node: str | None = None
     files: list[str] = []
     labels: dict[int, int] = {}
+    weights: PeerWeights | None = None  # None: real daemons, or a version before 0.4.0
 
 
 class EventRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -176,10 +176,19 @@ DURATIONS = ("over_s", "for_s")
 ADDED = {
     "data": ("path", "test", "holdout", "partition"),
     "measure": ("metrics", "save_model", "trained"),
-    "method": ("contribution", "contribution_every", "first_weights", "step_count"),
+    "method": (
+        "contribution",
+        "contribution_every",
+        "first_weights",
+        "step_count",
+        "site_weights",
+        "max_share",
+        "max_stretch",
+        "evaluate_local_every",
+    ),
     "peers": ("goodbyes",),
     "privacy": ("noise", "clip", "delta"),
-    "rounds": ("patience", "rest_max_s"),
+    "rounds": ("patience", "rest_max_s", "max_wait_s"),
 }
 """Settings added after the first release, by table. At their defaults they do not change a scenario's hash."""
 

@@ -24,6 +24,7 @@ from aggregation.method import Method
 from aggregation.neighbourhood import Ctx, Embedded, Evaluator, Public
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng
+from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.store import Store
 from netsim.scenario.reading import entries
 from netsim.scenario.scenario_file import SplitSettings
@@ -244,9 +245,10 @@ class Cohort(ABC):
     def num_samples(self, peer: int) -> int:
         return len(self._shares[peer])
 
-    def num_steps(self, peer: int) -> int:
+    def num_steps(self, peer: int, site: Weighting = UNWEIGHTED) -> int:
         batch_size, epochs, steps = self._pass
-        return num_steps(len(self._shares[peer]), batch_size, epochs=epochs, steps=steps)
+        own = num_steps(len(self._shares[peer]), batch_size, epochs=epochs, steps=steps)
+        return site.common_steps(own, epochs, batch_size) if own and site.largest and not steps else own
 
     def private_of(self, peer: int) -> Mapping[str, Tensor]:  # noqa: ARG002  most cohorts have none
         """Return the buffers of a peer's model that it does not exchange."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import cast
 
+import msgspec
 import numpy as np
 import torch
 
@@ -30,6 +31,7 @@ from netsim.experiments.run_folder import (
     AFTER_MIXING,
     Outcome,
     PeerRecord,
+    PeerWeights,
     RunRecord,
     RunWriter,
     Timing,
@@ -51,9 +53,11 @@ from netsim.virtual.models.probe import Probe, quality_of
 from netsim.virtual.models.rounds import PlannedRounds, StepCounts
 from netsim.virtual.models.work import Evaluation
 from netsim.virtual.population import Population
+from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world import World
 from peer.config.checks import overlap_of
 from peer.config.protocols import Pairs, protocols
+from peer.config.sites import counts_rows, site_rule
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
 from peer.native import speed_up_mixing
@@ -361,13 +365,22 @@ def _new_learning(world: World, threads: int) -> Learning:
         counters=world.counters,
         step_counts=_step_counts(world, composition),
         overlap=overlap_of(scenario.protocol),
+        sites=_site_sizes(world),
+        tally=world.tally,
     )
+
+
+def _site_sizes(world: World) -> SiteSizes | None:
+    rule = site_rule(world.scenario, world.scenario.topology.sampler)
+    return None if rule is None else SiteSizes(world, rule, world.there)
 
 
 def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
     """Return why a scenario's models need torch, or "" if the C code can compute them."""
     if scenario.method.codec is not None or scenario.privacy.is_on or scenario.attack.attack is not None:
         return "models are encoded, hidden in noise or attacked"
+    if scenario.method.site_weights != "off":
+        return "sites count by their sizes"
     if overlap_of(scenario.protocol):
         return "local steps go on while models travel"
     if scenario.protocol.name == "pairs" or (scenario.protocol.name == "pushes") != (type(method.algorithm) is PushSum):
@@ -409,6 +422,7 @@ def _by_events(world: World, cohort: Cohort, method: Method) -> Learning:
         names=world.names,
         total_rounds=scenario.rounds.total,
         codec=None if codec is None else codecs.build(codec.name, codec.params),
+        sites=_site_sizes(world),
     )
     return cast(Learning, planned)  # the protocol uses only its `EventModels` methods
 
@@ -433,9 +447,30 @@ def peer_records(
     ]
 
 
+def _with_weights(world: World, peers: list[PeerRecord]) -> list[PeerRecord]:
+    """Add each peer's share in the model."""
+    rule = site_rule(world.scenario, world.scenario.topology.sampler)
+    cap = rule.sizes(peer.samples for peer in peers).cap if rule is not None and counts_rows(rule) else 0.0
+    counted = [min(peer.samples, cap) if cap else 1.0 for peer in peers]
+    total, steps = sum(counted), world.scenario.method.gossip_steps
+    found = []
+    for index, peer in enumerate(peers):
+        due, part = counted[index] / total, world.tally.part_of(index)
+        weights = PeerWeights(
+            due=due,
+            got=None if part is None else due * part.value,
+            left_out="" if part is None or part.left_out is None else part.left_out.value,
+            rounds_without_mix=int(world.tally.unmixed[index]) // steps,
+        )
+        found.append(msgspec.structs.replace(peer, weights=weights))
+    return found
+
+
 def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
     scenario, index, after = world.scenario, world.index_of, live_graph(world)
     samples = [world.learning.samples(peer) for peer in world.everybody()]
+    learning = cast(Evaluation, world.learning)
+    learning.compute()
     return RunRecord(
         name=scenario.name,
         scenario=recorded(scenario),
@@ -448,7 +483,7 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
             numpy=np.__version__,
             backend="native" if isinstance(world.learning, NativeModels) else "torch",
         ),
-        peers=peer_records(scenario, world.population, cast(Evaluation, world.learning).cohort, samples),
+        peers=_with_weights(world, peer_records(scenario, world.population, learning.cohort, samples)),
         edges_before=[[index[a], index[b]] for a, b in before.edges],
         edges_after=[[index[a], index[b]] for a, b in after.edges],
         alive_after=world.there(),

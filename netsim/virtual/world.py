@@ -25,6 +25,7 @@ from netsim.virtual.exchanges import play
 from netsim.virtual.gossip import Gossip
 from netsim.virtual.models.learning import Learning
 from netsim.virtual.population import Directory, Membership, Population, distribution, key_of, names_of, population_of
+from netsim.virtual.tally import Tally
 from netsim.virtual.wire import Wire
 from netsim.virtual.world_access import Conserving, Exchange, FrozenPeers, Progress, Watch, WorldAccess
 from peer.config.protocols import mixes_in_step
@@ -125,6 +126,7 @@ class World:
         self.names: tuple[PeerId, ...] = tuple(sorted(self.authors))
         self.index_of = {name: i for i, name in enumerate(self.names)}
         self.counters: Counter[str] = Counter()
+        self.tally = Tally(len(self.names))
         self.events: list[EventRecord] = []
         self.stop_reason = ""
         family = families.build(scenario.topology.family.name, scenario.topology.family.params)
@@ -389,6 +391,7 @@ class World:
         """Remove the peers' training sets. They keep mixing and forwarding models."""
         for peer in peers:
             self.learning.forget_data(peer)
+            self.counters["data_losses"] += 1
             self.steps_changed(peer)
 
     def choose(self, who: Piece, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:

@@ -10,6 +10,7 @@ from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.event_queue import Action, EventQueue, Owner
 from netsim.virtual.models.learning import Learning, ReceivedSlot, Version
 from netsim.virtual.population import Membership, Population
+from netsim.virtual.tally import Tally
 from netsim.virtual.wire import Party, Wire
 from peer.core.messages import PeerId
 from peer.core.pacing import Solitude
@@ -211,6 +212,7 @@ class WorldAccess(Protocol):
     directory: Membership
     learning: Learning
     watch: Watch
+    tally: Tally
     frozen: FrozenPeers
     counters: Counter[str]
     progress: Progress

@@ -27,6 +27,7 @@ from peer.cli.status_view import (
     plain_table,
     print_wide,
     seconds,
+    share,
     short_view,
     status_of,
     swarm_view_of,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
 
 WATCH_INTERVAL_S = 1.0
 TOP_INTERVAL_S = 2.0
+WEIGHTS = ("samples", "due", "weight")  # headings
 MAX_TOP_ROWS = 30
 REDIRECT = "open.html"
 STDIN = 0
@@ -121,15 +123,33 @@ def peers(folder: Path, as_json: bool) -> None:
 
     "worth" is the median score that a member's models get from its neighbours. A neighbour gives 1 to the best models
     that it receives, and 0 to the worst. The column shows "-" unless the swarm sets method.contribution.
+
+    "due" is the weight that a member's models should have had in this device's recent mixes, and "weight" is the one
+    that they got. Both show "-" for members that are not neighbours.
     """
     answer = PEERS.send_raw(peer_file_in(folder))
     if as_json:
         click.echo(answer)
         return
     found, now = PEERS.decode(answer), time.time()
-    headings = ("peer", "name", "state", "since", "path", "round", found.metric, "loss", "worth", "can", "address")
+    headings = (
+        "peer",
+        "name",
+        "state",
+        "since",
+        "path",
+        "round",
+        found.metric,
+        "loss",
+        "worth",
+        "can",
+        "address",
+        *WEIGHTS,
+    )
     rows = (_peer_cells(row, found.metric, now) for row in found.peers)
-    table = plain_table(headings, rows, right=("since", "round", found.metric, "loss", "worth"), uncut=("peer",))
+    table = plain_table(
+        headings, rows, right=("since", "round", found.metric, "loss", "worth", *WEIGHTS), uncut=("peer",)
+    )
     counts = Counter(row.state for row in found.peers if row.state != "here")
     total = ", ".join(f"{count} {state}" for state, count in counts.items()) or "no other member yet"
     print_wide(table, footer=f"this device, and {total}")
@@ -150,7 +170,12 @@ def _peer_cells(row: PeerRow, metric: str, now: float) -> tuple[str, ...]:
         UNKNOWN if row.worth is None else f"{row.worth:.2f}",
         ", ".join(abilities) or UNKNOWN,
         row.address.removesuffix(f"/p2p/{row.peer}") or UNKNOWN,
+        *_weight_cells(row),
     )
+
+
+def _weight_cells(row: PeerRow) -> tuple[str, ...]:
+    return UNKNOWN if row.samples is None else f"{row.samples:,}", share(row.weight_due), share(row.weight_got)
 
 
 @click.command()
@@ -193,10 +218,13 @@ def _members(view: View) -> Table:
             row.path or UNKNOWN,
             UNKNOWN if row.round is None else f"{row.round:,}",
             shown(view.metric, row.accuracy),
+            *_weight_cells(row),
         )
         for row in view.members[:MAX_TOP_ROWS]
     )
-    return plain_table(("device", "state", "path", "round", view.metric), rows, right=("round", view.metric))
+    return plain_table(
+        ("device", "state", "path", "round", view.metric, *WEIGHTS), rows, right=("round", view.metric, *WEIGHTS)
+    )
 
 
 def _day(view: View) -> str:

@@ -30,6 +30,7 @@ from peer.control.status import (
     RefusedError,
     SharedStatus,
     Status,
+    WeightRow,
     common_figure,
     short,
     visible,
@@ -51,6 +52,7 @@ UNKNOWN = "-"
 MIN_WIDTH = 160  # of `print_wide`
 BETWEEN_ROUNDS = "the time of the next round"  # a `waiting_for` of each round
 LABEL_WIDTH = 12
+NEARLY_ALL = 0.9  # of its due weight
 MAX_NAMES = 8  # of neighbours in the short view
 
 
@@ -183,6 +185,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         (status.metric, _newest_quality(status)),
         ("all members", "; ".join(filter(None, common_figure(status)))),
         ("neighbours", _neighbour_names(status, swarm)),
+        ("in the model", _weights(status, swarm)),
         ("privacy", _privacy(status.privacy)),
         ("rejected", _refusals(status.shared)),
         ("other swarms", _other_swarms(status.faults.get("wrong_swarm", 0))),
@@ -196,6 +199,22 @@ def _names(swarm: SwarmView | None) -> dict[str, str]:
     return {} if swarm is None else {row.peer: row.name for row in swarm.members}
 
 
+def _weights(status: Status, swarm: SwarmView | None) -> str:
+    """Return each member's weight in the recent mixes. The due weight follows if it is much larger."""
+    names = _names(swarm) | {status.peer: "this device"}
+
+    def weight(row: WeightRow) -> str:
+        due = f" (due {share(row.due)})" if row.got < NEARLY_ALL * row.due else ""
+        return f"{names.get(row.peer) or short(row.peer)} {share(row.got)}{due}"
+
+    if not status.weights:
+        return ""
+    shown_rows = sorted(status.weights, key=lambda row: not row.left_out)[:MAX_NAMES]
+    more = len(status.weights) - len(shown_rows)
+    listed = ", ".join(map(weight, shown_rows)) + (f" and {more} more" if more else "")
+    return f"{listed}; sites count {status.sites_count}"
+
+
 def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
     if not status.neighbours:
         others = status.num_members - 1
@@ -203,11 +222,15 @@ def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
             return f"none; other members online: {others}"
         return visible(f"none; no other member is connected: {why_alone(status.reach)}")
     names = _names(swarm)
-    listed = sorted(
-        (names.get(row.peer) or short(row.peer)) + ("" if row.linked else " (not linked)") for row in status.neighbours
-    )
+    listed = sorted((names.get(row.peer) or short(row.peer)) + _remark(row) for row in status.neighbours)
     more = len(listed) - MAX_NAMES
     return ", ".join(listed[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def _remark(row: NeighbourRow) -> str:
+    if not row.linked:
+        return " (not linked)"
+    return " (slow; this round waits for it)" if row.awaited else ""
 
 
 def _newest_quality(status: Status) -> str:
@@ -277,10 +300,11 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
 
     parts: list[RenderableType] = []
     if status.neighbours:
-        headings = ("neighbour", "link", "round", "lag", "age", "mixed last")
+        headings = ("neighbour", "link", "round", "lag", "age", "mixed last", "due", "weight")
         names = _names(swarm)
-        rows = (_neighbour(row, names.get(row.peer, "")) for row in status.neighbours)
-        parts += [Text(), plain_table(headings, rows, right=("round", "lag", "age"))]
+        weights = {row.peer: row for row in status.weights}
+        rows = (_neighbour(row, names.get(row.peer, ""), weights.get(row.peer)) for row in status.neighbours)
+        parts += [Text(), plain_table(headings, rows, right=("round", "lag", "age", "due", "weight"))]
     if status.addresses:
         parts += [Text(), *(Text(visible(address), no_wrap=True, overflow="ignore") for address in status.addresses)]
     return parts
@@ -303,6 +327,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("disagreement", number(status.disagreement)),
         ("mixed age", f"{seconds(status.mixed_age_mean_s)} mean, {seconds(status.mixed_age_max_s)} most"),
         ("neighbours", f"{status.num_neighbours_linked} of {status.num_neighbours} linked"),
+        ("sites count", "" if status.state == "relay" else status.sites_count),
         ("swarm size", f"{status.num_members} members, {status.num_links} links"),
         ("shared state", _shared(status.shared)),
         ("rejected", _refusals(status.shared)),
@@ -424,7 +449,7 @@ def _privacy(privacy: PrivacyStatus | None) -> str:
     return f"eps {privacy.epsilon:.3g} at delta {privacy.delta:g} after {privacy.rounds} rounds"
 
 
-def _neighbour(row: NeighbourRow, name: str) -> tuple[str, ...]:
+def _neighbour(row: NeighbourRow, name: str, weight: WeightRow | None) -> tuple[str, ...]:
     return (
         name or short(row.peer),
         f"up, {row.path}" if row.linked and row.path else "up" if row.linked else "down",
@@ -432,7 +457,16 @@ def _neighbour(row: NeighbourRow, name: str) -> tuple[str, ...]:
         UNKNOWN if row.lag_rounds is None else str(row.lag_rounds),
         seconds(row.age_s),
         "yes" if row.mixed_last else "no",
+        share(None if weight is None else weight.due),
+        share(None if weight is None else weight.got),
     )
+
+
+def share(value: float | None) -> str:
+    """Return a weight, 0..1, as a short percentage."""
+    if value is None:
+        return UNKNOWN
+    return f"{100 * value:.0f} %" if value >= 0.0095 or not value else f"{100 * value:.1g} %"
 
 
 def ratio(value: float | None) -> str:

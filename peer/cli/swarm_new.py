@@ -50,7 +50,8 @@ from peer.config.fitting import drafted, fitted, with_classes_of, with_method
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
 from peer.config.recipe_fits import LIMITS, needed_of_task
-from peer.config.swarm_file import MembershipSettings, SwarmFile
+from peer.config.site_fits import with_choice
+from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
 from peer.config.task_files import reads_local_data
 from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.errors import ConfigError
@@ -98,6 +99,17 @@ ADMISSIONS = {
     "--start", type=click.Path(path_type=Path), metavar="FILE", help="Start from a model that a simulation has saved."
 )
 @click.option("--method", help=f"A published method (`murmuration methods recipes`); default: {DEFAULT_METHOD}.")
+@click.option(
+    "--site-weights",
+    type=click.Choice(["rows", "equal"]),
+    help="How much each site counts: by its rows (the default), or all the same.",
+)
+@click.option(
+    "--max-share",
+    type=click.FloatRange(0, 1, min_open=True),
+    metavar="SHARE",
+    help="Largest share of one site in the model, such as 0.5.",
+)
 @click.option("--admission", type=click.Choice(list(ADMISSIONS)), help="Who may join; default: invite.")
 @click.option("--members-invite", is_flag=True, help="Every member may invite others, not only you.")
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
@@ -118,6 +130,8 @@ def new(
     keep_optimizer: bool,
     start: Path | None,
     method: str | None,
+    site_weights: SiteWeights | None,
+    max_share: float | None,
     admission: str | None,
     members_invite: bool,
     listen: tuple[str, ...],
@@ -166,6 +180,7 @@ def new(
         )
         admission = admission or follows.membership.admission
         members_invite = members_invite or follows.membership.inviters == "members"
+    follows = with_choice(follows, site_weights, max_share)
     if admission is None and not yes:
         click.echo("\n".join(f"  {word:<11} {meaning}" for word, meaning in ADMISSIONS.items()))
     admission = admission or _asked("Who may join", "invite", yes, list(ADMISSIONS))

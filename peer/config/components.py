@@ -108,8 +108,8 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[Choice], bool]]] = {
         "step {step!r}: each script has its own optimizer; leave method.step out": (
             lambda c: c.method.step != MethodSettings().step
         ),
-        "step_count: a script does method.local_steps in each round; leave step_count out": (
-            lambda c: c.method.step_count is not None
+        "step_count: a script keeps its learning rate and speed to itself; choose 'between', or leave step_count out": (
+            lambda c: c.method.step_count is not None and c.method.step_count.name != "between"
         ),
         "algorithm {algorithm!r} changes gradients, which a script keeps to itself; choose another": (
             lambda c: c.overrides("direction")

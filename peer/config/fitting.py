@@ -17,6 +17,7 @@ from peer.config.checks import check_pieces
 from peer.config.components import SCRIPT_TASK
 from peer.config.reading import IN_SWARM, PLAIN, settings_of
 from peer.config.recipe_fits import fit
+from peer.config.site_fits import BOUNDED, counted_by_rows, with_every_site
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.config.task_files import reads_local_data
 from peer.errors import ConfigError
@@ -43,12 +44,14 @@ MIB = 1024**2
 
 def drafted(recipe: str, task: Piece) -> SwarmFile:
     """Return the settings of a new swarm, as far as recipe and task determine them. Raises `ConfigError`."""
-    return suited(with_method(recipe, task), task)
+    return counted_by_rows(suited(with_method(recipe, task), task))
 
 
 def fitted(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
     """Return the final settings of a new swarm. `trial` is None if the task was not tried, as with a script."""
-    return draft if trial is None else settings_after(draft, trial)
+    if trial is None:
+        return with_every_site(draft, None)
+    return with_every_site(settings_after(draft, trial), trial.model_bytes)
 
 
 def with_method(name: str, task: Piece) -> SwarmFile:
@@ -107,7 +110,8 @@ def settings_after(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     replace = msgspec.structs.replace
     swarm = _for_large_models(swarm, trial)
     method = _for_few_samples(swarm.method, trial) if may_fit_batches(swarm) else swarm.method
-    method = _for_slow_steps(method, trial)
+    sending_s = 4 * trial.model_bytes / LINE_BYTES_PER_S
+    method = _for_slow_steps(_for_long_sending(method, trial, sending_s), trial)
     swarm = replace(swarm, method=method)
     if (
         not trial.is_public
@@ -117,7 +121,6 @@ def settings_after(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     ):
         method = replace(method, local_steps=max(1, min(1000, _bounds(method).most, round(ROUND_S / trial.step_s))))
     swarm = replace(swarm, method=method)
-    sending_s = 4 * trial.model_bytes / LINE_BYTES_PER_S
     steps = steps_in(swarm, trial)
     if not method.local_steps and _bounds(method).most < UNBOUNDED:
         steps = _bounds(method).most  # others may have more data
@@ -171,12 +174,21 @@ def _for_few_samples(method: MethodSettings, trial: Trial) -> MethodSettings:
     return msgspec.structs.replace(method, batch_size=batch_size, local_epochs=max(1, passes))
 
 
-def _for_slow_steps(method: MethodSettings, trial: Trial) -> MethodSettings:
-    """Lower the minimum number of local steps if they would take longer than `LONG_ROUND_S`."""
-    bounds, fitting = _bounds(method), max(1, int(LONG_ROUND_S / trial.step_s))
-    if bounds.least <= fitting:
+def _for_long_sending(method: MethodSettings, trial: Trial, sending_s: float) -> MethodSettings:
+    """Allow more local steps if sending a large model would take longer than they do."""
+    most = min(UNBOUNDED - 1, int(_two_digits(sending_s / trial.step_s)))
+    if method.step_count != BOUNDED or sending_s <= MIN_DEADLINE_S or most <= _bounds(method).most:
         return method
-    return msgspec.structs.replace(method, step_count=Piece(BETWEEN, {"least": fitting, "most": bounds.most}))
+    return msgspec.structs.replace(method, step_count=Piece(BETWEEN, {"least": 1, "most": most}))
+
+
+def _for_slow_steps(method: MethodSettings, trial: Trial) -> MethodSettings:
+    """Lower the bounds of the local steps if they would take longer than `LONG_ROUND_S`."""
+    bounds, fitting = _bounds(method), max(1, int(LONG_ROUND_S / trial.step_s))
+    if bounds.most <= fitting or bounds.most == UNBOUNDED:
+        return method
+    lowered = Piece(BETWEEN, {"least": min(bounds.least, fitting), "most": fitting})
+    return msgspec.structs.replace(method, step_count=lowered)
 
 
 def _bounds(method: MethodSettings) -> Between.Config:

@@ -29,6 +29,9 @@ RecipeName = Annotated[
 ]
 
 
+SiteWeights = Literal["off", "rows", "equal"]
+
+
 class MethodSettings(Section, frozen=True, kw_only=True):
     """How models are trained and mixed."""
 
@@ -133,6 +136,47 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             smaller="noisier gradients, slower passes",
         ),
     ] = 32
+    site_weights: Annotated[
+        SiteWeights,
+        knob(
+            "How much each site counts. rows: by its number of training samples. equal: all the same. With both, "
+            "all sites do the local steps of the largest one. off: all models have the same weight, and each site's "
+            "steps follow its own samples. Robust mixing rules treat rows as equal."
+        ),
+    ] = "off"
+    max_share: Annotated[
+        float,
+        knob(
+            'Largest share of one site in the model, with site_weights = "rows".',
+            gt=0.0,
+            le=1.0,
+            larger="closer to training on all rows in one place",
+            smaller="small sites count more, and a false size does less harm",
+        ),
+    ] = 1.0
+    max_stretch: Annotated[
+        float,
+        knob(
+            "A site with less than the mean number of rows does fewer local steps at a higher learning rate, at most "
+            'by this factor. Only with site_weights = "rows" and the step adam.',
+            ge=1.0,
+            le=100,
+            larger="less work at small sites",
+            smaller="small sites train more exactly; 1: all sites do the same steps",
+        ),
+    ] = 1.0
+    evaluate_local_every: Annotated[
+        int,
+        knob(
+            "Rounds between two evaluations of the model before mixing (accuracy_local). The mixed model is evaluated "
+            "in every round.",
+            unit="rounds",
+            ge=1,
+            le=1_000_000,
+            larger="less work, and accuracy_local repeats its last value",
+            smaller="1: two evaluations in each round",
+        ),
+    ] = 1
 
 
 class RoundSettings(Section, frozen=True, kw_only=True):
@@ -188,7 +232,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     quorum: Annotated[
         float,
         knob(
-            "A device mixes as soon as it has this round's models from ceil(quorum * linked neighbours).",
+            "A device mixes as soon as it has this round's models from ceil(quorum * linked neighbours). If sites "
+            "count by their rows, it also needs this share of the rows.",
             ge=0.0,
             le=1.0,
             larger="slow neighbours are waited for, up to the deadline",
@@ -207,6 +252,19 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             smaller="slow neighbours are left out",
         ),
     ] = 10.0
+    max_wait_s: Annotated[
+        float,
+        knob(
+            "Longest wait for a quorum while a missing neighbour still trains or sends its model. A neighbour that "
+            "does neither costs one deadline, and is then skipped until it trains again. 0: each round waits for "
+            "deadline_s.",
+            unit="s",
+            ge=0.0,
+            le=86_400 * 7,
+            larger="slow sites stay in the model, and set the pace of all",
+            smaller="slow sites are left out",
+        ),
+    ] = 0.0
     max_age_rounds: Annotated[
         int,
         knob(

@@ -28,6 +28,17 @@ from topology.errors import text_of
 
 WIDTH = 100
 
+OF_SITES = frozenset(
+    {
+        "method.site_weights",
+        "method.max_share",
+        "method.max_stretch",
+        "method.evaluate_local_every",
+        "rounds.max_wait_s",
+    }
+)
+"""Settings that versions before 0.4.0 do not know."""
+
 NEWER = frozenset(
     {
         "when",
@@ -37,6 +48,7 @@ NEWER = frozenset(
         "method.contribution_every",
         "method.first_weights",
         "method.step_count",
+        *OF_SITES,
         "rounds.patience",
         "rounds.rest_max_s",
     }
@@ -57,6 +69,7 @@ IN_PLACE = (
     "method.local_epochs",
     "method.local_steps",
     "method.batch_size",
+    *sorted(OF_SITES),
     "rounds",
     "limits.norm_cap_factor",
     "limits.max_members",
@@ -142,7 +155,7 @@ def _comment(text: str) -> list[str]:
     return [f"# {line}" for line in textwrap.wrap(text, WIDTH - 2, break_on_hyphens=False, break_long_words=False)]
 
 
-def change_setting(path: Path, table: str, key: str, value: bool | str | list[str] | Mapping[str, Any]) -> None:
+def change_setting(path: Path, table: str, key: str, value: bool | int | str | list[str] | Mapping[str, Any]) -> None:
     """Set one key in the TOML file `path`. Comments, formatting and symbolic links are kept. Raises `StoreError`."""
     import tomlkit
 

@@ -256,6 +256,18 @@ def _reach_gauges(reach: ReachStatus | None) -> Iterator[tuple[str, str, float |
         yield name, meaning, None if reach is None or (name == "reachable" and not known) else float(value or 0)
 
 
+def _weight_gauges(now: Status) -> Iterator[tuple[str, str, float | None]]:
+    others = [row for row in now.weights if row.peer != now.peer]
+    due, got = (sum(row.due for row in others), sum(row.got for row in others)) if others else (None, None)
+    least = min((row.got / row.due for row in now.weights if row.due), default=None)
+    num_left_out = sum(bool(row.left_out) for row in now.weights)
+    yield "weight_due_ratio", "Weight that was due to all neighbours' models in recent mixes.", due
+    yield "weight_got_ratio", "Weight that all neighbours' models got in recent mixes.", got
+    yield "weight_least_ratio", "Smallest part of its due weight that a member got in recent mixes.", least
+    yield "members_left_out", "Members that got less than half of their due weight in recent mixes.", num_left_out
+    yield "rounds_without_mix", "Rounds in a row in which no model was mixed.", now.rounds_without_mix
+
+
 def _gauges(now: Status) -> Iterator[Metric]:
     for name, meaning, value in (
         ("uptime_seconds", "Time since the daemon's start.", now.uptime_s),
@@ -273,6 +285,7 @@ def _gauges(now: Status) -> Iterator[Metric]:
         ("disagreement_ratio", "Mean of ||v_j - x|| / ||x|| over the models in the last mix.", now.disagreement),
         ("saved_age_seconds", "Age of the newest checkpoint on disk.", now.saved.age_s),
         ("trainer_resident_bytes", "Resident memory of the trainer process.", now.trainer.resident_bytes),
+        *_weight_gauges(now),
         *_reach_gauges(now.reach),
     ):
         family = GaugeMetricFamily(f"murmuration_{name}", meaning)

@@ -25,7 +25,7 @@ from peer.admission.settings import RoundPace, Settings
 from peer.admission.tickets import Terms
 from peer.config.knobs import plain
 from peer.config.swarm_file import SwarmFile
-from peer.config.template import differing
+from peer.config.template import OF_SITES, differing
 from peer.control import shared as calls
 from peer.control.http import Invitation, JsonLines, PageActions, Routes, send_line
 from peer.control.models import (
@@ -64,7 +64,7 @@ from peer.core.revisions import DatedRevision
 from peer.core.timing import MAX_SKEW_MS, unix_ms
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import peer_id_of
-from peer.state.facts import KNOWS_SETTINGS
+from peer.state.facts import KNOWS_SETTINGS, KNOWS_SITES
 from peer.state.schema import Standing
 from peer.state.shared_state import SharedState
 from peer.store.atomic import plain_reason
@@ -222,7 +222,8 @@ def settings_routes(settings: Settings, pace: Callable[[], RoundPace], members: 
 
     def outcome(written: DatedRevision, paths: dict[str, Any]) -> Changed:
         now, rows = pace(), [row for row in members().peers if row.state in ("here", "alive", "suspected")]
-        unaware = [row.peer for row in rows if row.state != "here" and KNOWS_SETTINGS not in row.capabilities]
+        needed = KNOWS_SETTINGS if OF_SITES.isdisjoint(paths) else KNOWS_SITES
+        unaware = [row.peer for row in rows if row.state != "here" and needed not in row.capabilities]
         from_round = written.revision.from_round
         return Changed(
             set=paths,

@@ -158,6 +158,9 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     trains: bool = True
     relays: bool = False
     capabilities: tuple[str, ...] = ()
+    samples: int | None = None  # in its training set, as it claims; None: unknown or hidden
+    weight_due: float | None = None  # as in `WeightRow`; None: this device has not mixed with it recently
+    weight_got: float | None = None
 
 
 class PeerList(msgspec.Struct, frozen=True, kw_only=True):

@@ -60,6 +60,16 @@ class NeighbourRow(msgspec.Struct, frozen=True, kw_only=True):
     lag_rounds: int | None = None  # the local round minus `round`
     age_s: float | None = None  # since that model was received
     mixed_last: bool = False  # its model was in the last mix
+    awaited: bool = False  # this round waits for it beyond the deadline, because it still works
+
+
+class WeightRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The mean weight, 0..1, that was due to a member's models in this device's recent mixes, and the one they got."""
+
+    peer: str
+    due: float
+    got: float
+    left_out: str = ""  # if it got less than half, the cause (`peer.core.influence.Cause`)
 
 
 class TrainerStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -164,7 +174,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     round: int = 0
     total_rounds: int = 0  # 0: unlimited
     metric: str = ACCURACY  # the metric in the `accuracy` fields; only accuracy itself must be 0..1
-    accuracy_local: float | None = None  # after the local steps, before mixing
+    accuracy_local: float | None = None  # after local steps, before mixing; see `method.evaluate_local_every`
     accuracy_mixed: float | None = None  # None: before the first exchange
     is_mixed: bool = True  # False: no model has been received since the daemon started
     accuracy_own: float | None = None  # of the mixed model on this device's held-out data; None: it has none
@@ -172,6 +182,10 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     common: CommonStatus | None = None  # None: no member shares sums
     gain: GainStatus | None = None  # None: not measured
     why_not_common: str = ""  # why devices must not share sums; "": they may
+    members_apart: int = 0  # above 0: this many have models unlike the others', so `common` and `gain` are None
+    sites_count: str = ""  # how sites of unequal size count, in words
+    weights: tuple[WeightRow, ...] = ()  # of this device and its recent neighbours, the largest due first
+    rounds_without_mix: int = 0  # in a row, although this device had neighbours
     loss: float | None = None
     learning_rate: float | None = None  # of the local steps that gave `loss`; None: a script sets it
     data: DataStatus | None = None  # None: the trainer has not loaded any
@@ -218,6 +232,8 @@ def visible(text: str) -> str:
 def common_figure(status: Status) -> tuple[str, str]:
     """Describe the metric on the held-out rows of all members, and any lack of progress. Each part may be empty."""
     common = status.common
+    if status.members_apart:
+        return "no figure, because members have different models", ""
     if common is None:
         return "", ""
     members = "one member" if common.members == 1 else f"{common.members} members"

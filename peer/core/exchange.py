@@ -23,6 +23,7 @@ when a quorum of the linked neighbours is fresh, or at the deadline. Snapshots u
 - A device does not wait if it has links but this round's graph gives it no sender.
 - A device with nothing to mix at the deadline waits for the first running download. Otherwise a large model on a slow
   line would always be late.
+- With `max_wait_s` or `counts_rows`, `stragglers.Stragglers` decides on the quorum and extends the deadline.
 - With `in_step`, the neighbour's snapshot of this round is mixed even if a newer one has arrived. Some methods diverge
   unless both ends of an edge mix the same pair of models.
 
@@ -30,15 +31,17 @@ when a quorum of the linked neighbours is fresh, or at the deadline. Snapshots u
 method. In a round without an exchange, the caller calls `rest` instead of `publish`. The core still accepts offers.
 
 *Cost.* A message or timer costs O(log neighbours), because counts are updated incrementally and timers are in a heap.
-Linear work happens only once per round or when the neighbours change (`benchmarks/core_events.py`).
+Linear work happens only once per round or when the neighbours change (`benchmarks/core_events.py`). `Stragglers` costs
+O(neighbours) for each message.
 
 Invariants (tests/core/test_exchange_properties.py):
 
 - Each `seq` is admitted at most once, in increasing order. The inbox has at most one snapshot per neighbour.
 - At most `max_requests` requests are open, and every incremental count equals a recount.
-- Rounds only increase. Each ends by its deadline or with its open requests, despite loss, duplicates and reordering.
+- Rounds only increase. Each ends by its deadline, by `max_wait_s` or with its open requests, despite any faults.
 
 The simulator has a C version of this core, `netsim/virtual/native/exchange.c`. Both must make the same decisions.
+The C version has no `Stragglers`.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ from heapq import heappop
 from operator import attrgetter
 
 from peer.core.feeds import Feed, Feeds
-from peer.core.messages import Manifest, Message, Model, Offer, PeerId, Refuse, Seen, Want
+from peer.core.messages import Manifest, Message, Model, Offer, PeerId, Refuse, Seen, Want, Working
 from peer.core.snapshots import (
     Entry,
     ExchangeConfig,
@@ -66,6 +69,7 @@ from peer.core.snapshots import (
     Receiver,
     RoundReady,
 )
+from peer.core.stragglers import Stragglers
 from peer.core.timing import Timers, Uniform
 
 
@@ -158,6 +162,7 @@ class ExchangeCore:
         "_queue",
         "_schedule",
         "_seq",
+        "_stragglers",
         "_timers",
         "closes_at",
         "config",
@@ -197,6 +202,8 @@ class ExchangeCore:
         self._is_left_out = False  # this round's graph gives the device no sender
         self._num_needed = 1  # fresh neighbours that make a quorum
         self._inbox = Inbox()
+        has_stragglers = config.max_wait_s or config.counts_rows
+        self._stragglers = Stragglers(config, self._feeds.of, self._inbox, self._linked) if has_stragglers else None
         self._offers = Offers(config.offer_retry, rng, self._timers, kept=config.kept_snapshots)
         self._owed: OwedOffers | None = None  # only if the graph changes with the round
         self._seq: int | None = None  # of the last round's snapshot
@@ -328,8 +335,15 @@ class ExchangeCore:
         self._offers.link_down(peer)
         if self._owed is not None:
             self._owed.link_down(peer)
+        if self._stragglers is not None:
+            self._stragglers.link_down(peer)
         self._feeds.link_down(peer, now)
         self._close_round_if_ready(now)
+
+    def report_work(self) -> None:
+        """Ask the linked peers to wait for this device. Call it when a round begins, and every `report_every_s`."""
+        if self.config.max_wait_s and self.phase is not _DONE:
+            self._queue += [(peer, Working(self.round)) for peer in sorted(self._linked)]
 
     def publish(self, manifest: Manifest, now: float, *, is_alone: bool = False) -> None:
         """Offer the result of this round's training and start gathering. The phase must be TRAINING.
@@ -342,6 +356,8 @@ class ExchangeCore:
         self._seq = manifest.seq
         self.phase = _GATHERING
         self._deadline = self.closes_at = now + self.config.deadline_s / self.config.gossip_steps
+        if self._stragglers is not None:
+            self._stragglers.begin(manifest.samples, now)
         if is_alone and not self.neighbours and self._schedule.may_hurry(self.round):
             self._close_round((), met_quorum=True)
         else:
@@ -438,6 +454,9 @@ class ExchangeCore:
         elif kind is Refuse:
             self._counts.requests_refused += 1
             self._feeds.fetch_failed(sender, message.request_id, now)  # type: ignore[attr-defined]  # ditto
+        elif kind is Working:
+            if self._stragglers is not None:  # otherwise the sender has switched to new settings first
+                self._stragglers.note_working(sender, message.round, now)  # type: ignore[attr-defined]  # ditto
         else:
             self.events.append(Misbehaved(sender, "unexpected_message"))
 
@@ -497,6 +516,16 @@ class ExchangeCore:
         is_coming = coming is not None and coming.round >= self.round
         return neighbour in self._linked and (is_coming or self._is_fresh(neighbour))
 
+    def awaited(self, now: float) -> list[PeerId]:
+        """Return the neighbours for which this round waits beyond its deadline."""
+        if self._stragglers is None or self.phase is not _GATHERING or now < self._deadline:
+            return []
+        return self._stragglers.awaited(self.round, now)
+
+    def offered_rows(self) -> dict[PeerId, int]:
+        """Return the size of the training set of each neighbour that has offered a snapshot."""
+        return {peer: feed.newest.samples for peer, feed in self._feeds.of.items() if feed.newest is not None}
+
     def newest_of(self, peer: PeerId) -> Entry | None:
         return self._inbox.get(peer)
 
@@ -549,16 +578,27 @@ class ExchangeCore:
     def _close_round_if_ready(self, now: float) -> None:
         if self.phase is not _GATHERING:
             return
-        met_quorum = self._num_fresh >= self._num_needed
+        if self._stragglers is not None and self._num_linked:
+            met_quorum = self._stragglers.has_quorum(self.round, now)
+        else:
+            met_quorum = self._num_fresh >= self._num_needed
         if met_quorum or now >= self._deadline:
             slots = self._inbox.slots(self.neighbours, self.round, self.config, now)
-            awaited_until = None if slots or met_quorum else self._feeds.awaited_until()
-            if awaited_until is None or awaited_until <= now:
+            waits_until = now if met_quorum else self._waits_until(now, has_slots=bool(slots))
+            if waits_until <= now:
                 self._close_round(slots, met_quorum)
             else:
-                self.closes_at = awaited_until
+                self.closes_at = waits_until
+
+    def _waits_until(self, now: float, *, has_slots: bool) -> float:
+        """Return how long a round without a quorum stays open after its deadline."""
+        fetched_by = None if has_slots else self._feeds.awaited_until()
+        coming_by = now if self._stragglers is None else self._stragglers.waits_until(self.round, now)
+        return max(coming_by, fetched_by or now)
 
     def _close_round(self, slots: tuple[MixSlot, ...], met_quorum: bool) -> None:
+        if self._stragglers is not None:
+            self._stragglers.end(self.round, met_quorum=met_quorum)
         num_missed = self._schedule.missed(self.round, slots)
         self._counts.rounds_skipped += num_missed
         self._next_round = self._schedule.after(self.round + num_missed)

@@ -64,6 +64,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 
     peer: Member
     vectors: VectorName
+    rows: Count = 0  # its weight in the mean; 0: all parts have the same weight
 
 
 Parts = Annotated[tuple[Part, ...], msgspec.Meta(max_length=MAX_GROUP)]
@@ -90,6 +91,7 @@ class Joined(Message, frozen=True):
     vectors: VectorName
     voted: Ballot = 0
     parts: Parts = ()
+    rows: Count = 0  # as in `Part`
 
 
 class Together(Message, frozen=True):
@@ -195,7 +197,7 @@ class HeldBallot:
 
     ballot: int
     ends_at: float
-    joined: dict[PeerId, VectorName] = field(default_factory=dict)
+    joined: dict[PeerId, Part] = field(default_factory=dict)
     voted: int = 0  # the newest ballot in which a joined member voted, plus 1
     parts: tuple[Part, ...] = ()  # the list of that vote, or the proposal once `is_proposed`
     is_proposed: bool = False
@@ -216,14 +218,25 @@ def _fits_wire(message: GroupMessage) -> bool:
 
 
 class GroupCore(QueuedCore[GroupEvent]):
-    """The merges of one device, one at a time. `journal` is from the previous start, and `rng` spreads ballots."""
+    """The merges of one device, one at a time. `journal` is from the previous start, and `rng` spreads ballots.
+
+    `rows` is the weight of this device's part, as in `Part`.
+    """
 
     def __init__(
-        self, config: GroupConfig, own_id: PeerId, *, rng: Uniform, now: float, journal: GroupJournal | None = None
+        self,
+        config: GroupConfig,
+        own_id: PeerId,
+        *,
+        rng: Uniform,
+        now: float,
+        journal: GroupJournal | None = None,
+        rows: int = 0,
     ) -> None:
         super().__init__()
         self.config = config
         self.own_id = own_id
+        self._rows = rows
         self._rng = rng
         self._state = journal or GroupJournal()
         self._group = group_of(self._state.epoch, self._state.members)
@@ -436,7 +449,9 @@ class GroupCore(QueuedCore[GroupEvent]):
             if holder != self.own_id:
                 self._holding = None
                 self._timer = now + self.config.patience_s + self._turn_s()
-        self._send(holder, Joined(self._group, state.joined - 1, state.vectors, state.voted, state.parts), now)
+        self._send(
+            holder, Joined(self._group, state.joined - 1, state.vectors, state.voted, state.parts, self._rows), now
+        )
 
     def _receive_proposal(self, message: Together, holder: PeerId, now: float) -> None:
         ballot = message.ballot
@@ -502,7 +517,7 @@ class GroupCore(QueuedCore[GroupEvent]):
     def _receive_joined(self, holding: HeldBallot, message: Joined, sender: PeerId, now: float) -> None:
         if holding.is_proposed:
             return
-        holding.joined[sender] = message.vectors
+        holding.joined[sender] = Part(sender, message.vectors, message.rows)
         if message.voted > holding.voted:
             holding.voted, holding.parts = message.voted, message.parts
         self._skip_offline(now)
@@ -512,11 +527,11 @@ class GroupCore(QueuedCore[GroupEvent]):
         if len(holding.joined) < self._majority:
             return False
         if not holding.voted:
-            here = {peer: name for peer, name in sorted(holding.joined.items()) if peer not in self._lacked}
+            here = [holding.joined[peer] for peer in sorted(holding.joined) if peer not in self._lacked]
             if len(here) < self._least(self._state.members):
                 self._lacked.clear()  # they may have reconnected
                 return False
-            holding.parts = tuple(Part(peer, name) for peer, name in here.items())
+            holding.parts = tuple(here)
         holding.is_proposed, holding.ends_at = True, now + self.config.transfer_s
         self._ask_again(holding, now)
         return True

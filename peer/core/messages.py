@@ -1,6 +1,6 @@
 """The basic wire messages, and the interface that all cores share.
 
-    link stream     (one per pair)   Hello first, then Offer, Seen, Records and Goodbye in any order
+    link stream     (one per pair)   Hello first, then Offer, Seen, Working, Records and Goodbye in any order
     content stream  (one per file)   Want ─▶ Model + raw bytes, or Queued, or Refuse;  then Get ─▶ Chunks + raw bytes
 
 An author only offers a snapshot, and the receiver requests it, like Bitcoin's inv/getdata. So the receiver alone
@@ -134,6 +134,12 @@ class Seen(Message, frozen=True):
     """Acknowledges the offer with this `seq`, so that the author stops repeating it."""
 
     seq: Count
+
+
+class Working(Message, frozen=True):
+    """Reports that the sender works on this round, so that its neighbours wait for it. Unknown before version 0.4.0."""
+
+    round: Count
 
 
 class Want(Message, frozen=True):

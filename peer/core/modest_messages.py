@@ -55,6 +55,7 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     author: PeerName
     digest: ContentName = b""
     trained_s: Count = 0  # 0 from older versions
+    rows: Count = 0  # the weight of a trained model in the mean; 0: all have the same weight
 
 
 class ViewEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -312,7 +313,7 @@ class CancelTraining:
 
 @dataclass(frozen=True)
 class AggregateModels:
-    """Event: take the uniform mean of these models, which are sorted by sender, then call `aggregated`."""
+    """Event: take the mean of these models, which are sorted by sender, then call `aggregated`."""
 
     round: int
     refs: tuple[ModelRef, ...]

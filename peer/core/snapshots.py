@@ -70,7 +70,9 @@ class ExchangeConfig:
     exchanges: Callable[[int], bool] = always  # whether a round of the method has an exchange
     merge_steps: int = 0  # extra exchanges after the last round, if `total_rounds` > 0
     quorum: float = 1.0  # share of the linked neighbours that must be fresh, 0..1
+    counts_rows: bool = False  # the quorum is also a share of the rows
     deadline_s: float = 10.0  # for all exchanges of a round together
+    max_wait_s: float = 0.0  # for neighbours that still work (`stragglers.py`); 0: only the deadline
     max_age_rounds: int = 2
     in_step: bool = False  # mix a neighbour's snapshot of the local round, even if a newer one has arrived
     max_requests: int = 8  # open at once, over all authors
@@ -80,6 +82,11 @@ class ExchangeConfig:
     kept_snapshots: int = KEPT  # a receiver may lag by this number of rounds minus one
     offer_retry: Backoff = Backoff(base_s=1.0, cap_s=30.0)
     fetch_retry: Backoff = Backoff(base_s=0.2, cap_s=10.0)
+
+    @property
+    def report_every_s(self) -> float:
+        """The time between two reports of work. A report is valid for `deadline_s`, so one may get lost."""
+        return self.deadline_s / 3
 
 
 class RoundReady(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from peer.core.chains import ReplicationMessage
 from peer.core.merge import GroupMessage
-from peer.core.messages import Chunks, Get, Goodbye, Hello, Model, Offer, Queued, Records, Refuse, Seen, Want
+from peer.core.messages import Chunks, Get, Goodbye, Hello, Model, Offer, Queued, Records, Refuse, Seen, Want, Working
 from peer.core.modest_messages import ModestMessage
 from peer.core.pairing_messages import PairMessage
 from peer.core.push_sum import MassMessage
@@ -21,6 +21,7 @@ LinkMessage = (
     | Offer
     | Moved
     | Seen
+    | Working
     | PairMessage
     | MassMessage
     | MemberMessage

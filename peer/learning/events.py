@@ -14,7 +14,7 @@ import contextlib
 import math
 import time
 from abc import ABC, abstractmethod
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,12 +24,14 @@ import msgspec
 import structlog
 import trio
 
+from peer.core.influence import Cause, Turn
 from peer.core.messages import Digest, PeerId, decoded_in_threads
 from peer.core.pairing_messages import PairJournal
 from peer.core.push_sum import MassJournal
 from peer.core.timing import Backoff, Uniform, UnitTime
 from peer.errors import StoreError, TrainerError
 from peer.learning.shell import ModelTransfers, enough_learners
+from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.store.record import read_record, write_record
@@ -51,6 +53,7 @@ from peer.train.requests import (
 )
 from topology.registry import Piece
 
+LEAST_EXCHANGES = 160  # after which a neighbour's share of them is judged; fewer would differ too much by chance
 SLICE_S = 0.25  # of local steps; a waiting request ends a slice earlier (`Executor.hurry`)
 
 log = structlog.get_logger()
@@ -212,12 +215,15 @@ class EventSettings:
     interval_s: float
     restart: Backoff
     rng: Uniform
+    sites: Sites | None = None  # None: sizes are ignored
+    meets_evenly: bool = True  # each neighbour in the graph is due the same share of the exchanges
 
 
 class Exchange(Protocol):
     """The part of a shell that `EventLearning` uses."""
 
     last_met: dict[PeerId, float]
+    senders: deque[PeerId]  # of the newest models that were mixed; the learning loop removes them
 
     @property
     def counters(self) -> Counter[str]:
@@ -243,6 +249,7 @@ class EventLearning(ABC, Generic[E]):
     ) -> None:
         self.supervisor = TrainerSupervisor(executor, restart=terms.restart, rng=terms.rng)
         self.progress = self.supervisor.progress
+        self.sites = terms.sites or Sites(node)
         self.round = 0
         self.exchange: E | None = None  # None until the trainer is open
         self._node = node
@@ -292,8 +299,9 @@ class EventLearning(ABC, Generic[E]):
         """Keep exchanging after the last round, so that the models converge and late members get them."""
 
     async def _learn(self, changes: Changes[Any], *, resumed: bool) -> None:
+        self.sites.publish(self.progress.samples)
         if not resumed:
-            await enough_learners(self._node, self._terms.start_members, self.progress)
+            await enough_learners(self._node, self.sites, self._terms.start_members, self.progress)
         while not self._terms.total_rounds or self.round < self._terms.total_rounds:
             if self.supervisor.has_script_ended:
                 return
@@ -315,11 +323,25 @@ class EventLearning(ABC, Generic[E]):
         now = trio.current_time()
         progress.round_s = now - progress.round_began
         self._time.measured(max(progress.round_s, self._terms.interval_s), now)
+        self._note_weights(now)
         self._note(finished)
+
+    def _note_weights(self, now: float) -> None:
+        """Record each neighbour's share of the exchanges in this round."""
+        assert self.exchange is not None
+        node, influence, senders = self._node, self.sites.influence, self.exchange.senders
+        own_id = node.membership.own_id
+        neighbours = node.graph.neighbours(own_id) if own_id in node.graph else ()
+        causes = {peer: Cause.LATE if node.links.is_linked(peer) else Cause.UNLINKED for peer in neighbours}
+        for sender in senders if self._terms.meets_evenly else ():
+            turns = {peer: Turn(1 / len(causes), float(peer == sender), cause) for peer, cause in causes.items()}
+            influence.note_mix(turns, now)
+        influence.note_round(neighbours, now, has_mixed=bool(senders))
+        senders.clear()
 
     async def _steps(self, changes: Changes[Any]) -> Finished | None:
         """Run the local steps of the round. Return None if the trainer was replaced meanwhile."""
-        await changes.ask(Begin(self.round, self._at()))
+        await changes.ask(Begin(self.round, self._at(), self.sites.weighting(self.progress.samples)))
         await self.work(changes)
         answer = await changes.ask(Finish(self._at()))
         return answer if isinstance(answer, Finished) else None

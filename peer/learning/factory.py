@@ -11,11 +11,13 @@ import msgspec
 import trio
 
 from aggregation.algorithms.pairwise import needs_exchanges
-from peer.config.components import codec_word
+from peer.config.components import codec_word, why_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols
+from peer.config.sites import counts_rows, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.core.exchange import ExchangeCore
+from peer.core.influence import Influence
 from peer.core.merge import GroupConfig
 from peer.core.messages import Manifest
 from peer.core.modest import ModestCore
@@ -26,7 +28,7 @@ from peer.core.snapshots import ExchangeConfig
 from peer.core.timing import Backoff, Uniform, UnitTime
 from peer.errors import ConfigError
 from peer.identity import Identity, is_authentic, peer_id_of, signed
-from peer.learning.events import EventSettings, PairRecord, PushRecord
+from peer.learning.events import LEAST_EXCHANGES, EventSettings, PairRecord, PushRecord
 from peer.learning.merge import GroupMerge
 from peer.learning.modest import ModestLearning
 from peer.learning.pairs import GraphFit, PairLearning
@@ -35,6 +37,7 @@ from peer.learning.round_exchange import RoundPartners, kept_snapshots
 from peer.learning.rounds import Freeze, RoundLearning
 from peer.learning.secret_merge import MaskedTransfers, SecretMerge, masked_bytes
 from peer.learning.shell import Learning, ModelTransfers
+from peer.learning.sites import Sites
 from peer.learning.trainer_setup import note_secret_mean
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.logs import Notices
@@ -85,6 +88,7 @@ class LearningFactory:
         self._rng = rng
         self._restart = Backoff(peer.train.restart_backoff_s, peer.train.restart_backoff_max_s)
         self._num_published = 0
+        self._sites = self._make_sites()
         committed(peer.store.folder / "snapshots")
         self._show_set_aside()
 
@@ -100,6 +104,18 @@ class LearningFactory:
                 return self._pushes(protocol)
             case protocol:
                 return self._rounds(protocol)
+
+    def _make_sites(self) -> Sites:
+        swarm, own_id = self._swarm, self._identity.peer_id
+        by_exchanges = Influence(own_id, least=LEAST_EXCHANGES, kept=2 * LEAST_EXCHANGES)
+        return Sites(
+            self._node,
+            site_rule(swarm, swarm.sampler),
+            is_hidden=bool(why_hidden(swarm)),
+            all_report=swarm.method.site_weights != "off",
+            ignores_graph=swarm.protocol.name == "modest",
+            influence=by_exchanges if swarm.protocol.name in ("pairs", "pushes") else None,
+        )
 
     def _modest(self, protocol: Modest, *, has_more_rounds: bool) -> ModestLearning:
         node, swarm = self._node, self._swarm
@@ -125,6 +141,7 @@ class LearningFactory:
             describe=self._describe,
             start_members=swarm.rounds.start_members,
             has_more_rounds=has_more_rounds,
+            sites=self._sites,
             restart=self._restart,
             rng=self._rng,
         )
@@ -158,7 +175,7 @@ class LearningFactory:
         return PairLearning(
             node,
             self._executor,
-            self._event_terms("exchanges"),
+            self._event_terms("exchanges", meets_evenly=protocol.config.rates == "uniform"),
             make_core=make_core,
             make_transfers=self._transfers,
             meetings=meetings,
@@ -181,7 +198,7 @@ class LearningFactory:
         return PushLearning(
             node,
             self._executor,
-            self._event_terms("shares"),
+            self._event_terms("shares", meets_evenly=partners is None),
             make_core=make_core,
             make_budget=make_budget,
             make_transfers=self._transfers,
@@ -189,7 +206,7 @@ class LearningFactory:
             partners=partners,
         )
 
-    def _event_terms(self, record: str) -> EventSettings:
+    def _event_terms(self, record: str, *, meets_evenly: bool) -> EventSettings:
         rounds = self._swarm.rounds
         return EventSettings(
             self._peer.store.folder / record,
@@ -198,6 +215,8 @@ class LearningFactory:
             interval_s=rounds.interval_s,
             restart=self._restart,
             rng=self._rng,
+            sites=self._sites,
+            meets_evenly=meets_evenly,
         )
 
     def _transfers(self, supervisor: TrainerSupervisor, opened: Opened) -> ModelTransfers:
@@ -230,6 +249,7 @@ class LearningFactory:
             partners=self._partners(),
             overlaps=protocol.config.overlap > 0,
             expects_others=self._expects_others(),
+            sites=self._sites,
             is_private=self._swarm.privacy.is_on,
         )
         return learning
@@ -277,6 +297,7 @@ class LearningFactory:
             record=folder / "last-exchange",
             rng=self._rng,
             epoch=0 if rounds.total == self._founded_rounds else rounds.total,
+            rows=self._sites.newest.rows,
             config=GroupConfig(patience_s=rounds.deadline_s),
             on_read=self._show_set_aside,
         )
@@ -310,7 +331,9 @@ class LearningFactory:
                 exchanges=protocol.schedule.exchanges,
                 merge_steps=protocol.config.merge,
                 quorum=rounds.quorum,
+                counts_rows=counts_rows(self._sites.rule),
                 deadline_s=rounds.deadline_s,
+                max_wait_s=rounds.max_wait_s,
                 max_age_rounds=rounds.max_age_rounds,
                 in_step=mixes_in_step(self._swarm.method.algorithm),
                 request_timeout_s=timing.request_timeout_s + timing.stall_s,

@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 import structlog
@@ -44,6 +44,13 @@ from peer.store.record import read_record
 MAX_FETCHES = 8  # at once
 
 log = structlog.get_logger()
+
+
+class Agreed(NamedTuple):
+    """The models to average, in the agreed order, and the `Part.rows` of each."""
+
+    paths: tuple[Path, ...] = ()
+    rows: tuple[int, ...] = ()
 
 
 class AgreeingCore(Core, Protocol):
@@ -110,11 +117,8 @@ class AgreedMerge(ABC, Generic[C]):
         """Create and start `_core` from the saved journal, which may be empty."""
 
     @abstractmethod
-    async def parts(self) -> list[Path]:
-        """Wait for the next result, and return the paths of the models to average, in the agreed order.
-
-        An empty list means that there is no result yet, and the device keeps its model.
-        """
+    async def parts(self) -> Agreed:
+        """Wait for the next result. It has no models if the merge has failed, and the device then keeps its model."""
 
     @abstractmethod
     def do(self, core: C, event: Any) -> None:
@@ -195,7 +199,7 @@ class AgreedMerge(ABC, Generic[C]):
 class GroupMerge(AgreedMerge[GroupCore]):
     """The plain merge. `freeze()` adds the final model to `transfers` and returns its digest.
 
-    `epoch` distinguishes this merge from an earlier one, after which rounds were added.
+    `epoch` distinguishes this merge from an earlier one, after which rounds were added. `rows` is as in `Part`.
     """
 
     journal_type = GroupJournal
@@ -209,12 +213,14 @@ class GroupMerge(AgreedMerge[GroupCore]):
         record: Path,
         rng: Uniform,
         epoch: int = 0,
+        rows: int = 0,
         config: GroupConfig | None = None,
         on_read: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(node, transfers, record=record, rng=rng, on_read=on_read)
         self._freeze = freeze
         self._epoch = epoch
+        self._rows = rows
         self._config = config or GroupConfig()
         self._settled = trio.Event()
         self._result = GroupJournal()
@@ -225,7 +231,7 @@ class GroupMerge(AgreedMerge[GroupCore]):
         own, now = self._node.membership.own_id, trio.current_time()
         if written.epoch != self._epoch:
             written = GroupJournal()
-        self._core = core = GroupCore(self._config, own, rng=self._rng, now=now, journal=written)
+        self._core = core = GroupCore(self._config, own, rng=self._rng, now=now, journal=written, rows=self._rows)
         await self._transfers.regain({written.vectors, *(part.vectors for part in written.parts)})
         if core.journal().is_settled:
             self._has_settled(core)
@@ -237,14 +243,15 @@ class GroupMerge(AgreedMerge[GroupCore]):
             else:
                 core.begin(self._epoch, members, now)
 
-    async def parts(self) -> list[Path]:
+    async def parts(self) -> Agreed:
         """A newer result replaces the one that is being fetched."""
         while True:
             await self._settled.wait()
             self._settled, result = trio.Event(), self._result
             with trio.CancelScope() as self._fetching_result:
                 await self.fetch_all(result.parts, result.members)
-                return [self._transfers.path(part.vectors) for part in result.parts]
+                paths = tuple(self._transfers.path(part.vectors) for part in result.parts)
+                return Agreed(paths, tuple(part.rows for part in result.parts))
 
     def meet(self, core: GroupCore) -> None:
         membership = self._node.membership

@@ -24,6 +24,7 @@ import msgspec
 import structlog
 import trio
 
+from peer.core.influence import Cause, Turn
 from peer.core.messages import Message, PeerId
 from peer.core.modest import ModestCore
 from peer.core.modest_messages import (
@@ -43,6 +44,7 @@ from peer.core.modest_work import Deliveries
 from peer.core.timing import Backoff, Uniform
 from peer.errors import StoreError
 from peer.learning.shell import CoreShell, ModelTransfers, enough_learners
+from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.store.content import Describe
@@ -196,7 +198,7 @@ class ModestLearning:
     """Trains and averages as the core requests; implements `Learning`.
 
     `describe(trained, round)` fills in the root block of a local model. A new swarm starts with `start_members`
-    trainers. `has_more_rounds`: rounds were added after the last one.
+    trainers. `has_more_rounds`: rounds were added after the last one. Without `sites`, sizes are ignored.
     """
 
     def __init__(
@@ -209,11 +211,13 @@ class ModestLearning:
         describe: Callable[[Trained, int], Describe],
         start_members: int,
         has_more_rounds: bool = False,
+        sites: Sites | None = None,
         restart: Backoff,
         rng: Uniform,
     ) -> None:
         self.supervisor = TrainerSupervisor(executor, restart=restart, rng=rng, has_checkpoints=False)
         self.progress = self.supervisor.progress
+        self.sites = sites or Sites(node)
         self.exchange: ModestExchange | None = None  # None until the trainer is open
         self._node = node
         self._executor = executor
@@ -247,8 +251,9 @@ class ModestLearning:
                 first = old or await self._write_model(transfers, Snapshot(), 0, "aggregated")
                 core = self._make_core()
                 self.exchange = ModestExchange(self._node, core, transfers, self._do, lambda: self._steps.cancel())
+                self.sites.publish(opened.samples)
                 if old is None:
-                    await enough_learners(self._node, self._start_members, self.progress)
+                    await enough_learners(self._node, self.sites, self._start_members, self.progress)
                 self._idle()
                 enter = core.start if old is None else core.go_on if self._has_more_rounds else core.join
                 self.exchange.begin(enter, first)
@@ -312,14 +317,14 @@ class ModestLearning:
         start = transfers.path(event.start_from.digest)
         with scope:
             self.progress.state, self.progress.waiting_for = "training", ""
-            model = None
+            model, site = None, self.sites.weighting(self.progress.samples)
             while model is None:
                 with trio.CancelScope() as self._steps:
-                    model = await self._write_model(transfers, TrainFrom(start, round), round, "trained")
+                    model = await self._write_model(transfers, TrainFrom(start, round, site), round, "trained")
             self.progress.round_s = trio.current_time() - began_at
             self._log_training(round)
             trained_s = int(self.progress.round_s + 0.5)
-            self.exchange.trained(round, msgspec.structs.replace(model, trained_s=trained_s))
+            self.exchange.trained(round, msgspec.structs.replace(model, trained_s=trained_s, rows=site.rows))
         if scope is self._training:
             self._idle()
 
@@ -328,7 +333,9 @@ class ModestLearning:
         transfers = self.exchange.transfers
         paths = tuple(transfers.path(model.digest) for model in event.refs)
         self.progress.state, self.progress.waiting_for = "mixing", ""
-        model = await self._write_model(transfers, Average(paths), event.round, "aggregated")
+        weights = self.sites.mean_weights(model.rows for model in event.refs)
+        self._note_weights(self.exchange.core, event, weights)
+        model = await self._write_model(transfers, Average(paths, weights), event.round, "aggregated")
         log.info(
             "averaged",
             round=event.round - 1,
@@ -338,6 +345,17 @@ class ModestLearning:
         )
         self._idle()
         self.exchange.aggregated(event.round, model)
+
+    def _note_weights(self, core: ModestCore, event: AggregateModels, weights: Sequence[float]) -> None:
+        """Record which weight was due to each member of the sample in this mean, and which it gets."""
+        shares = weights or [1 / len(event.refs)] * len(event.refs)
+        got = {model.author: share for model, share in zip(event.refs, shares, strict=True)}
+        learners = set(self._node.membership.learners())
+        online = [peer for peer in core.view.ordered(event.round - 1) if peer in learners]
+        sample = list(dict.fromkeys([*got, *online]))[: max(len(got), core.config.sample_size)]
+        due = self.sites.due_weights(sample, self.progress.samples)
+        turns = {peer: Turn(due[peer], got.get(peer, 0.0), Cause.LATE) for peer in sample}
+        self.sites.influence.note_mix(turns, trio.current_time())
 
     def _idle(self) -> None:
         if self._is_done:  # this mean finished after another device's result arrived

@@ -7,6 +7,7 @@ the models converge.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -31,7 +32,7 @@ from peer.core.pairing_messages import (
 )
 from peer.core.timing import AGREE_UNITS, Uniform
 from peer.errors import StoreError, TrainerError
-from peer.learning.events import Changes, EventLearning, EventSettings, PairRecord, load_record
+from peer.learning.events import LEAST_EXCHANGES, Changes, EventLearning, EventSettings, PairRecord, load_record
 from peer.learning.shell import CoreShell, ModelTransfers, WriteAheadSender, unchanged
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
@@ -139,6 +140,7 @@ class PairExchange(CoreShell[PairCore]):
         super().__init__(node, core)
         self.meetings = meetings
         self.last_met: dict[PeerId, float] = {}
+        self.senders: deque[PeerId] = deque(maxlen=LEAST_EXCHANGES)
         self._pace = pace
         self._transfers = transfers
         self._changes = changes
@@ -197,6 +199,7 @@ class PairExchange(CoreShell[PairCore]):
                 if event.is_fresh:
                     self._pace.exchanged()
                 self.last_met[event.peer] = now
+                self.senders.append(event.peer)
                 self._close(event.id)
             case Aborted():
                 self._close(event.id)

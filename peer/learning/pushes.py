@@ -8,6 +8,7 @@ After its last round a device continues without local steps, so that the models 
 from __future__ import annotations
 
 import itertools
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -21,7 +22,7 @@ from peer.core.messages import Digest, Message, PeerId
 from peer.core.push_sum import MassEvent, MassMisbehaved, Parcel, PushSumCore, Refund, Settled, ShareBudget, Take
 from peer.core.timing import AGREE_UNITS, Uniform, UnitTime
 from peer.errors import StoreError, TrainerError
-from peer.learning.events import Changes, EventLearning, EventSettings, PushRecord, load_record
+from peer.learning.events import LEAST_EXCHANGES, Changes, EventLearning, EventSettings, PushRecord, load_record
 from peer.learning.round_exchange import RoundPartners
 from peer.learning.shell import CoreShell, ModelTransfers, WriteAheadSender, unchanged
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -58,6 +59,7 @@ class PushExchange(CoreShell[PushSumCore]):
     ) -> None:
         super().__init__(node, core)
         self.last_met: dict[PeerId, float] = {}
+        self.senders: deque[PeerId] = deque(maxlen=LEAST_EXCHANGES)
         self._budget = giving
         self._partners = partners
         self._time = time
@@ -96,6 +98,7 @@ class PushExchange(CoreShell[PushSumCore]):
                 self._taken.append(share)
                 self._budget.got()
                 self.last_met[peer] = now
+                self.senders.append(peer)
             case Refund(share=share):
                 self._returned.append(share)
                 self._budget.got()

@@ -24,7 +24,7 @@ import trio
 
 from peer.core.exchange import APART, ExchangeCore, Phase
 from peer.core.merge import GroupMessage
-from peer.core.messages import Digest, Manifest, Message, Model, Offer, PeerId, Refuse, Seen, Want
+from peer.core.messages import Digest, Manifest, Message, Model, Offer, PeerId, Refuse, Seen, Want, Working
 from peer.core.pacing import Partnering, Partners
 from peer.core.snapshots import KEPT, CheckModel, ExchangeEvent, Misbehaved, ModelDropped, RoundReady
 from peer.core.stream import FetchPlan, Moved, Step, StreamCore
@@ -33,6 +33,7 @@ from peer.errors import FetchError, StoreError
 from peer.identity import public_key_of
 from peer.learning.merge import AgreedMerge
 from peer.learning.shell import CoreShell
+from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.content.download import Wanted
 from peer.node.node import Held, Node
@@ -151,8 +152,9 @@ class RoundExchange(CoreShell[ExchangeCore]):
     device exchanges with its neighbours in the graph.
     """
 
-    def __init__(self, node: Node, core: ExchangeCore, partners: RoundPartners | None = None) -> None:
+    def __init__(self, node: Node, core: ExchangeCore, sites: Sites, partners: RoundPartners | None = None) -> None:
         super().__init__(node, core)
+        self._sites = sites
         self._partners = partners
         self._graph: tuple[PeerId, ...] = ()
         self.merge: AgreedMerge[Any] | None = None  # set after the last round, if the swarm merges
@@ -178,6 +180,12 @@ class RoundExchange(CoreShell[ExchangeCore]):
             senders, receivers = self._partners.begin(core)
             core.set_neighbours(senders, now, receivers)
         self._node.flush()
+
+    def report_work(self) -> None:
+        """Ask the neighbours to wait for this device."""
+        if self.core.config.max_wait_s:
+            self.core.report_work()
+            self._node.flush()
 
     def publish(self, manifest: Manifest, *, is_alone: bool = False) -> None:
         """Offer this round's snapshot, which is already in the store, and start to gather the neighbours' snapshots."""
@@ -325,6 +333,9 @@ class RoundExchange(CoreShell[ExchangeCore]):
                     self._node.nursery.start_soon(self._fetch, peer, message, size_bytes)
             case Offer() | Seen():
                 self._node.links.send(peer, message)
+            case Working():
+                if self._sites.reads_reports(peer):
+                    self._node.links.send(peer, message)
             case _:  # `gives` consumes every Model and Refuse
                 log.warning("answer_without_request", peer=peer)
 
@@ -358,13 +369,13 @@ class StreamExchange(RoundExchange):
     copy, and the files that are being mixed. After a restart, each copy is fetched whole once.
     """
 
-    def __init__(self, node: Node, core: ExchangeCore, initial: Digest) -> None:
+    def __init__(self, node: Node, core: ExchangeCore, sites: Sites, initial: Digest) -> None:
         self.stream = StreamCore(initial)
         self._moved: tuple[Digest, Step] | None = None  # the local copy for the next offer
         self._unchecked: dict[Manifest, Fetched] = {}
         self._mixed: dict[Manifest, Path] = {}  # copies that the core may still mix
         self._newest: dict[PeerId, Path] = {}
-        super().__init__(node, core)
+        super().__init__(node, core, sites)
 
     @property
     def counters(self) -> Counter[str]:

@@ -22,7 +22,7 @@ import contextlib
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -31,17 +31,20 @@ import msgspec
 import structlog
 import trio
 
+from aggregation.sites import Weighting
 from peer.core.exchange import ExchangeCore, Phase
+from peer.core.influence import turns_in
 from peer.core.messages import Manifest
 from peer.core.pacing import EarlyStopping, Resting, Solitude
 from peer.core.snapshots import CheckModel, RoundReady
 from peer.core.timing import Backoff, Uniform
 from peer.errors import StoreError, TrainerError
 from peer.learning.events import SLICE_S
-from peer.learning.merge import AgreedMerge
+from peer.learning.merge import Agreed, AgreedMerge
 from peer.learning.round_exchange import RoundExchange, RoundPartners, StreamExchange
 from peer.learning.script_end import ScriptEnd
 from peer.learning.shell import ModelTransfers, enough_learners, others_met
+from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.store.content import Describe
@@ -164,6 +167,7 @@ class RoundLearning:
     is_secret       this device never publishes its local model
     on_adopted      is called in a thread with the round of a saved model that has replaced the local one
     expects_others  this device has addresses of members, so it is not alone at its start
+    sites           the sizes and weights of all sites; by default, sizes are ignored
     is_private      each round costs privacy, so a device that is alone does not hurry
     """
 
@@ -189,8 +193,10 @@ class RoundLearning:
         is_secret: bool = False,
         on_adopted: Callable[[int], None] | None = None,
         expects_others: bool = True,
+        sites: Sites | None = None,
         is_private: bool = False,
     ) -> None:
+        self.sites = sites or Sites(node)
         self.supervisor = TrainerSupervisor(executor, restart=restart, rng=rng)
         self.progress = self.supervisor.progress
         self.exchange: RoundExchange | None = None  # None until the trainer is open
@@ -240,9 +246,12 @@ class RoundLearning:
                 core = self._make_exchange(opened)
                 self.exchange = exchange = await self._make_shell(core, opened)
                 nursery.start_soon(self._check_snapshots, exchange)
+                if core.config.max_wait_s:
+                    nursery.start_soon(self._report_work, exchange)
                 await self._publish_profile()
+                self._weighting(core)  # publishes the size, also if no round is left
                 if not opened.resumed:
-                    await enough_learners(self._node, self._start_members, self.progress)
+                    await enough_learners(self._node, self.sites, self._start_members, self.progress)
                 while core.phase is not Phase.DONE:
                     await self._round(exchange, solitude)
                 last_round = core.config.total_rounds * core.config.gossip_steps
@@ -274,6 +283,17 @@ class RoundLearning:
             answer = await self.supervisor.attempt(requests.CountLabels())
             self._partners.publish_profile({} if answer is None else answer.counts)
 
+    def _weighting(self, core: ExchangeCore) -> Weighting:
+        return self.sites.weighting(self.progress.samples, core.offered_rows())
+
+    async def _report_work(self, exchange: RoundExchange) -> None:
+        """Keep the neighbours waiting while the trainer makes progress, or while this device waits for others."""
+        core = exchange.core
+        while core.phase is not Phase.DONE:
+            await trio.sleep(core.config.report_every_s)
+            if self.supervisor.has_worked() or core.phase is Phase.GATHERING:
+                exchange.report_work()
+
     async def _follow_members(self, solitude: Solitude) -> None:
         membership = self._node.membership
         while True:
@@ -281,7 +301,7 @@ class RoundLearning:
             solitude.note(trio.current_time(), others_train=others_train)
             await self._node.view_changed.wait()
 
-    async def _idle_until_next_merge(self, exchange: RoundExchange) -> list[Path]:
+    async def _idle_until_next_merge(self, exchange: RoundExchange) -> Agreed:
         """Report that learning is done. Return only if the merge gets another result, which is rare."""
         self.progress.state, self.progress.waiting_for = "done", ""
         log.info(
@@ -294,15 +314,15 @@ class RoundLearning:
             nursery.start_soon(self._executor.over)
             if exchange.merge is None:
                 await trio.sleep_forever()
-            paths = await exchange.merge.parts()
+            agreed = await exchange.merge.parts()
             nursery.cancel_scope.cancel()
-        return paths
+        return agreed
 
     async def _make_shell(self, core: ExchangeCore, opened: Opened) -> RoundExchange:
         if not opened.initial:
-            return RoundExchange(self._node, core, self._partners)
+            return RoundExchange(self._node, core, self.sites, self._partners)
         await self.supervisor.retry_until_done(requests.Keep(()))  # removes the copies from before a restart
-        return StreamExchange(self._node, core, opened.initial)
+        return StreamExchange(self._node, core, self.sites, opened.initial)
 
     async def _round(self, exchange: RoundExchange, solitude: Solitude) -> None:
         """Run one exchange: wait, train, publish, gather, mix."""
@@ -314,10 +334,11 @@ class RoundLearning:
         progress.state, progress.waiting_for = "training", ""
         await self._publish_profile()
         exchange.begin_round()
+        exchange.report_work()
         if core.is_resting:
             await self._round_without_exchange(exchange)
             return
-        trained = await self._write_snapshot(requests.Train(core.round), core.round)
+        trained = await self._write_snapshot(requests.Train(core.round, self._weighting(core)), core.round)
         progress.trained, progress.accuracy = trained, trained.accuracy
         is_saved = self.supervisor.note_saved(trained.saved)
         manifest = self._sign_snapshot(trained, core.round, len(core.neighbours))
@@ -329,6 +350,7 @@ class RoundLearning:
         ready = await self._gather(exchange)
         progress.state, progress.waiting_for = "mixing", ""
         mixed = await self._mix(exchange, ready, manifest.degree)
+        self._note_weights(core, ready, mixed)
         exchange.mixed()
         self._note_mixed(ready, mixed)
         is_saved |= self.supervisor.note_saved(mixed.saved)
@@ -373,11 +395,21 @@ class RoundLearning:
     async def _begin_steps(self, round: int, gathered: trio.Event) -> None:
         """Run local steps of `round` until `gathered` is set. The remaining steps run after mixing."""
         with contextlib.suppress(TrainerError):  # already logged; the next trainer repeats the steps
-            await self.supervisor.call(requests.Begin(round, 0.0))
+            await self.supervisor.call(requests.Begin(round, 0.0, self.sites.newest))
             while not gathered.is_set():
                 answer = await self.supervisor.call(requests.GoOn(SLICE_S), makes_way=True)
                 if answer.is_done:
                     return
+
+    def _note_weights(self, core: ExchangeCore, ready: RoundReady, mixed: Mixed) -> None:
+        """Record which weight was due to each neighbour in this exchange, and which it got."""
+        influence, own_id, now = self.sites.influence, self._node.membership.own_id, trio.current_time()
+        neighbours = sorted({*core.neighbours, *(slot.peer for slot in ready.slots)})
+        if neighbours:
+            due = self.sites.due_weights((own_id, *neighbours), self.progress.samples)
+            influence.note_mix(turns_in(ready, mixed.weights, own_id=own_id, due=due, linked=core.linked()), now)
+        if ready.next_round // self._gossip_steps > ready.round // self._gossip_steps:
+            influence.note_round(neighbours, now, has_mixed=any(one.got for one in mixed.weights.values()))
 
     def _note_mixed(self, ready: RoundReady, mixed: Mixed) -> None:
         progress = self.progress
@@ -395,12 +427,13 @@ class RoundLearning:
 
         return await self.supervisor.retry_until_done(write_and_keep)
 
-    async def _take_mean(self, exchange: RoundExchange, paths: Sequence[Path]) -> None:
-        """Replace the local model with the mean of the final models at `paths`, as all members do."""
-        if not paths:
+    async def _take_mean(self, exchange: RoundExchange, agreed: Agreed) -> None:
+        """Replace the local model with the mean of the agreed final models, as all members do."""
+        if not agreed.paths:
             return
         round = exchange.core.round
-        result = await self._write_snapshot(requests.Average(tuple(paths)), round)
+        weights = self.sites.mean_weights(agreed.rows)
+        result = await self._write_snapshot(requests.Average(agreed.paths, weights), round)
         exchange.publish_final(self._sign_snapshot(result, round, len(exchange.core.neighbours)))
         await self._note_adopted(await self.supervisor.retry_until_done(requests.Adopt(result.path, round)))
 
@@ -416,7 +449,8 @@ class RoundLearning:
     async def _round_without_exchange(self, exchange: RoundExchange) -> None:
         """Run a round that publishes nothing. A `Mix` request without slots does its local steps."""
         progress, number, degree = self.progress, exchange.core.round, len(exchange.core.neighbours)
-        mixed = await self.supervisor.retry_until_done(requests.Mix(number, number + 1, degree))
+        mix = requests.Mix(number, number + 1, degree, site=self._weighting(exchange.core))
+        mixed = await self.supervisor.retry_until_done(mix)
         exchange.rest()
         ready = await exchange.rounds_ready.receive()
         exchange.mixed()
@@ -471,7 +505,7 @@ class RoundLearning:
 
     async def _mix(self, exchange: RoundExchange, ready: RoundReady, degree: int) -> Mixed:
         slots = tuple(Slot(exchange.received_file(s.manifest), s.manifest, s.age_rounds) for s in ready.slots)
-        mix = requests.Mix(ready.round, ready.next_round, degree, slots)
+        mix = requests.Mix(ready.round, ready.next_round, degree, slots, self._weighting(exchange.core))
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:
             return mixed

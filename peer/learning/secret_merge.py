@@ -43,7 +43,7 @@ from peer.core.secret_merge_member import (
 from peer.core.timing import Uniform
 from peer.identity import Identity
 from peer.learning.masking import MaskKeys
-from peer.learning.merge import AgreedMerge
+from peer.learning.merge import Agreed, AgreedMerge
 from peer.learning.shell import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
@@ -189,7 +189,7 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Ignore messages. Only version 0.2.0 sends them here, and its protocol is not safe."""
 
-    async def parts(self) -> list[Path]:
+    async def parts(self) -> Agreed:
         """Return a single model, the unmasked mean."""
         with trio.move_on_after(math.inf if self._has_given_up else GIVE_UP_S + 2 * self._work_s):
             await self._has_merged.wait()
@@ -197,15 +197,15 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
         if merged is None:
             if not self._has_given_up:
                 self._fail("too few members took part")
-            return []
+            return Agreed()
         paths = tuple(self._transfers.path(given.model) for given in merged.models)
         mean = await self._supervisor.retry_until_done(Unmask(paths, merged.masks))
         verdict = await self._supervisor.attempt(Admit(mean.path))
         if verdict is None or verdict.reason:
             self._fail("the result is invalid, so a member must have sent a wrong model")
-            return []
+            return Agreed()
         log.info("last_exchange_settled", num_models=len(merged.models))
-        return [mean.path]
+        return Agreed((mean.path,))
 
     def _fail(self, reason: str) -> None:
         self._has_given_up = True

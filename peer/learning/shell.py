@@ -13,7 +13,6 @@ a protocol's state before its messages leave.
 from __future__ import annotations
 
 import contextlib
-import math
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
@@ -30,6 +29,7 @@ from peer.core.messages import Core, Linked, Message, PeerId, Want
 from peer.core.timing import Backoff, Uniform
 from peer.errors import FetchError, StoreError
 from peer.identity import public_key_of
+from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import DISK_RETRY, Progress, TrainerSupervisor
 from peer.net.content.download import Wanted
 from peer.node.node import Node, num_kept
@@ -58,6 +58,7 @@ class Learning(Protocol):
 
     supervisor: TrainerSupervisor
     progress: Progress
+    sites: Sites
 
     @property
     def round(self) -> int:
@@ -71,15 +72,15 @@ class Learning(Protocol):
         """Learn, then keep serving. Only cancellation ends this, after the state is saved."""
 
 
-async def enough_learners(node: Node, number: int, progress: Progress) -> None:
-    """Wait until `node` knows `number` members with a trainer, itself included, or until another member has started.
+async def enough_learners(node: Node, sites: Sites, number: int, progress: Progress) -> None:
+    """Wait until `number` members are ready to train, this one included, or until another member has started.
 
     The second condition keeps a new device from waiting for members that have left permanently.
     """
-    while (known := len(node.membership.learners())) < number and not _has_begun(node):
-        progress.state, progress.waiting_for = "waiting", f"members: {known} of {number}"
-        with trio.move_on_after(LOOK_S if node.state is not None else math.inf):
-            await node.view_changed.wait()
+    sites.publish(progress.samples)
+    while (ready := sites.num_ready()) < number and not _has_begun(node):
+        progress.state, progress.waiting_for = "waiting", f"members: {ready} of {number}"
+        await sites.changed(LOOK_S)
 
 
 async def others_met(node: Node, number: int, started_at: float, progress: Progress) -> None:

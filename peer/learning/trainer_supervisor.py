@@ -70,6 +70,11 @@ class Progress:
     num_breaks: int = 0  # how often the trainer was stopped for a pause
 
     @property
+    def samples(self) -> int:
+        """The size of the local training set; 0 until the trainer is open."""
+        return 0 if self.opened is None else self.opened.samples
+
+    @property
     def metric(self) -> str:
         """The name of the metric in `accuracy`."""
         found = self.own_accuracy or self.opened
@@ -95,6 +100,7 @@ class TrainerSupervisor:
         self._calling = trio.CancelScope()
         self._break = trio.CancelScope()
         self._is_closed = False
+        self._heartbeat: object = None  # the trainer's last one at the previous `has_worked`
         self.hands_over = False  # the next learning loop takes over the running trainer
 
     async def open(self) -> Opened:
@@ -171,6 +177,13 @@ class TrainerSupervisor:
     async def end_script(self) -> None:
         """Let a training script run its last lines, and log its output. Other calls may overlap."""
         await self._executor.over()
+
+    def has_worked(self) -> bool:
+        """Return whether a sound trainer is busy, and has shown progress since the previous call."""
+        before = self._heartbeat
+        self._heartbeat = getattr(self._executor, "progress", object())  # only `ProcessExecutor` has heartbeats
+        is_busy = self.progress.state in ("training", "mixing")
+        return is_busy and self._is_open and not self.progress.num_failures and self._heartbeat is not before
 
     def went_well(self) -> None:
         """Reset the restart delay."""

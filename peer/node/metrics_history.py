@@ -29,10 +29,12 @@ from peer.core.membership import MembershipCore
 from peer.core.messages import PublicKey
 from peer.core.pacing import CommonProgress
 from peer.errors import NetError, StoreError, TrainerError
+from peer.identity import public_key_of
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import SwarmContent
 from peer.node.diagnostics import Finding
 from peer.state.facts import (
+    APART,
     LEAST_PAUSE_S,
     MAX_ALONE,
     AloneModel,
@@ -55,6 +57,7 @@ WRITE_S = 900.0
 MAX_ALONE_BYTES = 100 * 1000**2  # larger models get no gain, because each member would download one more
 MAX_TRIED = 4 * MAX_ALONE  # different models that a daemon downloads for the gain, because members can offer any
 MEASURE_S = 900.0  # to download and measure one model
+MOST_APART = 0.1  # from this share of members with other models, the sums of all describe no single model
 RETRY_S = 60.0  # after the first failure to measure a model; the time doubles
 
 SumsByMember = Mapping[PublicKey, Sums]
@@ -70,6 +73,7 @@ class HeldOutMetric:
 
     newest: CommonStatus | None = None
     gain: GainStatus | None = None
+    num_apart: int = 0  # online members whose models are unlike the others', if they are too many for `newest`
     offered: Sequence[AloneModel] = ()  # the models to measure: this device's, then those with the most rounds
     _looks_at = _notes_at = -math.inf
     _seen: trio.Event | None = None  # set if a document has changed since the last look
@@ -101,6 +105,9 @@ class HeldOutMetric:
                 self.progress.note(round, found.value, _jump(self._sums, by_member))
             self._notes_at, self._sums = now + pause, by_member
         self.newest = found and msgspec.structs.replace(found, rounds_without_progress=self.progress.rounds_without)
+        learners = self._membership.learners()
+        num_apart = sum(APART in documents.get(public_key_of(peer), ()) for peer in learners)
+        self.num_apart = num_apart if num_apart >= MOST_APART * len(learners) else 0
         own, *others = documents.values()
         longest = sorted(filter(None, map(alone_model_in, others)), key=lambda model: (-model.rounds, model.cid))
         self.offered = [] if self.why_off else [*filter(None, [alone_model_in(own)]), *longest][:MAX_ALONE]

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import structlog
 import trio
 
@@ -20,10 +21,20 @@ from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.config.task_files import consent_needed
 from peer.control.metrics import Metrics
 from peer.control.shared import PeerList, PeerRow
-from peer.control.status import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, short
+from peer.control.status import (
+    NeighbourRow,
+    SavedStatus,
+    SharedStatus,
+    SourceStatus,
+    Status,
+    TrainerStatus,
+    WeightRow,
+    short,
+)
 from peer.core.admission import TOLD_TWO_STORIES, explain_rejection
 from peer.core.discovery import SOURCES
 from peer.core.exchange import ExchangeCore
+from peer.core.influence import Recent
 from peer.core.membership import MembershipCore, OtherDevice
 from peer.core.messages import PeerId, PeerRecord, PublicKey
 from peer.core.reachability import ReachStatus
@@ -38,9 +49,11 @@ from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.transport import Transport
 from peer.node.discovery import Discovery
-from peer.node.metrics_history import HeldOutMetric
+from peer.node.metrics_history import LOOK_S, HeldOutMetric
 from peer.node.node import Node
 from peer.node.pauses import TrainingPauses
+from peer.node.weight_notices import how_sites_count, note_sizes, note_weights
+from peer.state.facts import samples_in
 from peer.state.schema import JUDGED, read
 from peer.state.shared_state import SharedState
 from peer.store.content_objects import INDEX
@@ -52,6 +65,7 @@ from peer.version import AGENT, version_in
 from topology.errors import PieceError
 
 MAX_VERSIONS = 8  # in the status; a limit is needed because members can claim any version
+MAX_WEIGHTS = 256  # rows in the status
 CONVERT = "Ignore this if all sites use one unit. If this site has another, convert it in peer.toml, under [data]"
 
 log = structlog.get_logger()
@@ -160,6 +174,7 @@ def people(
     path_to: Callable[[PeerId], str | None],
     started: float,
     metric: str = ACCURACY,
+    weights: Sequence[WeightRow] = (),
 ) -> PeerList:
     """Return a row for each known member: this device first, then online members, then the rest.
 
@@ -175,6 +190,8 @@ def people(
         else:
             standing = "left" if member.record.has_left else "lost"
         rows.append(_row(state, peer, member.record, standing, member.since, path_to(peer) or "", worth))
+    weighed = {one.peer: {"weight_due": one.due, "weight_got": one.got} for one in weights}
+    rows = [msgspec.structs.replace(row, **weighed.get(row.peer, {})) for row in rows]
     order = ("here", "alive", "suspected", "lost", "left")
     return PeerList(
         peers=tuple(sorted(rows, key=lambda row: (order.index(row.state), row.name, row.peer))), metric=metric
@@ -220,6 +237,7 @@ def _row(
         trains=record.trains,
         relays=record.relays,
         capabilities=published("member", "capabilities") or (),
+        samples=samples_in(entries) or None,
     )
 
 
@@ -285,6 +303,40 @@ class StatusReporter:
         for slot in progress.ready.slots:
             self._metrics.mixed_age_seconds.observe(slot.age_s)
 
+    async def watch_weights(self) -> None:
+        """Keep the notices about members' weights up to date, until cancelled."""
+        while True:
+            await trio.sleep(LOOK_S)
+            if self._learning is not None:
+                sites, state = self._learning.sites, self._node.state
+                note_weights(self._notices, self._swarm, self._recent(), self._rounds_without_mix, self._name)
+                is_founder = state is not None and public_key_of(self._peer_id) in state.keeping.founders
+                note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
+
+    def weights(self) -> tuple[WeightRow, ...]:
+        """Return the recent weights of online members, the largest due first."""
+        rows = (
+            WeightRow(peer=peer, due=one.due, got=one.got, left_out=one.cause.value if one.is_left_out else "")
+            for peer, one in self._recent().items()
+        )
+        return tuple(sorted(rows, key=lambda row: (-row.due, row.peer))[:MAX_WEIGHTS])
+
+    @property
+    def is_apart(self) -> bool:
+        """Whether the local model is unlike those of the online members."""
+        learning, learners = self._learning, self._node.membership.learners()
+        return learning is not None and len(learners) > 1 and learning.sites.influence.is_apart(set(learners))
+
+    def _recent(self) -> dict[PeerId, Recent]:
+        learners = set(self._node.membership.learners())
+        return {} if self._learning is None or len(learners) < 2 else self._learning.sites.influence.among(learners)
+
+    @property
+    def _rounds_without_mix(self) -> int:
+        if self._learning is None or len(self._node.membership.learners()) < 2:
+            return 0
+        return self._learning.sites.influence.rounds_without_mix
+
     @property
     def metric(self) -> str:
         """The name of the task's metric."""
@@ -304,6 +356,7 @@ class StatusReporter:
         neighbours = self._neighbours(now, progress)
         saved_round = progress.saved_round // self._gossip_steps if progress.saved_round is not None else None
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
+        members_apart = max(self._common.num_apart, self.is_apart)
         return Status(
             peer=self._peer_id,
             name=self._peer.identity.name,
@@ -324,8 +377,12 @@ class StatusReporter:
             is_mixed=self._num_mixed > 0 or (progress.mixed is not None and progress.mixed.num_mixed > 0),
             accuracy_own=progress.own_accuracy.value if progress.own_accuracy is not None else None,
             has_common_test=progress.opened is None or progress.opened.has_common_test,
-            common=self._common.newest,
-            gain=self._common.gain,
+            common=None if members_apart else self._common.newest,
+            gain=None if members_apart else self._common.gain,
+            members_apart=int(members_apart),
+            sites_count=how_sites_count(self._swarm),
+            weights=self.weights(),
+            rounds_without_mix=self._rounds_without_mix,
             why_not_common=self._common.why_off,
             loss=progress.trained.loss if progress.trained is not None else None,
             learning_rate=progress.trained.learning_rate if progress.trained is not None else None,
@@ -381,7 +438,7 @@ class StatusReporter:
         exchange = self._exchange
         if exchange is None:
             return self._partners(now)
-        linked = set(exchange.linked_neighbours())
+        linked, awaited = set(exchange.linked_neighbours()), exchange.awaited(now)
         slots: dict[PeerId, MixSlot] = {s.peer: s for s in progress.ready.slots} if progress.ready is not None else {}
         rows = []
         for peer in exchange.neighbours:
@@ -396,6 +453,7 @@ class StatusReporter:
                     lag_rounds=exchange.round // self._gossip_steps - round if round is not None else None,
                     age_s=now - entry.offered_at if entry is not None else None,
                     mixed_last=peer in slots,
+                    awaited=peer in awaited,
                 )
             )
         return tuple(rows)

@@ -52,10 +52,14 @@ LOOK_S = 2.0
 SETTLE_S = 0.5  # after the first document with a model, because the others arrive with it
 KNOWS_SETTINGS = "can:settings"  # a capability: the member follows changed settings, unlike the first release
 KNOWS_LIMIT = "can:limit"  # a capability since 0.4.0: the member follows a changed `limits.max_members`
-CAPABILITIES = (KNOWS_SETTINGS, KNOWS_LIMIT)
+KNOWS_SITES = "can:sites"  # a capability since 0.4.0: the member weighs sites, and waits for slow ones
+CAPABILITIES = (KNOWS_SETTINGS, KNOWS_LIMIT, KNOWS_SITES)
+SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it is hidden
+APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
+MOST_SAMPLES = 2**53
 MAX_JUDGED = 24  # scores that a member publishes; each takes 100 bytes on every device
 MAX_ALONE = 4  # models that a member measures for the gain of their authors
-OTHER_FIGURES = 6  # accuracy, loss and the longest sums
+OTHER_FIGURES = 8  # accuracy, loss, samples, apart and the longest sums
 HURRY = 16  # after news, the pause between two entries shrinks by this factor, and then doubles back
 
 NUM_TERMS = {"mean": 2, "loss": 2, "r2": 4, "parts": 2}  # by kind of sums; the last term counts rows or tokens
@@ -205,6 +209,7 @@ class Facts(NamedTuple):
     held_out: Sums | None = None  # of the mixed model on this device's held-out rows
     alone: AloneModel | None = None  # of this device
     alone_here: Mapping[AloneModel, Sums] = {}  # of members' models on the same rows as `held_out`
+    is_apart: bool = False  # see `APART`
 
 
 async def publish_facts(
@@ -242,6 +247,12 @@ def capabilities_in(entries: Entries) -> tuple[str, ...]:
     return () if text is None else tuple(read("member", "capabilities", text))
 
 
+def samples_in(entries: Entries) -> int | None:
+    """Return the size of the training set that the author of a document publishes."""
+    text = entries.get(SAMPLES)
+    return None if text is None else int(min(max(0.0, read(*SAMPLES, text).value), MOST_SAMPLES))
+
+
 def _fixed_facts(state: SharedState, name: str) -> Changes:
     own = state.own_entries
     devices = [word for word in capabilities_in(own) if not word.startswith("can:")]
@@ -260,6 +271,7 @@ def _current_facts(state: SharedState, facts: Facts) -> Changes:
         for metric, value in (("accuracy", facts.accuracy), ("loss", facts.loss)):
             if value is not None and math.isfinite(value):
                 changes["bench", metric] = as_text(Figure(facts.round, float(f"{value:.4g}")))
+        changes[APART] = as_text(Figure(0, 1.0)) if facts.is_apart else None
         alone = _alone_figures(facts)
         changes.update(
             dict.fromkeys(

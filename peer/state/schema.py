@@ -6,6 +6,8 @@ A document has these maps. Each value is a JSON text.
     member     joined (at), name, capabilities, active_round (written rarely), classes (for the sampler `affinity`)
     snapshots  CID of one of the author's newest models -> its round and size
     bench      metric -> newest value and its round
+               "samples" -> the size of the author's training set
+               "apart" -> 1, while the author's model gets too little of the others' models
                "contribution/peer id" -> the author's score for that peer's models, 0..1
                "held-out/kind/place" -> a sum over rows that the author never trains on
                "alone/CID" -> the rounds that the author trained this model before it first mixed

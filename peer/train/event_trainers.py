@@ -27,6 +27,7 @@ from aggregation.algorithms.push_sum import PushSum
 from aggregation.errors import PacketError
 from aggregation.method import ChannelCodec
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, Rows
+from aggregation.sites import Weighting
 from aggregation.store import Delivery, Store
 from peer.core.messages import Digest
 from peer.errors import StoreError, TrainerError
@@ -233,8 +234,9 @@ class EventTrainer(SlicedTrainer):
         packet = map_packet(path, self._channels.fields, self._space.width, self._layout)
         return {channel: vector.to(self._home) for channel, vector in self._channels.decode(packet.fields).items()}
 
-    def _begin_steps(self, round: int, at: float) -> Standing:
+    def _begin_steps(self, round: int, at: float, site: Weighting) -> Standing:
         self._drop_slices()  # the caller has abandoned any earlier steps
+        self._site = site
         self._state.begin(round)
         self._advance_to(at)
         self._begin_slices(round)

@@ -35,6 +35,7 @@ from aggregation.privacy import NOISE_PER_DISTANCE, Noise
 from aggregation.seeding import Rng, derived_seed, rows_rng, torch_seeded
 from aggregation.selectors import frozen_layers
 from aggregation.selectors import registry as selectors
+from aggregation.sites import Weighting
 from aggregation.store import MessageForm, Store, fits_one_row
 from peer.config.components import COUNT_FILE
 from peer.config.peer_file import AttackerSettings
@@ -308,6 +309,7 @@ class Learner:
         self.is_hurried: Callable[[], bool] = lambda: False  # whether sliced local steps should pause now
         self.clock: Callable[[], float] = time.monotonic  # times the local steps
         self._config = config
+        self._site = Weighting()  # from the newest request that has local steps or a mix
         self._heartbeat = on_progress  # for work other than local steps, which `Pace` must not slow down
         self._on_progress = Pace(config.train.step_s, on_progress) if config.train.step_s else on_progress
         self._on_notice = on_notice
@@ -528,6 +530,7 @@ class Learner:
             public=self._public,
             embedded=self._embedded,
             node=config.node,
+            site=self._site,
             frac=min(1.0, round / config.total_rounds) if config.total_rounds else None,
         )
 

@@ -153,6 +153,7 @@ class GradientOracle(ABC):
     """`aggregation.steps.Oracle` for one node, and the trainer's other access to the device's data."""
 
     num_samples: int
+    batch_size: int
 
     @property
     def has_own_statistics(self) -> bool:
@@ -235,6 +236,7 @@ class ModelOracle(GradientOracle):
         super().__init__(model, space, on_progress)
         let_single_samples_pass(model)
         self.num_samples = len(data.targets)
+        self.batch_size = 1 if config is None else config.batch_size
         self._task, self._data, self._test, self._config = task, data, test, config
         self._batches: Batches | None = None
 

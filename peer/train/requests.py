@@ -13,6 +13,8 @@ To add a request, define a struct here and add a handler to `Trainer.handlers`. 
 arguments. Models are passed as files, never as bytes. Any request may raise `peer.errors.StoreError` if a write fails,
 and the trainer remains usable after that. The daemon imports this module, so it must not import torch.
 
+`site` is how this site counts beside the others (`aggregation.sites`).
+
 `at` is the time of continuous-time algorithms, in units of one round of local steps. It never decreases while a trainer
 runs. A `Name` identifies an exchange.
 
@@ -29,7 +31,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, TypeVar, Un
 
 import msgspec
 
+from aggregation.sites import Weighting
 from peer.control.status import DataStatus, PrivacyStatus
+from peer.core.influence import Weighed
 from peer.core.messages import Digest, Manifest, PeerId
 from peer.core.secret_merge_member import Masks
 from peer.train.results import Measured, Sums
@@ -125,12 +129,14 @@ class Mixed(msgspec.Struct, frozen=True):
     own_accuracy: Measured | None = None
     standings: dict[PeerId, float] = {}  # scores of the mixed neighbours, 0..1 (`contribution.ledger`)
     label_doubts: LabelDoubts = LabelDoubts()
+    weights: dict[PeerId, Weighed] = {}  # of the models that the mixing rule has seen
 
 
 class Train(Request[Trained], frozen=True, tag=True):
     """Run the local steps of `round` and write a snapshot. If the write fails, the model keeps the steps."""
 
     round: int
+    site: Weighting = Weighting()
 
 
 class Admit(Request[Verdict], frozen=True, tag=True):
@@ -147,6 +153,7 @@ class Mix(Request[Mixed], frozen=True, tag=True):
     next_round: int
     degree: int
     slots: tuple[Slot, ...] = ()
+    site: Weighting = Weighting()
 
 
 class Adopt(Request[Mixed], frozen=True, tag=True):
@@ -167,12 +174,14 @@ class TrainFrom(Request[Trained], frozen=True, tag=True):
 
     path: Path
     round: int
+    site: Weighting = Weighting()
 
 
 class Average(Request[Trained], frozen=True, tag=True):
-    """Write the uniform mean of admitted snapshots. The local model is unchanged, and `loss` has no meaning."""
+    """Write the mean of admitted snapshots. The local model is unchanged, and `loss` has no meaning."""
 
     paths: tuple[Path, ...]
+    weights: tuple[float, ...] = ()  # with sum 1; empty: the same for all
 
 
 class Snapshot(Request[Trained], frozen=True, tag=True):
@@ -296,6 +305,7 @@ class Begin(Request[Standing], frozen=True, tag=True):
 
     round: int
     at: float
+    site: Weighting = Weighting()
 
 
 class GoOn(Request[Standing], frozen=True, tag=True):

@@ -30,6 +30,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
+from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
 from peer.errors import TrainerError
@@ -166,9 +167,9 @@ class Script(NamedTuple):
 class ScriptLoop(GradientOracle):
     """Presents a script's loop to the trainer as both the oracle and the local step (`aggregation.steps`)."""
 
-    def __init__(self, script: Script, space: ParamSpace, on_progress: ProgressHook) -> None:
+    def __init__(self, script: Script, space: ParamSpace, batch_size: int, on_progress: ProgressHook) -> None:
         super().__init__(script.model, space, on_progress)
-        self.num_samples = script.samples
+        self.num_samples, self.batch_size = script.samples, batch_size
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
         self._evaluate, self._metric = script.evaluate, script.metric
         self.has_exited = False  # the script's last lines may have changed its model and released its data
@@ -250,19 +251,25 @@ class Scripted(Trainer):
         super().__init__(config, on_progress=on_progress, on_notice=on_notice)
         self._script = script
         self.on_checkpoint: Callable[[], None] = lambda: None
-        per_epoch = -(-script.samples // config.batch_size)
-        self._steps_per_round = config.local_steps or config.local_epochs * per_epoch
+
+    @property
+    def _steps_per_round(self) -> int:
+        config, rule = self._config, self._method.step_count
+        own = config.local_epochs * -(-self._script.samples // config.batch_size)
+        usual = config.local_steps or self._site.common_steps(own, config.local_epochs, config.batch_size)
+        return usual if rule is None else rule.steps(usual, 1.0, 0.0)
 
     def begin(self, request: AnyRequest) -> bool:
         """Load the model that the local steps of `request` start from. Return False if it needs no steps."""
         match request:
-            case TrainFrom(path=path, round=round):
-                self._copy = None
+            case TrainFrom(path=path, round=round, site=site):
+                self._copy, self._site = None, site
                 self._x.copy_(self._mean([path]))
                 self._state.begin(round)
             case Mix(next_round=next_round) if next_round == self._state.round:
                 return False  # already mixed, see `Trainer.mix`
-            case Train(round=round) | Mix(round=round):
+            case Train(round=round, site=site) | Mix(round=round, site=site):
+                self._site = site
                 self._go_to(round)
             case _:
                 return False
@@ -342,9 +349,11 @@ class Scripted(Trainer):
         """Load the trainer's current model into the script's model."""
         self._space.unflatten_(self._model, self._x)
 
-    def mix(self, round: int, next_round: int, degree: int, slots: Sequence[Slot]) -> Mixed:
+    def mix(
+        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+    ) -> Mixed:
         """Mix, and warn if the devices seem to have started from different weights, because their mean is useless."""
-        mixed = super().mix(round, next_round, degree, slots)
+        mixed = super().mix(round, next_round, degree, slots, site)
         if round == 0 and mixed.disagreement > APART and all(slot.manifest.round == 0 for slot in slots):
             self._on_notice(
                 "models_far_apart",
@@ -353,8 +362,8 @@ class Scripted(Trainer):
             )
         return mixed
 
-    def train_from(self, path: Path, round: int) -> Trained:  # noqa: ARG002  `begin` has read it
-        return self.train(round)
+    def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> Trained:  # noqa: ARG002  see `begin`
+        return self.train(round, site)
 
     def _prepare(self) -> None:
         run_plugins(self._config.plugins)
@@ -365,7 +374,7 @@ class Scripted(Trainer):
         return self._script.model
 
     def _make_oracle(self) -> GradientOracle:
-        self._loop = ScriptLoop(self._script, self._space, self._on_progress)
+        self._loop = ScriptLoop(self._script, self._space, self._config.batch_size, self._on_progress)
         self._method = replace(self._method, step=self._loop)
         return self._loop
 

@@ -231,6 +231,17 @@ def _packet_in(whole: Tensor, fields: Sequence[Field], width: int, layout: Layou
     return Packet(width, tensors)
 
 
+def mean_of(models_KC: Tensor, weights: Sequence[float] = ()) -> Tensor:
+    """Return the mean [C] of K models in float64. Without `weights`, whose sum is 1, it is uniform."""
+    wide_KC = models_KC.double()
+    if not weights:
+        return wide_KC.mean(dim=0)
+    total_C = torch.zeros_like(wide_KC[0])
+    for weight, model_C in zip(weights, wide_KC, strict=True):  # one by one, so that every processor gets the same bits
+        total_C += weight * model_C
+    return total_C
+
+
 def norm(x: Tensor, spans: Sequence[slice] | None = None) -> float:
     """Return the Euclidean norm of `x` [D], or of its `spans`. It is not finite if any entry is not."""
     return _norm_of(Rows([x], len(x)), (slice(0, len(x)),) if spans is None else spans, x.device)

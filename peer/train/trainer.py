@@ -35,8 +35,10 @@ from aggregation.algorithms import Algorithm
 from aggregation.contribution import standings
 from aggregation.neighbourhood import Ctx, Inbox, Meta, block
 from aggregation.seeding import derived_seed, peer_number, rows_rng
+from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.store import Store
 from aggregation.vector_pool import empty_like
+from peer.core.influence import Weighed
 from peer.core.messages import Manifest, PeerId
 from peer.core.secret_merge_member import Masks
 from peer.errors import StoreError, TrainerError
@@ -51,7 +53,7 @@ from peer.train.requests import A, Frozen, Handlers, Masked, Mixed, Opened, Save
 from peer.train.results import ACCURACY
 from peer.train.settings import TrainConfig
 from peer.train.snapshot_form import PublicCopy, Received
-from peer.train.tensors import PIECE_ENTRIES, distances, norm, trim_heap
+from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
 
 VIEW = "trainer.view"  # store key: a hash of the neighbours in the previous exchange, int64 [1]
 STEP_S = "trainer.step_s"
@@ -79,6 +81,7 @@ class Trainer(Learner):
     _copy: State | None = None  # a copy of the current state, if one was made for a checkpoint
     _spare: State | None = None  # an outdated copy whose memory can be reused
     _rate: float | None = None  # the learning rate of the last local steps
+    _unmixed: tuple[int, float] | None = None  # the round and the accuracy of the last evaluation before mixing
     _is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
 
     def open(self) -> Opened:
@@ -137,24 +140,33 @@ class Trainer(Learner):
             data=self._data,
         )
 
-    def train(self, round: int) -> Trained:
+    def train(self, round: int, site: Weighting = UNWEIGHTED) -> Trained:
         """Run the local steps of `round`, unless they are done, and write a snapshot.
 
         A due checkpoint of the round's start is on disk when this returns, so the snapshot can be reproduced.
         """
+        self._site = site
         self._train_once(round)
-        return msgspec.structs.replace(self.snapshot(), saved=self._saving.settled())
+        trained = self._written(*self._outgoing(), self._unmixed_accuracy(round // self._config.gossip_steps))
+        return msgspec.structs.replace(trained, saved=self._saving.settled())
 
-    def train_from(self, path: Path, round: int) -> Trained:
+    def _unmixed_accuracy(self, round: int) -> float:
+        """Evaluate the model after its local steps if that is due, or else return the last such result."""
+        every = self._config.evaluate_local_every
+        if every == 1 or self._state.is_alone or self._unmixed is None or not 0 <= round - self._unmixed[0] < every:
+            self._unmixed = round, self._accuracy()
+        return self._unmixed[1]
+
+    def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> Trained:
         """Load the model in `path`, then do the same as `train`."""
         self._copy = None
         self._x.copy_(self._mean([path]))
         self._state.begin(round)
-        return self.train(round)
+        return self.train(round, site)
 
-    def average(self, paths: Sequence[Path]) -> Trained:
-        """Write the uniform mean of the models in `paths` as a snapshot."""
-        mean = self._mean(paths)
+    def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> Trained:
+        """Write the mean of the models in `paths` as a snapshot. Without `weights` it is uniform."""
+        mean = self._mean(paths, weights)
         return self._written(mean.unsqueeze(0), self._ctx(self._state.round, 0), self._accuracy(mean))
 
     def snapshot(self) -> Trained:
@@ -241,7 +253,9 @@ class Trainer(Learner):
             self._normed = _Norm(weakref.ref(x), x._version, norm(self._x, self._space.parameters))
         return self._normed.value
 
-    def mix(self, round: int, next_round: int, degree: int, slots: Sequence[Slot]) -> Mixed:
+    def mix(
+        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+    ) -> Mixed:
         """Mix `slots` into the model and start `next_round`. A due checkpoint is written in the background.
 
         If this device skipped rounds or lost them in a crash, the neighbours' models replace the local one. If the
@@ -249,6 +263,7 @@ class Trainer(Learner):
         """
         if self._state.round == next_round:
             return self._mixed(slots)
+        self._site = site
         self._train_once(round)  # does nothing, unless the trainer has crashed since `train`
         slots = sorted(slots, key=lambda slot: slot.manifest.author)  # the sum must not depend on the order of arrival
         own = self._x
@@ -262,11 +277,12 @@ class Trainer(Learner):
         disagreement = apart / max(self._own_norm, torch.finfo(own.dtype).tiny)
         self._form.note_sent(self._state.store, *self._outgoing())
         catching_up = self._is_behind or next_round > round + 1
-        heard_enough = self._mix(round, degree, slots, received, catching_up=catching_up)
+        weights = self._mix(round, degree, slots, received, catching_up=catching_up)
+        heard_enough = len(weights) == len(slots)
         self._is_behind = self._is_behind and not (slots and heard_enough)
         self._state.is_alone &= not (slots and heard_enough)
         self._begin(next_round)
-        return self._mixed(slots, disagreement, heard_enough=heard_enough)
+        return msgspec.structs.replace(self._mixed(slots, disagreement, heard_enough=heard_enough), weights=weights)
 
     def _mixed(self, slots: Sequence[Slot], disagreement: float = 0.0, *, heard_enough: bool = True) -> Mixed:
         """Evaluate the mixed model, start a due checkpoint, and return the answer to `Mix`."""
@@ -342,8 +358,8 @@ class Trainer(Learner):
         if self._saving.saved[:2] != (self._state.round, self._state.trained):
             self._save()
 
-    def _mean(self, paths: Sequence[Path]) -> Tensor:
-        """Return the uniform mean [D] of the models in `paths`, summed in float64."""
+    def _mean(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> Tensor:
+        """Return the mean [D] of the models in `paths`, as `mean_of` computes it."""
         if not self._form.is_whole:
             raise TrainerError("this swarm sends only parts of models, so a device cannot begin with one")
         mean = empty_like(self._x)
@@ -352,7 +368,7 @@ class Trainer(Learner):
             self._attacker.observe("x", models)
         for start in range(0, len(mean), PIECE_ENTRIES):
             piece = slice(start, min(start + PIECE_ENTRIES, len(mean)))
-            mean[piece] = block(models, piece, mean.device)[0].double().mean(dim=0)
+            mean[piece] = mean_of(block(models, piece, mean.device)[0], weights)
         return mean
 
     def _resume(self) -> bool:
@@ -472,15 +488,22 @@ class Trainer(Learner):
         ctx = self._ctx(round, degree=0)
         rule = self._method.step_count
         self._rate = float(ctx.lr[0]) if self._has_own_model else None
+        stretch = 1.0
 
         def count(usual: int) -> int:
+            nonlocal stretch
+            if not config.local_steps:
+                usual = self._site.common_steps(usual, config.local_epochs, self._oracle.batch_size)
             usual = self._method.algorithm.local_steps(store, int(ctx.t[0]), usual, self._space)
-            return usual if rule is None else rule.steps(usual, float(ctx.lr[0]), float(store.get(STEP_S, [0.0])[0]))
+            if rule is not None:
+                usual = rule.steps(usual, float(ctx.lr[0]), float(store.get(STEP_S, [0.0])[0]))
+            fewer, stretch = self._site.shortened(usual)
+            return fewer
 
         num_steps = self._oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
         began = self._worked_s()
         with self._seeded("training", round=round // config.gossip_steps):  # for dropout and similar layers
-            loss = self._method.train(store, self._oracle, torch.tensor([num_steps]), ctx)
+            loss = self._method.train(store, self._oracle, torch.tensor([num_steps]), replace(ctx, lr=stretch * ctx.lr))
         is_timed = rule is not None and getattr(rule, "is_timed", True)
         if is_timed and num_steps:  # saved in the checkpoint, so that a repeated round has the same number of steps
             store[STEP_S] = torch.tensor([(self._worked_s() - began) / num_steps], dtype=torch.float64)
@@ -509,12 +532,15 @@ class Trainer(Learner):
         self._message.shorten(sent, torch.tensor([level]))
         return sent
 
-    def _mix(self, round: int, degree: int, slots: Sequence[Slot], received: Received, *, catching_up: bool) -> bool:
-        """Apply the mixing rule. Return False, and keep the model, if there are too few models for its guarantee."""
+    def _mix(
+        self, round: int, degree: int, slots: Sequence[Slot], received: Received, *, catching_up: bool
+    ) -> dict[PeerId, Weighed]:
+        """Apply the mixing rule, and return the weights. With too few models for its guarantee, there are none."""
         ctx = self._ctx(round, degree)
         manifests = [slot.manifest for slot in slots]
+        authors = [peer_id_of(manifest.author) for manifest in manifests]
         meta = Meta.single(
-            [peer_number(peer_id_of(m.author)) for m in manifests],
+            [peer_number(author) for author in authors],
             degree=[m.degree for m in manifests],
             age=[slot.age_rounds for slot in slots],
             steps=[m.steps for m in manifests],
@@ -532,8 +558,10 @@ class Trainer(Learner):
             if self._device.type == "cpu":  # the module has borrowed a neighbour's model, and mixing needs that memory
                 self._space.unflatten_(self._model, self._x)
         last = (round + 1) % self._config.gossip_steps == 0 and not self._is_merging(round)
-        self._method.mix(self._state.store, inbox, replace(ctx, eval=judge), last=last, catching_up=catching_up)
-        return bool(self._method.has_enough_models(meta).all())
+        given = self._method.mix(self._state.store, inbox, replace(ctx, eval=judge), last=last, catching_up=catching_up)
+        if not self._method.has_enough_models(meta).all():
+            return {}
+        return dict(zip(authors, map(Weighed, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
 
     def _label_check(self) -> LabelCheck | None:
         """Return the check for wrong labels. It needs local data, models in the messages, and no privacy noise."""

@@ -18,6 +18,7 @@ from torch import Tensor
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import PublicCopies
 from aggregation.neighbourhood import Ctx
+from aggregation.sites import Weighting
 from aggregation.store import Store, public_copy_alone
 from aggregation.wrappers import contraction_of
 from peer.errors import ConfigError, MurmurationError, StoreError, TrainerError, UnfitDataError
@@ -56,10 +57,10 @@ class OverlapTrainer(SlicedTrainer):
         self._drop_slices()
         super().close()
 
-    def _begin_steps(self, round: int, at: float) -> Standing:  # noqa: ARG002  rounds do not use `at`
+    def _begin_steps(self, round: int, at: float, site: Weighting) -> Standing:  # noqa: ARG002  rounds have no `at`
         """Begin the local steps of `round` before the previous round is mixed."""
         self._drop_slices()
-        self._round = round
+        self._round, self._site = round, site
         self._begin_slices(round)
         return Standing(is_done=False)
 

@@ -96,7 +96,7 @@ def test_nobody_can_make_a_member_say_what_does_not_fit_the_wire() -> None:
     """Neither by the highest ballot that there is, nor by names that fill a frame."""
     names = ("a", "b", "c")
     group = group_of(0, names)
-    long = tuple(Part(PeerId(chr(0x10000 + n) * (64 if n else 45)), b"v" * 32) for n in range(223))
+    long = tuple(Part(PeerId(chr(0x10000 + n) * (64 if n else 61)), b"v" * 32) for n in range(222))
     assert 0 <= MAX_FRAME_BYTES + LENGTH_BYTES - len(encode_frame(Together(group, 4, long))) < 40
     hostile = (
         Gather(group, 2**40, 0, names),

@@ -80,7 +80,11 @@ class Ledger:
             return
         self._newest[peer] = self._union([self._newest[peer], *(self._published[slot.version] for slot in heard)])
 
-    def average(self, author: int, versions: Sequence[Version]) -> Version:
+    def rows_in_mean(self, peer: int) -> int:
+        """Give all models the same weight."""
+        return 0
+
+    def average(self, author: int, versions: Sequence[Version], rows: Sequence[int] = ()) -> Version:
         """Return a snapshot that has heard of what any of these has."""
         if self._newest is not None:
             self._newest[author] = self._union([self._published[version] for version in versions])

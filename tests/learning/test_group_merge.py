@@ -135,7 +135,7 @@ async def test_nothing_is_said_before_it_is_on_the_disk(tmp_path: Path, autojump
 async def test_what_is_settled_is_fetched_and_known_to_the_next_life(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with stage(tmp_path) as made:
         made.hear(Settled(GROUP, parts("x")))
-        assert await made.merge.parts() == [Path(part.vectors.decode()) for part in parts("x")]
+        assert list((await made.merge.parts()).paths) == [Path(part.vectors.decode()) for part in parts("x")]
         assert {part.vectors for part in parts("x")} <= made.held
         made.hear(Gather(GROUP, 20, 0, MEMBERS))
         await trio.sleep(1.0)
@@ -158,19 +158,19 @@ async def test_another_exchange_follows_when_rounds_were_added(tmp_path: Path, a
 
 async def test_too_many_keep_their_own_models(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with stage(tmp_path, [PeerId(str(number)) for number in range(MAX_GROUP)]) as made:
-        assert await made.merge.parts() == []
+        assert list((await made.merge.parts()).paths) == []
 
 
 async def test_who_merged_alone_gets_the_result_of_the_others_when_they_are_there(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     async with stage(tmp_path, [OWN]) as made:
-        assert await made.merge.parts() == [Path("own")]
+        assert list((await made.merge.parts()).paths) == [Path("own")]
         made.see(MEMBERS)
         await trio.sleep(1.0)
         assert made.said == [Gather(GROUP, 0, 0, MEMBERS)] * 3
         made.hear(Settled(GROUP, parts("x")))
-        assert await made.merge.parts() == [Path(part.vectors.decode()) for part in parts("x")]
+        assert list((await made.merge.parts()).paths) == [Path(part.vectors.decode()) for part in parts("x")]
 
 
 async def test_a_result_of_few_is_not_final_if_more_members_are_already_known(tmp_path, autojump_clock):

@@ -25,14 +25,14 @@ class FiniteScript(ScriptedExecutor):
     num_skipped: int = 0  # rounds that it has lost by catching up
     has_personal_model: bool = False
 
-    async def train(self, round: int) -> Trained:
+    async def train(self, round: int, site=None) -> Trained:
         if not self.has_loop_ended:
             await super().train(round)
             self.steps += 1
             self.has_loop_ended = self.steps == self.length
         return msgspec.structs.replace(self._written(), steps=self.steps)
 
-    async def mix(self, round: int, next_round: int, degree: int, slots: Sequence[Slot]) -> Mixed:
+    async def mix(self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site=None) -> Mixed:
         before = self.value
         self.num_skipped += next_round - round - 1
         mixed = await super().mix(round, next_round, degree, slots)

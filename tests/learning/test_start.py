@@ -9,6 +9,7 @@ from trio.testing import MockClock
 
 from peer.identity import Identity
 from peer.learning.shell import MEETING_S, enough_learners, others_met
+from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import Progress
 
 OWN, OTHER = (Identity(bytes([number]) * 32) for number in (1, 2))
@@ -23,6 +24,8 @@ class WorldAccess:
         self.members = [member.peer_id for member in members]
         self.view_changed = trio.Event()
         self.round = ""
+        self.own_entries: dict[tuple[str, str], str] = {}
+        self.put = self.own_entries.update
 
     def learners(self) -> list[str]:
         return self.members
@@ -34,7 +37,7 @@ class WorldAccess:
 
 async def until_it_begins(node: Any, progress: Progress) -> float:
     with trio.move_on_after(100.0):
-        await enough_learners(node, 2, progress)
+        await enough_learners(node, Sites(node), 2, progress)
     return trio.current_time()
 
 
@@ -64,7 +67,7 @@ async def test_or_when_somebody_else_has_begun(autojump_clock: MockClock) -> Non
             node.round = "1"
 
         with trio.move_on_after(100.0):
-            await enough_learners(node, 3, progress)  # type: ignore[arg-type]  # all that it is asked for
+            await enough_learners(node, Sites(node), 3, progress)  # type: ignore[arg-type]  # all that it is asked for
         assert 30.0 <= trio.current_time() <= 32.0
 
 

@@ -10,6 +10,7 @@ import hashlib
 import math
 import random
 import re
+import statistics
 import struct
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -20,7 +21,9 @@ from typing import Any
 import msgspec
 import trio
 
+from aggregation.sites import UNWEIGHTED, Weighting
 from peer.core.exchange import ExchangeCore
+from peer.core.influence import Weighed
 from peer.core.membership import MembershipConfig
 from peer.core.messages import Hello, Manifest
 from peer.core.snapshots import ExchangeConfig
@@ -68,7 +71,7 @@ class ScriptedExecutor:
         answer: A = await getattr(self, method)(*msgspec.structs.astuple(request))
         return answer
 
-    async def train(self, round: int) -> Trained:
+    async def train(self, round: int, site: Weighting = UNWEIGHTED) -> Trained:
         self._enter("train")
         self.is_busy = True
         try:
@@ -96,26 +99,29 @@ class ScriptedExecutor:
         assert path.stat().st_size == manifest.size_bytes
         return Verdict(self.refuse.get(manifest.author, ""))
 
-    async def mix(self, round: int, next_round: int, degree: int, slots: Sequence[Slot]) -> Mixed:
+    async def mix(
+        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+    ) -> Mixed:
         self._enter("mix")
         values = [struct.unpack("<f", slot.path.read_bytes())[0] for slot in slots]
         self.value = (self.value + sum(values)) / (1 + len(values))
         self.mixed_values.append(self.value)
-        return Mixed(next_round, len(slots), self.accuracy_at(round), 0.0, saved=Saved(next_round))
+        weights = {peer_id_of(slot.manifest.author): Weighed(*[1 / (1 + len(slots))] * 2) for slot in slots}
+        return Mixed(next_round, len(slots), self.accuracy_at(round), 0.0, saved=Saved(next_round), weights=weights)
 
     async def adopt(self, path: Path, round: int) -> Mixed:
         self._enter("adopt")
         self.value = struct.unpack("<f", path.read_bytes())[0]
         return Mixed(round, 1, 0.5, 0.0, saved=Saved(round))
 
-    async def train_from(self, path: Path, round: int) -> Trained:
+    async def train_from(self, path: Path, round: int, site: Weighting) -> Trained:
         self.value = struct.unpack("<f", path.read_bytes())[0]
         return await self.train(round)
 
-    async def average(self, paths: Sequence[Path]) -> Trained:
+    async def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> Trained:
         self._enter("average")
         values = [struct.unpack("<f", path.read_bytes())[0] for path in paths]
-        return self._written(sum(values) / len(values))
+        return self._written(statistics.fmean(values, weights or None))
 
     def hurry(self) -> None:
         """Nothing here makes way."""

@@ -29,7 +29,7 @@ class TheirOwnSteps:
     def num_samples(self, peer: int) -> int:
         return self._trainers[peer]._oracle.num_samples
 
-    def num_steps(self, peer: int) -> int:
+    def num_steps(self, peer: int, site=None) -> int:
         del peer
         return self._num_steps
 

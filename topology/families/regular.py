@@ -258,8 +258,9 @@ class Regular:
 
     The rings keep the graph connected for degree >= 2. Their union is an expander with high probability, so λ stays
     away from 1 as the swarm grows. Degree 1 is a matching, which is not connected.
-    The graph is exactly regular, with three exceptions. n <= degree+1 gives the complete graph. If degree and n are
-    both odd, one member has degree−1. If n < 1.5·degree and degree >= 8, rings may overlap and lower some degrees.
+    The graph is exactly regular, with three exceptions. n <= max(degree+1, complete_up_to) gives the complete graph.
+    If degree and n are both odd, one member has degree−1. If n < 1.5·degree and degree >= 8, rings may overlap and
+    lower some degrees.
     A join or a leave changes a little more than 3·degree/2 edges on average, for any n.
     Cost O(degree·n log n), 0.2 s for degree 8 and n = 10⁴. With an even degree, the next build repeats only the work
     near the members that have joined or left.
@@ -281,6 +282,15 @@ class Regular:
                 " and mixing cost grow in proportion.",
             ),
         ] = 4
+        complete_up_to: Annotated[
+            int,
+            msgspec.Meta(
+                ge=0,
+                le=FOLLOWED_FROM - 1,
+                description="Up to this many members, all are each other's neighbours. Larger: sites of unequal size"
+                " learn faster together, with more traffic.",
+            ),
+        ] = 0
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -310,7 +320,7 @@ class Regular:
         return self._union.graph if self._union.follow(joined, left) else None
 
     def _built(self, nodes: list[Node], seed: int) -> Graph[Node]:
-        if len(nodes) <= self.config.degree + 1:
+        if len(nodes) <= max(self.config.degree + 1, self.config.complete_up_to):
             return Graph.from_edges(nodes, combinations(nodes, 2))
         taken: Edges[Node] = Edges()
         edges: list[tuple[Node, Node]] = []

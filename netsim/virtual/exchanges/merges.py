@@ -93,9 +93,9 @@ class AgreedMerge(Shell[C], Generic[C, Config]):
         self._held.add(version)
         return name_of(version)
 
-    def _adopt_mean(self, names: Sequence[bytes]) -> None:
+    def _adopt_mean(self, names: Sequence[bytes], rows: Sequence[int] = ()) -> None:
         learning = self.world.learning
-        mean = learning.average(self.index, [version_of(name) for name in names])
+        mean = learning.average(self.index, [version_of(name) for name in names], rows)
         learning.adopt(self.index, mean)
         learning.release(mean)
         self.is_done = True
@@ -108,7 +108,8 @@ class GroupMerge(AgreedMerge[GroupCore, GroupConfig]):
     def begin(self, members: Sequence[PeerId], round: int, now: float) -> None:
         """Join after `round` rounds, or resume after a crash."""
         self._round, journal = round, self._journal or GroupJournal()
-        core = self.core = GroupCore(self._config, self.name, rng=self._rng, now=now, journal=journal)
+        rows = self.world.learning.rows_in_mean(self.index)
+        core = self.core = GroupCore(self._config, self.name, rng=self._rng, now=now, journal=journal, rows=rows)
         if journal.epoch < EPOCH:
             core.begin(EPOCH, members, now)
         elif journal.is_settled and not self.is_done:
@@ -144,7 +145,7 @@ class GroupMerge(AgreedMerge[GroupCore, GroupConfig]):
             if lacking:
                 self._settle(core, parts)
             else:
-                self._adopt_mean([part.vectors for part in parts])
+                self._adopt_mean([part.vectors for part in parts], [part.rows for part in parts])
 
         self._fetch(parts, fetched)
 

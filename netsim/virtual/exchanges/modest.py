@@ -144,13 +144,17 @@ class ModestPeer(Peer[ModestCore]):
         match event:
             case TrainModel(round=round, start_from=ref):
                 self._training = round
+                world.tally.due[self.index] += 1
                 learning.adopt(self.index, version_of(ref.digest))
                 duration_s = world.training_time(self.index, round)
                 self.later(now + duration_s, partial(self._trained, round, duration_s))
             case CancelTraining():
                 self._training = None
             case AggregateModels(round=round, refs=refs):
-                version = learning.average(self.index, [version_of(ref.digest) for ref in refs])
+                version = learning.average(
+                    self.index, [version_of(ref.digest) for ref in refs], [ref.rows for ref in refs]
+                )
+                world.tally.arrived[[world.index_of[ref.author] for ref in refs]] += 1
                 self._held.add(version)
                 core.aggregated(round, ModelRef(round, "aggregated", self.name, name_of(version)), now)
             case SendModel(to=to):
@@ -174,7 +178,8 @@ class ModestPeer(Peer[ModestCore]):
         self.world.counters["node_rounds"] += 1
         version = self.world.learning.publish(self.index, round)
         self._held.add(version)
-        model = ModelRef(round, "trained", self.name, name_of(version), trained_s=int(duration_s + 0.5))
+        rows = self.world.learning.rows_in_mean(self.index)
+        model = ModelRef(round, "trained", self.name, name_of(version), trained_s=int(duration_s + 0.5), rows=rows)
         core.trained(round, model, now)
         self.act(now)
 

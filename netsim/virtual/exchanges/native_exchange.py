@@ -40,6 +40,8 @@ def needs_cores(world: WorldAccess) -> str:
             one.event.name == "freeze" or not happenings.is_builtin(one.event.name) for one in scenario.timeline
         ),
         "the number of local steps changes": scenario.method.step_count is not None,
+        "sites count by their sizes": scenario.method.site_weights != "off",
+        "rounds wait for slow peers": scenario.rounds.max_wait_s > 0,
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 

@@ -79,6 +79,7 @@ class _World(ctypes.Structure):
         *((name, _long) for name in ("planned", "until_planned", "num_played", "num_messages", "num_lost")),
         *((name, _long) for name in ("num_broken", "node_rounds")),
         *((name, _pointer) for name in ("bytes_in", "bytes_out", "exchanges", "rounds", "rows", "is_done", "plan")),
+        *((name, _pointer) for name in ("due", "arrived", "unmixed")),
         ("plan_size", _long),
         ("plan_room", _long),
         ("counts", _long * len(ExchangeCounts.__slots__)),
@@ -163,6 +164,7 @@ class NativeRounds(NativeExchange):
             "plan": np.zeros(LONG, np.int32),
         }
         arrays |= {name: np.zeros(n, np.int32) for name in ("exchanges", "rows")}
+        arrays |= {"due": world.tally.due, "arrived": world.tally.arrived, "unmixed": world.tally.unmixed}
         if not all(schedule):
             arrays["is_exchange"] = np.array(schedule, np.uint8)
         return arrays

@@ -19,6 +19,7 @@ from netsim.virtual.world_access import WorldAccess
 from peer.config.components import codec_word
 from peer.config.net_settings import PROFILES, ProfileName
 from peer.config.protocols import Rounds, mixes_in_step
+from peer.config.sites import counts_rows, site_rule
 from peer.core.exchange import ExchangeCore, Phase
 from peer.core.merge import GroupConfig, GroupMessage
 from peer.core.messages import Manifest, Message, Model, Offer, PeerId, Refuse, Want
@@ -193,6 +194,18 @@ class RoundPeer(Peer[ExchangeCore]):
     def begin(self) -> None:
         self._begin_round()
         self._join_merge()
+        if self._config.max_wait_s:
+            self.later(self.world.queue.now + self._config.report_every_s, self._keep_reporting)
+
+    def _keep_reporting(self) -> None:
+        """Keep the neighbours waiting during local steps, and while this peer waits for others."""
+        core, now = self.core, self.world.queue.now
+        if core is None or core.phase is Phase.DONE:
+            return
+        if self._is_training or core.phase is Phase.GATHERING:
+            core.report_work()
+            self.act(now)
+        self.later(now + self._config.report_every_s, self._keep_reporting)
 
     def _begin_round(self) -> None:
         core, now = self.core, self.world.queue.now
@@ -201,6 +214,9 @@ class RoundPeer(Peer[ExchangeCore]):
         self._is_training = True
         if not core.is_resting:
             self._draw_neighbours(core)
+        if self._config.max_wait_s:
+            core.report_work()
+            self.act(now)
         self._trained_at = now
         if not core.has_local_steps:
             self._trained()
@@ -289,6 +305,8 @@ class RoundPeer(Peer[ExchangeCore]):
             for slot in sorted(ready.slots, key=_author)
         ]
         world.watch.mixed(self.index, ready, received)
+        if not core.is_resting:
+            self._count(core, ready)
         is_catching_up = ready.next_round > ready.round + 1
         if is_catching_up:
             self._drop_steps()
@@ -308,6 +326,15 @@ class RoundPeer(Peer[ExchangeCore]):
             if world.directory.changes_by_round:
                 self.take_neighbours()
             self._join_merge()
+
+    def _count(self, core: ExchangeCore, ready: RoundReady) -> None:
+        """Count which models of online neighbours have arrived."""
+        tally, arrived = self.world.tally, {slot.peer for slot in ready.slots}
+        for name in core.neighbours:
+            if self.protocol.peers[other := self.world.index_of[name]].is_there:
+                tally.due[other] += 1
+                tally.arrived[other] += name in arrived
+        tally.unmixed[self.index] = 0 if arrived else tally.unmixed[self.index] + 1
 
     def _join_merge(self) -> None:
         """Join the merge, if there is one and the rounds are over."""
@@ -487,7 +514,9 @@ def config_of(world: WorldAccess, protocol: Rounds) -> ExchangeConfig:
         exchanges=protocol.schedule.exchanges,
         merge_steps=protocol.config.merge,
         quorum=scenario.rounds.quorum,
+        counts_rows=counts_rows(site_rule(scenario, scenario.topology.sampler)),
         deadline_s=scenario.rounds.deadline_s,
+        max_wait_s=scenario.rounds.max_wait_s,
         max_age_rounds=scenario.rounds.max_age_rounds,
         in_step=mixes_in_step(scenario.method.algorithm),
         request_timeout_s=timing.request_timeout_s + timing.stall_s,

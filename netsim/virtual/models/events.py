@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
@@ -21,10 +22,12 @@ from aggregation.codecs import Codec
 from aggregation.method import ChannelCodec, Method, ModelCodec
 from aggregation.mixers.averaging import Linear
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta
+from aggregation.sites import Weighting
 from aggregation.store import Store
 from netsim.virtual.cohort import Cohort
 from netsim.virtual.models.learning import Version
 from netsim.virtual.models.work import ModelRows, Planned, batches
+from netsim.virtual.sites import SiteSizes
 from peer.store.tensor_file import snapshot_size
 from peer.train.tensors import packet_layout
 
@@ -71,6 +74,7 @@ class Work(NamedTuple):
     dt: float
     reads: tuple[int, ...]
     writes: tuple[int, ...]
+    site: Weighting
 
 
 class _Copy(NamedTuple):
@@ -91,9 +95,10 @@ class PlannedEvents(Planned):
         names: Sequence[str],
         total_rounds: int,
         codec: Codec | None = None,
+        sites: SiteSizes | None = None,
     ) -> None:
         n = len(names)
-        super().__init__(cohort, method, swarm=swarm, seed=seed, names=names, total_rounds=total_rounds)
+        super().__init__(cohort, method, swarm=swarm, seed=seed, names=names, total_rounds=total_rounds, sites=sites)
         self._copies = Copies()
         self._of_version: dict[Version, _Copy] = {}
         self._at = [0.0] * n
@@ -137,7 +142,7 @@ class PlannedEvents(Planned):
         for version in written:
             self._of_version[version] = _Copy(self._copies.take(), level)
         into = tuple(self._of_version[version].row for version in written)
-        work = Work(peer, round, at, max(0.0, at - self._at[peer]), tuple(rows), into)
+        work = Work(peer, round, at, max(0.0, at - self._at[peer]), tuple(rows), into, self._site_of(peer))
         self._add_work(level, kind, work)
         self._ready[peer] = level
         self._at[peer] = at
@@ -180,7 +185,9 @@ class PlannedEvents(Planned):
         peers = [one.peer for one in work]
         conserved = self._conserved
         before = torch.zeros(1) if conserved is None else conserved(st).sum(dim=0)
-        self._loss[peers] = self._cohort.train(self._method, st, peers, ctx)
+        steps = [self._cohort.num_steps(one.peer, one.site) for one in work]
+        ctx = replace(ctx, sites=[one.site for one in work])
+        self._loss[peers] = self._cohort.train(self._method, st, peers, ctx, steps)
         if conserved is not None:
             change = conserved(st).sum(dim=0) - before
             self._trained = change if self._trained is None else self._trained + change

@@ -113,8 +113,11 @@ class Learning(Measurable, Protocol):
     ) -> None:
         """Mix snapshots into the peer's model. For `last` and `catching_up`, see `aggregation.method.Method.mix`."""
 
-    def average(self, author: int, versions: Sequence[Version]) -> Version:
-        """Return the uniform mean of snapshots as a snapshot of `author`, held once by the caller."""
+    def rows_in_mean(self, peer: int) -> int:
+        """Return the weight of the peer's model in a mean of all, as `aggregation.sites.Weighting.rows`."""
+
+    def average(self, author: int, versions: Sequence[Version], rows: Sequence[int] = ()) -> Version:
+        """Return the mean of snapshots as a snapshot of `author`, held once by the caller. `rows` weigh them."""
 
     def adopt(self, peer: int, version: Version) -> None:
         """Replace the peer's model with a copy of a snapshot."""

@@ -486,7 +486,10 @@ class NativeModels(Evaluation):
         if len(self._plan) > plan.LONG:
             self.compute()
 
-    def average(self, author: int, versions: Sequence[Version]) -> Version:  # noqa: ARG002  the author does not matter
+    def rows_in_mean(self, peer: int) -> int:  # noqa: ARG002  C code ignores the sizes of sites
+        return 0
+
+    def average(self, author: int, versions: Sequence[Version], rows: Sequence[int] = ()) -> Version:  # noqa: ARG002  ditto
         into = self._take()
         self._mean_into(into, versions)
         return self._snapshot(into)

@@ -21,18 +21,21 @@ from aggregation.algorithms import Algorithm
 from aggregation.algorithms.base import PublicCopies
 from aggregation.attacks import Attack, AttackView
 from aggregation.codecs import Codec
-from aggregation.method import Method, ModelCodec
+from aggregation.method import Method, ModelCodec, SlotWeights
 from aggregation.neighbourhood import Ctx, Gathered, Inbox, Meta
 from aggregation.param_space import ParamSpace
 from aggregation.privacy import Noise
 from aggregation.seeding import derived_seed, peer_number
+from aggregation.sites import Weighting
 from aggregation.step_counts.base import StepCount
 from aggregation.store import MessageForm, Store
 from netsim.virtual.cohort import Cohort
 from netsim.virtual.models.learning import UNCOUNTED, ReceivedSlot, Version
 from netsim.virtual.models.work import MIN_WINDOW, ModelRows, Planned, batches
+from netsim.virtual.sites import SiteSizes
+from netsim.virtual.tally import Tally
 from peer.train.snapshot_form import Several, snapshot_form
-from peer.train.tensors import check_message, norm, packet_layout
+from peer.train.tensors import check_message, mean_of, norm, packet_layout
 from peer.train.trainer import VIEW
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
@@ -101,6 +104,8 @@ class _Training(NamedTuple):
     row: int
     steps: int
     start: int  # row of the starting model if the steps began before mixing, else -1
+    site: Weighting
+    stretch: float  # the factor of the learning rate
 
 
 class _Mixing(NamedTuple):
@@ -113,6 +118,7 @@ class _Mixing(NamedTuple):
     last: bool
     catching_up: bool
     sent: int  # row of the public copy as it was sent; -1: there is none
+    site: Weighting
 
 
 class _Crafting(NamedTuple):
@@ -126,6 +132,7 @@ class _Averaging(NamedTuple):
     rows: tuple[int, ...]
     into: int
     peer: int  # the peer that adopts the mean; -1: none
+    weights: tuple[float, ...]
 
 
 class _Encoding(NamedTuple):
@@ -162,10 +169,15 @@ class PlannedRounds(Planned):
         counters: Counter[str] | None = None,
         step_counts: StepCounts | None = None,
         overlap: float = 0.0,
+        sites: SiteSizes | None = None,
+        tally: Tally | None = None,
     ) -> None:
         n = len(names)
         window = max(1, min(max(MIN_WINDOW, n // 4), MAX_WAITING_BYTES // (4 * cohort.space.width)))
-        super().__init__(cohort, method, swarm=swarm, seed=seed, names=names, total_rounds=total_rounds, window=window)
+        super().__init__(
+            cohort, method, swarm=swarm, seed=seed, names=names, total_rounds=total_rounds, window=window, sites=sites
+        )
+        self._tally = tally or Tally(n)
         self._numbers = [peer_number(name) for name in names]
         self._norm_cap = norm_cap_factor
         self._codec = None if codec is None else ModelCodec(codec, cohort.space)
@@ -226,6 +238,10 @@ class PlannedRounds(Planned):
     # `Learning` -----------------------------------------------------------------------------------------------------
 
     def num_steps(self, peer: int, round: int = 0) -> int:
+        return self._site_of(peer).shortened(self._whole_steps(peer, round))[0]
+
+    def _whole_steps(self, peer: int, round: int) -> int:
+        """Return the local steps of a round before a small site shortens it."""
         usual, algorithm = super().num_steps(peer, round), self._method.algorithm
         if usual and algorithm.adapts:
             usual = algorithm.local_steps(self._mixed_state(peer), round, usual, self._cohort.space)
@@ -237,7 +253,9 @@ class PlannedRounds(Planned):
         self._trained[peer] = round
         level = self._next_level(self._ready[peer])
         start = self._begun.pop(peer, -1)
-        training = _Training(peer, round, self._row_of[peer], self.num_steps(peer, round), start)
+        site = self._site_of(peer)
+        steps, stretch = site.shortened(self._whole_steps(peer, round))
+        training = _Training(peer, round, self._row_of[peer], steps, start, site, stretch)
         self._add_work(level, _Training, training)
         self._ready[peer] = level
 
@@ -343,7 +361,8 @@ class PlannedRounds(Planned):
         into = self._rows.take()
         level = self._next_level(level)
         sent = self._moved.pop(peer, -1)
-        mixing = _Mixing(peer, round, degree, self._row_of[peer], into, tuple(slots), last, catching_up, sent)
+        site = self._site_of(peer)
+        mixing = _Mixing(peer, round, degree, self._row_of[peer], into, tuple(slots), last, catching_up, sent, site)
         self._add_work(level, _Mixing, mixing)
         self._last_mix[peer] = level
         self._ready[peer] = level
@@ -351,8 +370,13 @@ class PlannedRounds(Planned):
         self._trained[peer] = -1
         self._note_outstanding()
 
-    def average(self, author: int, versions: Sequence[Version]) -> Version:
-        row, level = self._averaged(versions)
+    def rows_in_mean(self, peer: int) -> int:
+        return self._site_of(peer).rows
+
+    def average(self, author: int, versions: Sequence[Version], rows: Sequence[int] = ()) -> Version:
+        row, level = self._averaged(
+            versions, weights=() if self._sites is None else self._sites.rule.mean_weights(rows)
+        )
         return self._new_snapshot(author, row, level, self.model_bytes)
 
     def adopt(self, peer: int, version: Version) -> None:
@@ -361,13 +385,15 @@ class PlannedRounds(Planned):
         self._row_of[peer] = row
         self._trained[peer] = -1
 
-    def _averaged(self, versions: Sequence[Version], peer: int = -1) -> tuple[int, int]:
+    def _averaged(
+        self, versions: Sequence[Version], peer: int = -1, weights: tuple[float, ...] = ()
+    ) -> tuple[int, int]:
         found = [self._snapshots[version] for version in versions]
         for snapshot in found:
             self._rows.hold(snapshot.row)
         level = self._next_level(max(snapshot.level for snapshot in found))
         into = self._rows.take()
-        work = _Averaging(tuple(snapshot.row for snapshot in found), into, peer)
+        work = _Averaging(tuple(snapshot.row for snapshot in found), into, peer, weights)
         self._add_work(level, _Averaging, work)
         self._note_outstanding()
         return into, level
@@ -402,7 +428,7 @@ class PlannedRounds(Planned):
         if len(work.rows) == 1:
             matrix[work.into] = matrix[work.rows[0]]
         else:
-            matrix[work.into] = matrix[torch.tensor(work.rows)].double().mean(dim=0).to(matrix.dtype)
+            matrix[work.into] = mean_of(matrix[torch.tensor(work.rows)], work.weights).to(matrix.dtype)
             if self._codec is not None:  # receivers get the encoded mean
                 mean = matrix[work.into][None]
                 packet = self._codec.encode(Store(x=mean), mean, self._round_ctx([0], [0], [0]))
@@ -436,7 +462,9 @@ class PlannedRounds(Planned):
         ahead = [b for b, one in enumerate(work) if one.start >= 0]
         changes = self._take_back(sub["x"], ahead, [work[b].start for b in ahead]) if ahead else None
         before = sub["x"].clone() if self._noise is not None else sub["x"]
-        loss = self._cohort.train(self._method, sub, peers, ctx, [one.steps for one in work])
+        rate_B = ctx.lr * ctx.lr.new_tensor([one.stretch for one in work])
+        weighted = replace(ctx, lr=rate_B, sites=[one.site for one in work])
+        loss = self._cohort.train(self._method, sub, peers, weighted, [one.steps for one in work])
         if self._noise is not None:
             self._noise.hide(before, sub["x"], ctx, [b for b, peer in enumerate(peers) if self._cohort.num_steps(peer)])
         if changes is not None:
@@ -480,23 +508,34 @@ class PlannedRounds(Planned):
         peers, rounds = [one.peer for one in work], [one.round for one in work]
         sub, _ = self._take(peers, [one.row for one in work])
         ctx = self._round_ctx(peers, rounds, [one.degree for one in work])
+        ctx = replace(ctx, sites=[one.site for one in work])
         if self._noise is None:
             ctx = replace(ctx, eval=self._cohort.judge(peers, ctx.rng))
         most = max(len(one.slots) for one in work)
         ids, meta = self._slots(work, most)
         self._notice_view(sub, work, ctx)
-        if num_held_back := int((~self._method.has_enough_models(meta)).sum()):
+        too_few_B = ~self._method.has_enough_models(meta)
+        if num_held_back := int(too_few_B.sum()):
             self._counters["mixings_refused"] += num_held_back
         inbox = Inbox(meta, self._message.unpack(Gathered(self._sent_rows.matrix, ids)), self._arrived(ids))
         if self._codec is not None:
             self._codec.note_sent(sub, sub["x"], ctx)
         if self._public is not None:
             self._move(self._public, sub, torch.tensor([one.sent for one in work]))
-        self._method.mix(sub, inbox, ctx, last=work[0].last, catching_up=work[0].catching_up)
+        weights = self._method.mix(sub, inbox, ctx, last=work[0].last, catching_up=work[0].catching_up)
+        self._count_weights(work, weights, meta.ok, too_few_B)
         self._put(peers, torch.tensor([one.into for one in work]), sub)
         if self.probe is not None:
             ended = [self.probe.round_after(one.round, last=one.last, catching_up=one.catching_up) for one in work]
             self.probe.mixed(peers, ended, sub["x"])
+
+    def _count_weights(self, work: Sequence[_Mixing], weights: SlotWeights, ok_BK: Tensor, too_few_B: Tensor) -> None:
+        """Count which part of its mixing weight the rule has left to each received model."""
+        authors = np.array([header.author for one in work for _, header in one.slots], dtype=np.int64)
+        is_slot_BK = torch.arange(ok_BK.shape[1]) < torch.tensor([[len(one.slots)] for one in work])
+        too_few_BK = too_few_B[:, None].expand_as(ok_BK)
+        kept_BK = (weights.got / weights.planned).where(weights.planned > 0, 1.0).masked_fill(~ok_BK | too_few_BK, 0.0)
+        self._tally.note_weights(authors, kept_BK[is_slot_BK].numpy(), too_few_BK[is_slot_BK].numpy())
 
     def _move(self, public: PublicCopies, sub: Store, sent: Tensor) -> None:
         """Update the public copies in `sub` to the rows `sent` [B]; -1 means that nothing was sent."""

@@ -25,9 +25,11 @@ from torch import Tensor
 from aggregation.method import Method
 from aggregation.neighbourhood import Ctx
 from aggregation.seeding import rows_rng
+from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.store import Store
 from netsim.virtual.cohort import Cohort
 from netsim.virtual.models.learning import Reports, Version
+from netsim.virtual.sites import SiteSizes
 
 PIECE_ROWS = 256  # models that are measured in one call
 BATCH = 256  # most rows in one call
@@ -170,7 +172,9 @@ class Planned(Evaluation):
         names: Sequence[str],
         total_rounds: int,
         window: int = 0,
+        sites: SiteSizes | None = None,
     ) -> None:
+        self._sites = sites
         self._cohort = cohort
         self._method = method
         self._swarm = swarm
@@ -191,7 +195,10 @@ class Planned(Evaluation):
     # `Learning` -----------------------------------------------------------------------------------------------------
 
     def num_steps(self, peer: int, round: int = 0) -> int:  # noqa: ARG002  a subclass may use it
-        return 0 if self._has_lost_data[peer] else self._cohort.num_steps(peer)
+        return 0 if self._has_lost_data[peer] else self._cohort.num_steps(peer, self._site_of(peer))
+
+    def _site_of(self, peer: int) -> Weighting:
+        return UNWEIGHTED if self._sites is None else self._sites.weighting(peer)
 
     def samples(self, peer: int) -> int:
         return 0 if self._has_lost_data[peer] else self._cohort.num_samples(peer)

@@ -124,6 +124,7 @@ typedef struct {
     int32_t *exchanges, *rounds, *rows; /* of peers: the exchange and the round that they are in, where their models are */
     uint8_t *is_done;
     int32_t *plan;
+    int64_t *due, *arrived, *unmixed; /* of peers, as in `Tally` */
     int64_t plan_size, plan_room; /* beyond `plan_room` there is room for one more event */
     counts counts;
     int64_t copies_fetched, copies_moved;
@@ -594,12 +595,16 @@ static void mix(world *w, int32_t i) {
     int32_t *op = w->plan + w->plan_size;
     slot *heard = (slot *)(op + MIX_SLOTS);
     EACH_EDGE(e, i) {
+        int32_t other = w->edges[e].neighbour, is_due = !is_rest && w->edges[e].is_neighbour && w->peers[other].is_there;
+        w->due[other] += is_due;
         if (is_rest || !may_be_mixed(w, i, e)) continue;
+        w->arrived[other] += is_due;
         const snapshot *s = w->snapshots + w->edges[e].admitted;
         int32_t age = age_of(w, i, w->edges[e].admitted);
         heard[num++] = (slot){s->row, w->edges[e].admitted, s->author, age > 0 ? age : 0, s->steps, s->degree, s->samples,
                               (int32_t)(s->seq >> 32), (int32_t)s->seq};
     }
+    if (!is_rest) w->unmixed[i] = num ? 0 : w->unmixed[i] + 1;
     int32_t into = take_row(w);
     write_down(w, MIX, MIX_SLOTS + num * (int32_t)(sizeof *heard / sizeof *op));
     op[MIX_PEER] = i, op[MIX_ROUND] = exchange / w->gossip_steps, op[MIX_DEGREE] = p->degree, op[MIX_NUM_SLOTS] = num;

@@ -30,7 +30,7 @@ from netsim.virtual.models.learning import ReceivedSlot, Version
 from netsim.virtual.world import World
 from peer.config.checks import overlap_of
 from peer.config.components import codec_word
-from peer.config.peer_file import DataSettings, TrainSettings
+from peer.config.peer_file import DataSettings
 from peer.config.protocols import Rounds, mixes_in_step, protocols
 from peer.core.exchange import ExchangeCore
 from peer.core.membership import MembershipConfig
@@ -130,7 +130,6 @@ class Setting:
             batch_size=method.batch_size,
             folder=folder,
             keep=8 if self.draws else 3,
-            train=TrainSettings(precision="float32"),  # as in the simulation, also on a CPU with bfloat16
         )
 
     def clock(self, index: int) -> Callable[[], float]:
@@ -421,7 +420,10 @@ class Trainers:
         core = self._core(peer)
         self._trainers[peer].mix(core.round, core._next_round, degree, slots)
 
-    def average(self, author: int, versions: Sequence[Version]) -> Version:
+    def rows_in_mean(self, peer: int) -> int:
+        return 0
+
+    def average(self, author: int, versions: Sequence[Version], rows: Sequence[int] = ()) -> Version:
         trained = self._trainers[author].average([self._path(version) for version in versions])
         version = len(self._manifests) + 1
         self._path(version).write_bytes(trained.path.read_bytes())

@@ -122,7 +122,10 @@ class ModestTrainers(Trainers):
         self._trained[peer] = trained = self._trainers[peer].train_from(self._start[peer], round)
         self._transcript.append(trains(self._world.queue.now, f"p{peer}", round, trained))
 
-    def average(self, author: int, versions: Sequence[Version]) -> Version:
+    def rows_in_mean(self, peer: int) -> int:
+        return 0
+
+    def average(self, author: int, versions: Sequence[Version], rows: Sequence[int] = ()) -> Version:
         self._trained[author] = mean = self._trainers[author].average([self._path(version) for version in versions])
         self._transcript.append(averages(self._world.queue.now, f"p{author}", len(versions), mean))
         return self.publish(author, 0)

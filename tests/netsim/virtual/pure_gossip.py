@@ -34,7 +34,7 @@ class StillCohort:
     def num_samples(self, peer: int) -> int:
         return 1
 
-    def num_steps(self, peer: int) -> int:
+    def num_steps(self, peer: int, site=None) -> int:
         return self.steps
 
     def train(self, method: Any, st: Any, peers: Sequence[int], ctx: Any) -> np.ndarray:

@@ -1,0 +1,119 @@
+"""How sites of unequal size count: the swarm should learn the mean loss over all rows, not over all sites.
+
+Every site does the local steps of the largest one. With steps that grow with the rows, a large site would count twice,
+and would be the slowest one. A site with n_i rows then gets its share n_i / Σ n_j in one of three ways:
+
+    mix        w_ij ← w_ij n_j / Σ_k w_ik n_k      on a complete graph, where this is FedAvg
+    progress   x ← x⁰ + (n_i / n_max) (x − x⁰)     on other graphs; mixing stays as it is
+    gradient   g ← (n_i / n_max) g                 for algorithms that track or correct gradients
+
+Weights in the mix fail on a sparse graph, because a small site between small sites is far from the large ones. Scaled
+progress works on any graph, but learns more slowly, by the ratio of the mean size to the largest.
+
+A site with less than the mean size may save work. It does 1/c of the steps at c times the learning rate, with
+c ≤ n_mean / n_i. So none of its steps moves the swarm's model farther than a step of a site of mean size.
+
+Source: weights by rows in [McMahan et al. 2017, Communication-Efficient Learning of Deep Networks from Decentralized
+Data]; the bias of unequal steps in [Wang et al. 2020, Tackling the Objective Inconsistency Problem in Heterogeneous
+Federated Optimization]. Scaled progress and the bound of c are ours.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
+
+import msgspec
+
+LEAST_STEPS = 10  # a small site never shortens its round below this
+MOST_STEPS = 1000  # another site's size causes no more steps than this, because a member can claim any size
+
+Way = Literal["mix", "progress", "gradient", "equal"]
+
+
+class Weighting(msgspec.Struct, frozen=True, kw_only=True):
+    """How one site counts in one round. With the defaults, sizes are ignored."""
+
+    largest: int = 0  # rows of the largest site, whose epochs set the number of local steps
+    rows: int = 0  # of this site
+    cap: float = 0.0  # above 0: each model counts by its rows in the mix, up to this number
+    progress: float = 1.0  # the share of its local progress that the site keeps
+    gradient: float = 1.0  # the factor of its gradients
+    stretch: float = 1.0  # c: each of its steps may stand for this many
+
+    def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
+        """Return the steps of `epochs` over the largest site's rows. `own` are those over the local rows."""
+        return max(own, min(MOST_STEPS, epochs * -(-self.largest // batch_size)))
+
+    def shortened(self, steps: int) -> tuple[int, float]:
+        """Return the number of steps that stand for `steps`, and the factor of their learning rate."""
+        fewer = max(min(steps, LEAST_STEPS), math.ceil(steps / self.stretch))
+        return fewer, steps / fewer if fewer else 1.0
+
+    def counted(self, rows: int) -> float:
+        """Return the weight in a mean of a model that was trained on `rows`. Only ratios of weights matter."""
+        return min(rows, self.cap) if self.cap else 1.0
+
+
+UNWEIGHTED = Weighting()
+
+
+class Sizes(NamedTuple):
+    """The sizes of all sites that train. `cap` is the most rows that count at one site, and `mean` counts no more."""
+
+    largest: int
+    cap: float
+    mean: float
+
+
+class SiteRule(NamedTuple):
+    """A swarm's choice of how sites count. `way` "mix" needs a complete graph, and otherwise means "progress"."""
+
+    way: Way
+    max_share: float = 1.0
+    max_stretch: float = 1.0
+
+    def sizes(self, rows: Iterable[int]) -> Sizes:
+        """Summarise the rows of all sites. Sites without rows do not count."""
+        found = sorted((one for one in rows if one), reverse=True)
+        if not found:
+            return Sizes(0, 0.0, 0.0)
+        cap = _cap(found, self.max_share)
+        return Sizes(found[0], cap, sum(min(one, cap) for one in found) / len(found))
+
+    def weighting(self, rows: int, sizes: Sizes, *, is_complete: bool) -> Weighting:
+        """Return how a site with `rows` counts. `is_complete`: all members are each other's neighbours."""
+        if self.way == "equal" or not sizes.largest:
+            return Weighting(largest=sizes.largest)
+        counted = min(rows, sizes.cap)
+        stretch = min(self.max_stretch, max(1.0, sizes.mean / counted)) if counted else 1.0
+        if self.way == "gradient":
+            return Weighting(largest=sizes.largest, gradient=counted / sizes.cap)
+        if self.way == "mix" and is_complete:
+            return Weighting(largest=sizes.largest, rows=rows, cap=sizes.cap, stretch=stretch)
+        return Weighting(largest=sizes.largest, progress=counted / sizes.cap, stretch=stretch)
+
+    def mean_weights(self, rows: Iterable[int]) -> tuple[float, ...]:
+        """Return the weights, with sum 1, of the models in a mean of all. Nothing means equal weights.
+
+        `rows` has `Weighting.rows` of each model. That is 0 for a site that has counted in another way.
+        """
+        found = list(rows)
+        if not all(found):
+            return ()
+        sizes = self.sizes(found)
+        return tuple(min(one, sizes.cap) / (sizes.mean * len(found)) for one in found)
+
+
+def _cap(rows: list[int], max_share: float) -> float:
+    """Return the largest c for which no site has more than `max_share` of Σ min(n, c). `rows` is in falling order.
+
+    If there are too few sites for that, c is the smallest size, so all count the same.
+    """
+    rest = sum(rows)
+    for num_capped, size in enumerate(rows):
+        if size <= max_share * (num_capped * size + rest):
+            return max_share * rest / (1 - num_capped * max_share) if num_capped else size
+        rest -= size
+    return rows[-1]

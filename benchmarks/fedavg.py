@@ -1,0 +1,246 @@
+"""Rounds to 95 % and processor time per round, beside Flower's FedAvg, with real processes on loopback.
+
+    python -m benchmarks.fedavg --mnist FOLDER --flower PYTHON [--seeds 3] [--rounds 12] [--split unequal]
+
+FOLDER has MNIST's `t10k` files. PYTHON is an interpreter with flwr and torch; its telemetry is turned off. Four sites
+train the same CNN, and each evaluates every mean on the same 2,000 images. Our swarm is the one that `swarm new -y`
+writes, with only the seed, the number of rounds and `start_members` changed. The splits:
+
+    dirichlet   8,000 images; each label is dealt out by Dirichlet shares (alpha 0.3)
+    unequal     one site of 5,000 images, and three of 100 with Dirichlet shares of labels
+
+The processor time is that of all processes, also Flower's server, from the end of round 2 until the end of the last
+round but one. Accuracy is the mean over the sites.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import gzip
+import hashlib
+import json
+import math
+import os
+import re
+import shutil
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from netsim.processes.local_swarm import die_with_parent, round_lines
+from peer.config.template import change_setting
+from peer.train.process import work_of
+
+TASK = Path(__file__).with_name("fedavg_task.py")
+FLOWER = Path(__file__).with_name("fedavg_flower.py")
+MURMURATION = (sys.executable, "-P", "-m", "peer.cli.main")
+LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
+ENVIRONMENT = {"OMP_NUM_THREADS": "1", "FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1"}
+
+SITES, TESTS, ALPHA = 4, 2000, 0.3
+TARGET = 0.95
+FIRST_COUNTED = 2  # rounds that include the start
+LOOK_S, DEADLINE_S = 0.02, 1800.0
+
+Rows = npt.NDArray[np.int64]
+
+
+class Result(NamedTuple):
+    """One run. `rounds` is infinite if it has not reached `TARGET`."""
+
+    rounds: float
+    cpu_s: float
+    accuracies: list[float]
+
+
+def write_splits(mnist: Path, out: Path) -> None:
+    """Write `site0.npz` to `site3.npz` and `test.npz` into a folder for each split."""
+    images = _read_idx(mnist / "t10k-images-idx3-ubyte.gz", 16).reshape(-1, 1, 28, 28)
+    labels = _read_idx(mnist / "t10k-labels-idx1-ubyte.gz", 8).astype(np.int64)
+    rng = np.random.default_rng(1)
+    test, train = np.split(rng.permutation(len(labels)), [TESTS])
+    splits = {"dirichlet": _by_label(train, labels, rng), "unequal": _one_large(train, labels, rng)}
+    for name, sites in splits.items():
+        (out / name).mkdir()
+        files = {"test": test} | {f"site{number}": rng.permutation(rows) for number, rows in enumerate(sites)}
+        for stem, rows in files.items():
+            np.savez(out / name / stem, x=images[rows], y=labels[rows])
+
+
+def _read_idx(path: Path, header_bytes: int) -> npt.NDArray[np.uint8]:
+    return np.frombuffer(gzip.decompress(path.read_bytes()), np.uint8, offset=header_bytes)
+
+
+def _by_label(train: Rows, labels: Rows, rng: np.random.Generator) -> list[Rows]:
+    pieces = []
+    for label in range(10):
+        rows = train[labels[train] == label]
+        ends = np.cumsum(rng.dirichlet([ALPHA] * SITES))[:-1] * len(rows)
+        pieces.append(np.split(rows, ends.astype(int)))
+    return [np.concatenate(of_site) for of_site in zip(*pieces, strict=True)]
+
+
+def _one_large(train: Rows, labels: Rows, rng: np.random.Generator) -> list[Rows]:
+    small = []
+    for _ in range(SITES - 1):
+        chance = rng.dirichlet([ALPHA] * 10)[labels[train]] + 1e-9
+        small.append(rng.choice(train, 100, replace=False, p=chance / chance.sum()))
+        train = np.setdiff1d(train, small[-1])
+    return [rng.permutation(train)[:5000], *small]
+
+
+class Processes:
+    """The processes of one run, with a log for each in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.running: list[subprocess.Popen[bytes]] = []
+        self._environment = {**os.environ, **ENVIRONMENT, "FLWR_HOME": str(folder)}
+
+    def call(self, *words: object) -> str:
+        """Run one of our commands to its end, and return its output. It is empty if the command has failed."""
+        command = [*MURMURATION, *map(str, words)]
+        done = subprocess.run(command, cwd=self.folder, env=self._environment, capture_output=True, check=False)
+        (self.folder / "errors.log").write_bytes(done.stderr)
+        return "" if done.returncode else done.stdout.decode()
+
+    def start(self, name: str, *words: object) -> Path:
+        """Start a process, and return its log."""
+        path = self.folder / f"{name}.log"
+        with path.open("wb") as log:
+            command, env = list(map(str, words)), self._environment
+            self.running.append(
+                subprocess.Popen(command, cwd=self.folder, env=env, stdout=log, stderr=log, preexec_fn=die_with_parent)
+            )
+        return path
+
+    def cpu_s_after(self, logs: Sequence[Path], rounds: int) -> float:
+        """Wait until all `logs` have this many rounds, and return the processor time of all processes so far."""
+        for _ in self.looks():
+            if all(len(list(round_lines(log))) >= rounds for log in logs):
+                break
+        return sum(work_of(process.pid).cpu_s for process in self.running)
+
+    def looks(self, every_s: float = LOOK_S) -> Iterator[None]:
+        """Yield from time to time. Raises `SystemExit` if a process fails or the deadline passes."""
+        ends_at = time.monotonic() + DEADLINE_S
+        while time.monotonic() < ends_at and not any(process.poll() for process in self.running):
+            yield
+            time.sleep(every_s)
+        ends = (f"{log.name}: {log.read_text()[-500:]}" for log in sorted(self.folder.glob("*.log")))
+        raise SystemExit("\n".join(["a process has failed", *ends]))
+
+    def result(self, logs: Sequence[Path], field: str, rounds: int) -> Result:
+        """Measure the run. `field` has the accuracy in the logs."""
+        began_s = self.cpu_s_after(logs, FIRST_COUNTED)
+        cpu_s = (self.cpu_s_after(logs, rounds - 1) - began_s) / (rounds - 1 - FIRST_COUNTED)
+        self.cpu_s_after(logs, rounds)
+        by_site = [[line[field] for line in round_lines(log)] for log in logs]
+        accuracies = [statistics.fmean(of_round) for of_round in zip(*by_site, strict=True)]
+        reached = (number for number, accuracy in enumerate(accuracies, 1) if accuracy >= TARGET)
+        return Result(next(reached, math.inf), cpu_s, accuracies)
+
+
+@contextlib.contextmanager
+def processes() -> Iterator[Processes]:
+    """Yield an empty run, and end its processes afterwards."""
+    with tempfile.TemporaryDirectory(prefix="fedavg-") as folder:
+        run = Processes(Path(folder))
+        try:
+            yield run
+        finally:
+            for process in run.running:
+                process.terminate()
+            for process in run.running:
+                process.wait()
+
+
+def with_flower(python: str, split: Path, seed: int, rounds: int) -> Result:
+    """Train with Flower's server and four clients."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with processes() as run:
+        for file in (FLOWER, TASK):  # beside this file, `codecs.py` would hide Python's module
+            shutil.copy(file, run.folder)
+        log = run.start("server", python, FLOWER.name, "server", f"127.0.0.1:{port}", SITES, rounds)
+        for _ in run.looks(0.2):
+            with socket.socket() as probe:
+                if not probe.connect_ex(("127.0.0.1", port)):
+                    break
+        for site in range(SITES):
+            files = split / f"site{site}.npz", split / "test.npz"
+            run.start(f"site{site}", python, FLOWER.name, "client", f"127.0.0.1:{port}", seed, *files)
+        return run.result([log], "accuracy", rounds)
+
+
+def with_murmuration(split: Path, seed: int, rounds: int) -> Result:
+    """Train with four daemons."""
+    with processes() as run:
+        run.call("swarm", "new", "site0", "--task", TASK, "--data", split / "site0.npz", "-y", *LISTEN)
+        swarm_file = run.folder / "site0" / "swarm.toml"
+        swarm_file.write_text(re.sub(r"(?m)^seed = .*$", f"seed = {seed}", swarm_file.read_text()))
+        change_setting(swarm_file, "rounds", "total", rounds)
+        change_setting(swarm_file, "rounds", "start_members", SITES)
+        logs = [_start_site(run, "site0", split)]
+        tickets = (re.search(r"murmur1\S+", run.call("swarm", "ticket", "site0", "--uses", 3)) for _ in run.looks(1.0))
+        ticket, trusted = next(filter(None, tickets))[0], hashlib.sha256(TASK.read_bytes()).hexdigest()[:16]
+        for name in (f"site{site}" for site in range(1, SITES)):
+            run.call(
+                "join", ticket, name, "--data", split / f"{name}.npz", "--trust", trusted, "--no-run", "-y", *LISTEN
+            )
+            logs.append(_start_site(run, name, split))
+        return run.result(logs, "accuracy_mixed", rounds)
+
+
+def _start_site(run: Processes, name: str, split: Path) -> Path:
+    """Start a device that evaluates on the whole test set, and logs every round."""
+    peer_file = run.folder / name / "peer.toml"
+    change_setting(peer_file, "data", "test", str(split / "test.npz"))
+    change_setting(peer_file, "data", "measured", TESTS)
+    change_setting(peer_file, "log", "rounds_every_s", 0)
+    return run.start(name, *MURMURATION, "run", name)
+
+
+def main() -> None:
+    """Print a line for each run, and one JSON line with the means."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--mnist", type=Path, required=True, help="folder with MNIST's t10k files")
+    parser.add_argument("--flower", required=True, help="Python interpreter that can import flwr and torch")
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=12)
+    parser.add_argument("--split", action="append", choices=("dirichlet", "unequal"))
+    given = parser.parse_args()
+    figures = {}
+    with tempfile.TemporaryDirectory(prefix="fedavg-data-") as data:
+        write_splits(given.mnist, Path(data))
+        for name in given.split or ("dirichlet", "unequal"):
+            theirs, ours = [], []
+            for seed in range(1, given.seeds + 1):
+                theirs.append(with_flower(given.flower, Path(data, name), seed, given.rounds))
+                ours.append(with_murmuration(Path(data, name), seed, given.rounds))
+                for who, result in (("Flower", theirs[-1]), ("Murmuration", ours[-1])):
+                    curve = " ".join(f"{100 * accuracy:.1f}" for accuracy in result.accuracies)
+                    print(
+                        f"{name:<9} {seed} {who:<11} {result.rounds} rounds, {result.cpu_s:.2f} s each: {curve}",
+                        flush=True,
+                    )
+            figures[name] = {
+                "rounds": statistics.fmean(one.rounds for one in ours),
+                "rounds_of_flower": statistics.fmean(one.rounds for one in theirs),
+                "cpu_per_flower": sum(one.cpu_s for one in ours) / sum(one.cpu_s for one in theirs),
+            }
+    print(json.dumps(figures))
+
+
+if __name__ == "__main__":
+    main()

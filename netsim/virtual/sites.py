@@ -1,0 +1,37 @@
+"""The sizes of a simulated world's sites. All peers know them at once, without messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from aggregation.sites import SiteRule, Sizes, Weighting
+from netsim.virtual.world_access import WorldAccess
+
+COUNTERS = ("arrivals", "departures", "crashes", "data_losses")  # of the events that change the online sites
+
+
+class SiteSizes:
+    """Applies `rule` to the peers that `online()` returns, or to all peers before any is online."""
+
+    def __init__(self, world: WorldAccess, rule: SiteRule, online: Callable[[], Sequence[int]]) -> None:
+        self.rule = rule
+        self._world = world
+        self._online = online
+        self._sizes = Sizes(0, 0.0, 0.0)
+        self._counted_at: list[int] = []
+
+    def weighting(self, peer: int) -> Weighting:
+        """Return how a peer counts now."""
+        world = self._world
+        counts = [world.counters[name] for name in COUNTERS]
+        if counts != self._counted_at:
+            self._counted_at = counts
+            self._sizes = self.rule.sizes(map(world.learning.samples, self._online() or world.everybody()))
+        return self.rule.weighting(world.learning.samples(peer), self._sizes, is_complete=self._is_complete(peer))
+
+    def _is_complete(self, peer: int) -> bool:
+        directory = self._world.directory
+        if self._world.scenario.protocol.name == "modest":  # its samples ignore the graph
+            return True
+        knows_all = len(directory.neighbours(peer)) == directory.knows(peer) - 1
+        return knows_all and directory.graph.is_complete()

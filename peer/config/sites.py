@@ -1,0 +1,92 @@
+"""Decides from a swarm's settings how its sites count. `aggregation.sites` has the formulas.
+
+A method that cannot use sizes is no error, because a founder may edit the method in a file from `swarm new`. Its sites
+count equally, and `status` names the reason.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from aggregation.sites import SiteRule, Way
+from peer.config.components import SCRIPT_TASK
+from peer.config.protocols import is_secret
+from peer.config.swarm_file import MethodSettings, PrivacySettings
+from topology.registry import Piece
+
+WEIGHTED_MEANS = ("linear", "coverage-mean", "lora-svd")
+"""Mixing rules that follow the mixing weights. Robust rules ignore sizes, because an attacker can claim any size."""
+
+BY_PROGRESS = (
+    *("gossip", "accelerated-gossip", "choco", "ad-psgd", "acid", "push-sum", "gossip-learning"),
+    *("des-loc", "eager", "noloco", "streaming-diloco", "shared-progress", "dilocox", "d2", "extra"),
+)
+"""Algorithms that see the local steps only as a change of the model."""
+
+BY_GRADIENT = ("gradient-tracking", "beer", "vra-dgt", "qgm", "dadao")
+"""Algorithms that keep state from each gradient."""
+
+BOUNDED_STEPS = ("adam",)
+"""Local steps whose length does not grow with the gradient, so that a higher learning rate cannot make them diverge."""
+
+
+class Settings(Protocol):
+    """The settings that a swarm file and a scenario share."""
+
+    @property
+    def task(self) -> Piece: ...
+    @property
+    def protocol(self) -> Piece: ...
+    @property
+    def method(self) -> MethodSettings: ...
+    @property
+    def privacy(self) -> PrivacySettings: ...
+
+
+def site_rule(settings: Settings, sampler: Piece) -> SiteRule | None:
+    """Return how sites count, or None if their sizes are ignored."""
+    method = settings.method
+    if method.site_weights == "off" or _is_hidden(settings):
+        return None
+    if method.site_weights == "equal" or why_not_by_rows(settings):
+        return SiteRule("equal")
+    has_plain_rounds = settings.protocol.name == "rounds" and method.algorithm.name == "gossip"
+    may_stretch = has_plain_rounds and method.step.name in BOUNDED_STEPS and settings.task.name != SCRIPT_TASK
+    return SiteRule(_way(settings, sampler), method.max_share, method.max_stretch if may_stretch else 1.0)
+
+
+def counts_rows(rule: SiteRule | None) -> bool:
+    """Return whether sites count by their rows under this rule."""
+    return rule is not None and rule.way != "equal"
+
+
+def why_not_by_rows(settings: Settings) -> str:
+    """Return why sites cannot count by their rows with this method, or "" if they can."""
+    method = settings.method
+    if _is_hidden(settings):
+        return "the swarm hides each site's data and size"
+    if _averaging_rule(method.mixer) not in WEIGHTED_MEANS:
+        return f"mixer {method.mixer.name!r} does not trust the sizes that members claim"
+    if method.algorithm.name not in (*BY_PROGRESS, *BY_GRADIENT):
+        return f"algorithm {method.algorithm.name!r} cannot weigh sites"
+    return ""
+
+
+def _is_hidden(settings: Settings) -> bool:
+    return settings.privacy.is_on or is_secret(settings.protocol)
+
+
+def _averaging_rule(mixer: Piece) -> str:
+    """Return the name of the rule that weighs the neighbours."""
+    if mixer.name == "variance-corrected":
+        return str(mixer.params.get("rule", {}).get("name", "linear"))
+    return mixer.name
+
+
+def _way(settings: Settings, sampler: Piece) -> Way:
+    method = settings.method
+    if method.algorithm.name in BY_GRADIENT:
+        return "gradient"
+    is_mean = method.algorithm.name == "gossip" and method.mixer.name in WEIGHTED_MEANS
+    takes_all = settings.protocol.name in ("rounds", "modest") and sampler.name == "static"
+    return "mix" if is_mean and takes_all and method.weights.name != "matrix" else "progress"

@@ -1,0 +1,109 @@
+"""This device's knowledge of all sites: their sizes, whether they are ready to train, and their weights in the model.
+
+    the trainer has loaded its data ──samples──▶ shared state ──▶ all members ──▶ `Weighting` of each round
+
+Neighbours also report their sizes in each manifest, which is newer, and works with older versions.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+
+import trio
+
+from aggregation.sites import SiteRule, Weighting
+from peer.core.influence import Influence
+from peer.core.messages import PeerId
+from peer.identity import public_key_of
+from peer.node.node import Node
+from peer.state.facts import KNOWS_SITES, SAMPLES, capabilities_in, samples_in
+from peer.state.schema import Figure, as_text
+
+
+class Sites:
+    """The sites of `node`'s swarm. `rule` is None if their sizes are ignored.
+
+    is_hidden      the size of the local data stays on this device
+    all_report     all members have a version that publishes its size, so a member without one is still starting
+    ignores_graph  means are taken over any members, so the graph need not be complete for them
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        rule: SiteRule | None = None,
+        *,
+        is_hidden: bool = False,
+        all_report: bool = False,
+        ignores_graph: bool = False,
+        influence: Influence | None = None,
+    ) -> None:
+        self.rule = rule
+        self.influence = influence or Influence(node.membership.own_id)
+        self.newest = Weighting()  # the last result of `weighting`
+        self._node = node
+        self._is_hidden, self._all_report, self._ignores_graph = is_hidden, all_report, ignores_graph
+        self._own_rows: int | None = None
+        self._offered: Mapping[PeerId, int] = {}
+        self._published: dict[PeerId, int] = {}
+        self._read_at: tuple[trio.Event, ...] = ()  # the events that were current when `_published` was read
+
+    def publish(self, samples: int) -> None:
+        """Announce the size of the local training set, and with it that this device is ready to train."""
+        self._own_rows, state = samples, self._node.state
+        shown = 0 if self._is_hidden else samples
+        if state is not None and samples_in(state.own_entries) != shown:
+            state.put({SAMPLES: as_text(Figure(0, shown))})
+
+    def rows(self) -> dict[PeerId, int]:
+        """Return the size of each online member that trains, as far as it is known."""
+        own = {} if self._own_rows is None else {self._node.membership.own_id: self._own_rows}
+        return {**self._published_rows(), **self._offered, **own}
+
+    def weighting(self, samples: int, offered: Mapping[PeerId, int] | None = None) -> Weighting:
+        """Return how this site counts now. `offered` has the sizes in the neighbours' newest manifests."""
+        self.publish(samples)
+        self._offered = offered or {}
+        if self.rule is not None:
+            is_complete = self._ignores_graph or self._node.graph.is_complete()
+            self.newest = self.rule.weighting(samples, self.rule.sizes(self.rows().values()), is_complete=is_complete)
+        return self.newest
+
+    def mean_weights(self, rows: Iterable[int]) -> tuple[float, ...]:
+        """Return the weights of models in a mean of all, as `SiteRule.mean_weights` does."""
+        return () if self.rule is None else self.rule.mean_weights(rows)
+
+    def due_weights(self, members: Iterable[PeerId], samples: int) -> dict[PeerId, float]:
+        """Return the weights in a mix that has the models of all `members`. An unknown size counts as `samples`."""
+        rows = self.rows()
+        counted = {peer: self.newest.counted(rows.get(peer, samples)) for peer in members}
+        total = sum(counted.values()) or 1.0
+        return {peer: weight / total for peer, weight in counted.items()}
+
+    def num_ready(self) -> int:
+        """Return the number of members that can begin a round at once, as far as this device can know."""
+        if self._all_report and self._node.state is not None:
+            return len(self.rows())
+        return len(self._node.membership.learners())
+
+    async def changed(self, look_s: float) -> None:
+        """Return when `num_ready` may have changed. With a shared state, return after `look_s` at the latest."""
+        state = self._node.state
+        with trio.move_on_after(math.inf if state is None else look_s):
+            await (state.changed if self._all_report and state is not None else self._node.view_changed).wait()
+
+    def reads_reports(self, peer: PeerId) -> bool:
+        """Return whether a member knows the message `Working`. An older version would disconnect its sender."""
+        state = self._node.state
+        return state is None or KNOWS_SITES in capabilities_in(state.documents.entries(public_key_of(peer)))
+
+    def _published_rows(self) -> dict[PeerId, int]:
+        node, state = self._node, self._node.state
+        if state is not None and self._read_at != (state.changed, node.view_changed):
+            self._read_at = state.changed, node.view_changed
+            found = {
+                peer: samples_in(state.documents.entries(public_key_of(peer))) for peer in node.membership.learners()
+            }
+            self._published = {peer: rows for peer, rows in found.items() if rows is not None}
+        return self._published
