@@ -365,12 +365,13 @@ def read_run(folder: Path) -> Run:
     )
 
 
-def remarks(folder: Path) -> list[str]:
+def read_record(folder: Path) -> RunRecord:
+    """Read only the record of a run. Raises `ConfigError`."""
+    return _decoded(folder / RECORD, RunRecord)
+
+
+def remarks(record: RunRecord) -> list[str]:
     """Return what a user must know about a finished run: outdated curves, and events that came too late."""
-    try:
-        record = _decoded(folder / RECORD, RunRecord)
-    except ConfigError:  # the report names the fault
-        return []
     end_s, found = record.outcome.at_s, []
     if not record.measured_after:
         found.append("its curves are too low, because an older version also measured unmixed models: use a new --out")

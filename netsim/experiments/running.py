@@ -17,6 +17,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
+from netsim.experiments import influence
 from netsim.experiments.campaign import POLL_S, Result, Shard, Task, load_scenario, remove_parts, run_campaign, tasks_of
 from netsim.experiments.histories import metric_rows
 from netsim.experiments.report.curves import (
@@ -33,7 +34,7 @@ from netsim.experiments.report.page import conclusion, read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import COLUMN, PAGE, Look, drawn_with, load_for_command, look_of, pdf, png, svg
-from netsim.experiments.run_folder import Run, remarks
+from netsim.experiments.run_folder import Run, read_record, remarks
 from netsim.experiments.workers import end_workers, environment, local_workers
 from netsim.virtual.native import why_none
 from peer.cli.status import has_desktop
@@ -131,6 +132,8 @@ def _print_results(runs: Sequence[Run]) -> None:
         ]
         print_wide(plain_table(("at the end", *figures_shown), rows, right=figures_shown))
     click.echo(visible(conclusion(pools)))
+    if len(runs) == 1 and (weights := influence.summary(runs[0].record)):
+        click.echo(visible(weights))
 
 
 def _known(estimate: Estimate) -> float | None:
@@ -177,8 +180,10 @@ class _Bars:
             highlight=False,
             soft_wrap=True,
         )
-        for remark in remarks(result.folder):
-            print_line(self._progress.console, f"{result.task.title}: {remark}")
+        with contextlib.suppress(ConfigError):  # the report names the fault
+            record = read_record(result.folder)
+            for remark in (*remarks(record), *influence.warnings(record)):
+                print_line(self._progress.console, f"{result.task.title}: {visible(remark)}")
         for twin in result.task.twins:
             print_line(self._progress.console, twin)
         self._progress.advance(self._all)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Mapping
 import trio
 
 from peer.admission.statements import Written, names_of
-from peer.control.status import short
+from peer.control.status import listed, short
 from peer.core.messages import PeerId
 from peer.errors import ConfigError
 from peer.state.facts import KNOWS_LIMIT, capabilities_in
@@ -56,8 +56,7 @@ class Seats:
         names = names_of(documents)
         too_old = sorted(names.get(peer) or short(peer) for peer in self._members() - able)
         if too_old and limit != first_limit:
-            more = f" and {len(too_old) - MAX_NAMED} more" if len(too_old) > MAX_NAMED else ""
             raise ConfigError(
                 "limits.max_members can change once all members have version 0.4.0 or newer. Update Murmuration on "
-                f"these devices, and start them again: {', '.join(too_old[:MAX_NAMED])}{more}"
+                f"these devices, and start them again: {listed(too_old, MAX_NAMED)}"
             )

@@ -132,24 +132,10 @@ def peers(folder: Path, as_json: bool) -> None:
         click.echo(answer)
         return
     found, now = PEERS.decode(answer), time.time()
-    headings = (
-        "peer",
-        "name",
-        "state",
-        "since",
-        "path",
-        "round",
-        found.metric,
-        "loss",
-        "worth",
-        "can",
-        "address",
-        *WEIGHTS,
-    )
+    figures = ("round", found.metric, "loss", "worth", *WEIGHTS)
+    headings = ("peer", "name", "state", "since", "path", *figures, "can", "address")
     rows = (_peer_cells(row, found.metric, now) for row in found.peers)
-    table = plain_table(
-        headings, rows, right=("since", "round", found.metric, "loss", "worth", *WEIGHTS), uncut=("peer",)
-    )
+    table = plain_table(headings, rows, right=("since", *figures), uncut=("peer",))
     counts = Counter(row.state for row in found.peers if row.state != "here")
     total = ", ".join(f"{count} {state}" for state, count in counts.items()) or "no other member yet"
     print_wide(table, footer=f"this device, and {total}")
@@ -168,9 +154,9 @@ def _peer_cells(row: PeerRow, metric: str, now: float) -> tuple[str, ...]:
         shown(metric, row.accuracy),
         number(row.loss),
         UNKNOWN if row.worth is None else f"{row.worth:.2f}",
+        *_weight_cells(row),
         ", ".join(abilities) or UNKNOWN,
         row.address.removesuffix(f"/p2p/{row.peer}") or UNKNOWN,
-        *_weight_cells(row),
     )
 
 

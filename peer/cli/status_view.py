@@ -32,6 +32,7 @@ from peer.control.status import (
     Status,
     WeightRow,
     common_figure,
+    listed,
     short,
     visible,
 )
@@ -200,19 +201,18 @@ def _names(swarm: SwarmView | None) -> dict[str, str]:
 
 
 def _weights(status: Status, swarm: SwarmView | None) -> str:
-    """Return each member's weight in the recent mixes. The due weight follows if it is much larger."""
-    names = _names(swarm) | {status.peer: "this device"}
-
-    def weight(row: WeightRow) -> str:
-        due = f" (due {share(row.due)})" if row.got < NEARLY_ALL * row.due else ""
-        return f"{names.get(row.peer) or short(row.peer)} {share(row.got)}{due}"
-
+    """Return each member's weight in the recent mixes, beginning with those that are left out."""
     if not status.weights:
         return ""
-    shown_rows = sorted(status.weights, key=lambda row: not row.left_out)[:MAX_NAMES]
-    more = len(status.weights) - len(shown_rows)
-    listed = ", ".join(map(weight, shown_rows)) + (f" and {more} more" if more else "")
-    return f"{listed}; sites count {status.sites_count}"
+    names = _names(swarm) | {status.peer: "this device"}
+    rows = sorted(status.weights, key=lambda row: not row.left_out)
+    weights = [f"{names.get(row.peer) or short(row.peer)} {weight_text(row.due, row.got)}" for row in rows]
+    return f"{listed(weights, MAX_NAMES)}; sites count {status.sites_count}"
+
+
+def weight_text(due: float, got: float) -> str:
+    """Return the weight that a member got. The due weight follows if it is much larger."""
+    return share(got) + (f" (due {share(due)})" if got < NEARLY_ALL * due else "")
 
 
 def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
@@ -222,9 +222,8 @@ def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
             return f"none; other members online: {others}"
         return visible(f"none; no other member is connected: {why_alone(status.reach)}")
     names = _names(swarm)
-    listed = sorted((names.get(row.peer) or short(row.peer)) + _remark(row) for row in status.neighbours)
-    more = len(listed) - MAX_NAMES
-    return ", ".join(listed[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+    neighbours = sorted((names.get(row.peer) or short(row.peer)) + _remark(row) for row in status.neighbours)
+    return listed(neighbours, MAX_NAMES)
 
 
 def _remark(row: NeighbourRow) -> str:
@@ -300,7 +299,7 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
 
     parts: list[RenderableType] = []
     if status.neighbours:
-        headings = ("neighbour", "link", "round", "lag", "age", "mixed last", "due", "weight")
+        headings = ("neighbour", "link", "round", "lag", "age", "due", "weight", "mixed last")
         names = _names(swarm)
         weights = {row.peer: row for row in status.weights}
         rows = (_neighbour(row, names.get(row.peer, ""), weights.get(row.peer)) for row in status.neighbours)
@@ -456,9 +455,9 @@ def _neighbour(row: NeighbourRow, name: str, weight: WeightRow | None) -> tuple[
         UNKNOWN if row.round is None else str(row.round),
         UNKNOWN if row.lag_rounds is None else str(row.lag_rounds),
         seconds(row.age_s),
-        "yes" if row.mixed_last else "no",
         share(None if weight is None else weight.due),
         share(None if weight is None else weight.got),
+        "yes" if row.mixed_last else "no",
     )
 
 

@@ -12,7 +12,7 @@ import contextlib
 import http.client
 import socket
 import struct
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -220,6 +220,12 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 def short(peer: str) -> str:
     """Return the end of a peer id, which is enough to identify a member. All ids have the same beginning."""
     return peer[-8:]
+
+
+def listed(names: Sequence[str], most: int = 5) -> str:
+    """Return the first names, and the number of the others."""
+    more = len(names) - most
+    return ", ".join(names[:most]) + (f" and {more} more" if more > 0 else "")
 
 
 def visible(text: str) -> str:

@@ -9,18 +9,18 @@ The texts contain no changing figures, because each new text is logged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 
 from peer.config.checks import least_members
 from peer.config.sites import why_not_by_rows
 from peer.config.swarm_file import SwarmFile
+from peer.control.status import listed
 from peer.core.influence import LEAST_ROUNDS, Cause, Recent
 from peer.core.messages import PeerId
 from peer.logs import Notices
 
 UNEQUAL = 4  # the ratio of the largest size to the smallest, from which sizes differ much
 LEAST_WAIT_S = 600.0  # the `rounds.max_wait_s` that is advised
-MAX_NAMED = 5
 
 TOPICS = {
     Cause.LATE: "left out",
@@ -44,7 +44,7 @@ def note_weights(
     for cause, topic in TOPICS.items():
         names = sorted(name(peer) for peer, one in recent.items() if one.is_left_out and one.cause is cause)
         if names:
-            notices.say(topic, _problem(cause, _listed(names), swarm), _remedy(cause, swarm))
+            notices.say(topic, _problem(cause, listed(names), swarm), _remedy(cause, swarm))
             has_left_out = True
         else:
             notices.end(topic)
@@ -118,8 +118,3 @@ def _waiting_longer(swarm: SwarmFile) -> str:
     if swarm.rounds.quorum < 1:
         commands.append("`murmuration swarm set rounds.quorum 1`")
     return f"A founder can make all rounds wait for slow devices with {' and '.join(commands)}."
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = len(names) - MAX_NAMED
-    return ", ".join(names[:MAX_NAMED]) + (f" and {more} more" if more > 0 else "")

@@ -134,6 +134,9 @@ async def test_the_members_are_a_table(device: Path, says: Says) -> None:
             "accuracy",
             "loss",
             "worth",
+            "samples",
+            "due",
+            "weight",
             "can",
             "address",
         ]

@@ -256,10 +256,10 @@ def test_rounds_of_pretrained_models_are_short() -> None:
     assert suited(SWARM, SWARM.task).method.step_count is None
 
 
-def test_slow_steps_lower_the_least_number_of_them() -> None:
+def test_slow_steps_lower_the_number_of_them() -> None:
     """A round takes ten minutes at most."""
-    for step_s, least in ((60.0, 10), (100.0, 6), (2000.0, 1)):
-        assert texts_after(step_s=step_s).step_count == Piece("between", {"least": least, "most": 10})
+    for step_s, steps in ((60.0, 10), (100.0, 6), (2000.0, 1)):
+        assert texts_after(step_s=step_s).step_count == Piece("between", {"least": steps, "most": steps})
 
 
 def test_the_founder_sets_the_period_of_arrival_groups() -> None:

@@ -241,10 +241,9 @@ def test_what_people_see() -> None:
         f"pid 4711, up 75.2 s, {AGENT}",
     ):
         assert part in text
-    assert any(
-        line.split() == ["ighbourA", "up,", "relayed", "7", "0", "0.4", "s", "yes"] for line in text.splitlines()
-    )
-    assert any(line.split() == ["ighbourB", "down", "-", "-", "-", "no"] for line in text.splitlines())
+    rows = [line.split() for line in text.splitlines()]
+    assert ["ighbourA", "up,", "relayed", "7", "0", "0.4", "s", "-", "-", "yes"] in rows
+    assert ["ighbourB", "down", "-", "-", "-", "-", "-", "no"] in rows
 
 
 def test_no_model_is_called_mixed_before_it_is() -> None:

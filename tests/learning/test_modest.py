@@ -187,7 +187,7 @@ async def test_who_sends_a_model_that_is_none_loses_its_connection_and_the_swarm
         swarm = ModestSwarm(tmp_path, nursery, sample_size=3, success_fraction=0.7)
         peers = [await swarm.start(swarm.new(name, 5)) for name in "abcd"]
         liar = await swarm.start(swarm.new("e", 5))
-        liar.executor.train_from = lambda path, round: _infinite(liar.executor)  # type: ignore[method-assign]
+        liar.executor.train_from = lambda path, round, site: _infinite(liar.executor)  # type: ignore[method-assign]
         await swarm.until(lambda: any(peer.node.faults.counts["not_finite"] for peer in peers))
         before = newest(peers)
         await swarm.until(lambda: newest(peers) >= before + 10)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path
 
+from netsim.experiments import influence
 from netsim.experiments.report.curves import (
     Estimate,
     Pool,
@@ -28,7 +29,7 @@ from netsim.experiments.report.plots import colours_of, pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import Plot, own_settings, png, svg
 from netsim.experiments.run_folder import RECORD, Run, read_run
-from peer.cli.status_view import bytes_, number, ratio, seconds
+from peer.cli.status_view import bytes_, number, ratio, seconds, share
 from peer.errors import ConfigError, StoreError
 from peer.store.atomic import plain_reason
 from peer.version import VERSION
@@ -154,6 +155,7 @@ def _preformatted(text: str) -> str:
     return f"<pre>{escape(text)}</pre>"
 
 
+MOST_MEMBERS = 20
 MOST_EVENTS = 200
 """Most events that the page lists. The record has all of them."""
 
@@ -224,12 +226,14 @@ def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
     body = [
         f"<h1>{escape(record.name)}</h1>",
         _conclusion([Pool(record.name, [run], {})]),
+        *map(paragraph, influence.warnings(record)),
         paragraph(record.scenario.get("about")),
         opening,
         tiles(_glance(run)),
         "<h2>Events</h2>",
         _events(run),
         *rest,
+        *_weights(run),
         *_counters(run),
         "<h2>The scenario</h2>",
         _scenario(run),
@@ -256,6 +260,7 @@ def _of_many(
         "<h2>Results</h2>",
         paragraph(_how_pooled(group_by)) if len(runs) > len(pools) else "",
         _outcomes(pools),
+        *_warnings(pools),
         *_same(pools),
         *_what_differs(pools),
     ]
@@ -389,6 +394,25 @@ def _events(run: Run) -> str:
     more = len(events) - len(rows)
     rest = f"<p>And {more} more, which are in {RECORD}.</p>" if more > 0 else ""
     return table(("at", "event", "what", "peers"), rows, numeric=(0, 3)) + rest
+
+
+def _weights(run: Run) -> list[str]:
+    members = influence.members(run.record)
+    if all(one.weights.got is None for one in members):
+        return []
+    rows = [
+        (escape(one.name), f"{one.peer.samples:,}", share(one.weights.due), share(one.weights.got))
+        for one in members[:MOST_MEMBERS]
+    ]
+    more = len(members) - len(rows)
+    rest = f"<p>And {more} more, which are in {RECORD}.</p>" if more > 0 else ""
+    return ["<h2>Who is in the model</h2>", table(("peer", "samples", "due", "weight"), rows, numeric=(1, 2, 3)), rest]
+
+
+def _warnings(pools: Sequence[Pool]) -> list[str]:
+    """Return the warnings of the first run that has some, for each scenario."""
+    firsts = ((pool, next(filter(None, (influence.warnings(run.record) for run in pool.runs)), [])) for pool in pools)
+    return [paragraph(f"{pool.label}: {line}") for pool, lines in firsts for line in lines]
 
 
 def _counters(run: Run) -> list[str]:

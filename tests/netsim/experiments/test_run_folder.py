@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from netsim.experiments import run_folder
-from netsim.experiments.run_folder import RECORD, TOTALS, RunRecord, RunWriter, digest, read_run, remarks
+from netsim.experiments.run_folder import RECORD, TOTALS, RunRecord, RunWriter, digest, read_record, read_run, remarks
 from peer.errors import ConfigError, StoreError
 from tests.netsim.experiments.synthetic import TIMING, scenario, write_synthetic
 
@@ -255,6 +255,6 @@ def test_a_foreign_table_of_peers_is_one_line(folder: Path) -> None:
 def test_remarks_name_outdated_curves_and_events_that_came_too_late(tmp_path):
     timeline = [{"at_s": at_s, "event": {"name": "partition"}} for at_s in (0.0, 1e6)]
     write_synthetic(tmp_path / "run", settings={**scenario(), "timeline": timeline})
-    outdated, late = remarks(tmp_path / "run")
+    outdated, late = remarks(read_record(tmp_path / "run"))
     assert "an older version" in outdated
     assert "--set 'timeline[1].at_s=" in late
