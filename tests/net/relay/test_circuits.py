@@ -18,7 +18,7 @@ from peer.net.libp2p_host import Libp2pTransport
 from peer.net.memory import MemoryNetwork
 from peer.net.relay import Hop
 from peer.net.transport import FaultLog, Limits
-from tests.attacks.conftest import DATA, Peer
+from tests.system.attacks.conftest import DATA, Peer
 from tests.waiting import until
 
 from .conftest import ECHO, circuit, reserve, say
