@@ -19,7 +19,7 @@ from libcst import Module
 parse_in_full = flake8_async.cst_parse_module_native
 run_in_full = Flake8AsyncRunner_cst.run
 visit_with_all_rules = Flake8AsyncRunner.visit
-VISITS = {name for rule in (*ERROR_CLASSES, *utility_visitors) for name in dir(rule) if name not in dir(ast.NodeVisitor)}
+VISITS = {name for rule in (*ERROR_CLASSES, *utility_visitors) for name in dir(rule)} - set(dir(ast.NodeVisitor))
 
 
 def parse(source: str) -> Module | str:

@@ -38,7 +38,7 @@ class Limit:
     def pytest_runtest_logfinish(self):
         if time.monotonic() > self.end:
             self.is_over = True
-            self.session.shouldstop = "the minute is over; `make unit` runs all tests"
+            self.session.shouldstop = "the minute is over; `make test-all` runs all tests"
 
 
 def _git(*words):

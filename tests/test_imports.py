@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import graphlib
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -87,7 +88,7 @@ def _imports_in(node: ast.AST, module: str) -> Iterator[str]:
         for alias in node.names:
             full = f"{node.module}.{alias.name}"
             yield full if full in modules() else str(node.module)
-    else:
+    elif not isinstance(node, ast.expr):  # no expression contains a statement
         is_for_type_checkers = isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test)
         for child in node.orelse if is_for_type_checkers else ast.iter_child_nodes(node):
             yield from _imports_in(child, module)
@@ -185,3 +186,9 @@ def test_the_rules_would_be_noticed_when_broken(tmp_path: Path, monkeypatch: pyt
     imports_of.cache_clear()
     assert sorted(against_the_arrows("peer.core.made_up")) == ["netsim.virtual", "peer.node.node"]
     imports_of.cache_clear()
+
+
+def test_the_short_tests_import_no_system_tests() -> None:
+    short = (path for path in (ROOT / "tests").rglob("*.py") if not path.is_relative_to(ROOT / "tests" / "system"))
+    imports_system = re.compile(r"^\s*(from|import) tests\.system\b", re.MULTILINE)
+    assert [path for path in short if imports_system.search(path.read_text(encoding="utf-8"))] == []

@@ -61,11 +61,13 @@ class Devices:
         return None
 
     def until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + GUARD_S
+        """Wait for the condition. It asks less often as time passes, because each status costs processor time."""
+        deadline, pause_s = time.monotonic() + GUARD_S, 0.2
         while not condition():
             is_hopeless = time.monotonic() > deadline or any(one.poll() is not None for one in self.processes.values())
             assert not is_hopeless, "\n".join(self.log(name)[-1500:] for name in self.processes)
-            time.sleep(0.2)
+            time.sleep(pause_s)
+            pause_s = min(1.0, 1.2 * pause_s)
 
     def log(self, name: str) -> str:
         return (self.folder / f"{name}.log").read_text(errors="replace")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from netsim.processes.local_swarm import LocalDaemon, LocalSwarm
 from peer.cli.terminal import EXIT_INTERRUPTED
@@ -14,7 +14,7 @@ from tests.waiting import OTHERS_GUARD_S
 def run_to_the_end(swarm: LocalSwarm) -> None:
     """Start the daemons, and return when all are done; they go on serving."""
     swarm.start()
-    until(lambda: all(is_done(daemon) for daemon in swarm.daemons), swarm)
+    until_done(swarm.daemons, swarm)
     for daemon in swarm.daemons:
         status = daemon.status()
         assert status is not None
@@ -27,14 +27,19 @@ def is_done(daemon: LocalDaemon) -> bool:
     return status is not None and status.state == "done"
 
 
-def until(condition: Callable[[], object], swarm: LocalSwarm) -> None:
+def until_done(daemons: Sequence[LocalDaemon], swarm: LocalSwarm) -> None:
+    """Wait until these daemons have done all rounds. It asks seldom, because each status costs processor time."""
+    until(lambda: all(map(is_done, daemons)), swarm, every_s=0.4)
+
+
+def until(condition: Callable[[], object], swarm: LocalSwarm, *, every_s: float = 0.05) -> None:
     """Wait for something that other processes do; fail if one of them has ended by itself with an error."""
     deadline = time.monotonic() + OTHERS_GUARD_S
     while not condition():
         for daemon in swarm.daemons:
             assert not has_failed(daemon), f"exit code {daemon.process.returncode}:\n{daemon.last_words(50)}"
         assert time.monotonic() < deadline, "\n".join(daemon.last_words(10) for daemon in swarm.daemons)
-        time.sleep(0.05)
+        time.sleep(every_s)
 
 
 def has_failed(daemon: LocalDaemon) -> bool:

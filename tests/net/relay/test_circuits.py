@@ -13,12 +13,10 @@ from peer.errors import NetError
 from peer.identity import Identity
 from peer.net import circuits
 from peer.net.circuits import Reservations
-from peer.net.content.protocol import Pace
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.memory import MemoryNetwork
 from peer.net.relay import Hop
 from peer.net.transport import FaultLog, Limits
-from tests.system.attacks.conftest import DATA, Peer
 from tests.waiting import until
 
 from .conftest import ECHO, circuit, reserve, say
@@ -74,28 +72,6 @@ async def test_the_remote_proves_its_id_through_the_relay(trio_of_hosts, monkeyp
     with pytest.raises(NetError, match="another peer"):
         await dialing.dial(circuit(relay, wanted))
     assert list(dialing.connected_peers()) == [relay.peer_id]
-
-
-async def test_a_model_goes_through_a_relay(start, nursery, tmp_path):
-    """Links, and everything that rests on them, need not know how their bytes travel."""
-    relay = await start(relays=RelayLimits(bytes_per_s=0))
-    one, other = Peer(tmp_path, Limits()), Peer(tmp_path, Limits())
-    one.fetcher._pace = other.server._pace = Pace()  # that of real peers: this is no attack
-    for peer in (one, other):
-        await nursery.start(peer.run)
-    await reserve(other.transport, relay)
-    one.links.set_wanted({other.peer_id: other.transport.reservations.addresses()})
-    await until(lambda: one.links.is_linked(other.peer_id) and other.links.is_linked(one.peer_id))
-    await one.get(other.peer_id)
-    assert relay.hop.relayed_bytes > len(DATA)
-    one.links.set_wanted({other.peer_id: [other.address]})
-    await until(lambda: other.links._links[one.peer_id].path == "direct")
-    before = relay.hop.relayed_bytes
-    await one.get(other.peer_id)
-    assert relay.hop.relayed_bytes - before < 10_000
-    for peer in (one, other):
-        assert peer.faults == {}
-        peer.close()
 
 
 async def test_traffic_moves_to_the_direct_connection_and_the_circuit_is_given_back(start):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,7 @@ from netsim.processes.local_swarm import LocalSwarm, round_lines
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
 from peer.store.tensor_file import snapshot_size
-from tests.processes.whole_run import is_done
+from tests.processes.whole_run import until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from topology.registry import Piece
 
@@ -32,10 +31,7 @@ def test_they_learn_with_a_quarter_of_the_bytes(tmp_path: Path) -> None:
     )
     with LocalSwarm(tmp_path / "peers", file, 4, data=DataSettings()) as swarm:
         swarm.start()
-        deadline = time.monotonic() + GUARD_S
-        while not all(is_done(daemon) for daemon in swarm.daemons):
-            assert time.monotonic() < deadline, "\n".join(daemon.last_words(10) for daemon in swarm.daemons)
-            time.sleep(0.1)
+        until_done(swarm.daemons, swarm)
         plain = snapshot_size(65 * HIDDEN + 10 * (HIDDEN + 1))
         for daemon in swarm.daemons:
             status = daemon.status()

@@ -14,7 +14,7 @@ import safetensors.numpy
 from netsim.processes.local_swarm import LocalDaemon, LocalSwarm, log_events
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
-from tests.processes.whole_run import is_done, until
+from tests.processes.whole_run import is_done, until, until_done
 from topology.registry import Piece
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
@@ -46,7 +46,7 @@ def test_all_end_with_the_same_model_though_one_is_killed_meanwhile(tmp_path: Pa
         victim = next(daemon for daemon in told if is_merging(daemon))
         victim.kill()
         others = [daemon for daemon in swarm.daemons if daemon is not victim]
-        until(lambda: all(map(is_done, others)), swarm)
+        until_done(others, swarm)
         assert len(set(map(result, others))) == 1
         victim.start()
         until(lambda: is_done(victim), swarm)
@@ -82,7 +82,7 @@ def test_nobody_has_the_model_of_another_one_though_one_is_killed_meanwhile(tmp_
         *others, victim = swarm.daemons
         victim.kill()
         victim.start()  # on a busy machine another one may have come late, and two of four cannot merge
-        until(lambda: all(map(is_done, swarm.daemons)), swarm)
+        until_done(swarm.daemons, swarm)
         assert len(set(map(result, swarm.daemons))) == 1
     [num_models] = {
         line["num_models"] for daemon in others for line in log_events(daemon.log_path, ["last_exchange_settled"])

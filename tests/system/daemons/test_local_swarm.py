@@ -16,7 +16,7 @@ from netsim.processes.local_swarm import LocalDaemon, LocalSwarm, round_lines
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
 from peer.store.snapshots import SnapshotStore
-from tests.processes.whole_run import is_done, until
+from tests.processes.whole_run import is_done, until, until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import is_alive
 from topology.registry import Piece
@@ -95,7 +95,7 @@ def test_finished_swarm_is_done_again_after_a_restart_and_teaches_a_latecomer(
 ) -> None:
     swarm = make_swarm(3, rounds=6, deadline_s=GUARD_S)  # so that every mix is of all three: they end with one model
     swarm.start()
-    until(lambda: all(is_done(daemon) for daemon in swarm.daemons), swarm)
+    until_done(swarm.daemons, swarm)
     for daemon in swarm.daemons:
         assert [line["round"] for line in round_lines(daemon.log_path)] == list(range(6))
     latecomer = swarm.daemons[2]
@@ -173,7 +173,7 @@ def test_relay_without_trainer_introduces_peers_to_each_other(make_swarm: Callab
         path = daemon.folder / "swarm.toml"
         path.write_text(path.read_text().replace("start_members = 3", "start_members = 2"))
     swarm.start()
-    until(lambda: all(is_done(daemon) for daemon in swarm.daemons[1:]), swarm)
+    until_done(swarm.daemons[1:], swarm)
     status = relay.status()
     assert status is not None
     assert (status.state, status.trainer.state, status.num_members) == ("relay", "off", 3)
@@ -192,7 +192,7 @@ def test_daemons_run_a_whole_method(make_swarm: Callable[..., LocalSwarm]) -> No
     )
     swarm = make_swarm(4, rounds=15, deadline_s=GUARD_S, method=method)
     swarm.start()
-    until(lambda: all(is_done(daemon) for daemon in swarm.daemons), swarm)
+    until_done(swarm.daemons, swarm)
     for daemon in swarm.daemons:
         lines = list(round_lines(daemon.log_path))
         assert all(line["num_mixed"] == 3 for line in lines[:-1])

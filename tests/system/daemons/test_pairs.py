@@ -22,7 +22,7 @@ from peer.core.pairing_messages import ExchangeId
 from peer.learning.events import PairRecord, load_record
 from peer.learning.pairs import name_of
 from peer.store.snapshots import SnapshotStore
-from tests.processes.whole_run import is_done, until
+from tests.processes.whole_run import until, until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from topology.registry import Piece
 
@@ -111,7 +111,7 @@ def test_nothing_is_half_done_whoever_is_killed_in_the_middle(tmp_path: Path) ->
     rng = random.Random(5)
     with LocalSwarm(tmp_path / "peers", FILE, COUNT, data=DataSettings(alpha=0.3), log=DEBUG) as swarm:
         swarm.start()
-        until(lambda: all(map(is_done, swarm.daemons)), swarm)
+        until_done(swarm.daemons, swarm)
         until(lambda: all(num_exchanges(daemon) > 2 for daemon in swarm.daemons), swarm)
         swarm.stop(timeout_s=GUARD_S)
         before = models(swarm)

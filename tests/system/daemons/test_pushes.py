@@ -13,7 +13,7 @@ from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSett
 from peer.learning.events import PushRecord, load_record
 from peer.store.content import ContentStore
 from peer.store.snapshots import SnapshotStore
-from tests.processes.whole_run import is_done, until
+from tests.processes.whole_run import until, until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from topology.registry import Piece
 
@@ -91,7 +91,7 @@ def test_all_weight_is_there_though_a_daemon_was_killed(tmp_path: Path) -> None:
         until(lambda: has_given(victim, 3), swarm)
         victim.kill()
         victim.start()
-        until(lambda: all(map(is_done, swarm.daemons)), swarm)
+        until_done(swarm.daemons, swarm)
         accuracies = [status.accuracy_mixed for daemon in swarm.daemons if (status := daemon.status()) is not None]
         swarm.stop(timeout_s=GUARD_S)
         found = weights(swarm)
