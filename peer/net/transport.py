@@ -1,6 +1,6 @@
 """The interface between Murmuration and a network: authenticated byte streams between peers.
 
-Two implementations of `Transport` pass the same tests (`tests/contract/`):
+Two implementations of `Transport` pass the same tests (`tests/system/contract/`):
 
 - `peer.net.libp2p_host` is the real network: TCP, QUIC and relays, encrypted and multiplexed.
 - `peer.net.memory` connects peers inside one process, for tests and virtual time.

@@ -198,3 +198,9 @@ class Swarm:
             self._each(
                 lambda st, nodes, ctx, name=channel.name, lost=lost: self.method.algorithm.refund(st, name, lost[nodes])
             )
+
+
+def assert_equal(a, b):
+    assert a.keys() == b.keys()
+    for name in a:
+        assert torch.equal(a[name], b[name]), f"{name}: {float((a[name].double() - b[name].double()).abs().max())}"

@@ -8,9 +8,8 @@ from aggregation.neighbourhood import Ctx
 from aggregation.outer import registry
 from aggregation.seeding import rows_rng
 from aggregation.store import Store
-from tests.conformance.algorithm_runs import ALONE, NODES, SPACE, WIDTH, Swarm, method_of
+from tests.conformance.algorithm_runs import ALONE, NODES, SPACE, WIDTH, Swarm, assert_equal, method_of
 from tests.conformance.cases import example
-from tests.conformance.test_algorithms import assert_equal
 
 VARIANTS = {
     "fedopt": [{"rule": "adagrad"}, {"rule": "adam"}, {"rule": "yogi"}],

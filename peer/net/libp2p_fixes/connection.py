@@ -4,7 +4,7 @@
 exception in a stream handler ends the whole swarm, closing sleeps 100 ms twice, and handlers outlive their connection.
 
 `MuxedConnection` and `MuxedStream` extend `IMuxedConn` and `IMuxedStream` in `libp2p/abc.py`, which can neither abort
-nor report why they ended. Yamux and QUIC implement them, and `tests/contract` checks their common behaviour.
+nor report why they ended. Yamux and QUIC implement them, and `tests/system/contract` checks their common behaviour.
 """
 
 from __future__ import annotations

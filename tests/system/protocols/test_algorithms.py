@@ -6,7 +6,7 @@ import torch
 from aggregation.algorithms import registry
 from aggregation.algorithms.gossip import Gossip
 from aggregation.store import Store
-from tests.conformance.algorithm_runs import ALONE, EVERYBODY, NODES, SPACE, Swarm, method_of
+from tests.conformance.algorithm_runs import ALONE, EVERYBODY, NODES, SPACE, Swarm, assert_equal, method_of
 from tests.conformance.cases import example
 
 RATES_OF_ITS_OWN = {"dadao": "needs more exchanges than gradients, and a loss that is strongly convex in all entries"}
@@ -30,12 +30,6 @@ def swarm(request):
 def skip_rates_of_its_own(request):
     if reason := RATES_OF_ITS_OWN.get(request.node.callspec.params["swarm"]):
         pytest.skip(reason)
-
-
-def assert_equal(a, b):
-    assert a.keys() == b.keys()
-    for name in a:
-        assert torch.equal(a[name], b[name]), f"{name}: {float((a[name].double() - b[name].double()).abs().max())}"
 
 
 def test_a_batch_is_many_singles_and_rows_can_be_taken_and_put_back(swarm):
