@@ -16,7 +16,7 @@ from topology.registry import Piece
 
 SWARM = b"s" * 32
 ROGUE = Path(__file__).with_name("rogue_tasks.py")
-ON_CPU = TrainSettings(device="cpu", checkpoint_every_s=0.0)
+ON_CPU = TrainSettings(device="cpu", precision="float32", checkpoint_every_s=0.0)  # the same numbers on every CPU
 
 
 def changed(config: TrainConfig, **changes: object) -> TrainConfig:

@@ -30,7 +30,7 @@ from netsim.virtual.models.learning import ReceivedSlot, Version
 from netsim.virtual.world import World
 from peer.config.checks import overlap_of
 from peer.config.components import codec_word
-from peer.config.peer_file import DataSettings
+from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import Rounds, mixes_in_step, protocols
 from peer.core.exchange import ExchangeCore
 from peer.core.membership import MembershipConfig
@@ -130,6 +130,7 @@ class Setting:
             batch_size=method.batch_size,
             folder=folder,
             keep=8 if self.draws else 3,
+            train=TrainSettings(precision="float32"),  # as in the simulation, also on a CPU with bfloat16
         )
 
     def clock(self, index: int) -> Callable[[], float]:
