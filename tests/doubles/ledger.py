@@ -19,12 +19,14 @@ from netsim.virtual.models.learning import ReceivedSlot, Version
 class Ledger:
     """`Learning` of `num_peers` peers that learn nothing. `traces`: keep the maps; without, snapshots are numbers."""
 
-    def __init__(self, num_peers: int, *, model_bytes: int = 20_000, steps: int = 10, traces: bool = False) -> None:
+    def __init__(
+        self, num_peers: int, *, model_bytes: int = 20_000, steps: int | Sequence[int] = 10, traces: bool = False
+    ) -> None:
         self.model_bytes, self.difference_bytes = model_bytes, 0
         self.space_hash = b"\0" * 32
         self.holders: dict[Version, int] = {}
         self.num_mixes = 0
-        self._steps = [steps] * num_peers
+        self._steps = [steps] * num_peers if isinstance(steps, int) else list(steps)
         self._newest: list[dict[int, int]] | None = [{} for _ in range(num_peers)] if traces else None
         self._published: dict[Version, dict[int, int]] = {}
         self._count = 0

@@ -1,7 +1,7 @@
 """Random worlds against the invariants: `make soak` plays a thousand, the test suite a few dozen.
 
-A seed draws a scenario: peers and graph, churn, loss, latencies, limited links, partitions, crashes, slow-downs, quorum
-and deadline. It is played without models, at the speed of the protocol, while the watch looks on. What fails prints
+A seed draws a scenario: peers and graph, churn, loss, latencies, limited links, partitions, crashes, slow-downs, quorum,
+deadline and sizes. It is played without models, at the speed of the protocol, while the watch looks on. What fails prints
 its seed, the scenario as TOML, and the one command that plays it again.
 
     python -m tests.netsim.soak 1000            seeds 0 .. 999
@@ -78,6 +78,9 @@ def drawn(seed: int) -> dict[str, Any]:
             "session": {"name": "exponential", "mean": 30.0},
             "absence": {"name": "exponential", "mean": 10.0},
         }
+    if draw.below(3) == 0:
+        table["method"]["site_weights"] = "rows"
+        table["rounds"]["max_wait_s"] = [0.0, 20.0][draw.below(2)]
     return table
 
 
@@ -102,7 +105,9 @@ def play(seed: int) -> World:
     """Play the scenario of a seed, and look at what must hold at its end."""
     scenario = scenario_of(drawn(seed), f"seed {seed}")
     check_scenario(scenario, f"seed {seed}")
-    world = World(scenario, seed, lambda world: Ledger(len(world.names), traces=True))
+    draw = SeededRandom("sizes", seed)
+    steps = [[10, 10, 2, 40][draw.below(4)] for _ in range(scenario.peers.count)]
+    world = World(scenario, seed, lambda world: Ledger(len(world.names), steps=steps, traces=True))
     world.play()
     check_end(world)
     return world

@@ -16,7 +16,7 @@ def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told:
     progress = SimpleNamespace(own_accuracy=None, mixed=None)
     protocol = Piece("rounds", {"group": True, "secret": True} if is_secret else {})
     daemon = SimpleNamespace(
-        reporting=SimpleNamespace(status=a_status),
+        reporting=SimpleNamespace(status=a_status, is_apart=False),
         _alone=SimpleNamespace(own=None, measured={}),
         content=SimpleNamespace(newest_public=None),
         current=SimpleNamespace(

@@ -4,9 +4,11 @@
     python -m tests.node.worlds --seed 17     play one
 
 Stores, cores, shells and trainers are the daemon's. Network and clock are virtual. `FAULTS` lists the faults.
+Devices differ in size and speed. One world in `LONG_EVERY` has enough rounds to leave a member out.
 
 Invariants:
 - every surviving device finishes;
+- every online member counts in its neighbours' models, or is named in their warnings;
 - after a merge or under MoDeST, all surviving devices have the same model;
 - a checkpoint that a device reported as saved survives each crash;
 - no crash damages a checkpoint, a record or a file of the content store.
@@ -15,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
 import math
 import os
@@ -36,10 +39,12 @@ from unittest.mock import patch
 
 import structlog
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
+from peer.core.influence import RECENT_ROUNDS
 from peer.core.merge import GroupConfig
 from peer.core.messages import Hello
 from peer.core.pacing import CommonProgress
@@ -55,6 +60,7 @@ from peer.net.transport import inline
 from peer.node.content import SwarmContent
 from peer.node.discovery import link_settings, membership_config
 from peer.node.node import new_membership
+from peer.node.weight_notices import note_weights
 from peer.store import content_objects
 from peer.store.atomic import Disk
 from peer.store.content import ContentStore
@@ -62,7 +68,7 @@ from peer.store.content_index import EXCHANGE, newest_for
 from peer.store.snapshots import SnapshotStore
 from peer.store.state_files import Incarnation
 from peer.train import checkpoint
-from peer.train.requests import AnyRequest, GoOn, Snapshot, Train, TrainFrom
+from peer.train.requests import AnyRequest, GoOn, Mix, Snapshot, Train, TrainFrom
 from peer.train.trainers import InlineExecutor
 from tests.node.in_memory import new_node
 from topology.registry import Piece
@@ -92,6 +98,7 @@ FAULTS = {
 }
 PATIENCE_S = 900.0
 """Seconds that a world has to finish."""
+LONG_EVERY, LONG_ROUNDS = 8, 30
 YEAR_S = 365 * 86_400.0
 
 running: ContextVar[Device] = ContextVar("running")
@@ -121,6 +128,8 @@ class Plan:
     """Seconds that each device takes for a round of local steps."""
     latency_s: float
     faults: Sequence[Fault]
+    parts: Sequence[int]
+    """Each device has one of this many parts of the data."""
 
 
 def drawn(seed: int) -> Plan:
@@ -146,7 +155,24 @@ def drawn(seed: int) -> Plan:
         method=MethodSettings(algorithm=Piece(algorithm), batch_size=256),
         rounds=RoundSettings(total=total, deadline_s=5.0, quorum=rng.choice((0.5, 1.0)), start_members=survivors),
     )
-    return Plan(seed, swarm, speeds, rng.choice((0.0, 0.05, 0.5)), sorted(faults, key=lambda fault: fault.at_s))
+    latency_s, parts = rng.choice((0.0, 0.05, 0.5)), [rng.choice((6, 8, 60, 200)) for _ in range(count)]
+    if rng.random() < 0.5:
+        swarm = _changed(swarm, method={"site_weights": "rows"}, rounds={"max_wait_s": rng.choice((0.0, 60.0))})
+    plan = Plan(seed, swarm, speeds, latency_s, sorted(faults, key=lambda fault: fault.at_s), parts)
+    return _long(plan, rng) if seed % LONG_EVERY == LONG_EVERY - 1 else plan
+
+
+def _long(plan: Plan, rng: random.Random) -> Plan:
+    """Return the plan with many rounds of plain gossip, perhaps with a robust rule, and with one slow device."""
+    mixer = rng.choice((Piece("linear"), Piece("linear"), Piece("nna", {"f": 1})))
+    swarm = _changed(plan.swarm, method={"algorithm": Piece("gossip"), "mixer": mixer}, rounds={"total": LONG_ROUNDS})
+    swarm = replace(swarm, protocol=Piece("rounds"), sampler=Piece("static"))
+    speeds = [rng.choice((8.0, 20.0, 40.0)), *(3.0 + speed for speed in plan.speeds[1:])]
+    return dataclasses.replace(plan, swarm=swarm, speeds=speeds)
+
+
+def _changed(swarm: SwarmFile, **tables: dict[str, Any]) -> SwarmFile:
+    return replace(swarm, **{name: replace(getattr(swarm, name), **values) for name, values in tables.items()})
 
 
 class Worker(InlineExecutor):
@@ -154,6 +180,10 @@ class Worker(InlineExecutor):
 
     steps_s = 0.0
     dies: str = ""  # "before" or "after" its next request
+
+    def __init__(self, config: Any) -> None:
+        super().__init__(config)
+        self.mixes: list[dict[str, float]] = []  # the weight of each author
 
     async def do(self, request: AnyRequest) -> Any:
         if isinstance(request, Train | TrainFrom | GoOn):
@@ -163,6 +193,8 @@ class Worker(InlineExecutor):
         if dies:
             self._trainer = None
             raise TrainerError("killed by signal 9")
+        if isinstance(request, Mix):
+            self.mixes.append({peer: weighed.got for peer, weighed in answer.weights.items()})
         return answer
 
 
@@ -271,7 +303,7 @@ class Device:
         swarm, identity, rng = self.plan.swarm, self.identity, random.Random(f"{self.name}/{self.num_lives}")
         peer = PeerFile(
             store=StoreSettings(folder=self.state),
-            data=DataSettings(how="iid", of=8, index=self.index),
+            data=DataSettings(how="iid", of=self.plan.parts[self.index], index=self.index),
             train=TrainSettings(checkpoint_every_s=0.0),
         )
         self.state.mkdir(parents=True, exist_ok=True)
@@ -347,10 +379,12 @@ async def play(plan: Plan, folder: Path) -> None:
         survivors = [device for device in devices if not device.is_gone]
         while True:
             problem = await _problem(plan, survivors)
-            if not problem or trio.current_time() >= PATIENCE_S:
+            if not problem or trio.current_time() >= PATIENCE_S + plan.swarm.rounds.total * max(plan.speeds):
                 break
             await trio.sleep(max(1.0, trio.current_time() / 10))
         assert not problem, problem
+        unnamed = {device.name: _left_out_unnamed(device, survivors) for device in survivors}
+        assert not any(unnamed.values()), f"left out without a warning: {unnamed}"
         set_aside = [path for device in devices for path in device.state.rglob("*.damaged*")]
         assert not set_aside, f"a crash has damaged {set_aside}"
         nursery.cancel_scope.cancel()
@@ -372,6 +406,26 @@ async def _problem(plan: Plan, devices: list[Device]) -> str:
         for device in devices:
             results.setdefault(await device.result(), []).append(device.name)
     return f"different results: {list(results.values())}" if len(results) > 1 else ""
+
+
+def _left_out_unnamed(device: Device, online: list[Device]) -> list[str]:
+    """Return the neighbours that have less than half of their share in the trainer's last mixes, and no warning."""
+    mixes, swarm = device.worker.mixes[-RECENT_ROUNDS:], device.plan.swarm
+    if len(mixes) < RECENT_ROUNDS:
+        return []
+    names, notices, influence = (
+        {one.identity.peer_id: one.name for one in online},
+        Notices(),
+        device.learning.sites.influence,
+    )
+    note_weights(notices, swarm, influence.among(names), influence.rounds_without_mix, names.__getitem__)
+    warnings = " ".join(notice.says for notice in notices.all())
+    neighbours = [one for one in online if one.identity.peer_id in device.learning.exchange.core.neighbours]
+    by_rows = swarm.method.site_weights == "rows" and swarm.method.mixer.name == "linear"
+    is_complete = len(neighbours) == len(online) - 1
+    sizes = {one.name: one.learning.progress.samples if by_rows and is_complete else 1 for one in (device, *neighbours)}
+    got = {one.name: sum(mix.get(one.identity.peer_id, 0.0) for mix in mixes) / len(mixes) for one in neighbours}
+    return [name for name in got if got[name] < 0.45 * sizes[name] / sum(sizes.values()) and name not in warnings]
 
 
 async def _happen(fault: Fault, devices: list[Device], network: MemoryNetwork) -> None:

@@ -44,7 +44,8 @@ def told(one, make_exchange):
     world.on_round(look)
     world.play()
     assert isinstance(world.learning, Diary)
-    end = world.queue.now, world.stop_reason, world.queue.num_played, world.all_counters()
+    counts = [one.tolist() for one in (world.tally.due, world.tally.arrived, world.tally.unmixed)]
+    end = world.queue.now, world.stop_reason, world.queue.num_played, world.all_counters(), counts
     return (world.learning.mixes, world.learning.digest(world.everybody()), seen, end), type(world.protocol)
 
 

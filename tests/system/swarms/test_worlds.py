@@ -3,7 +3,9 @@
 import dataclasses
 
 import pytest
+from msgspec.structs import replace
 
+from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.store import snapshots
 from peer.store.atomic import atomic_write
 from tests.node import worlds
@@ -18,6 +20,16 @@ def test_invariants_hold(seed):
 
 def test_these_worlds_have_every_fault():
     assert {fault.kind for seed in SEEDS for fault in worlds.drawn(seed).faults} == set(worlds.FAULTS)
+
+
+def test_a_member_that_is_left_out_without_a_warning_is_found(monkeypatch):
+    plan = dataclasses.replace(worlds.drawn(7), faults=[], speeds=[100.0, 4.0, 4.0], parts=[8, 8, 8])
+    rounds = RoundSettings(total=worlds.LONG_ROUNDS, deadline_s=5.0, quorum=0.5)
+    plan = dataclasses.replace(plan, swarm=replace(plan.swarm, rounds=rounds, method=MethodSettings(batch_size=256)))
+    monkeypatch.setattr(worlds, "drawn", lambda seed: plan)
+    monkeypatch.setattr(worlds, "note_weights", lambda *arguments: None)
+    with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match=r"'device-1': \['device-0'\]")):
+        worlds.play_seed(7)
 
 
 def test_a_missing_fsync_is_found_and_the_failure_names_its_seed(monkeypatch, capsys):
