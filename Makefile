@@ -127,7 +127,7 @@ bench: setup     ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.simulation
 	$(BIN)/python -m benchmarks.swarm_state --peers 200 --sample 20 --hours 48 --spreading-s 60
 
-docs: setup      ## Write the generated pages, and the pictures of the manual (minutes; the screenshot needs Chromium)
+docs: setup      ## Write the generated pages, and the pictures of the README and the manual (minutes; the screenshot needs Chromium)
 	$(BIN)/python -m peer.reference docs
 	$(BIN)/python -m netsim.reference docs
 	$(BIN)/python -m docs.pictures

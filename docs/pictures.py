@@ -1,5 +1,6 @@
-"""Makes the manual's three pictures, each for a light and a dark page: `python -m docs.pictures [NAME ...]`.
+"""Makes the manual's pictures: `python -m docs.pictures [NAME ...]`. All but the first are made light and dark.
 
+demo      a recording of `make demo`, sped up
 page      a screenshot of `murmuration open`, while the four hospitals of the quick start train on loopback
 routers   three pairs from the measured table in docs/network-details.md
 blackout  the scenario in docs/simulation.md, with fewer peers and more rounds
@@ -27,6 +28,7 @@ from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
 
 import murmuration
+from docs.recording import screens_of, write_gif
 from netsim.experiments.histories import State, changes_of, states_at
 from netsim.experiments.run_folder import read_run
 from peer.config.template import change_setting
@@ -54,6 +56,13 @@ SCHEMES = {
     "light": Colours("#fbfcfd", "#16232e", "#566775", "#c3ced6", "#0a716d", "#8f4c00"),
     "dark": Colours("#16212a", "#e6edf2", "#9db0bf", "#3d5062", "#55c7ba", "#f2b661"),
 }
+
+
+def demo(folder: Path) -> None:
+    """Record the command of `make demo` on a terminal."""
+    (folder / "examples").symlink_to(ROOT / "examples")
+    options = re.search(r"/murmuration demo (.*) \$\(DEMO\)", text_of("Makefile"))[1]
+    write_gif("make demo", screens_of([*COMMAND, "demo", *options.split()], folder), IMAGES / "demo.gif")
 
 
 def page(folder: Path) -> None:
@@ -194,7 +203,7 @@ def _graph(axes: Axes, colours: Colours, places: np.ndarray, state: State) -> No
     axes.set_axis_off()
 
 
-PICTURES = {"page": page, "routers": routers, "blackout": blackout}
+PICTURES = {"demo": demo, "page": page, "routers": routers, "blackout": blackout}
 
 if __name__ == "__main__":
     for chosen in sys.argv[1:] or PICTURES:

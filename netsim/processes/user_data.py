@@ -215,7 +215,8 @@ def _train(
     devices, num_honest = start.devices + start.attackers, len(start.devices)
     data = [DataSettings(path=Path(device.data).absolute(), test=test) for device in devices]
     names = [device.name for device in devices]
-    swarm = LocalSwarm(out / "peers", start.swarm, len(data), data=data, names=names, checkpoint_every_s=60.0)
+    saving_s = 5.0 if kill_one else 60.0  # a killed daemon resumes from its checkpoint
+    swarm = LocalSwarm(out / "peers", start.swarm, len(data), data=data, names=names, checkpoint_every_s=saving_s)
     outage = Outage(swarm.daemons[num_honest - 1], names[num_honest - 1], total)
     limit_s = max(LEAST_LIMIT_S, ROUND_LIMIT_S * total) + kill_one * RESTART_LIMIT_S
     if start.attack is not None:

@@ -66,6 +66,7 @@ from topology.errors import PieceError
 
 MAX_VERSIONS = 8  # in the status; a limit is needed because members can claim any version
 MAX_WEIGHTS = 256  # rows in the status
+LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
 CONVERT = "Ignore this if all sites use one unit. If this site has another, convert it in peer.toml, under [data]"
 
 log = structlog.get_logger()
@@ -158,13 +159,15 @@ def note_report(notices: Notices, event: str, detail: str) -> None:
         return
     column, _, says = detail.partition(": ")
     do = f'{CONVERT}: columns = {{ {toml_key(column)} = "NAME * FACTOR" }}.'
+    if says.startswith("always "):
+        do = f'{LEAVE_OUT}: columns = {{ {toml_key(column)} = "" }}.'
     notices.say(column, says, do)
 
 
 def end_column_notices(notices: Notices) -> None:
     """End the notices about columns, because the trainer compares new data again."""
     for notice in notices.all():
-        if notice.do.startswith(CONVERT):
+        if notice.do.startswith((CONVERT, LEAVE_OUT)):
             notices.end(notice.topic)
 
 

@@ -15,8 +15,9 @@ NAMES = ("cleveland", "budapest", "zurich", "long-beach")
 
 
 def quick_start():
-    """Return the arguments of each `murmuration` command in the README's first block."""
-    block = re.search(r"```sh\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)[1]
+    """Return the arguments of each `murmuration` command in the README's quick start."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    block = re.search(r"## Quick start.*?```sh\n(.*?)```", readme, re.DOTALL)[1]
     lines = [shlex.split(line, comments=True) for line in block.splitlines()]
     return [words[1:] for words in lines if words[:1] == ["murmuration"]]
 

@@ -242,7 +242,11 @@ def test_older_patients_are_not_taken_for_another_unit() -> None:
 
 def test_a_constant_for_missing_values_is_found() -> None:
     found = columns_unlike(["cholesterol"], torch.zeros(30, 1), torch.tensor([169.0]), torch.tensor([5000.0]))
-    assert list(found) == ["cholesterol: always 0 here, but the swarm's mean is 169; not measured?"]
+    notices = Notices()
+    note_report(notices, UNLIKE, *found)
+    (notice,) = notices.all()
+    assert notice.says == "always 0 here, but the swarm's mean is 169; not measured?"
+    assert 'columns = { cholesterol = "" }' in notice.do
 
 
 def test_a_correct_site_is_not_blamed_for_the_zeros_of_another() -> None:
