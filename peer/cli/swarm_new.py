@@ -49,7 +49,7 @@ from peer.config.components import run_command
 from peer.config.fitting import drafted, fitted, with_classes_of, with_method
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
-from peer.config.recipe_fits import LIMITS, needed_of_task
+from peer.config.recipe_fits import limits_of, needed_of_task
 from peer.config.site_fits import with_choice
 from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
 from peer.config.task_files import reads_local_data
@@ -172,7 +172,7 @@ def new(
             method = _asked("Method (if unsure, press Enter; see `murmuration methods recipes`)", DEFAULT_METHOD, yes)
             params = {**_suited_parameters(task, method), **chosen.piece.params}
             chosen = chosen._replace(piece=Piece(chosen.piece.name, params))
-        chosen = _fit_for(method, chosen)
+        chosen = _fit_for(method, chosen, given)
         follows = drafted(method, chosen.piece)
     else:
         chosen, follows = _successor(
@@ -207,8 +207,8 @@ def new(
         make_file(folder / SWARM_FILE, swarm_toml(swarm))
     if (least := least_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
-    if swarm.recipe in LIMITS:
-        click.echo(f"note    {LIMITS[swarm.recipe]}")
+    for limit in limits_of(swarm.recipe, swarm.task):
+        click.echo(f"note    {limit}")
     if yes and chosen.classes and origin is None and not added and "classes" not in given and not is_brief():
         _warn_of_other_classes(folder, chosen.classes)
     click.echo(f"\nNext:\n  {run_command(folder, peer_file_in(folder), swarm)}")
@@ -310,14 +310,14 @@ def _suited_parameters(task: str, method: str | None) -> Mapping[str, str]:
     return kind.embedding if algorithms.build(algorithm.name, algorithm.params).embeds else {}
 
 
-def _fit_for(method: str, chosen: ChosenTask) -> ChosenTask:
-    """Return the task with the model that the method needs."""
+def _fit_for(method: str, chosen: ChosenTask, given: Mapping[str, Any]) -> ChosenTask:
+    """Return the task with the model that the method needs. The parameters `given` stay."""
     name, params = chosen.piece.name, chosen.piece.params
-    needed = needed_of_task(method, chosen.piece)
-    if chosen.data is None or needed.keys() <= params.keys():
+    needed = needed_of_task(method, chosen.piece, given)
+    if chosen.data is None or not needed:
         return chosen
     kind: Any = tasks.piece(name)
-    return chosen._replace(piece=Piece(name, dict(kind.completed({**needed, **params}, str(chosen.data)))))
+    return chosen._replace(piece=Piece(name, dict(kind.completed({**params, **needed}, str(chosen.data)))))
 
 
 def _chosen(

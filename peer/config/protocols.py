@@ -413,7 +413,9 @@ def check_algorithm(method: MethodSettings, task: Piece) -> None:
     if algorithm.public is None or not reads_files:
         return
     if not task.params.get("public"):
-        raise BadParameterError(f"algorithm {name!r} compares models on public samples: name a file with task.public")
+        raise BadParameterError(
+            f"algorithm {name!r} compares models on public samples: name a file with --param public=FILE (task.public)"
+        )
     classes = task.params.get("classes")
     if isinstance(classes, list) and classes and len(classes) != algorithm.public[1]:
         raise BadParameterError(

@@ -1,57 +1,103 @@
 """Fits the parameters that a paper chose for its experiment to the task and the size of a new swarm.
 
 The results are written into `swarm.toml`. The recipes stay as they are, because they are part of released swarm ids.
+`benchmarks/hospitals.py` tries each recipe with these settings.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from peer.errors import ConfigError
 from peer.train.task import tasks
-from peer.train.tasks.table import TableTask
+from peer.train.tasks.table import ROUNDED, TableTask
 from topology.errors import PieceError
 from topology.registry import Piece
 
-Settings = dict[str, Any]
-"""Tables of a swarm file. They override the recipe."""
+Settings = Mapping[str, Any]
 
-RIDGE = 0.1  # of a table for DADAO
-DADAO_BATCH = 4096  # the paper uses all samples; the gradient of this many rows has little noise
-DADAO_INTERVAL_S = 0.25  # a round is one gradient, and a model needs hundreds
+RIDGE = 0.1
 
-FOLLOWING_F = {"f": 0, "neighbours_per_f": 3}
+_CONSTANT_SCALES: Settings = {"scales": ROUNDED, "sends_scales": False}
+_MEASURE_DISTANCES = ("balance", "clipped-gossip", "fixing-by-mixing", "ubar", "update-clustering")
+_MIX_NO_STATISTICS = ("demo", "dgc", "distributed-lion", "knfu", "one-bit-adam", "one-byte-zo")
+
+TABLE_MODELS: Mapping[str, Settings] = {
+    **dict.fromkeys(_MEASURE_DISTANCES, _CONSTANT_SCALES),  # the columns' variances would outweigh all weights
+    **dict.fromkeys(_MIX_NO_STATISTICS, _CONSTANT_SCALES),  # each device would scale its columns differently
+    "dadao": {"ridge": RIDGE},
+    "frl": {**_CONSTANT_SCALES, "with_linear": False},  # it selects among random weights, and `Blend` begins with zeros
+    "monna": {**_CONSTANT_SCALES, "ridge": RIDGE},  # it drops the most unusual site, which a perceptron misses more
+    "prototypes": {**_CONSTANT_SCALES, "with_linear": False, "hidden": []},  # the columns are the embedding
+}
+"""Recipe -> the parameters of the task `table` that it needs."""
+
+_OFTEN_WHOLE: Settings = {"model_every": 10}  # a table's model is small, and a newcomer needs it
+
+TABLE_METHODS: Mapping[str, Settings] = {
+    "demo": {"step": {"lr": 0.01}, "algorithm": {"ratio": 0.1, **_OFTEN_WHOLE}},
+    "dgc": {"algorithm": {"ratio": 0.01, **_OFTEN_WHOLE}},
+    "distributed-lion": {"step": {"lr": 0.003}, "algorithm": _OFTEN_WHOLE},
+    "eager-diloco": {"local_steps": 100},
+    "monna": {"step": {"lr": 0.2, "beta": 0.9}, "batch_size": 128},
+    "one-bit-adam": {"algorithm": _OFTEN_WHOLE},
+    "qsr": {"step_count": {"most": 200}},
+}
+"""Recipe -> its changes to `[method]` for a table. Their papers train far larger models for far more steps."""
+
+NOT_FOR_TABLES = {
+    "bristle": "sends only the last layer of a pretrained model, and a table has none. Against attackers, use"
+    " --method monna",
+    "pbt": "never averages models, so sites with different rows learn no more than alone. Use --method d-psgd",
+}
+NEED_CLASSES = ("knfu", "prototypes")
+
+FOLLOWING_F: Settings = {"f": 0, "neighbours_per_f": 3}
 """The largest f with n ≥ 3f + 1, for the n members that are online."""
 
-LIMITS = {
-    "dadao": "DADAO trains a linear model. Its ridge draws predictions towards the middle, so rare classes seem too"
-    " likely.",
-    "monna": "MoNNA withstands 1 attacker among 4 members, 2 among 7, and so on, if the honest ones have similar data.",
-}
-"""Facts that a founder must know about a recipe."""
+DADAO_BATCH = 4096  # the paper uses all samples; the gradient of this many rows has little noise
+DADAO_INTERVAL_S = 0.25  # a round is one gradient, and a model needs more than a hundred
 
 
-def needed_of_task(recipe: str, task: Piece) -> Mapping[str, Any]:
-    """Return the parameters that `task` needs for the recipe, unless the founder has set them."""
-    return {"ridge": RIDGE} if recipe == "dadao" and task.name == "table" else {}
+def limits_of(recipe: str, task: Piece) -> Iterator[str]:
+    """Yield the facts that a founder must know about a fitted recipe."""
+    if recipe == "monna":
+        yield "MoNNA withstands 1 attacker among 4 members, 2 among 7, and so on, if the honest ones have similar data."
+    if task.name == "table" and task.params.get("ridge"):
+        yield "The model is linear. Its ridge draws predictions to the middle, so rare classes seem too likely."
+        if recipe == "monna":
+            yield "For a large table, --param ridge=0 adds a perceptron."
+
+
+def needed_of_task(recipe: str, task: Piece, given: Settings) -> Settings:
+    """Return the parameters that `task` needs for the recipe. Those that the founder has `given` take precedence."""
+    if task.name != "table" or task.params.get("start"):  # a model that exists already cannot change
+        return {}
+    settled = {*given, "ridge"} if given.get("hidden") or given.get("with_linear") else set(given)
+    return {name: value for name, value in TABLE_MODELS.get(recipe, {}).items() if name not in settled}
 
 
 def fit(recipe: str, task: Piece) -> Settings:
-    """Return the settings that replace those of the paper. Raises `ConfigError` if the recipe cannot learn the task."""
+    """Return tables of a swarm file that override the recipe. Raises `ConfigError` if it cannot learn the task."""
     if recipe == "dadao":
         return _dadao(task)
-    if recipe == "monna":
-        return {"method": {"mixer": FOLLOWING_F}}
-    return {}
+    method = {"mixer": FOLLOWING_F} if recipe == "monna" else {}
+    if task.name != "table":
+        return {"method": method}
+    if recipe in NOT_FOR_TABLES:
+        raise ConfigError(f"--method {recipe} {NOT_FOR_TABLES[recipe]}")
+    if recipe in NEED_CLASSES and not task.params.get("classes"):
+        raise ConfigError(f"--method {recipe} predicts classes, but the target is an amount. Use --method d-psgd")
+    return {"method": {**method, **TABLE_METHODS.get(recipe, {})}}
 
 
 def _dadao(task: Piece) -> Settings:
     """Derive μ and L. Both are valid for the data of every device, because the model bounds its inputs."""
     if task.name != "table" or not task.params.get("ridge"):
         raise ConfigError(
-            "--method dadao needs a strongly convex loss, which only a new table with a ridge has. "
-            "Use --method a2cid2, its successor for any model"
+            "--method dadao needs a strongly convex loss, which only the linear model of a table with `ridge` has. "
+            "Use --method a2cid2, which trains any model in random pairs"
         )
     try:
         config: TableTask.Config = tasks.check(task.name, task.params)

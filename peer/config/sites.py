@@ -23,8 +23,8 @@ BY_PROGRESS = (
 )
 """Algorithms that see the local steps only as a change of the model."""
 
-BY_GRADIENT = ("gradient-tracking", "beer", "vra-dgt", "qgm", "dadao")
-"""Algorithms that keep state from each gradient."""
+BY_GRADIENT = ("gradient-tracking", "beer", "vra-dgt", "qgm")
+"""Algorithms that keep state from each gradient. DADAO is missing, because a scaled loss has less than its μ."""
 
 BOUNDED_STEPS = ("adam",)
 """Local steps whose length does not grow with the gradient, so that a higher learning rate cannot make them diverge."""

@@ -396,9 +396,11 @@ class PairLearning(EventLearning[PairExchange]):
             with trio.move_on_after(self._meetings.time.unit_s):  # the graph may have changed
                 await exchange.wait_for_exchange()
             may_begin = self._pace.may_begin(exchange.core.exchanges_since)
-        self._pace.begins(trio.current_time())
+        began = trio.current_time()
+        self._pace.begins(began)
         await super()._round(changes)
-        self._pace.trained(trio.current_time())
+        # A gradient counts as a whole interval, also if the wait for exchanges has used up the pause before it.
+        self._pace.trained(max(trio.current_time(), began + self._terms.interval_s))
 
     def _at(self) -> float:
         return self._pace.at(trio.current_time())

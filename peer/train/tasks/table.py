@@ -100,13 +100,21 @@ class TableTask(LocalTask):
                 " as `[privacy]` needs them. Empty: they are learned."
             ),
         ] = msgspec.field(default_factory=dict)
+        sends_scales: Annotated[
+            bool,
+            msgspec.Meta(
+                description="Whether `scales` are sent and mixed with the model. Rules that measure the length of"
+                " models need false."
+            ),
+        ] = True
         ridge: Annotated[
             float,
             msgspec.Meta(
                 ge=0,
                 le=1e3,
                 description="Above 0: a linear model whose loss has the penalty ridge/2 · ‖weights‖², as DADAO needs"
-                " it. Requires `scales`. Larger: converges sooner, but predictions stay closer to the middle.",
+                " it. Needs `scales` that are not sent. Larger: converges sooner, but predictions stay closer to the"
+                " middle.",
             ),
         ] = 0.0
 
@@ -145,8 +153,10 @@ class TableTask(LocalTask):
                 raise ValueError(f"scales: give [mean, standard deviation] also for {', '.join(map(repr, missing))}")
             if self.ridge and (self.hidden or self.with_linear):
                 raise ValueError("ridge: the model must be linear; write hidden = [], and leave with_linear out")
-            if self.ridge and scaled and not self.scales:
-                raise ValueError("ridge: set `scales` too, because learned ones would change the loss")
+            if self.ridge and self.sends_scales:
+                raise ValueError("ridge: write sends_scales = false, because mixed scales would change the loss")
+            if scaled and not self.scales and not self.sends_scales:
+                raise ValueError("scales: give them, because with sends_scales = false they cannot be learned")
 
     step = Piece("adam", {"lr": 0.005})
 
@@ -179,14 +189,14 @@ class TableTask(LocalTask):
     def completed(cls, params: Mapping[str, Any], path: str) -> Mapping[str, Any]:
         """Make a model with `ridge` linear. Replace `scales = "rounded"` with the founder's statistics."""
         if params.get("ridge"):
-            params = {"hidden": [], "scales": ROUNDED, **params, "with_linear": False}
+            params = {"hidden": [], "scales": ROUNDED, "sends_scales": False, **params, "with_linear": False}
         if params.get("scales") != ROUNDED:
             return params
         from peer.train.tasks.table_rows import rounded_scales
 
         others = {name: value for name, value in params.items() if name != "scales"}
         try:
-            config = msgspec.convert({**others, "ridge": 0}, cls.Config)
+            config = msgspec.convert({**others, "ridge": 0, "sends_scales": True}, cls.Config)
         except msgspec.ValidationError:  # the check of the swarm file explains it
             return others
         scales = rounded_scales(config, path)
@@ -215,7 +225,7 @@ class TableTask(LocalTask):
         from peer.train.tasks.table_model import Columns, table_model
 
         model, config = table_model(**self.architecture), self.config
-        if config.scales and not config.ridge:
+        if config.scales and config.sends_scales:
             columns = next(layer for layer in model.modules() if isinstance(layer, Columns))
             columns.fix(self._scales)
         return model
@@ -235,7 +245,8 @@ class TableTask(LocalTask):
             "num_classes": len(config.classes),
             "scale": (config.mean, config.spread),
             "with_linear": config.with_linear,
-            "bounds": (self._scales, config.radius) if config.ridge else None,
+            "constant_scales": None if config.sends_scales else self._scales,
+            "radius": config.radius if config.ridge else 0.0,
         }
 
     def data(self, path: str) -> Any:

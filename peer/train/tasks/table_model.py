@@ -81,11 +81,11 @@ class Columns(nn.Module):
         return torch.where(is_missing, torch.where(is_missing.all(dim=0), self.norm.running_mean, present), numbers)
 
 
-class BoundedColumns(Columns):
-    """`Columns` with constant `scales`, whose rows are shortened to the length `radius` if they are longer.
+class ConstantColumns(Columns):
+    """`Columns` whose `scales` are not part of the model's state, so no mixing rule measures or moves them.
 
-    The radius bounds the curvature of a linear model's loss on any device's data. The scales are not part of the
-    model's state, because an algorithm such as DADAO would move them.
+    With a `radius` above 0, longer rows are shortened to that length. This bounds the curvature of a linear model's
+    loss on any device's data.
     """
 
     def __init__(self, sizes: Sequence[int], scales: Sequence[tuple[float, float]], radius: float) -> None:
@@ -98,6 +98,8 @@ class BoundedColumns(Columns):
 
     def forward(self, rows: Tensor) -> Tensor:
         features = super().forward(rows)
+        if not self._radius:
+            return features
         length = features.square().sum(dim=1, keepdim=True).sqrt()
         return features * (self._radius / length.clamp_min(self._radius))
 
@@ -177,18 +179,21 @@ def table_model(
     num_classes: int,
     scale: tuple[float, float],
     with_linear: bool,
-    bounds: tuple[Sequence[tuple[float, float]], float] | None = None,
+    constant_scales: Sequence[tuple[float, float]] | None = None,
+    radius: float = 0.0,
 ) -> nn.Module:
     """Return a new model. Without classes, it predicts an amount whose mean and spread are `scale`.
 
-    `bounds` are the scales and the radius of `BoundedColumns`.
+    `constant_scales` and `radius` are for `ConstantColumns`.
     """
-    columns = Columns(num_numbers, sizes) if bounds is None else BoundedColumns(sizes, *bounds)
+    columns = (
+        Columns(num_numbers, sizes) if constant_scales is None else ConstantColumns(sizes, constant_scales, radius)
+    )
     amount = None if num_classes else Amount(*scale)
     if with_linear:
         return Blend(columns, hidden, num_classes or 1, amount)
     model = perceptron(columns, hidden, num_classes or 1)
-    if bounds is not None:  # a convex loss needs no random start
+    if radius:  # a convex loss needs no random start
         for parameter in model.parameters():
             nn.init.zeros_(parameter)
     return model if amount is None else model.append(amount)

@@ -104,6 +104,17 @@ def hospital(tmp_path: Path, **given: object) -> Path:
     return tmp_path / "clinic"
 
 
+@pytest.mark.parametrize("target", ["disease", "max_heart_rate"])
+def test_a_linear_model_takes_its_constant_scales_along(target: str, says: Says, tmp_path: Path) -> None:
+    folder, out = hospital(tmp_path, ridge=0.1, target=target), tmp_path / "out"
+    says("export", folder, "-o", out)
+    found = runpy.run_path(str(out / "predict.py"))["predict"](HEART / "test.csv")
+    column = "share" if target == "disease" else "value"
+    expected = [row[column] for row in predicted(says, folder, HEART / "test.csv")]
+    assert [row[column] for row in found] == pytest.approx(expected, rel=1e-4)
+    assert len(set(expected)) > 100
+
+
 def test_a_table_model_answers_with_torch_alone(says: Says, tmp_path: Path) -> None:
     folder, out = hospital(tmp_path), tmp_path / "out"
     says("export", folder, "-o", out)

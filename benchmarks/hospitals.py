@@ -1,0 +1,130 @@
+"""Whether each recipe, as `swarm new` fits it, helps the four hospitals of `examples/heart`.
+
+    python -m benchmarks.hospitals [--seed 1] [RECIPE ...]
+
+Cleveland creates the swarm, and the simulator plays its settings. A recipe passes if the mean accuracy of the sites on
+test.csv is above that of the sites alone. If `swarm new` rejects a recipe, the option that it names must pass instead.
+The exit code is 1 if a recipe fails.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import io
+import json
+import re
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+import numpy as np
+
+from aggregation.recipes import RECIPES
+from netsim.experiments.running import results_in
+from netsim.scenario.scenario_file import (
+    MeasureSettings,
+    PeerSettings,
+    Scenario,
+    SplitSettings,
+    TopologySettings,
+)
+from netsim.virtual.run import run_scenario
+from peer.cli.main import exit_code_of
+from peer.config.reading import read_swarm_file
+from peer.config.swarm_file import SwarmFile
+from peer.config.task_files import located
+from peer.errors import ConfigError
+
+HEART = Path(__file__).parents[1] / "examples" / "heart"
+SITES = ("budapest", "cleveland", "long-beach", "zurich")
+FOUNDER = HEART / "cleveland.csv"
+ONE_STEP_ROUNDS, MOST_ROUNDS, LEAST_ROUNDS, MOST_STEPS = 120, 30, 4, 800
+
+
+def created(options: Sequence[str], folder: Path) -> SwarmFile:
+    """Return the swarm that `swarm new` writes into `folder`. Raises `ConfigError` with its message."""
+    command = ["swarm", "new", str(folder), "--data", str(FOUNDER), "--no-train", "-y", *options]
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()) as errors:
+        code = exit_code_of(command)
+    if code:
+        raise ConfigError(errors.getvalue().rpartition("murmuration: ")[2].strip())
+    swarm: SwarmFile = read_swarm_file(folder / "swarm.toml")
+    return msgspec.structs.replace(swarm, task=located(swarm.task, folder))
+
+
+def remedy_in(message: str) -> list[str]:
+    """Return the last option in an error message. Its FILE is the founder's table."""
+    option, value = re.findall(r"(--[a-z]+) ([\w=-]+)", message)[-1]
+    return [option, value.replace("FILE", str(FOUNDER))]
+
+
+def rounds_of(swarm: SwarmFile) -> int:
+    """Return the length of a run: fewer rounds if each has many local steps."""
+    steps = swarm.method.local_steps
+    return ONE_STEP_ROUNDS if steps == 1 else max(LEAST_ROUNDS, min(MOST_ROUNDS, MOST_STEPS // max(steps, 1)))
+
+
+def accuracies(swarm: SwarmFile, files: str, count: int, seed: int, folder: Path) -> list[float]:
+    """Simulate `count` sites with the `files`, and return the final accuracy of each that has a model."""
+    total = rounds_of(swarm)
+    how: Literal["groups", "iid"] = "groups" if count > 1 else "iid"  # each file is a group
+    scenario = Scenario(
+        name="hospitals",
+        task=swarm.task,
+        protocol=swarm.protocol,
+        peers=PeerSettings(count=count),
+        data=SplitSettings(path=str(HEART / files), test=str(HEART / "test.csv"), how=how),
+        topology=TopologySettings(family=swarm.topology, sampler=swarm.sampler),
+        method=swarm.method,
+        rounds=msgspec.structs.replace(swarm.rounds, total=total, patience=0),
+        measure=MeasureSettings(every_rounds=total, merged=False),
+    )
+    with contextlib.redirect_stderr(io.StringIO()):  # notes about the tables
+        run_scenario(scenario, seed, folder)
+    final = results_in([folder])[0].peers()["accuracy"].to_pylist()[-count:]
+    return [value for value in final if value is not None and np.isfinite(value)]
+
+
+def alone(seed: int, folder: Path) -> float:
+    """Return the mean accuracy of the sites if each trains alone, with the default method."""
+    swarm = created([], folder / "device")
+    return float(np.mean([accuracies(swarm, f"{site}.csv", 1, seed, folder / site) for site in SITES]))
+
+
+def together(recipe: str, seed: int, folder: Path) -> tuple[list[float], list[str]]:
+    """Return the accuracies of the sites, and the remedy that was followed if the recipe was rejected."""
+    options, remedy = ["--method", recipe], []
+    try:
+        swarm = created(options, folder / "device")
+    except ConfigError as error:
+        remedy = remedy_in(str(error))
+        swarm = created([*options, *remedy], folder / "device")
+    return accuracies(swarm, "[bclz]*.csv", len(SITES), seed, folder / "run"), remedy
+
+
+def main() -> None:
+    """Parse the command line, measure, print a line for each recipe."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.hospitals", description=__doc__.split("\n", 1)[0])
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("recipes", nargs="*", default=sorted(RECIPES), help="default: all")
+    options = parser.parse_args()
+    means = {}
+    with tempfile.TemporaryDirectory() as folder:
+        baseline = alone(options.seed, Path(folder, "alone"))
+        print(f"{'alone':<20} mean {baseline:.1%}", flush=True)
+        for recipe in options.recipes:
+            found, remedy = together(recipe, options.seed, Path(folder, recipe))
+            means[recipe] = float(np.mean(found))
+            rejected = f"  rejected; with {' '.join(remedy)}" if remedy else ""
+            print(f"{recipe:<20} mean {means[recipe]:.1%}, worst {min(found):.1%}{rejected}", flush=True)
+    failed = [recipe for recipe, mean in means.items() if not mean > baseline]
+    print(json.dumps({"benchmark": "hospitals", "alone": baseline, "together": means, "failed": failed}))
+    sys.exit(bool(failed))
+
+
+if __name__ == "__main__":
+    main()
