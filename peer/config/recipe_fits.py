@@ -7,7 +7,7 @@ The results are written into `swarm.toml`. The recipes stay as they are, because
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, cast
 
 from peer.errors import ConfigError
 from peer.train.task import tasks
@@ -100,7 +100,7 @@ def _dadao(task: Piece) -> Settings:
             "Use --method a2cid2, which trains any model in random pairs"
         )
     try:
-        config: TableTask.Config = tasks.check(task.name, task.params)
+        config = cast(TableTask.Config, tasks.check(task.name, task.params))
     except PieceError as error:
         raise ConfigError(str(error)) from error
     constants = {"mu": config.ridge, "smoothness": float(f"{1.05 * config.smoothness:.2g}")}  # rounded up

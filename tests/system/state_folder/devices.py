@@ -120,4 +120,5 @@ async def live(folder: Path) -> None:
             await device.daemon.state.set_value("colour", "green")
         await until(lambda: all(device.is_done for device in devices))
         await until(lambda: all((device.folder / "state" / "addresses.json").exists() for device in devices))
+        await until((folder / "secret" / "0" / "state" / "secret-mean").exists)
         nursery.cancel_scope.cancel()

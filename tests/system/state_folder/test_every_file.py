@@ -22,6 +22,7 @@ from peer.core.secret_merge_member import SecretJournal
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.learning.events import PairRecord, PushRecord, load_record
+from peer.learning.trainer_setup import round_of_secret_mean
 from peer.net.memory import MemoryNetwork
 from peer.state.journal import open_journal
 from peer.store.record import read_record
@@ -121,6 +122,10 @@ def secret_journal(folder: Path) -> object:
     return read_record(folder / "state" / "secret-merge-2", SecretJournal)
 
 
+def secret_mean(folder: Path) -> object:
+    return round_of_secret_mean(folder / "state", read_swarm_file(folder / "swarm.toml"))
+
+
 def addresses(folder: Path) -> object:
     return AddressBook(folder / "state" / "addresses.json").read()
 
@@ -207,10 +212,11 @@ FILES = {
     "state/snapshots/snapshot-*.safetensors": File("rounds", newest("snapshot"), *4 * [anything]),
     "state/last-exchange": File("rounds", group_journal, same, nothing, nothing, nothing),
     "state/secret-merge-2": File("secret", secret_journal, same, nothing, nothing, nothing),
+    "state/secret-mean": File("secret", secret_mean, anything, nothing, nothing, nothing),
     "state/exchanges": File("pairs", pair_record, same, begins_above, begins_above, begins_above),
     "state/shares": File("pushes", push_record, same, begins_above, begins_above, begins_above),
 }
-OF_A_MOMENT = ("state/snapshots/exchanges/*",)
+OF_A_MOMENT = ("state/snapshots/exchanges/*", "state/snapshots/model-under-masks")
 """What exchanges in pairs and shares are made of: `exchange_lost` and `share_lost` in the log, when one is damaged."""
 OF_THE_CONTENT_STORE = ("state/content/*",)
 
