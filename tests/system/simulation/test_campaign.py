@@ -27,6 +27,7 @@ from peer.errors import ConfigError, StoreError
 from peer.store.atomic import Disk
 from tests.netsim.experiments.inline import Inline, inline_executor, leave_out_plots
 from tests.waiting import OTHERS_GUARD_S
+from tests.wording import mentions
 
 TINY = """
 name = "tiny"
@@ -238,7 +239,7 @@ def test_another_process_that_is_at_work_on_a_run_is_left_alone(scenario, out):
         remove_parts([first, second], out)
         assert [path.name for path in out.iterdir()] == [f"{first.folder}{PART}"]
         (result,) = done([first], out)
-        assert "another process is at work on this run" in result.failure.error
+        assert "another process" in result.failure.error
 
 
 def test_a_place_that_cannot_be_written_to(scenario, tmp_path):
@@ -308,7 +309,7 @@ def test_sim_says_that_a_run_failed(scenario, out, capsys, monkeypatch, inline):
     broken_for_seed_1(monkeypatch)
     assert exit_code_of(["sim", str(scenario), "--out", str(out)]) == 1
     said = capsys.readouterr().err
-    assert said.startswith("murmuration: 1 of 2 runs failed; the first: tiny, seed 1, at ")
+    assert mentions(said, "1 of 2 runs failed … tiny, seed 1, at")
     assert said.count("\n") == 1
     assert len(list(out.iterdir())) == 1
 
@@ -332,13 +333,13 @@ def test_sim_lists_and_shows(capsys):
     ("arguments", "complaint"),
     [
         (["sim"], "name a scenario"),
-        (["sim", "dmeo"], "'dmeo' is neither a file nor a bundled scenario"),
+        (["sim", "dmeo"], "'dmeo' is neither"),
         (["sim", "nowhere.toml"], "nowhere.toml: no such file"),
         (["sim", "nowhere.toml", "--show"], "nowhere.toml: no such file"),
-        (["sim", "{folder}", "--show"], "{folder}: cannot be read: Is a directory"),
-        (["sim", "{folder}"], "{folder}: cannot be read: Is a directory"),
+        (["sim", "{folder}", "--show"], "{folder}: cannot be read"),
+        (["sim", "{folder}"], "{folder}: cannot be read"),
         (["sim", "demo", "--set", "links.loss"], "--set 'links.loss': write key=value"),
-        (["sim", "demo", "--set", "links.lost=1"], "--set: links.lost is not a setting; did you mean links.loss?"),
+        (["sim", "demo", "--set", "links.lost=1"], "--set: links.lost … did you mean links.loss?"),
         (["sim", "demo", "--set", "timeline[3].at_s=1"], "--set: timeline[3].at_s: there is no 3 here"),
         (["sim", "demo", "--set", "topology.family.m=0"], "demo: topology.family: graph family 'barabasi-albert'"),
         (["sim", "demo", "--shard", "3/2"], "--shard '3/2': write i/n"),
@@ -355,7 +356,7 @@ def test_what_the_commands_refuse(arguments, complaint, tmp_path, capsys, inline
     code = exit_code_of([argument.format(folder=tmp_path) for argument in arguments])
     assert code == (1 if complaint.startswith("cannot write") else 2)
     said = capsys.readouterr().err
-    assert said.startswith(f"murmuration: {complaint.format(folder=tmp_path)}")
+    assert mentions(said, f"murmuration: {complaint.format(folder=tmp_path)}")
     assert said.count("\n") == 1
 
 

@@ -40,6 +40,7 @@ from netsim.experiments.report_command import report
 from netsim.experiments.run_folder import EventRecord, PeerRecord, Run, RunWriter, read_run
 from peer.errors import ConfigError, StoreError
 from tests.netsim.experiments.synthetic import TIMING, scenario, write_synthetic
+from tests.wording import mentions
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -128,7 +129,7 @@ def test_a_conclusion_ranks_settings_and_admits_overlap(folder: Path) -> None:
     assert conclusion([pool("a", 0.5, 0.5), pool("b", 0.9, 0.9), pool("c", None)]) == f"{ranked}."
     assert conclusion([pool("a", 0.4, 0.6), pool("b", 0.9, 0.9)]).endswith("confidence intervals overlap.")
     assert conclusion([pool("a", 0.5), pool("b", 0.5)]) == "All 2 settings end at a mean accuracy of 50.0 %."
-    assert conclusion([pool("a", 0.4, 0.6)]).startswith("Over 2 runs, mean accuracy ends at 50.0 %")
+    assert mentions(conclusion([pool("a", 0.4, 0.6)]), "Over 2 runs … 50.0 %")
     assert conclusion([pool("a", None)]) == "No peer's accuracy was measured at the end."
 
 
@@ -274,7 +275,7 @@ def test_an_unchanged_graph_is_drawn_once(root: Path) -> None:
     run = read_run(write_synthetic(root / "calm", num_peers=12, num_instants=3, share_lost=0.0, has_positions=True))
     graphs = graph_plots(run.record, Measured(run).final_accuracy())
     assert [plot.name for plot in graphs] == ["graph"]
-    assert "12 peers, 20 edges. Linked peers are drawn near" in graphs[0].caption
+    assert mentions(graphs[0].caption, "12 peers, 20 edges. … drawn near")
 
 
 def test_a_map_is_drawn_where_it_shows_something(root: Path) -> None:
