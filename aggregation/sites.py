@@ -83,7 +83,7 @@ class SiteRule(NamedTuple):
         return Sizes(found[0], cap, sum(min(one, cap) for one in found) / len(found))
 
     def weighting(self, rows: int, sizes: Sizes, *, is_complete: bool) -> Weighting:
-        """Return how a site with `rows` counts. `is_complete`: all members are each other's neighbours."""
+        """Return how a site with `rows` counts. `is_complete`: each mix has the models of all members."""
         if self.way == "equal" or not sizes.largest:
             return Weighting(largest=sizes.largest)
         counted = min(rows, sizes.cap)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from aggregation.sites import SiteRule, Sizes, Weighting
 from netsim.virtual.world_access import WorldAccess
+from peer.config.sites import sample_size
 
 COUNTERS = ("arrivals", "departures", "crashes", "data_losses")  # of the events that change the online sites
 
@@ -17,6 +18,7 @@ class SiteSizes:
         self.rule = rule
         self._world = world
         self._online = online
+        self._sample_size = sample_size(world.scenario)
         self._sizes = Sizes(0, 0.0, 0.0)
         self._counted_at: list[int] = []
 
@@ -31,7 +33,7 @@ class SiteSizes:
 
     def _is_complete(self, peer: int) -> bool:
         directory = self._world.directory
-        if self._world.scenario.protocol.name == "modest":  # its samples ignore the graph
-            return True
+        if self._sample_size:
+            return len(self._online() or self._world.names) <= self._sample_size
         knows_all = len(directory.neighbours(peer)) == directory.knows(peer) - 1
         return knows_all and directory.graph.is_complete()

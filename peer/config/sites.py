@@ -10,7 +10,7 @@ from typing import Protocol
 
 from aggregation.sites import SiteRule, Way
 from peer.config.components import SCRIPT_TASK
-from peer.config.protocols import is_secret
+from peer.config.protocols import Modest, is_secret, protocols
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from topology.registry import Piece
 
@@ -53,6 +53,12 @@ def site_rule(settings: Settings, sampler: Piece) -> SiteRule | None:
     has_plain_rounds = settings.protocol.name == "rounds" and method.algorithm.name == "gossip"
     may_stretch = has_plain_rounds and method.step.name in BOUNDED_STEPS and settings.task.name != SCRIPT_TASK
     return SiteRule(_way(settings, sampler), method.max_share, method.max_stretch if may_stretch else 1.0)
+
+
+def sample_size(settings: Settings) -> int:
+    """Return the number of members whose models are in one mean, or 0 if the graph decides that."""
+    protocol = protocols.build(settings.protocol.name, settings.protocol.params)
+    return protocol.core.sample_size if isinstance(protocol, Modest) else 0
 
 
 def counts_rows(rule: SiteRule | None) -> bool:

@@ -14,7 +14,7 @@ from aggregation.algorithms.pairwise import needs_exchanges
 from peer.config.components import codec_word, why_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols
-from peer.config.sites import counts_rows, site_rule
+from peer.config.sites import counts_rows, sample_size, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.core.exchange import ExchangeCore
 from peer.core.influence import Influence
@@ -113,7 +113,7 @@ class LearningFactory:
             site_rule(swarm, swarm.sampler),
             is_hidden=bool(why_hidden(swarm)),
             all_report=swarm.method.site_weights != "off",
-            ignores_graph=swarm.protocol.name == "modest",
+            sample_size=sample_size(swarm),
             influence=by_exchanges if swarm.protocol.name in ("pairs", "pushes") else None,
         )
 

@@ -26,7 +26,7 @@ class Sites:
 
     is_hidden      the size of the local data stays on this device
     all_report     all members have a version that publishes its size, so a member without one is still starting
-    ignores_graph  means are taken over any members, so the graph need not be complete for them
+    sample_size    the most members in one mean; 0: the graph decides
     """
 
     def __init__(
@@ -36,14 +36,14 @@ class Sites:
         *,
         is_hidden: bool = False,
         all_report: bool = False,
-        ignores_graph: bool = False,
+        sample_size: int = 0,
         influence: Influence | None = None,
     ) -> None:
         self.rule = rule
         self.influence = influence or Influence(node.membership.own_id)
         self.newest = Weighting()  # the last result of `weighting`
         self._node = node
-        self._is_hidden, self._all_report, self._ignores_graph = is_hidden, all_report, ignores_graph
+        self._is_hidden, self._all_report, self._sample_size = is_hidden, all_report, sample_size
         self._own_rows: int | None = None
         self._offered: Mapping[PeerId, int] = {}
         self._published: dict[PeerId, int] = {}
@@ -66,7 +66,8 @@ class Sites:
         self.publish(samples)
         self._offered = offered or {}
         if self.rule is not None:
-            is_complete = self._ignores_graph or self._node.graph.is_complete()
+            size, node = self._sample_size, self._node
+            is_complete = len(node.membership.learners()) <= size if size else node.graph.is_complete()
             self.newest = self.rule.weighting(samples, self.rule.sizes(self.rows().values()), is_complete=is_complete)
         return self.newest
 

@@ -1,8 +1,8 @@
 """Random worlds against the invariants: `make soak` plays a thousand, the test suite a few dozen.
 
-A seed draws a scenario: peers and graph, churn, loss, latencies, limited links, partitions, crashes, slow-downs, quorum,
-deadline and sizes. It is played without models, at the speed of the protocol, while the watch looks on. What fails prints
-its seed, the scenario as TOML, and the one command that plays it again.
+A seed draws a scenario: peers and graph, churn, loss, latencies, limited links, partitions, crashes, slow-downs,
+quorum, deadline and sizes. It is played without models, at the speed of the protocol, while the watch looks on. What
+fails prints its seed, the scenario as TOML, and the one command that plays it again.
 
     python -m tests.netsim.soak 1000            seeds 0 .. 999
     python -m tests.netsim.soak --seed 17       that one

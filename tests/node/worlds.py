@@ -128,8 +128,7 @@ class Plan:
     """Seconds that each device takes for a round of local steps."""
     latency_s: float
     faults: Sequence[Fault]
-    parts: Sequence[int]
-    """Each device has one of this many parts of the data."""
+    data: Sequence[DataSettings]
 
 
 def drawn(seed: int) -> Plan:
@@ -155,10 +154,11 @@ def drawn(seed: int) -> Plan:
         method=MethodSettings(algorithm=Piece(algorithm), batch_size=256),
         rounds=RoundSettings(total=total, deadline_s=5.0, quorum=rng.choice((0.5, 1.0)), start_members=survivors),
     )
-    latency_s, parts = rng.choice((0.0, 0.05, 0.5)), [rng.choice((6, 8, 60, 200)) for _ in range(count)]
+    latency_s = rng.choice((0.0, 0.05, 0.5))
+    data = [DataSettings(how="iid", of=rng.choice((6, 8, 60, 200)), index=index) for index in range(count)]
     if rng.random() < 0.5:
         swarm = _changed(swarm, method={"site_weights": "rows"}, rounds={"max_wait_s": rng.choice((0.0, 60.0))})
-    plan = Plan(seed, swarm, speeds, latency_s, sorted(faults, key=lambda fault: fault.at_s), parts)
+    plan = Plan(seed, swarm, speeds, latency_s, sorted(faults, key=lambda fault: fault.at_s), data)
     return _long(plan, rng) if seed % LONG_EVERY == LONG_EVERY - 1 else plan
 
 
@@ -303,7 +303,7 @@ class Device:
         swarm, identity, rng = self.plan.swarm, self.identity, random.Random(f"{self.name}/{self.num_lives}")
         peer = PeerFile(
             store=StoreSettings(folder=self.state),
-            data=DataSettings(how="iid", of=self.plan.parts[self.index], index=self.index),
+            data=self.plan.data[self.index],
             train=TrainSettings(checkpoint_every_s=0.0),
         )
         self.state.mkdir(parents=True, exist_ok=True)
@@ -363,8 +363,8 @@ class Device:
         return (await self.learning.supervisor.retry_until_done(Snapshot())).path.read_bytes()
 
 
-async def play(plan: Plan, folder: Path) -> None:
-    """Play a world by a virtual clock. Raises `AssertionError` when an invariant does not hold."""
+async def play(plan: Plan, folder: Path) -> list[Device]:
+    """Play a world by a virtual clock, and return its survivors. A broken invariant raises `AssertionError`."""
     network = MemoryNetwork(lambda one, other: plan.latency_s)
     devices = [
         Device(index, folder / str(index), plan, network, Identity(f"{plan.seed}/{index}".encode().ljust(32, b".")))
@@ -388,6 +388,7 @@ async def play(plan: Plan, folder: Path) -> None:
         set_aside = [path for device in devices for path in device.state.rglob("*.damaged*")]
         assert not set_aside, f"a crash has damaged {set_aside}"
         nursery.cancel_scope.cancel()
+    return survivors
 
 
 async def _problem(plan: Plan, devices: list[Device]) -> str:
@@ -493,15 +494,19 @@ def _virtual_machines(seed: int) -> Iterator[None]:
         yield
 
 
+def played(plan: Plan) -> list[Device]:
+    """Play a world in a folder of its own, and return its survivors."""
+    with tempfile.TemporaryDirectory() as folder, _virtual_machines(plan.seed):
+        return trio.run(partial(play, plan, Path(folder)), clock=MockClock(autojump_threshold=0.0))
+
+
 def play_seed(seed: int) -> None:
-    """Play the world of a seed in a folder of its own; a failure names the command that repeats it."""
-    plan = drawn(seed)
-    with tempfile.TemporaryDirectory() as folder, _virtual_machines(seed):
-        try:
-            trio.run(partial(play, plan, Path(folder)), clock=MockClock(autojump_threshold=0.0))
-        except BaseException as error:
-            error.add_note(f"to play it again: python -m tests.node.worlds --seed {seed}")
-            raise
+    """Play the world of a seed; a failure names the command that repeats it."""
+    try:
+        played(drawn(seed))
+    except BaseException as error:
+        error.add_note(f"to play it again: python -m tests.node.worlds --seed {seed}")
+        raise
 
 
 def main(arguments: list[str]) -> int:

@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from aggregation.errors import ConditionError, NotFiniteError
 from aggregation.mixers import registry
 from aggregation.mixers.aggregate import aggregate
-from aggregation.mixers.coordinates import Rank, batcher, network, ranks_of
+from aggregation.mixers.coordinates import Rank, batcher, kept_weights, network, ranks_of
 from aggregation.neighbourhood import Meta, Neighbourhood
+from tests.aggregation.mixers.one_node import hood
 from tests.conformance.cases import case
 from topology.errors import BadParameterError
 
@@ -200,6 +201,11 @@ def test_f_values_cannot_move_it_out_of_the_honest_range_and_one_more_can(n, f):
         assert (mixed <= good.max(0).values + 1e-6).all()
         vectors[n - f - 1] = far
         assert (aggregate(trimmed(f), vectors).abs() > 1e28).all()
+
+
+def test_kept_weights_are_the_shares_of_the_coordinates_in_which_a_slot_is_the_median():
+    h = hood([[0, 0, 0, 0], [1, 1, 1, 9], [9, 9, 9, 1]])
+    assert kept_weights(h, None).tolist() == [[0.75, 0.25]]
 
 
 def test_too_few_for_f_leaves_the_median_of_who_is_there():

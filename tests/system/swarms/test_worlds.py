@@ -23,13 +23,12 @@ def test_these_worlds_have_every_fault():
 
 
 def test_a_member_that_is_left_out_without_a_warning_is_found(monkeypatch):
-    plan = dataclasses.replace(worlds.drawn(7), faults=[], speeds=[100.0, 4.0, 4.0], parts=[8, 8, 8])
+    plan = dataclasses.replace(worlds.drawn(7), faults=[], speeds=[100.0, 4.0, 4.0])
     rounds = RoundSettings(total=worlds.LONG_ROUNDS, deadline_s=5.0, quorum=0.5)
     plan = dataclasses.replace(plan, swarm=replace(plan.swarm, rounds=rounds, method=MethodSettings(batch_size=256)))
-    monkeypatch.setattr(worlds, "drawn", lambda seed: plan)
     monkeypatch.setattr(worlds, "note_weights", lambda *arguments: None)
     with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match=r"'device-1': \['device-0'\]")):
-        worlds.play_seed(7)
+        worlds.played(plan)
 
 
 def test_a_missing_fsync_is_found_and_the_failure_names_its_seed(monkeypatch, capsys):
