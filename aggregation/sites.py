@@ -46,6 +46,10 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
         """Return the steps of `epochs` over the largest site's rows. `own` are those over the local rows."""
         return max(own, min(MOST_STEPS, epochs * -(-self.largest // batch_size)))
 
+    def share_of(self, steps: int, rows: int) -> int:
+        """Return the steps that cover the same part of `rows` as `steps` cover of the largest site's rows."""
+        return -(-steps * rows // self.largest) if 0 < rows < self.largest else steps
+
     def shortened(self, steps: int) -> tuple[int, float]:
         """Return the number of steps that stand for `steps`, and the factor of their learning rate."""
         fewer = max(min(steps, LEAST_STEPS), math.ceil(steps / self.stretch))

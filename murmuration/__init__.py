@@ -40,6 +40,7 @@ def join(
     evaluate: Callable[[nn.Module], float] | None = None,
     *,
     keep: Sequence[Stateful] = (),
+    by_epochs: bool = False,
 ) -> Joined:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
 
@@ -51,6 +52,10 @@ def join(
     Call `step(loss)` after each optimizer step. A round has `method.local_steps` steps, or `local_epochs` epochs over
     `samples` in batches of `batch_size`. After each round, the neighbours' models are mixed into `model`, in place.
     The optimizer is not changed.
+
+    In a new swarm all sites do the steps of the largest one, so all loops should have the same number of steps. If
+    the loop has a number of epochs instead, pass `by_epochs=True`. A small site then does fewer steps in each round,
+    and all loops end together.
 
     After a crash or a pause, the daemon restarts the script. `model` then gets the newest saved weights, and `steps`
     has the number of steps until then. The objects in `keep` get their saved `state_dict`.
@@ -75,7 +80,7 @@ def join(
     check_packages(FOR_TRAINING)
     from peer.train.joined import join_swarm
 
-    return join_swarm(model, samples, evaluate, keep)
+    return join_swarm(model, samples, evaluate, keep, by_epochs=by_epochs)
 
 
 def callback(*, samples: int | None = None, evaluate: Callable[[nn.Module], float] | None = None) -> Any:

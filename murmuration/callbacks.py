@@ -30,11 +30,20 @@ class SwarmCallback:
         """Return a callback that is also an instance of the library's class `base`."""
         return type(cls.__name__, (cls, base), {})(samples, evaluate)
 
-    def _join(self, model: nn.Module, loader: Callable[[], Any], keep: Sequence[Stateful], *, is_resumed: bool) -> int:
+    def _join(
+        self,
+        model: nn.Module,
+        loader: Callable[[], Any],
+        keep: Sequence[Stateful],
+        *,
+        is_resumed: bool,
+        by_epochs: bool,
+    ) -> int:
         """Join the swarm, and return the number of steps so far. If `is_resumed`, the script has loaded its state."""
         if self._swarm is None:  # a library may begin again, for example with a smaller batch
             samples = _count_samples(loader()) if self._samples is None else self._samples
-            self._swarm = join_swarm(model, samples, self._evaluate, [_Saved(part, is_resumed) for part in keep])
+            parts = [_Saved(part, is_resumed) for part in keep]
+            self._swarm = join_swarm(model, samples, self._evaluate, parts, by_epochs=by_epochs)
         return self._swarm.steps
 
     def _step(self, loss: Tensor | float) -> bool:
@@ -83,7 +92,9 @@ class TransformersSwarm(SwarmCallback):
             self._hook = model.register_forward_hook(lambda *call: self._note_loss(*call), with_kwargs=True)
         self._args = args
         keep, is_resumed = [more["optimizer"], more["lr_scheduler"]], state.global_step > 0
-        steps = self._join(model, lambda: more["train_dataloader"], keep, is_resumed=is_resumed)
+        steps = self._join(
+            model, lambda: more["train_dataloader"], keep, is_resumed=is_resumed, by_epochs=args.max_steps <= 0
+        )
         if not is_resumed:
             state.global_step = steps  # the Trainer stops when this reaches `max_steps`, also with epochs
 
@@ -123,7 +134,8 @@ class LightningSwarm(SwarmCallback):
 
         schedules = [config.scheduler for config in trainer.lr_scheduler_configs]
         keep = [*trainer.optimizers, *schedules, trainer.fit_loop]
-        self._join(module, loader, keep, is_resumed=trainer.ckpt_path is not None)
+        by_epochs = trainer.max_steps == -1 and trainer.max_epochs != -1
+        self._join(module, loader, keep, is_resumed=trainer.ckpt_path is not None, by_epochs=by_epochs)
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         self._steps_before = trainer.global_step

@@ -30,6 +30,7 @@ class Cause(enum.Enum):
     TOO_FEW = "too_few"  # too few models arrived for the mixing rule
     REJECTED = "rejected"  # the mixing rule gave it less weight
     BEHIND = "behind"  # it is the local model, and this device had to catch up
+    ENDED = "ended"  # it is the local model, and has no local steps, because the training script has ended
 
 
 class Weighed(NamedTuple):

@@ -33,7 +33,7 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.core.exchange import ExchangeCore, Phase
-from peer.core.influence import turns_in
+from peer.core.influence import Cause, Turn, turns_in
 from peer.core.messages import Manifest
 from peer.core.pacing import EarlyStopping, Resting, Solitude
 from peer.core.snapshots import CheckModel, RoundReady
@@ -407,7 +407,10 @@ class RoundLearning:
         neighbours = sorted({*core.neighbours, *(slot.peer for slot in ready.slots)})
         if neighbours:
             due = self.sites.due_weights((own_id, *neighbours), self.progress.samples)
-            influence.note_mix(turns_in(ready, mixed.weights, own_id=own_id, due=due, linked=core.linked()), now)
+            turns = turns_in(ready, mixed.weights, own_id=own_id, due=due, linked=core.linked())
+            if self._script_end.has_ended_early:
+                turns[own_id] = Turn(due[own_id], 0.0, Cause.ENDED)
+            influence.note_mix(turns, now)
         if ready.next_round // self._gossip_steps > ready.round // self._gossip_steps:
             influence.note_round(neighbours, now, has_mixed=any(one.got for one in mixed.weights.values()))
 

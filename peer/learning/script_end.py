@@ -74,6 +74,11 @@ class ScriptEnd:
         self._last_round = core.round
         return True
 
+    @property
+    def has_ended_early(self) -> bool:
+        """Whether the newest round had no local steps, although a neighbour still trains."""
+        return self._last_round is not None and any(seen.trains for seen in self._seen.values())
+
     def _note_neighbours(self, core: ExchangeCore) -> None:
         if not self._has_partners:
             self._seen = {peer: seen for peer, seen in self._seen.items() if peer in core.neighbours}

@@ -28,6 +28,7 @@ TOPICS = {
     Cause.TOO_FEW: "too few models",
     Cause.REJECTED: "rejected",
     Cause.BEHIND: "too slow",
+    Cause.ENDED: "script ended",
 }
 NO_MIX, SIZES = "no mix", "site sizes"
 
@@ -85,6 +86,8 @@ def how_sites_count(swarm: SwarmFile) -> str:
 def _problem(cause: Cause, names: str, swarm: SwarmFile) -> str:
     if cause is Cause.BEHIND:
         return "This device is slower than its neighbours, so it often discards its local steps to catch up."
+    if cause is Cause.ENDED:
+        return "This device's script ended long before those of its neighbours, so the model may forget its data."
     reasons = {
         Cause.LATE: "they arrive too late or not at all",
         Cause.UNLINKED: "there is no link",
@@ -98,6 +101,8 @@ def _remedy(cause: Cause, swarm: SwarmFile) -> str:
     plain_mean = "`murmuration swarm set method.mixer linear`"
     if cause is Cause.UNLINKED:
         return "Run `murmuration doctor` on both devices."
+    if cause is Cause.ENDED:
+        return "Give all scripts the same number of steps. If they count epochs, pass `by_epochs=True` to `join`."
     if cause is Cause.TOO_FEW:
         needs = f"This mixer needs at least {least_members(swarm.method)} members in each mix."
         return f"{needs} Invite more devices, or let a founder choose the plain mean with {plain_mean}."

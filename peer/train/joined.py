@@ -497,7 +497,9 @@ class Companion(Joined):
             self._is_over = command is RankCommand.OVER
 
 
-def join_swarm(model: nn.Module, samples: int, evaluate: Evaluate | None, keep: Sequence[Stateful] = ()) -> Joined:
+def join_swarm(
+    model: nn.Module, samples: int, evaluate: Evaluate | None, keep: Sequence[Stateful] = (), *, by_epochs: bool = False
+) -> Joined:
     """Implement `murmuration.join`."""
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
@@ -515,7 +517,7 @@ def join_swarm(model: nn.Module, samples: int, evaluate: Evaluate | None, keep: 
             return Companion(Follower(model, evaluate, state))
         site = Leader(model, state)
     judged = None if evaluate is None else site.judged(evaluate)
-    return Member(Script(site.model, samples, judged, name_of(evaluate), bool(keep)), site, connection)
+    return Member(Script(site.model, samples, judged, name_of(evaluate), bool(keep), by_epochs), site, connection)
 
 
 def _flush_files() -> None:

@@ -162,6 +162,7 @@ class Script(NamedTuple):
     evaluate: Evaluate | None = None
     metric: str = ACCURACY
     has_parts: bool = False  # its optimizer is saved, too
+    by_epochs: bool = False  # its loop ends after a number of epochs, so a small site has fewer steps in all
 
 
 class ScriptLoop(GradientOracle):
@@ -257,7 +258,8 @@ class Scripted(Trainer):
         config, rule = self._config, self._method.step_count
         own = config.local_epochs * -(-self._script.samples // config.batch_size)
         usual = config.local_steps or self._site.common_steps(own, config.local_epochs, config.batch_size)
-        return usual if rule is None else rule.steps(usual, 1.0, 0.0)
+        steps = usual if rule is None else rule.steps(usual, 1.0, 0.0)
+        return self._site.share_of(steps, self._script.samples) if self._script.by_epochs else steps
 
     def begin(self, request: AnyRequest) -> bool:
         """Load the model that the local steps of `request` start from. Return False if it needs no steps."""

@@ -48,6 +48,11 @@ def test_all_sites_do_the_steps_of_the_largest_but_a_false_size_cannot_stall_the
     assert UNWEIGHTED.common_steps(4, 1, 32) == 4
 
 
+def test_scripts_that_count_epochs_cover_the_same_part_of_their_rows():
+    assert [Weighting(largest=5000).share_of(128, rows) for rows in (5000, 2500, 100)] == [128, 64, 3]
+    assert UNWEIGHTED.share_of(128, 100) == 128
+
+
 @pytest.mark.parametrize(("rows", "steps", "factor"), [(5000, 128, 1.0), (600, 64, 2.0), (100, 16, 8.0)])
 def test_a_small_site_does_fewer_and_longer_steps(rows, steps, factor):
     rule = SiteRule("mix", max_stretch=8.0)

@@ -21,6 +21,7 @@ ROBUST = replace(OLD, method=MethodSettings(mixer=Piece("nna", {"f": 5}), site_w
         (Cause.UNLINKED, OLD, ("ZURICH", "no link", "doctor")),
         (Cause.TOO_FEW, ROBUST, ("ZURICH", "too few", "Invite")),
         (Cause.REJECTED, ROBUST, ("ZURICH", "'nna' rejects", "method.mixer linear")),
+        (Cause.ENDED, OLD, ("script ended", "by_epochs=True")),
         (Cause.BEHIND, OLD, ("This device is slower", "rounds.max_wait_s")),
     ],
 )

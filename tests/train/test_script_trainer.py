@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import safetensors.torch
 import torch
 from torch import nn
 
+from aggregation.sites import Weighting
 from peer.store.snapshots import SnapshotStore
 from peer.train.requests import AnyRequest, Mix, Saved, Train
 from peer.train.script_trainer import Script, Scripted
@@ -19,13 +21,14 @@ from topology.registry import Piece
 class Loop:
     """A script with its trainer: each local step adds 1 to all parameters."""
 
-    def __init__(self, folder: Path, **settings: object) -> None:
+    def __init__(self, folder: Path, *, by_epochs: bool = False, **settings: object) -> None:
         torch.manual_seed(1)
         self.model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 2))
-        config = TrainConfig(
-            swarm=SWARM, seed=1, node="a", task=Piece("script"), folder=folder, local_steps=2, **settings
+        settings = {"local_steps": 2, **settings}
+        config = TrainConfig(swarm=SWARM, seed=1, node="a", task=Piece("script"), folder=folder, **settings)
+        self.trainer = Scripted(
+            config, Script(self.model, 24, by_epochs=by_epochs), on_progress=_ignore, on_notice=_ignore
         )
-        self.trainer = Scripted(config, Script(self.model, 24), on_progress=_ignore, on_notice=_ignore)
         self.trainer.open()
 
     def do(self, request: AnyRequest) -> bool:
@@ -43,6 +46,14 @@ class Loop:
 
 def _ignore(*_: object) -> None:
     pass
+
+
+@pytest.mark.parametrize(("by_epochs", "steps"), [(False, 30), (True, 3)])
+def test_a_small_site_does_the_steps_of_the_largest_unless_it_counts_epochs(tmp_path: Path, by_epochs, steps) -> None:
+    loop = Loop(tmp_path, by_epochs=by_epochs, local_steps=0, batch_size=8)
+    before = loop.model[0].bias[0].item()
+    loop.do(Train(0, Weighting(largest=240)))
+    assert loop.model[0].bias[0].item() - before == pytest.approx(steps)
 
 
 def test_who_is_asked_again_for_a_mixing_that_is_done_needs_no_local_steps(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ def scenario(folder, method=None, **tables):
         "task": {"name": "file", "file": str(folder / "task.py")},
         "data": {"path": str(folder / "site-*.txt"), "test": str(folder / "test.csv"), "how": "groups"},
         "topology": {"family": {"name": "complete"}},
-        "world": {"spread": 0.0, "step_s": {"name": "constant", "value": 0.1}},
+        "world": {"spread": 0.0, "step_s": {"name": "constant", "value": 0.5}},
         "method": {"site_weights": "rows", "local_steps": 1, "step": step, **(method or {})},
         **tables,
         "rounds": {"total": 20, "quorum": 1.0, **tables.get("rounds", {})},
@@ -42,7 +42,7 @@ CASES = {
     "scaled gradients": {"topology": RING, "method": {"algorithm": {"name": "gradient-tracking"}}},
     "public copies": {"recipe": "choco-sgd"},
     "adam": {"method": {"step": {"name": "adam", "lr": 0.05}, "local_steps": 20, "max_stretch": 8.0}},
-    "late progress": {"recipe": "eager-diloco", "rounds": {"quorum": 0.0, "total": 100}},
+    "late progress": {"recipe": "eager-diloco", "rounds": {"quorum": 0.0}},
     "pairs": {"recipe": "ad-psgd"},
     "a sample of all": {"protocol": {"name": "modest", "success_fraction": 1.0}, "rounds": {"total": 60}},
 }

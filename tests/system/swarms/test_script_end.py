@@ -10,6 +10,7 @@ import msgspec
 import pytest
 import trio
 
+from peer.core.influence import Cause
 from peer.train.requests import Mixed, Slot, Trained
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, memory_swarm
 
@@ -63,6 +64,18 @@ async def test_all_scripts_end_with_one_model(tmp_path: Path, autojump_clock: ob
         await trio.sleep(60.0)
         assert [peer.exchange.round for peer in swarm.peers.values()] == rounds
     assert [script.final for script in scripts] == pytest.approx([sum(lengths) / len(lengths)] * len(lengths))
+
+
+async def test_a_script_that_ends_much_earlier_than_the_others_is_left_out(tmp_path: Path, autojump_clock) -> None:
+    async with memory_swarm(tmp_path) as swarm:
+        peers = [
+            await start(swarm, tmp_path, name, 3, length=length)
+            for name, length in zip("abc", (2, 14, 15), strict=True)
+        ]
+        await until_done(swarm)
+        short, *long = (peer.learning.sites.influence.of(peer.identity.peer_id) for peer in peers)
+        assert (short.is_left_out, short.cause) == (True, Cause.ENDED)
+        assert not any(own.is_left_out for own in long)
 
 
 async def test_a_device_without_steps_does_not_run_ahead_of_a_slow_one(tmp_path: Path, autojump_clock: object) -> None:
