@@ -264,8 +264,8 @@ class Mdns:
             if self._places():
                 try:
                     await self._take_part()
-                except OSError as error:
-                    self._log_once(error)
+                except* OSError as errors:
+                    self._log_once(OSError(str(errors.exceptions[0])))
             with trio.move_on_after(RETRY_S):
                 await moved.wait()
 
@@ -292,8 +292,6 @@ class Mdns:
                 nursery.start_soon(self._listen, cable)
                 nursery.start_soon(self._answer, cable)
                 nursery.start_soon(self._ask, cable)
-        except* OSError as errors:
-            raise OSError(str(errors.exceptions[0])) from None
         finally:
             with trio.CancelScope(deadline=trio.current_time() + GOODBYE_S, shield=True):
                 await self._withdraw(cable)

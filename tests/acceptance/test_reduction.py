@@ -16,6 +16,7 @@ import torch
 
 from aggregation.mixers import registry
 from aggregation.neighbourhood import Meta, Neighbourhood
+from tests.aggregation.mixers.one_node import NO_CONTEXT
 
 SEEDS = range(5)
 WIDTH = 20
@@ -60,7 +61,7 @@ def reduction(rule, n, f, attack):
         bad_HW = attackers(attack, x_HW, v_HKW, f)
         v_HKW = torch.cat([v_HKW, bad_HW[:, None].expand(-1, f, -1)], dim=1)
         meta = Meta.of(torch.ones(v_HKW.shape[:2], dtype=torch.bool))
-        y_HW = rule(Neighbourhood.dense(x_HW, v_HKW, meta), None)
+        y_HW = rule(Neighbourhood.dense(x_HW, v_HKW, meta), NO_CONTEXT)
         before = (x_HW - x_HW.mean(0)).square().sum(1).mean()
         after = (y_HW - y_HW.mean(0)).square().sum(1).mean()
         shift = (y_HW.mean(0) - x_HW.mean(0)).square().sum()

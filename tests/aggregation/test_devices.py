@@ -9,6 +9,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.seeding import rows_rng
 from aggregation.steps import registry as steps
 from aggregation.store import Store
+from tests.aggregation.mixers.one_node import NO_CONTEXT
 from tests.card import CARDS
 from tests.conformance.cases import case, example, space
 from tests.conformance.test_mixers import Nearest, Shortened
@@ -38,8 +39,10 @@ def test_the_daemons_neighbourhood_with_vectors_on_the_cpu(card):
     own, vectors = torch.randn(1000), [torch.randn(1000) for _ in range(3)]
     meta = Meta.single(range(3)).weighed(torch.full((1, 3), 0.25, dtype=torch.float64))
     mixer = mixers.build("linear")
-    mixed = mixer(Neighbourhood.single(own.to(card), vectors, meta), None)
-    torch.testing.assert_close(mixed.cpu(), mixer(Neighbourhood.single(own, vectors, meta), None), rtol=0, atol=1e-6)
+    mixed = mixer(Neighbourhood.single(own.to(card), vectors, meta), NO_CONTEXT)
+    torch.testing.assert_close(
+        mixed.cpu(), mixer(Neighbourhood.single(own, vectors, meta), NO_CONTEXT), rtol=0, atol=1e-6
+    )
 
 
 @pytest.mark.parametrize("name", steps.names())

@@ -14,6 +14,7 @@ from aggregation.mixers.stats import Stats, stats_of
 from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood, Rows
 from aggregation.weights import registry as weights
 from aggregation.weights.base import weigh
+from tests.aggregation.mixers.one_node import NO_CONTEXT
 from tests.conformance.cases import case, space
 from topology.errors import BadParameterError
 from topology.families import registry as families
@@ -70,7 +71,7 @@ def test_the_weight_of_a_missing_neighbour_stays_with_oneself():
     ok = torch.tensor([[name in row["received"] for name in names]])
     w = torch.tensor([list(row["nb"].values())], dtype=torch.float64) * ok
     one_hot = torch.eye(1 + len(names), dtype=torch.float64)
-    mixed = mixers.build("linear")(Neighbourhood.dense(one_hot[:1], one_hot[None, 1:], Meta.of(ok, w=w)), None)
+    mixed = mixers.build("linear")(Neighbourhood.dense(one_hot[:1], one_hot[None, 1:], Meta.of(ok, w=w)), NO_CONTEXT)
     expected = [row["add_missing_to_self"].get(name, 0.0) for name in ["self", *names]]
     assert mixed[0].tolist() == pytest.approx(expected, abs=1e-12)
 
@@ -179,6 +180,6 @@ def test_mixing_reads_memory_mapped_files_piece_by_piece(tmp_path):
     meta = Meta.single(range(3)).weighed(torch.full((1, 3), 0.25, dtype=torch.float64))
     values = Watched(vectors, width)
     mixer = mixers.build("linear")
-    mixed = mixer(Neighbourhood(torch.full((1, width), 3.0), values, meta), None)
+    mixed = mixer(Neighbourhood(torch.full((1, width), 3.0), values, meta), NO_CONTEXT)
     assert torch.equal(mixed, torch.full((1, width), 1.5))
     assert values.longest <= mixer.chunk_entries < width

@@ -33,8 +33,10 @@ class TheirOwnSteps:
         del peer
         return self._num_steps
 
-    def train(self, method: Method, st: Store, peers: Sequence[int], ctx: Ctx) -> np.ndarray[Any, Any]:
-        del method
+    def train(
+        self, method: Method, st: Store, peers: Sequence[int], ctx: Ctx, steps: Sequence[int] | None = None
+    ) -> np.ndarray[Any, Any]:
+        del method, steps
         for row, peer in enumerate(peers):
             ids = torch.tensor([row])
             one = st.take(ids)

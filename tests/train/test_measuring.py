@@ -296,7 +296,7 @@ def test_a_full_card_computes_smaller_pieces_and_says_so_once(tmp_path: Path) ->
     for number in range(2):
         loss = trainer.train(number).loss
         trainer.mix(number, number + 1, 0, [])
-    assert said == [("memory_short", "4 samples are computed at once")]
+    assert [one for one in said if one[0] != "mixing_is_slower"] == [("memory_short", "4 samples are computed at once")]
     roomy = opened(team(tmp_path / "roomy", FULL.format(room=100)))
     roomy.train(0)
     roomy.mix(0, 1, 0, [])
@@ -317,7 +317,7 @@ def test_what_pieces_change_is_said(tmp_path: Path) -> None:
     """
     config = team(tmp_path, source, micro_batch=2)
     Trainer(config, on_notice=lambda event, detail: said.append((event, detail))).open()
-    assert said == [
+    assert [notice for notice in said if notice[0] != "mixing_is_slower"] == [  # without a compiler
         ("micro_batch", "2 samples are computed at once; batch normalisation sees no more of a batch"),
     ]
 

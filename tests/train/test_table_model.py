@@ -274,7 +274,7 @@ def test_two_sites_with_other_units_hear_of_it_once(tmp_path: Path) -> None:
         for trainer, slot in zip(trainers, reversed(slots), strict=True):
             trainer.mix(round, round + 1, 1, [slot])
     for notices in said.values():
-        ((event, line),) = notices
+        ((event, line),) = (notice for notice in notices if notice[0] != "mixing_is_slower")  # without a compiler
         assert event == UNLIKE
         assert line.startswith("weight: mean ")
 

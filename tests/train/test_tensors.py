@@ -16,6 +16,7 @@ from peer.store.tensor_file import snapshot_size
 from peer.train import tensors
 from peer.train import tensors as copying_out
 from peer.train.tensors import Snapshots, distances, has_bfloat16, map_snapshot, norm, tensor_file
+from tests.aggregation.mixers.one_node import NO_CONTEXT
 from tests.card import CARDS
 from tests.train.team import opened, team
 
@@ -81,7 +82,7 @@ def test_mixing_files_takes_memory_for_pieces_only(tmp_path, rule, params):
     hood = Neighbourhood(vectors[:1], Snapshots(paths, 3_000_000), meta)
     forget_peak()
     before = resident_bytes()
-    mixed = mixer(hood, None)
+    mixed = mixer(hood, NO_CONTEXT)
     rise = peak_bytes() - before
     assert torch.equal(mixed[0], expected)
     assert rise < 12e6 + 20e6, "the result, and pieces; five neighbours are 60 MB"

@@ -265,16 +265,17 @@ def _end_of(rows: re.Pattern[str], text: str) -> int:
 def _rows(delimiter: str, blanks: str = " *+") -> re.Pattern[str]:
     """Return the pattern of whole rows. A quote inside an unquoted cell is an ordinary character.
 
-    `blanks` is the pattern that may precede a cell's opening quote.
+    `blanks` is the pattern that may precede a cell's opening quote. Repeated groups are atomic, because Python before
+    3.11.5 keeps the position of a failed last repetition otherwise.
     """
-    cell = rf'(?:(?:{blanks}"[^"]*+(?:""[^"]*+)*+")|(?! *+"))[^{re.escape(delimiter)}\n]*+'
-    return re.compile(rf"(?:{cell}(?:{re.escape(delimiter)}{cell})*+\n)*+")
+    cell = rf'(?:(?:{blanks}"[^"]*+(?>""[^"]*+)*+")|(?! *+"))[^{re.escape(delimiter)}\n]*+'
+    return re.compile(rf"(?>{cell}(?>{re.escape(delimiter)}{cell})*+\n)*+")
 
 
 @functools.cache
 def _quoted(delimiter: str) -> re.Pattern[str]:
     """Return the pattern of a quoted cell with its leading spaces, which pyarrow does not accept."""
-    return re.compile(rf'(?<![^{re.escape(delimiter)}\n]) *+("[^"]*+(?:""[^"]*+)*+")')
+    return re.compile(rf'(?<![^{re.escape(delimiter)}\n]) *+("[^"]*+(?>""[^"]*+)*+")')
 
 
 def without_indents(text: str, delimiter: str) -> str:

@@ -3,6 +3,7 @@
 # K slots, M = K + 1 with oneself first, W width
 
 import dataclasses
+from types import SimpleNamespace
 
 import numpy as np
 import torch
@@ -12,6 +13,9 @@ from aggregation.mixers.stats import stats_of
 from aggregation.neighbourhood import Ctx, Meta, Neighbourhood
 from aggregation.seeding import rows_rng
 from tests.conformance.cases import space
+
+NO_CONTEXT = SimpleNamespace(on_weights=None)
+"""For a rule that must read nothing else of its context."""
 
 
 class Losses:

@@ -10,6 +10,7 @@ from aggregation.mixers.averaging import Linear
 from aggregation.mixers.base import CoefMixer, FullMixer
 from aggregation.mixers.stats import stats_of
 from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood, Rows
+from tests.aggregation.mixers.one_node import NO_CONTEXT
 from tests.conformance.cases import case, space
 from tests.conformance.test_mixers import Nearest
 
@@ -171,7 +172,7 @@ def test_what_is_not_finite_is_named_by_node_and_peer(rule, poison):
 def test_a_sum_that_overflows_is_not_mistaken_for_a_bad_vector():
     own, v = torch.full((8,), -3e38), torch.full((8,), 3e38)
     hood = Neighbourhood.single(own, [v], Meta.single([7]).weighed(torch.tensor([[0.5]], dtype=torch.float64)))
-    assert torch.isinf(Linear(None)(hood, None)).all()
+    assert torch.isinf(Linear(None)(hood, NO_CONTEXT)).all()
     assert torch.isfinite(stats_of(hood, EVERYTHING).gram).all()
 
 
@@ -216,7 +217,7 @@ def test_gathered_neighbourhoods_never_lie_side_by_side():
     table, ids = torch.randn(4000, 300), torch.randint(0, 4000, (4000, 3))
     meta = Meta.of(torch.ones(4000, 3, dtype=torch.bool)).weighed(torch.full((4000, 3), 0.25, dtype=torch.float64))
     for rule in (Linear(None), Nearest(None)):
-        rule(Neighbourhood(table, Watched(table, ids), meta), None)
+        rule(Neighbourhood(table, Watched(table, ids), meta), NO_CONTEXT)
     assert Watched.most <= 1 << 18
 
 

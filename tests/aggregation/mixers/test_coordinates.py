@@ -13,7 +13,7 @@ from aggregation.mixers import registry
 from aggregation.mixers.aggregate import aggregate
 from aggregation.mixers.coordinates import Rank, batcher, kept_weights, network, ranks_of
 from aggregation.neighbourhood import Meta, Neighbourhood
-from tests.aggregation.mixers.one_node import hood
+from tests.aggregation.mixers.one_node import NO_CONTEXT, hood
 from tests.conformance.cases import case
 from topology.errors import BadParameterError
 
@@ -139,8 +139,8 @@ def test_the_order_of_slots_changes_no_bit():
 
 def test_too_few_neighbours():
     own, other = torch.tensor([1.0, 2.0]), torch.tensor([3.0, -4.0])
-    assert MEDIAN(Neighbourhood.single(own, [other], Meta.single([1])), None).tolist() == [[2.0, -1.0]]
-    assert MEDIAN(Neighbourhood.single(own, [], Meta.single([])), None).tolist() == [[1.0, 2.0]]
+    assert MEDIAN(Neighbourhood.single(own, [other], Meta.single([1])), NO_CONTEXT).tolist() == [[2.0, -1.0]]
+    assert MEDIAN(Neighbourhood.single(own, [], Meta.single([])), NO_CONTEXT).tolist() == [[1.0, 2.0]]
 
 
 @pytest.mark.parametrize("poison", [torch.nan, torch.inf])

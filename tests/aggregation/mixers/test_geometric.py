@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from aggregation.mixers import registry
 from aggregation.neighbourhood import Meta, Neighbourhood
-from tests.aggregation.mixers.one_node import cloud, mix
+from tests.aggregation.mixers.one_node import NO_CONTEXT, cloud, mix
 
 # Self-centred clipping against its formula, its bound, and contraction under attack.
 
@@ -246,7 +246,7 @@ def test_many_nodes_at_once():
     h = Neighbourhood.dense(
         torch.as_tensor(z_BMW[:, 0]), torch.as_tensor(z_BMW[:, 1:]), Meta.of(torch.ones(9, 6, dtype=torch.bool))
     )
-    mixed = registry.build("geometric-median")(h, None).numpy()
+    mixed = registry.build("geometric-median")(h, NO_CONTEXT).numpy()
     np.testing.assert_allclose(mixed, np.stack([geometric_median_plain(z_MW, 8) for z_MW in z_BMW]), atol=1e-9)
 
 

@@ -15,7 +15,7 @@ from aggregation.errors import ConditionError
 from aggregation.mixers import registry
 from aggregation.neighbourhood import Ctx, Meta, Neighbourhood
 from aggregation.store import Store
-from tests.aggregation.mixers.one_node import cloud, coefficients, mix
+from tests.aggregation.mixers.one_node import NO_CONTEXT, cloud, coefficients, mix
 from tests.conformance.cases import case, space
 from topology.errors import BadParameterError
 
@@ -100,7 +100,9 @@ def test_slots_that_are_not_there_neither_count_nor_are_read():
     v_BKW = torch.full((1, 8, 5), torch.nan, dtype=torch.float64)
     v_BKW[ok] = torch.as_tensor(z_MW[1:])
     h = Neighbourhood.dense(torch.as_tensor(z_MW[:1]), v_BKW, Meta.of(ok, ids=torch.arange(8)[None]))
-    np.testing.assert_allclose(registry.build("nna", {"f": 1})(h, None)[0], mix("nna", z_MW, {"f": 1}), atol=1e-12)
+    np.testing.assert_allclose(
+        registry.build("nna", {"f": 1})(h, NO_CONTEXT)[0], mix("nna", z_MW, {"f": 1}), atol=1e-12
+    )
 
 
 @pytest.mark.parametrize(
