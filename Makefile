@@ -94,7 +94,7 @@ $(VENV)-lowest/.installed: pyproject.toml
 	@touch $@
 
 lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions that pyproject.toml admits
-	$(VENV)-lowest/bin/python -m pytest -p no:cacheprovider tests/admission/test_daemons.py tests/cli/test_main.py \
+	$(VENV)-lowest/bin/python -m pytest -p no:cacheprovider tests/system/swarms/test_admission.py tests/cli/test_main.py \
 		tests/control/test_http.py tests/net/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py
 
 pretrained: setup ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)

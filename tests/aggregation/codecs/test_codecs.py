@@ -16,8 +16,7 @@ from aggregation.param_space import ParamSpace, Segment
 from aggregation.store import Store
 from aggregation.wrappers import registry as wrappers
 from tests.card import CARDS
-from tests.conformance.codec_checks import SPACE, context, vectors
-from tests.conformance.test_codecs import VARIANTS
+from tests.conformance.codec_checks import SPACE, VARIANTS, context, vectors
 
 # Each codec against a slow plain twin written from its formula, and what its paper says of it.
 

@@ -8,26 +8,8 @@ from aggregation.codecs.low_rank import Sketch
 from aggregation.codecs.quantizers import Sign
 from aggregation.codecs.sparse import TopK
 from tests.conformance import codec_checks as checks
+from tests.conformance.codec_checks import VARIANTS
 
-VARIANTS = {
-    "block-quant": [
-        {},
-        {"bits": 4, "block": 64},
-        {"bits": 4, "block": 16, "rounding": "stochastic"},
-        {"rounding": "stochastic"},
-    ],
-    "dct-top-k": [{}, {"ratio": 0.5, "chunk": 8}],
-    "identity": [{}, {"dtype": "bfloat16"}],
-    "fedzip": [{}, {"ratio": 0.05, "bits": 4}],
-    "l-greco": [{}, {"codec": {"name": "random-k", "ratio": 0.4}}],
-    "lattice": [{}, {"bits": 4, "block": 16}, {"common_seed": 3}],
-    "powersgd": [{"rank": 1}, {"rank": 4, "iterations": 1}],
-    "random-k": [{}, {"unbiased": True}, {"ratio": 0.4, "common_seed": 7}],
-    "sign": [{}, {"block": 64}],
-    "sketch": [{}, {"contractive": True}, {"ratio": 0.5, "common_seed": 3}],
-    "terngrad": [{}, {"contractive": True}, {"block": 64}],
-    "top-k": [{}, {"ratio": 0.01}, {"ratio": 1.0}],
-}
 SAME_CODE = [
     ("block-quant", {"rounding": "stochastic"}),
     ("dct-top-k", {"ratio": 0.5, "chunk": 8}),

@@ -31,11 +31,10 @@ from peer.identity import Identity, is_encrypted
 from peer.net.admission.joining import ask_to_join, name_among_strangers
 from peer.net.libp2p_host import Libp2pTransport
 from peer.store.state_files import Owner, Pause, PauseFile, claim, only_one_daemon, owner_of
+from tests.admission.house import FOUNDER, person, swarm_file
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import until
 from tests.wording import mentions
-
-from .house import FOUNDER, person, swarm_file
 
 ANN, BOB, CAT, EVE = (person(name) for name in ("ann", "bob", "cat", "eve"))
 
