@@ -43,6 +43,7 @@ TABLE_METHODS: Mapping[str, Settings] = {
     "monna": {"step": {"lr": 0.2, "beta": 0.9}, "batch_size": 128},
     "one-bit-adam": {"algorithm": _OFTEN_WHOLE},
     "qsr": {"step_count": {"most": 200}},
+    "ubar": {"mixer": {"rho": 0.7}},  # with fewer candidates, four sites form two pairs
 }
 """Recipe -> its changes to `[method]` for a table. Their papers train far larger models for far more steps."""
 
@@ -64,6 +65,8 @@ def limits_of(recipe: str, task: Piece) -> Iterator[str]:
     """Yield the facts that a founder must know about a fitted recipe."""
     if recipe == "monna":
         yield "MoNNA withstands 1 attacker among 4 members, 2 among 7, and so on, if the honest ones have similar data."
+    if recipe == "modest":
+        yield "Training begins when a second device has joined."
     if task.name == "table" and task.params.get("ridge"):
         yield "The model is linear. Its ridge draws predictions to the middle, so rare classes seem too likely."
         if recipe == "monna":
@@ -83,13 +86,14 @@ def fit(recipe: str, task: Piece) -> Settings:
     if recipe == "dadao":
         return _dadao(task)
     method = {"mixer": FOLLOWING_F} if recipe == "monna" else {}
+    rounds = {"start_members": 2} if recipe == "modest" else {}  # its rounds have no pause, so one device would overfit
     if task.name != "table":
-        return {"method": method}
+        return {"method": method, "rounds": rounds}
     if recipe in NOT_FOR_TABLES:
         raise ConfigError(f"--method {recipe} {NOT_FOR_TABLES[recipe]}")
     if recipe in NEED_CLASSES and not task.params.get("classes"):
         raise ConfigError(f"--method {recipe} predicts classes, but the target is an amount. Use --method d-psgd")
-    return {"method": {**method, **TABLE_METHODS.get(recipe, {})}}
+    return {"method": {**method, **TABLE_METHODS.get(recipe, {})}, "rounds": rounds}
 
 
 def _dadao(task: Piece) -> Settings:

@@ -32,6 +32,10 @@ def test_the_remedy_of_a_rejection_works_as_printed(recipe: str, tmp_path: Path)
     assert created(["--method", recipe, *remedy_in(str(rejection.value))], tmp_path).task.name == "table"
 
 
+def test_modest_does_not_train_alone() -> None:
+    assert drafted("modest", Piece("digits-mlp")).rounds.start_members == 2
+
+
 def test_a_classifier_is_rejected_for_an_amount(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="predicts classes"):
         created(["--method", "prototypes", *AMOUNT], tmp_path)
