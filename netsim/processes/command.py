@@ -101,6 +101,8 @@ def demo_attack(options: DemoOptions) -> Piece | None:
 
 def demo_swarm(options: DemoOptions) -> SwarmFile:
     """Return the swarm of the demo. Raises `ConfigError` for a method that it cannot run."""
+    if options.recipe == "dadao":
+        raise ConfigError("--method dadao needs a table: add --data FILE, or use --method a2cid2")
     table = {"name": "digits-demo", "task": {"name": "digits-mlp"}, "seed": options.seed, "recipe": options.recipe}
     swarm = settings_of(table, SwarmFile, f"--method {options.recipe}", places=IN_SWARM)
     method, protocol, interval_s = swarm.method, swarm.protocol, 0.0
@@ -293,7 +295,7 @@ class MissedTargetError(MurmurationError):
     type=click.IntRange(2, 64),
     help="Number of daemons; default: 8, or one for each site of --by, up to 8. Without --by, --data has 3 or 4.",
 )
-@click.option("--rounds", default=50, show_default=True, type=click.IntRange(1, 100_000), help="Number of rounds.")
+@click.option("--rounds", type=click.IntRange(1, 100_000), help="Number of rounds; default: 50, or 200 with dadao.")
 @click.option(
     "--seed", default=1, show_default=True, type=click.IntRange(0), help="Seed of the data split and the initial model."
 )
@@ -310,7 +312,7 @@ def demo(
     task: str | None,
     param: tuple[str, ...],
     peers: int | None,
-    rounds: int,
+    rounds: int | None,
     seed: int,
     kill_one: bool,
     method: str,
@@ -332,6 +334,7 @@ def demo(
     With --attack, the default method is MoNNA, which withstands attacks if the devices have similar data. Add --method
     d-psgd to see plain averaging under attack.
     """
+    rounds = rounds or (200 if method == "dadao" else 50)  # a round of DADAO is one short step
     if data is not None:
         for path in filter(None, (data, test)):
             if path.resolve().is_relative_to(out.resolve()):

@@ -409,6 +409,10 @@ def check_algorithm(method: MethodSettings, task: Piece) -> None:
     algorithm.require(method.step, method.outer)
     if method.gossip_steps > 1 and name in ("dgc", "one-bit-adam", "vra-dgt"):
         raise BadParameterError(f"algorithm {name!r} sends one message in each round: leave method.gossip_steps out")
+    if name == "dadao" and task.name == "table" and (ridge := task.params.get("ridge")):
+        convexity = ridge + method.step.params.get("weight_decay", 0.0)
+        if method.algorithm.params["mu"] > convexity:
+            raise BadParameterError(f"mu must be at most {convexity:g} with this ridge; `--method dadao` derives it")
     reads_files = tasks.is_builtin(task.name) and issubclass(tasks.piece(task.name), LocalTask)
     if algorithm.public is None or not reads_files:
         return

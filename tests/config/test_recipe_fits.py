@@ -12,6 +12,7 @@ from torch.func import functional_call
 from aggregation.recipes import RECIPES
 from benchmarks.hospitals import created, remedy_in
 from peer.config.fitting import drafted
+from peer.config.protocols import check_algorithm
 from peer.config.reading import settings_of
 from peer.config.sites import site_rule
 from peer.config.swarm_file import SwarmFile
@@ -93,6 +94,12 @@ def test_mu_and_l_bound_the_curvature_on_rows_unlike_the_founders(options: tuple
     constants = swarm.method.algorithm.params
     assert float(curvatures[0]) == pytest.approx(constants["mu"], abs=1e-4)
     assert 0.85 * constants["smoothness"] < float(curvatures[-1]) <= constants["smoothness"]
+
+
+def test_a_smaller_ridge_needs_a_smaller_mu(tmp_path: Path) -> None:
+    swarm = created(["--method", "dadao"], tmp_path)
+    with pytest.raises(BadParameterError, match=r"mu must be at most 0\.01"):
+        check_algorithm(swarm.method, Piece("table", {**swarm.task.params, "ridge": 0.01}))
 
 
 def test_dadao_scales_no_gradients_because_that_would_lower_mu(tmp_path: Path) -> None:

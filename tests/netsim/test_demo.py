@@ -81,7 +81,7 @@ def test_most_recipes_can_be_run_and_the_others_say_why_not() -> None:
         except ConfigError as error:
             refused[method] = str(error)
     assert not set(refused) & set(LIVE)
-    assert mentions(refused["dadao"], "--method dadao: … : set")
+    assert mentions(refused["dadao"], "--data … --method a2cid2")
     assert all("\n" not in line for line in refused.values())
 
 
