@@ -13,6 +13,7 @@ from aggregation.mixers.coordinates import Median
 from aggregation.mixers.stats import BLOCK, stats_of
 from aggregation.neighbourhood import Dense, Gathered, Meta, Neighbourhood, Rows
 from peer.native import MIXING
+from tests.aggregation.mixers.one_node import NO_CONTEXT
 
 pytestmark = pytest.mark.skipif(bool(MIXING.why_none()), reason=MIXING.why_none())
 
@@ -94,10 +95,10 @@ def test_median_and_trimmed_mean(kind, b, k, monkeypatch):
     for rule in (registry.build("median"), registry.build("trimmed-mean", {"f": 1})):
         for w in (63, 3 * BLOCK + 77):
             h = hood(kind, b, k, w)
-            slow = by_torch(lambda h=h, rule=rule: rule(h, None))
+            slow = by_torch(lambda h=h, rule=rule: rule(h, NO_CONTEXT))
             with monkeypatch.context() as patch:
                 patch.setattr(rule, "coord", None)  # only torch calls it
-                assert same_bits(rule(h, None), slow)
+                assert same_bits(rule(h, NO_CONTEXT), slow)
 
 
 @pytest.mark.parametrize(("width", "reads"), [(2 * BLOCK, 0), (2 * BLOCK + 1, 6)])
@@ -122,7 +123,7 @@ def test_clipping_without_a_matrix_gives_the_same_bits(pre):
     short, long = (
         registry.build("premixed", {"pre": chain, "rule": {"name": "linear"}}) for chain in ([pre], [pre, nothing])
     )
-    assert same_bits(short(h, None), long(h, None))
+    assert same_bits(short(h, NO_CONTEXT), long(h, NO_CONTEXT))
 
 
 def test_the_mean_of_a_row_whose_pages_are_mapped_at_once():
@@ -135,7 +136,7 @@ def test_threads_change_no_bit():
     found = []
     for threads in (3, 1):
         torch.set_num_threads(threads)
-        found.append((kernels.mean(h, h.meta.w), kernels.lengths(h, BLOCK), median(h, None)))
+        found.append((kernels.mean(h, h.meta.w), kernels.lengths(h, BLOCK), median(h, NO_CONTEXT)))
     assert all(map(same_bits, *found))
 
 
