@@ -372,6 +372,7 @@ class RoundLearning:
             accuracy_mixed=round(mixed.accuracy, 4),
             metric=progress.metric,
             disagreement=round(mixed.disagreement, 4),
+            num_heard=len(ready.slots),
             num_mixed=mixed.num_mixed,
             num_expected=ready.num_expected,
             met_quorum=ready.met_quorum,
