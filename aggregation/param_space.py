@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
+from operator import attrgetter
 from typing import Any, Literal, TypeVar, cast, get_args
 from weakref import WeakKeyDictionary
 
@@ -220,10 +221,9 @@ class ParamSpace:
     def read_buffers_(self, model: torch.nn.Module, x: Tensor) -> None:
         """Copy the exchanged buffers of `model` (running statistics, which a forward pass moves) into `x` [D]."""
         self._fits(x)
-        buffers = dict(model.named_buffers())
         for segment in self.segments:
             if segment.kind == "buffer":
-                x[segment.span].copy_(buffers[segment.name].reshape(-1))
+                x[segment.span].copy_(attrgetter(segment.name)(model).reshape(-1))
 
     def local_state(self, model: torch.nn.Module) -> dict[str, Tensor]:
         """Return the state of `model` that is not exchanged (a checkpoint needs it): name -> live tensor."""
@@ -299,10 +299,9 @@ class ParamSpace:
         return tuple((pair["lora_a"], pair["lora_b"]) for pair in halves.values())
 
     def _pairs(self, model: torch.nn.Module) -> Iterator[tuple[Segment, Tensor]]:
-        tensors = dict(chain(model.named_parameters(), model.named_buffers()))
         for segment in self.segments:
-            tensor = tensors.get(segment.name)
-            if tensor is None or tuple(tensor.shape) != segment.shape:
+            tensor = _tensor_at(model, segment.name)
+            if tensor is None or tensor.shape != segment.shape:
                 found = "missing" if tensor is None else f"of shape {tuple(tensor.shape)}"
                 raise SpaceError(f"the model's {segment.name} is {found}, the space has {segment.shape}")
             yield segment, tensor
@@ -336,6 +335,15 @@ def _move_gradient(place: Tensor, parameter: Tensor) -> None:
     gradient = parameter.grad
     if gradient is not None and gradient is not place:
         parameter.grad = place.zero_().add_(gradient) if gradient.is_sparse else torch.add(gradient, 0.0, out=place)
+
+
+def _tensor_at(model: torch.nn.Module, name: str) -> Tensor | None:
+    """Return a parameter or buffer by its dotted name. Walking all modules would slow each step of a small model."""
+    try:
+        tensor: Tensor | None = attrgetter(name)(model)
+    except AttributeError:
+        return None
+    return tensor
 
 
 def _device(model: torch.nn.Module) -> torch.device:

@@ -1,7 +1,8 @@
 """How sites of unequal size count: the swarm should learn the mean loss over all rows, not over all sites.
 
-Every site does the local steps of the largest one. With steps that grow with the rows, a large site would count twice,
-and would be the slowest one. A site with n_i rows then gets its share n_i / Σ n_j in one of three ways:
+All sites do the same local steps: epochs over the *typical* size Σ n_j² / Σ n_j, which is the mean size of a random
+row's site. A round then makes the progress of one of FedAvg. With steps that grow with the rows, a large site would
+count twice, and would be the slowest one. A site with n_i rows gets its share n_i / Σ n_j in one of three ways:
 
     mix        w_ij ← w_ij n_j / Σ_k w_ik n_k      on a complete graph, where this is FedAvg
     progress   x ← x⁰ + (n_i / n_max) (x − x⁰)     on other graphs; mixing stays as it is
@@ -35,7 +36,7 @@ Way = Literal["mix", "progress", "gradient", "equal"]
 class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     """How one site counts in one round. With the defaults, sizes are ignored."""
 
-    largest: int = 0  # rows of the largest site, whose epochs set the number of local steps
+    typical: int = 0  # epochs over this many rows set the number of local steps
     rows: int = 0  # of this site
     cap: float = 0.0  # above 0: each model counts by its rows in the mix, up to this number
     progress: float = 1.0  # the share of its local progress that the site keeps
@@ -43,12 +44,12 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     stretch: float = 1.0  # c: each of its steps may stand for this many
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
-        """Return the steps of `epochs` over the largest site's rows. `own` are those over the local rows."""
-        return max(own, min(MOST_STEPS, epochs * -(-self.largest // batch_size)))
+        """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""
+        return min(max(own, MOST_STEPS), epochs * -(-self.typical // batch_size)) or own
 
     def share_of(self, steps: int, rows: int) -> int:
-        """Return the steps that cover the same part of `rows` as `steps` cover of the largest site's rows."""
-        return -(-steps * rows // self.largest) if 0 < rows < self.largest else steps
+        """Return the steps that cover the same part of `rows` as `steps` cover of the typical size."""
+        return -(-steps * rows // self.typical) if rows and self.typical else steps
 
     def shortened(self, steps: int) -> tuple[int, float]:
         """Return the number of steps that stand for `steps`, and the factor of their learning rate."""
@@ -66,7 +67,7 @@ UNWEIGHTED = Weighting()
 class Sizes(NamedTuple):
     """The sizes of all sites that train. `cap` is the most rows that count at one site, and `mean` counts no more."""
 
-    largest: int
+    typical: int
     cap: float
     mean: float
 
@@ -84,19 +85,20 @@ class SiteRule(NamedTuple):
         if not found:
             return Sizes(0, 0.0, 0.0)
         cap = _cap(found, self.max_share)
-        return Sizes(found[0], cap, sum(min(one, cap) for one in found) / len(found))
+        typical = sum(one * one for one in found) // sum(found)
+        return Sizes(typical, cap, sum(min(one, cap) for one in found) / len(found))
 
     def weighting(self, rows: int, sizes: Sizes, *, is_complete: bool) -> Weighting:
         """Return how a site with `rows` counts. `is_complete`: each mix has the models of all members."""
-        if self.way == "equal" or not sizes.largest:
-            return Weighting(largest=sizes.largest)
+        if self.way == "equal" or not sizes.typical:
+            return Weighting(typical=sizes.typical)
         counted = min(rows, sizes.cap)
         stretch = min(self.max_stretch, max(1.0, sizes.mean / counted)) if counted else 1.0
         if self.way == "gradient":
-            return Weighting(largest=sizes.largest, gradient=counted / sizes.cap)
+            return Weighting(typical=sizes.typical, gradient=counted / sizes.cap)
         if self.way == "mix" and is_complete:
-            return Weighting(largest=sizes.largest, rows=rows, cap=sizes.cap, stretch=stretch)
-        return Weighting(largest=sizes.largest, progress=counted / sizes.cap, stretch=stretch)
+            return Weighting(typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch)
+        return Weighting(typical=sizes.typical, progress=counted / sizes.cap, stretch=stretch)
 
     def mean_weights(self, rows: Iterable[int]) -> tuple[float, ...]:
         """Return the weights, with sum 1, of the models in a mean of all. Nothing means equal weights.

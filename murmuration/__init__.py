@@ -53,7 +53,7 @@ def join(
     `samples` in batches of `batch_size`. After each round, the neighbours' models are mixed into `model`, in place.
     The optimizer is not changed.
 
-    In a new swarm all sites do the steps of the largest one, so all loops should have the same number of steps. If
+    In a new swarm all sites do the same steps in a round, so all loops should have the same number of steps. If
     the loop has a number of epochs instead, pass `by_epochs=True`. A small site then does fewer steps in each round,
     and all loops end together.
 

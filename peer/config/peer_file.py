@@ -105,8 +105,8 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     precision: Annotated[
         Literal["auto", "float32", "bfloat16"],
         knob(
-            "Precision of matrix products in tasks on local data. auto: bfloat16 if the hardware has it. The model "
-            "stays float32."
+            "Precision of matrix products in tasks on local data. auto: bfloat16 if the hardware has it, but not for "
+            "a model below 100,000 parameters on a CPU. The model stays float32."
         ),
     ] = "auto"
     micro_batch: Annotated[

@@ -140,7 +140,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         SiteWeights,
         knob(
             "How much each site counts. rows: by its number of training samples. equal: all the same. With both, "
-            "all sites do the local steps of the largest one. off: all models have the same weight, and each site's "
+            "all sites do the same number of local steps. off: all models have the same weight, and each site's "
             "steps follow its own samples. Robust mixing rules treat rows as equal."
         ),
     ] = "off"

@@ -63,7 +63,7 @@ from peer.train.sets import (
     unwrapped,
 )
 from peer.train.settings import UNLIKE, TrainConfig
-from peer.train.tensors import computing
+from peer.train.tensors import computing, precision_for
 
 Found = TypeVar("Found")
 
@@ -88,6 +88,7 @@ class LocalOracle(GradientOracle):
         self.task, self._sets, self._config, self._device = task, sets, config, device
         self._common = None if common is None else unwrapped(common)[0]
         self._on_notice = on_notice
+        self._precision = precision_for(config.train.precision, model, device)
         self.is_stream, self.split = sets.is_stream, sets.split
         held_out: Any = sets.held_out
         self.num_held_out = len(held_out) if is_indexable(held_out) else None
@@ -159,9 +160,10 @@ class LocalOracle(GradientOracle):
         def passed() -> Tensor:
             self._space.clear_gradients(self._model, self._gradient if learns else None)
             self._space.unflatten_(self._model, x[0])
-            self._model.train()
-            for layer in self._still:  # they keep the pretrained statistics, which are the same on every device
-                layer.eval()
+            if self._newest < 0 or not self._model.training:
+                self._model.train()
+                for layer in self._still:  # they keep the pretrained statistics, which are the same on every device
+                    layer.eval()
             return self._accumulate(self._batch, learns=learns)
 
         return self._within_memory(passed, self._batch)
@@ -200,7 +202,7 @@ class LocalOracle(GradientOracle):
         for piece, count in zip(pieces, terms, strict=True):
             if not count:  # its mean loss would be NaN
                 continue
-            with computing(self._config.train.precision, self._device):
+            with computing(self._precision, self._device):
                 loss = self.task.loss(self._model, piece)
             if len(pieces) > 1:
                 loss = loss * (count / sum(terms))
@@ -286,7 +288,7 @@ class LocalOracle(GradientOracle):
         return self._sizes.get(id(samples), 1)
 
     def _computed(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
-        with computing(self._config.train.precision, self._device):
+        with computing(self._precision, self._device):
             return look(self._model, batch)
 
     def _some(self, samples: Any, count: int, part: int = 0) -> Iterator[Any]:

@@ -56,6 +56,7 @@ def has_float64(device: torch.device) -> bool:
 
 
 Precision = Literal["auto", "float32", "bfloat16"]
+SMALL_MODEL = 100_000  # parameters
 _CPU_UNITS = ("amx_bf16", "avx512_bf16")
 """Without one of these, bfloat16 matrix products on a CPU are many times slower than float32 ones."""
 
@@ -65,6 +66,12 @@ def computing(precision: Precision, device: torch.device) -> contextlib.Abstract
     if precision == "float32" or (precision == "auto" and not has_bfloat16(device)):
         return contextlib.nullcontext()
     return torch.autocast(device.type, dtype=torch.bfloat16)
+
+
+def precision_for(precision: Precision, model: torch.nn.Module, device: torch.device) -> Precision:
+    """Return float32 instead of "auto" for a small model on a CPU, where the conversions cost more than they save."""
+    is_small = device.type == "cpu" and sum(parameter.numel() for parameter in model.parameters()) < SMALL_MODEL
+    return "float32" if precision == "auto" and is_small else precision
 
 
 def has_bfloat16(device: torch.device) -> bool:

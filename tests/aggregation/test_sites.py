@@ -39,17 +39,18 @@ def test_a_cap_holds_and_cuts_no_more_than_it_must(rows, max_share):
 )
 def test_a_site_counts_in_one_way_only(way, is_complete, expected):
     rule = SiteRule(way)
-    assert rule.weighting(100, rule.sizes([400, 0, 100]), is_complete=is_complete) == Weighting(largest=400, **expected)
+    assert rule.weighting(100, rule.sizes([400, 0, 100]), is_complete=is_complete) == Weighting(typical=340, **expected)
 
 
-def test_all_sites_do_the_steps_of_the_largest_but_a_false_size_cannot_stall_them():
-    assert Weighting(largest=5000).common_steps(4, 1, 32) == 157
-    assert Weighting(largest=10**12).common_steps(4, 1, 32) == MOST_STEPS
+def test_all_sites_do_the_same_steps_but_a_false_size_cannot_stall_them():
+    assert Weighting(typical=5000).common_steps(4, 1, 32) == 157
+    assert Weighting(typical=10**12).common_steps(4, 1, 32) == MOST_STEPS
+    assert Weighting(typical=5000).common_steps(300, 1, 32) == 157
     assert UNWEIGHTED.common_steps(4, 1, 32) == 4
 
 
 def test_scripts_that_count_epochs_cover_the_same_part_of_their_rows():
-    assert [Weighting(largest=5000).share_of(128, rows) for rows in (5000, 2500, 100)] == [128, 64, 3]
+    assert [Weighting(typical=5000).share_of(128, rows) for rows in (5000, 2500, 100)] == [128, 64, 3]
     assert UNWEIGHTED.share_of(128, 100) == 128
 
 

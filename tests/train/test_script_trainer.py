@@ -49,10 +49,10 @@ def _ignore(*_: object) -> None:
 
 
 @pytest.mark.parametrize(("by_epochs", "steps"), [(False, 30), (True, 3)])
-def test_a_small_site_does_the_steps_of_the_largest_unless_it_counts_epochs(tmp_path: Path, by_epochs, steps) -> None:
+def test_a_small_site_does_the_common_steps_unless_it_counts_epochs(tmp_path: Path, by_epochs, steps) -> None:
     loop = Loop(tmp_path, by_epochs=by_epochs, local_steps=0, batch_size=8)
     before = loop.model[0].bias[0].item()
-    loop.do(Train(0, Weighting(largest=240)))
+    loop.do(Train(0, Weighting(typical=240)))
     assert loop.model[0].bias[0].item() - before == pytest.approx(steps)
 
 
