@@ -65,8 +65,7 @@ class Result(NamedTuple):
 
 def write_splits(mnist: Path, out: Path) -> None:
     """Write `site0.npz` to `site3.npz` and `test.npz` into a folder for each split."""
-    images = _read_idx(mnist / "t10k-images-idx3-ubyte.gz", 16).reshape(-1, 1, 28, 28)
-    labels = _read_idx(mnist / "t10k-labels-idx1-ubyte.gz", 8).astype(np.int64)
+    images, labels = read_mnist(mnist)
     rng = np.random.default_rng(1)
     test, train = np.split(rng.permutation(len(labels)), [TESTS])
     splits = {"dirichlet": _by_label(train, labels, rng), "unequal": _one_large(train, labels, rng)}
@@ -75,6 +74,12 @@ def write_splits(mnist: Path, out: Path) -> None:
         files = {"test": test} | {f"site{number}": rng.permutation(rows) for number, rows in enumerate(sites)}
         for stem, rows in files.items():
             np.savez(out / name / stem, x=images[rows], y=labels[rows])
+
+
+def read_mnist(folder: Path) -> tuple[npt.NDArray[np.uint8], Rows]:
+    """Return the 10,000 test images [N, 1, 28, 28] and their labels."""
+    images = _read_idx(folder / "t10k-images-idx3-ubyte.gz", 16).reshape(-1, 1, 28, 28)
+    return images, _read_idx(folder / "t10k-labels-idx1-ubyte.gz", 8).astype(np.int64)
 
 
 def _read_idx(path: Path, header_bytes: int) -> npt.NDArray[np.uint8]:

@@ -205,6 +205,7 @@ class Learned(NamedTuple):
     score: float
     sent_bytes: float
     processor_s: float
+    worst: float  # the score of the worst device
 
 
 def learned(test: Path, settings: dict[str, Any], rounds: int) -> Learned:
@@ -219,7 +220,8 @@ def learned(test: Path, settings: dict[str, Any], rounds: int) -> Learned:
     processor_s = time.process_time() - begun_s
     totals = murmuration.results(out / run.folder).totals().sort_values("at_s")
     before, score = map(float, totals.accuracy_mean.iloc[[0, -1]])
-    return Learned(before, score, totals.bytes_sent.iloc[-1] / settings["peers.count"], processor_s)
+    sent_bytes = totals.bytes_sent.iloc[-1] / settings["peers.count"]
+    return Learned(before, score, sent_bytes, processor_s, float(totals.accuracy_min.iloc[-1]))
 
 
 def best_elsewhere(folder: Path, table: Table) -> float:

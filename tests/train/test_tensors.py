@@ -15,7 +15,7 @@ from peer.store.atomic import atomic_write
 from peer.store.tensor_file import snapshot_size
 from peer.train import tensors
 from peer.train import tensors as copying_out
-from peer.train.tensors import Snapshots, distances, has_bfloat16, map_snapshot, norm, tensor_file
+from peer.train.tensors import Snapshots, distances, has_bfloat16, map_snapshot, norm, precision_for, tensor_file
 from tests.aggregation.mixers.one_node import NO_CONTEXT
 from tests.card import CARDS
 from tests.train.team import opened, team
@@ -105,10 +105,16 @@ SEEING = """
 def test_what_is_computed_in_bfloat16(precision: str, tmp_path: Path) -> None:
     trainer = opened(team(tmp_path, SEEING + f"    # {precision}", precision=precision, local_steps=100))
     trained = trainer.train(0)
-    narrow = precision == "bfloat16" or (precision == "auto" and has_bfloat16(CPU))
+    narrow = precision == "bfloat16"  # the model is too small for "auto"
     assert set(trainer._task._module.kinds) == {torch.bfloat16 if narrow else torch.float32}  # type: ignore[union-attr]
     assert {parameter.dtype for parameter in trainer._model.parameters()} == {trainer._x.dtype} == {torch.float32}
     assert trained.accuracy >= 0.8
+
+
+def test_only_a_small_model_on_a_cpu_gives_up_bfloat16() -> None:
+    small, large = torch.nn.Linear(4, 4), torch.nn.Linear(400, 400)
+    assert precision_for("auto", small, CPU) == "float32"
+    assert precision_for("auto", large, CPU) == precision_for("auto", small, torch.device("cuda")) == "auto"
 
 
 def test_cpus_that_have_it(monkeypatch: pytest.MonkeyPatch) -> None:
