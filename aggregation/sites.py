@@ -9,7 +9,7 @@ count twice, and would be the slowest one. A site with n_i rows gets its share n
     gradient   g ← (n_i / n_max) g                 for algorithms that track or correct gradients
 
 Weights in the mix fail on a sparse graph, because a small site between small sites is far from the large ones. Scaled
-progress works on any graph, but learns more slowly, by the ratio of the mean size to the largest.
+progress works on any graph, but keeps only n_mean / n_max of the progress. Its rounds have more steps by the inverse.
 
 A site with less than the mean size may save work. It does 1/c of the steps at c times the learning rate, with
 c ≤ n_mean / n_i. So none of its steps moves the swarm's model farther than a step of a site of mean size.
@@ -98,7 +98,8 @@ class SiteRule(NamedTuple):
             return Weighting(typical=sizes.typical, gradient=counted / sizes.cap)
         if self.way == "mix" and is_complete:
             return Weighting(typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch)
-        return Weighting(typical=sizes.typical, progress=counted / sizes.cap, stretch=stretch)
+        longer = round(sizes.typical * sizes.cap / sizes.mean)
+        return Weighting(typical=longer, progress=counted / sizes.cap, stretch=stretch)
 
     def mean_weights(self, rows: Iterable[int]) -> tuple[float, ...]:
         """Return the weights, with sum 1, of the models in a mean of all. Nothing means equal weights.

@@ -31,15 +31,16 @@ def test_a_cap_holds_and_cuts_no_more_than_it_must(rows, max_share):
     ("way", "is_complete", "expected"),
     [
         ("mix", True, {"rows": 100, "cap": 400}),
-        ("mix", False, {"progress": 0.25}),
-        ("progress", True, {"progress": 0.25}),
+        ("mix", False, {"progress": 0.25, "typical": 544}),
+        ("progress", True, {"progress": 0.25, "typical": 544}),
         ("gradient", True, {"gradient": 0.25}),
         ("equal", True, {}),
     ],
 )
 def test_a_site_counts_in_one_way_only(way, is_complete, expected):
     rule = SiteRule(way)
-    assert rule.weighting(100, rule.sizes([400, 0, 100]), is_complete=is_complete) == Weighting(typical=340, **expected)
+    found = rule.weighting(100, rule.sizes([400, 0, 100]), is_complete=is_complete)
+    assert found == Weighting(**{"typical": 340, **expected})
 
 
 def test_all_sites_do_the_same_steps_but_a_false_size_cannot_stall_them():
