@@ -73,7 +73,7 @@ lint: setup      ## ruff and flake8-async
 	@# Only files with anything asynchronous, several at a time: it is slow. Left out: rules that flake8-async has off by
 	@# default, or that are about asyncio.
 	grep -rlE --include='*.py' '^ *(async |import trio|from trio)' peer netsim tests benchmarks \
-		| xargs -P 2 -n 150 $(BIN)/python .ci/async_rules.py --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
+		| xargs -P 4 -n 32 $(BIN)/python .ci/async_rules.py --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
 
 types: setup     ## mypy strict
 	$(BIN)/mypy
