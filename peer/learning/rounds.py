@@ -291,7 +291,7 @@ class RoundLearning:
         core = exchange.core
         while core.phase is not Phase.DONE:
             await trio.sleep(core.config.report_every_s)
-            if self.supervisor.has_worked() or core.phase is Phase.GATHERING:
+            if self.supervisor.has_worked() or (core.phase is Phase.GATHERING and self.supervisor.is_free):
                 exchange.report_work()
 
     async def _follow_members(self, solitude: Solitude) -> None:

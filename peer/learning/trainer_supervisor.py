@@ -185,6 +185,11 @@ class TrainerSupervisor:
         is_busy = self.progress.state in ("training", "mixing")
         return is_busy and self._is_open and not self.progress.num_failures and self._heartbeat is not before
 
+    @property
+    def is_free(self) -> bool:
+        """Whether a sound trainer waits for its next request."""
+        return not self._turn.locked() and not self.progress.num_failures
+
     def went_well(self) -> None:
         """Reset the restart delay."""
         self.progress.num_failures = 0

@@ -1,10 +1,12 @@
 """Whole devices in virtual time count by their rows, although the large site is ten times as slow."""
 
 import pytest
+import trio
 
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from tests.netsim.unequal import BY_ROWS, write_sites
+from tests.node.harness import memory_swarm
 from tests.node.worlds import Fault, Plan, played
 from topology.registry import Piece
 
@@ -45,3 +47,14 @@ def test_an_aggregator_weighs_its_sample_by_rows(tmp_path):
 def test_a_dead_site_does_not_stop_the_others(tmp_path):
     survivors = devices(tmp_path, faults=[Fault(50.0, "gone", device=0)])
     assert [len(device.worker.mixes) for device in survivors] == [ROUNDS] * 4
+
+
+async def test_a_trainer_that_hangs_while_its_device_gathers_costs_one_deadline(tmp_path, autojump_clock):
+    async with memory_swarm(tmp_path, quorum=1.0, deadline_s=5.0, max_wait_s=600.0) as swarm:
+        *sound, hung = await swarm.start_all("abc")
+        await swarm.until_round(2)
+        hung.executor.train_s = 0.1
+        hung.executor.admit = lambda *arguments: trio.sleep_forever()
+        began = trio.current_time()
+        await swarm.until_round(10, *sound)
+        assert trio.current_time() - began < 20
