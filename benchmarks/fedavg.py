@@ -1,6 +1,6 @@
 """Rounds to 95 % and processor time per round, beside Flower's FedAvg, with real processes on loopback.
 
-    python -m benchmarks.fedavg --mnist FOLDER --flower PYTHON [--seeds 3] [--rounds 12] [--split unequal]
+    python -m benchmarks.fedavg --mnist FOLDER --flower PYTHON [--seeds 3] [--rounds 20] [--split unequal]
 
 FOLDER has MNIST's `t10k` files. PYTHON is an interpreter with flwr and torch; its telemetry is turned off. Four sites
 train the same CNN, and each evaluates every mean on the same 2,000 images. Our swarm is the one that `swarm new -y`
@@ -222,7 +222,7 @@ def main() -> None:
     parser.add_argument("--mnist", type=Path, required=True, help="folder with MNIST's t10k files")
     parser.add_argument("--flower", required=True, help="Python interpreter that can import flwr and torch")
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--rounds", type=int, default=12)
+    parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--split", action="append", choices=("dirichlet", "unequal"))
     given = parser.parse_args()
     figures = {}

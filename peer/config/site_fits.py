@@ -10,7 +10,7 @@ from peer.config.swarm_file import RoundSettings, SiteWeights, SwarmFile
 from peer.errors import ConfigError
 from topology.registry import Piece
 
-BOUNDED = Piece("between", {"least": 1, "most": 128})  # steps of a round, if neither task nor recipe bounds them
+BOUNDED = Piece("between", {"least": 1, "most": 200})  # steps of a round, if neither task nor recipe bounds them
 MAX_STRETCH = 8.0
 FROM_SCRATCH = ("file", "table")  # tasks that may stretch steps; a higher rate would make a pretrained model forget
 EVALUATE_LOCAL_EVERY = 10

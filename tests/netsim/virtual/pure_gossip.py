@@ -37,7 +37,7 @@ class StillCohort:
     def num_steps(self, peer: int, site=None) -> int:
         return self.steps
 
-    def train(self, method: Any, st: Any, peers: Sequence[int], ctx: Any) -> np.ndarray:
+    def train(self, method: Any, st: Any, peers: Sequence[int], ctx: Any, steps=None) -> np.ndarray:
         x0 = st["x"].clone()
         st["x"] = st["x"] + self.drift * (1.0 + torch.tensor(peers))[:, None]
         method.algorithm.local_done(st, x0, torch.ones(len(peers)), ctx)
