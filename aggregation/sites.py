@@ -41,7 +41,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     cap: float = 0.0  # above 0: each model counts by its rows in the mix, up to this number
     progress: float = 1.0  # the share of its local progress that the site keeps
     gradient: float = 1.0  # the factor of its gradients
-    stretch: float = 1.0  # c: each of its steps may stand for this many
+    stretch: float = 1.0  # c: each of its steps may replace this many
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
         """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""
@@ -52,7 +52,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
         return -(-steps * rows // self.typical) if rows and self.typical else steps
 
     def shortened(self, steps: int) -> tuple[int, float]:
-        """Return the number of steps that stand for `steps`, and the factor of their learning rate."""
+        """Return the number of steps that replace `steps`, and the factor of their learning rate."""
         fewer = max(min(steps, LEAST_STEPS), math.ceil(steps / self.stretch))
         return fewer, steps / fewer if fewer else 1.0
 

@@ -49,12 +49,16 @@ def test_a_dead_site_does_not_stop_the_others(tmp_path):
     assert [len(device.worker.mixes) for device in survivors] == [ROUNDS] * 4
 
 
+async def hang(*arguments):
+    await trio.sleep_forever()
+
+
 async def test_a_trainer_that_hangs_while_its_device_gathers_costs_one_deadline(tmp_path, autojump_clock):
     async with memory_swarm(tmp_path, quorum=1.0, deadline_s=5.0, max_wait_s=600.0) as swarm:
         *sound, hung = await swarm.start_all("abc")
         await swarm.until_round(2)
         hung.executor.train_s = 0.1
-        hung.executor.admit = lambda *arguments: trio.sleep_forever()
+        hung.executor.admit = hang
         began = trio.current_time()
         await swarm.until_round(10, *sound)
         assert trio.current_time() - began < 20
