@@ -136,6 +136,7 @@ def resumed(folder: Path, codec: Piece, slot: Slot) -> list[bytes]:
         part = Trainer(digits(folder, 2, codec=codec, local_steps=2))
         part.open()
         part.mix(round, round + 1, 1, [slot])
+        part._saving.wait()  # a thread writes the checkpoint
     last = Trainer(digits(folder, 2, codec=codec, local_steps=2))
     last.open()
     return [*found, last.snapshot().sha256]
