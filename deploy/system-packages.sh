@@ -23,8 +23,9 @@ setup)
     python_runs 'import ensurepip' || need python3-venv
     python_runs 'assert sys.version_info < (3, 14)' || need_compiler  # miniupnpc has no wheel for 3.14
     ;;
-test-all)  # for the tests behind real NATs, which only root can run
+test-all)  # for the pretend GPU, and for the tests behind real NATs, which only root can run
     [ "$(id -u)" = 0 ] || exit 0
+    has_program g++ || need g++
     has_program ip || need iproute2
     has_program nft || need nftables
     has_program conntrack || need conntrack
@@ -41,7 +42,7 @@ if [ "$(id -u)" = 0 ] && has_program apt-get; then
     apt-get update -q
     DEBIAN_FRONTEND=noninteractive apt-get install -q -y $missing
 elif [ "$purpose" = test-all ]; then
-    echo "The tests behind real NATs are skipped, because they need:$missing"
+    echo "Some system tests are skipped, because they need:$missing"
 else
     echo "Please install first:$missing   (Debian, Ubuntu: sudo apt-get install$missing)" >&2
     exit 1

@@ -8,7 +8,6 @@ import torch
 from aggregation.attacks import Attack, registry
 from aggregation.store import Store
 from tests.aggregation.attacks.views import craft, view
-from tests.card import CARDS
 from tests.conformance.cases import example
 
 
@@ -83,16 +82,3 @@ def test_state_is_a_row_per_attacker(attack):
         got = craft(attack, seen, t, alone)
         assert torch.equal(got.nan_to_num(), expected.nan_to_num())
     assert all(len(rows) == 2 for rows in both.values())
-
-
-@pytest.mark.parametrize("card", CARDS)
-def test_models_on_a_card(attack, card):
-    seen = seen_by()
-    expected = craft(attack, seen)
-
-    def outputs(sent):
-        return seen.outputs(sent.cpu()).to(card)
-
-    sent = craft(attack, replace(seen, x=seen.x.to(card), outputs=outputs))
-    assert sent.device.type == card
-    torch.testing.assert_close(sent.cpu(), expected, rtol=1e-6, atol=1e-6, equal_nan=True)

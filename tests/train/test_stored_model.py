@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import msgspec
 import pytest
 import torch
 
@@ -12,10 +11,8 @@ from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
-from peer.train.export import prepared
-from peer.train.stored_model import Given, StoredModel, answers_to, load_model, measured
+from peer.train.stored_model import Given, StoredModel, load_model
 from peer.train.trainers import new_trainer
-from tests.card import CARDS
 from tests.cli.trained_device import make_device, trained
 from topology.registry import Piece
 
@@ -121,20 +118,3 @@ def test_no_model_and_another_one(tmp_path: Path) -> None:
     swarm.write_text(swarm.read_text().replace("hidden = 4", "hidden = 5"))
     with pytest.raises(TrainerError, match="the model of another swarm"):
         load(tmp_path)
-
-
-@pytest.mark.parametrize("card", CARDS)
-def test_on_a_graphics_card(card: str, tmp_path: Path) -> None:
-    """It answers and is measured there, and is written from the CPU."""
-    trained(make_device(tmp_path, DIGITS))
-    here, there = load(tmp_path), load(tmp_path).moved_to(card)
-    assert there.device.type == card
-    samples = here.task.common_test()
-    one, other = (measured(stored, samples, "", 64) for stored in (there, here))
-    assert one.auc == pytest.approx(other.auc, abs=1e-4), "scores that are nearly equal may change places"
-    assert msgspec.structs.replace(one, auc=None) == msgspec.structs.replace(other, auc=None)
-    answers = [list(answers_to(stored, samples, 64, max_tokens=1)) for stored in (here, there)]
-    assert [row["label"] for row in answers[0]] == [row["label"] for row in answers[1]]
-    ready = prepared(there, None, merge=False)
-    assert {tensor.device.type for tensor in ready.model.state_dict().values()} == {"cpu"}
-    assert torch.equal(here.space.flatten(ready.model), vector(here))

@@ -14,10 +14,8 @@ from benchmarks.measuring import forget_peak, peak_bytes, resident_bytes
 from peer.store.atomic import atomic_write
 from peer.store.tensor_file import snapshot_size
 from peer.train import tensors
-from peer.train import tensors as copying_out
-from peer.train.tensors import Snapshots, distances, has_bfloat16, map_snapshot, norm, precision_for, tensor_file
+from peer.train.tensors import Snapshots, distances, has_bfloat16, map_snapshot, precision_for, tensor_file
 from tests.aggregation.mixers.one_node import NO_CONTEXT
-from tests.card import CARDS
 from tests.train.team import opened, team
 
 CPU = torch.device("cpu")
@@ -53,19 +51,6 @@ def test_the_distance_of_large_models_is_estimated_by_a_part_of_them(monkeypatch
     monkeypatch.setattr(tensors, "MANY_ENTRIES", 1000)
     assert distances(x, Rows([v], len(v))) == pytest.approx(exact, rel=0.01)
     assert distances(x, Rows([v], len(v))) != exact
-
-
-@pytest.mark.parametrize("card", CARDS)
-@pytest.mark.parametrize("width", [1, 16, 17, 1000])
-def test_a_graphics_card_gives_the_same_piece_by_piece(tmp_path, monkeypatch, card, width):
-    monkeypatch.setattr(copying_out, "PIECE_BYTES", 64)  # 16 entries
-    monkeypatch.setattr(tensors, "PIECE_ENTRIES", 3)
-    monkeypatch.setattr(tensors, "CARD_FACTOR", 5)
-    x, v = torch.randn(2, width, generator=torch.Generator().manual_seed(0))
-    (path,) = write(tmp_path, [v.to(card)])
-    assert torch.equal(map_snapshot(path, width), v)
-    assert norm(x.to(card)) == pytest.approx(float(x.norm()))
-    assert distances(x.to(card), Rows([v.to(card)], width)) == pytest.approx([float((x - v).norm())])
 
 
 def test_no_neighbours(tmp_path):

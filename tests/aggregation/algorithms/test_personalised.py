@@ -17,7 +17,6 @@ from aggregation.neighbourhood import Dense, Inbox, Meta
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
 from aggregation.store import Store
-from tests.card import CARDS
 from tests.conformance.cases import Bowl, case
 from tests.conformance.codec_checks import context, vectors
 from topology.errors import BadParameterError
@@ -479,18 +478,6 @@ def test_a_median_withstands_a_minority_of_liars():
     mean = one([0.25] * 4, [[0.25] * 4] * 4, said=said)[0].targets
     assert (robust - own).abs().max() < 0.05
     assert (mean - own).abs().max() > 0.2
-
-
-@pytest.mark.parametrize("card", CARDS)
-def test_models_on_a_card(card):
-    """What is known about slots stays on the CPU; so does, or does not, what arrived."""
-    x, public = torch.randn(2, D, generator=torch.Generator().manual_seed(0)), Taught(distributions(2, seed=1))
-    said, told, w = distributions(2, 3, P, seed=2), distributions(2, 3, seed=3), torch.full((2, 3), 0.25)
-    expected = mix(x, public, said, told, w)
-    for device in ("cpu", card):
-        found = mix(x.to(card), public, said.to(device), told.to(device), w)
-        assert found.device.type == card
-        torch.testing.assert_close(found.cpu(), expected, rtol=0, atol=1e-5)
 
 
 def test_what_the_runtime_lacks_is_named():

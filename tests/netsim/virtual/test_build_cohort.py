@@ -1,6 +1,5 @@
 """The samples of each peer: splits, public data sets, and the files of a scenario."""
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -18,7 +17,6 @@ from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError
 from peer.train.sets import split_data
 from peer.train.task import tasks
-from tests.card import CARDS
 from tests.netsim.clinic import PATIENTS, write_patients
 from tests.netsim.conformance.drivers import Setting, Trainers
 from tests.train import known_sets
@@ -174,21 +172,6 @@ def test_convolutions_learn_as_the_daemons_trainers_do(file, tmp_path):
     found, expected = ours.learning.models(range(4)), torch.stack([one._x for one in theirs.learning._trainers])
     assert torch.allclose(found, expected, rtol=1e-4, atol=1e-5)
     assert not torch.allclose(found[0], ours.learning._cohort.first_models([""])[0])
-
-
-@pytest.mark.parametrize("device", CARDS)
-def test_a_graphics_card_learns_the_same(device, file, tmp_path):
-    finals = []
-    for where in ("cpu", device):
-        scenario = read_scenario(file)
-        scenario = msgspec.structs.replace(scenario, world=msgspec.structs.replace(scenario.world, device=where))
-        world = World(scenario, 1, lambda world: learning_of(world, 1))
-        world.play()
-        assert world.learning._cohort._device.type == where
-        finals.append((world.learning.models(range(4)), torch.from_numpy(world.learning.accuracy(range(4)))))
-    for found, expected in zip(finals[1], finals[0], strict=True):
-        assert found.device.type == "cpu"
-        torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
 
 
 @pytest.fixture

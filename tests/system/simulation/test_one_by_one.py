@@ -2,7 +2,6 @@
 
 import os
 
-import msgspec
 import pytest
 import torch
 
@@ -13,7 +12,6 @@ from netsim.virtual.one_by_one import OneByOne
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from peer.errors import TrainerError
-from tests.card import CARD
 from tests.netsim.clinic import PATIENTS, write_letters, write_patients
 from tests.netsim.conformance.drivers import Setting, Trainers
 from tests.netsim.virtual.worlds import scenario, with_slow
@@ -150,20 +148,3 @@ def test_a_transformers_model_with_adapters_learns_in_turns(tmp_path):
     world.play()
     assert world.learning.accuracy(range(3)).min() > max(0.8, before)
     assert world.learning._cohort.space.width < 1000, "what is frozen is there once"
-
-
-def test_own_files_are_learned_on_a_card_as_on_the_cpu(tmp_path):
-    """With running statistics, and a rule that judges received models there."""
-    finals = []
-    for device in ("cpu", CARD):
-        method = {**METHOD, "mixer": {"name": "ubar"}}
-        file = PATIENTS.replace("nn.Dropout(0.2),", "") + LOOKS
-        one = scenario(
-            3, **write_patients(tmp_path, file), method=method, rounds={"total": 2, "quorum": 1.0}, seeds=[1]
-        )
-        one = msgspec.structs.replace(one, world=msgspec.structs.replace(one.world, device=device))
-        world = World(one, 1, lambda world: learning_of(world, 1))
-        world.play()
-        assert world.learning._cohort._device.type == device
-        finals.append(world.learning.models(range(3)))
-    torch.testing.assert_close(finals[1], finals[0], rtol=1e-4, atol=1e-4)

@@ -1,10 +1,9 @@
-"""Trainers on a graphics card: what the CPU learns, whatever the protocol, also where there is no float64."""
+"""Trainers on a GPU: what the CPU learns, whatever the protocol, also where there is no float64."""
 
 from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -12,40 +11,20 @@ import torch
 from peer.train.requests import Apply, Begin, Change, Compare, Finish, Freeze, Frozen, GoOn, HandOver, Handover, Split
 from peer.train.trainer import Trainer
 from peer.train.trainers import new_trainer
-from tests import card
-from tests.card import CARDS
 from tests.train.samples import digits, manifest_of, slot_of, values
 from tests.train.team import opened, team
 from tests.train.test_local_data import NOISY, PAIRS, SCORER, rounds
 from tests.train.test_measuring import TEXTS
 from topology.registry import Piece
 
-NO_FLOAT64 = "without float64"
-
-
-@pytest.fixture(params=[*CARDS, NO_FLOAT64])
-def device(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """A graphics card; the last one is like Apple's."""
-    if request.param in CARDS:
-        return str(request.param)
-    monkeypatch.setattr(card, "HAS_FLOAT64", False)
-    return card.CARD
-
-
-def variants(name: str, values: list[Any]) -> pytest.MarkDecorator:
-    """Each value on each card. Without float64 the CPU mixes, so only the first value runs by default there."""
-    cases = [(value, where) for value in values for where in CARDS] + [(values[0], NO_FLOAT64)]
-    slow = [pytest.param(value, NO_FLOAT64, marks=pytest.mark.slow) for value in values[1:]]
-    return pytest.mark.parametrize((name, "device"), [*cases, *slow], indirect=["device"])
-
 
 def is_on(trainer: Trainer, device: str) -> bool:
     return {parameter.device.type for parameter in trainer._model.parameters()} == {device}
 
 
-def test_rounds(device: str, tmp_path: Path) -> None:
+def test_rounds(gpu: str, tmp_path: Path) -> None:
     finals = []
-    for where in ("cpu", device):
+    for where in ("cpu", gpu):
         config = digits(tmp_path / where, device=where, local_steps=4, task=Piece("digits-mlp"))
         trainer = Trainer(config)
         state = trainer.open()
@@ -88,10 +67,10 @@ PAIRS_OF = [
 ]
 
 
-@variants("algorithm", PAIRS_OF)
-def test_pairs(algorithm: Piece, device: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("algorithm", PAIRS_OF)
+def test_pairs(algorithm: Piece, gpu: str, tmp_path: Path) -> None:
     finals = []
-    for where in ("cpu", device):
+    for where in ("cpu", gpu):
         peers = [of_protocol(tmp_path, index, where, "pairs", algorithm) for index in range(2)]
         for number in range(2):
             for peer in peers:
@@ -108,9 +87,9 @@ def test_pairs(algorithm: Piece, device: str, tmp_path: Path) -> None:
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
-def test_pushes(device: str, tmp_path: Path) -> None:
+def test_pushes(gpu: str, tmp_path: Path) -> None:
     finals = []
-    for where in ("cpu", device):
+    for where in ("cpu", gpu):
         one, other = (of_protocol(tmp_path, index, where, "pushes", Piece("push-sum")) for index in range(2))
         steps(one, 0)
         frozen = one.do(Split(1, 0.0))
@@ -120,12 +99,12 @@ def test_pushes(device: str, tmp_path: Path) -> None:
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
-@variants("method", [("adam", "d2"), ("apfl", "qgm"), ("adam", "qgm"), ("apfl", "d2")])
-def test_a_restart(method: tuple[str, str], device: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("method", [("adam", "d2"), ("apfl", "qgm"), ("adam", "qgm"), ("apfl", "d2")])
+def test_a_restart(method: tuple[str, str], gpu: str, tmp_path: Path) -> None:
     """adam has counters, and apfl a private model. d2 notices a change of neighbours, and qgm reads the steps."""
     step, algorithm = method
     finals = []
-    for where in ("cpu", device):
+    for where in ("cpu", gpu):
         config = digits(tmp_path / where, device=where, local_steps=2, step=Piece(step), algorithm=Piece(algorithm))
         for number in range(3):
             trainer = Trainer(config)
@@ -135,9 +114,9 @@ def test_a_restart(method: tuple[str, str], device: str, tmp_path: Path) -> None
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
-def test_differences(device: str, tmp_path: Path) -> None:
+def test_differences(gpu: str, tmp_path: Path) -> None:
     finals = []
-    for where in ("cpu", device):
+    for where in ("cpu", gpu):
         choco = Piece("choco", {"codec": {"name": "top-k", "ratio": 0.05}})
         trainer = of_protocol(tmp_path, 0, where, "rounds", choco)
         for number in range(2):
@@ -148,9 +127,9 @@ def test_differences(device: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mixer", ["ubar"])
-def test_rules_that_judge(mixer: str, device: str, tmp_path: Path) -> None:
+def test_rules_that_judge(mixer: str, gpu: str, tmp_path: Path) -> None:
     finals = []
-    for where in ("cpu", device):
+    for where in ("cpu", gpu):
         settings = {"device": where, "mixer": Piece(mixer), "local_steps": 2}
         trainers = [Trainer(digits(tmp_path / where / str(n), n, **settings)) for n in range(3)]
         states = [trainer.open() for trainer in trainers]
@@ -160,7 +139,7 @@ def test_rules_that_judge(mixer: str, device: str, tmp_path: Path) -> None:
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
-@variants(
+@pytest.mark.parametrize(
     "source",
     [
         PAIRS,
@@ -169,10 +148,10 @@ def test_rules_that_judge(mixer: str, device: str, tmp_path: Path) -> None:
         SCORER + "    def data(path): return [{'x': x.double(), 'labels': y} for x, y in zip(*pairs())]",
     ],
 )
-def test_data_of_its_own(source: str, device: str, tmp_path: Path) -> None:
+def test_data_of_its_own(source: str, gpu: str, tmp_path: Path) -> None:
     """Only batches are on the card, in pieces."""
     finals = []
-    for where in ("cpu", device):
+    for where in ("cpu", gpu):
         trainer = opened(team(tmp_path / where, source, device=where, micro_batch=3, local_steps=2, step=Piece("adam")))
         assert is_on(trainer, where)
         if "Dropout" in source:

@@ -1,0 +1,28 @@
+"""`predict`, `evaluate` and `export` on a GPU."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+import torch
+
+from peer.train.export import prepared
+from peer.train.stored_model import answers_to, measured
+from tests.cli.trained_device import make_device, trained
+from tests.train.test_stored_model import DIGITS, load, vector
+
+
+def test_a_stored_model(gpu: str, tmp_path: Path) -> None:
+    """It answers and is measured there, and is written from the CPU."""
+    trained(make_device(tmp_path, DIGITS))
+    here, there = load(tmp_path), load(tmp_path).moved_to(gpu)
+    assert there.device.type == gpu
+    samples = here.task.common_test()
+    one, other = (measured(stored, samples, "", 64) for stored in (there, here))
+    assert one.auc == pytest.approx(other.auc, abs=1e-4), "scores that are nearly equal may change places"
+    assert msgspec.structs.replace(one, auc=None) == msgspec.structs.replace(other, auc=None)
+    answers = [list(answers_to(stored, samples, 64, max_tokens=1)) for stored in (here, there)]
+    assert [row["label"] for row in answers[0]] == [row["label"] for row in answers[1]]
+    ready = prepared(there, None, merge=False)
+    assert {tensor.device.type for tensor in ready.model.state_dict().values()} == {"cpu"}
+    assert torch.equal(here.space.flatten(ready.model), vector(here))
