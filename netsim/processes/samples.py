@@ -121,7 +121,8 @@ def _read_rows(options: DataOptions) -> Samples:
     import pyarrow
     from pyarrow import csv, parquet
 
-    from peer.train.readers.profile import Cells, profiles
+    from peer.train.readers.cells import Cells
+    from peer.train.readers.profile import profiles
     from peer.train.readers.tables import DELIMITER, read_table
 
     columns = profiles(str(options.data), max_pieces=1)

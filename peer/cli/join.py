@@ -70,7 +70,7 @@ from topology.registry import Piece
 
 if TYPE_CHECKING:
     from peer.net.admission.joining import Admitted
-    from peer.train.tasks.table_rows import Match
+    from peer.train.tasks.table_matching import Match
 
 
 USABLE = re.compile(r"/[!-~]{1,255}")
@@ -126,7 +126,7 @@ def fitted(task: Piece, data: Path, given: ColumnMap) -> ColumnMap:
 
 def _matched(wanted: Mapping[str, Column], data: Path, given: ColumnMap) -> ColumnMap:
     """Complete the map for the table in `data`, and print the additions."""
-    from peer.train.tasks.table_rows import match
+    from peer.train.tasks.table_matching import match
 
     found = match(str(data), wanted, given)
     if found.missing:

@@ -369,7 +369,7 @@ def held_out_mask(samples: Any, share: float) -> NDArray[np.bool_]:
     """Return a mask of the held-out samples. Both parts get at least one sample, if there are two.
 
     A hash decides: that of the sample's content or file if the set has `hashes()`, else that of its index. So a
-    held-out sample stays held out when others are added.
+    held-out sample stays held out when others are added, and samples with the same hash stay together.
     """
     count = len(samples)
     if not share or count < 2:
@@ -378,9 +378,11 @@ def held_out_mask(samples: Any, share: float) -> NDArray[np.bool_]:
     rank = mixed_bits(np.arange(count, dtype=np.uint64)) if own_hashes is None else own_hashes()
     mask: NDArray[np.bool_] = rank < np.uint64(int(share * (2**64 - 1)))
     if not mask.any():
-        mask[rank.argmin()] = True
+        mask = rank == rank.min()
     if mask.all():
-        mask[rank.argmax()] = False
+        mask = rank < rank.max()
+    if not mask.any():  # all samples are equal
+        mask[-1] = True
     return mask
 
 

@@ -173,6 +173,7 @@ def test_a_founder_is_proposed_the_columns_and_sees_what_members_will_see(tmp_pa
         "dates": ["seen"],
         "categories": {"town": ["Bonn", "Oslo", "Rome"]},  # Ville is one person's
         "spares": 8,
+        "person": "patient_id",
         "with_linear": True,
     }
     assert "town: Bonn, Oslo, Rome" in ask.asked[-1]
@@ -222,6 +223,7 @@ def test_a_founder_may_say_otherwise(tmp_path: Path) -> None:
         "mean": 30_000,
         "spread": 20_000,
         "numbers": ["age", "outcome"],
+        "person": "patient_id",
         "dates": ["seen"],
         "with_linear": True,
     }

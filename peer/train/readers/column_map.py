@@ -62,6 +62,7 @@ class Column(NamedTuple):
 
     words: Sequence[str] | None = None  # its known values; empty for a numeric column; None: any value
     takes_others: bool = True  # a cell may have a value that is not in `words`
+    is_optional: bool = False  # a table may lack the column
 
 
 class OwnColumn(NamedTuple):

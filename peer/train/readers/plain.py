@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from peer.errors import ConfigError
+from peer.train.readers.cells import ABSENT, no_date, no_number, numbered, unclear_date, unclear_number
 from peer.train.readers.column_map import ColumnMap, OwnColumn, category_key, spare_code
 from peer.train.readers.files import TABLE_SUFFIXES, files_of, text_pieces
 from peer.train.readers.numbers import (
@@ -42,7 +43,6 @@ from peer.train.readers.numbers import (
     unambiguous,
     ungrouped,
 )
-from peer.train.readers.profile import ABSENT, no_date, no_number, numbered, unclear_date, unclear_number
 from peer.train.readers.tables import (
     MAX_ROW_CHARS,
     blocks,

@@ -336,15 +336,15 @@ class Piece(NamedTuple):
     rows: RecordBatch
 
 
-def read_table(path: str, columns: Sequence[str] | None = None) -> Iterator[Piece]:
+def read_table(path: str, columns: Sequence[str] | None = None, optional: Sequence[str] = ()) -> Iterator[Piece]:
     """Yield the rows of one or several files in pieces, with all columns or only `columns`.
 
     Columns are matched by name, in any case and order. Empty rows are kept, except at the end. Raises `ConfigError` if
-    a column is missing.
+    a column is missing. The `optional` columns follow the others, and are empty in a file that lacks them.
     """
     for file in files_of(path, TABLE_SUFFIXES):
-        for rows in _pieces(file, columns):
-            yield Piece(file, rows if columns is None else _chosen(rows, columns, file))
+        for rows in _pieces(file, columns, optional):
+            yield Piece(file, rows if columns is None else _chosen(rows, columns, optional, file))
 
 
 def format_of(file: Path) -> Literal["parquet", "json", "csv"]:
@@ -361,17 +361,22 @@ def format_of(file: Path) -> Literal["parquet", "json", "csv"]:
     return "csv"
 
 
-def _pieces(file: Path, columns: Sequence[str] | None) -> Iterator[RecordBatch]:
+def _pieces(file: Path, columns: Sequence[str] | None, optional: Sequence[str]) -> Iterator[RecordBatch]:
     form = format_of(file)
     if form == "parquet":
-        return _read_parquet(file, columns)
+        return _read_parquet(file, columns and [*columns, *optional])
     return _read_json(file) if form == "json" else read_delimited(file, columns or ())
 
 
-def _chosen(batch: RecordBatch, columns: Sequence[str], file: Path) -> RecordBatch:
+def _chosen(batch: RecordBatch, columns: Sequence[str], optional: Sequence[str], file: Path) -> RecordBatch:
     """Return the requested columns, in the requested order and spelling."""
     chosen = [batch.column(place) for place in places_of(columns, batch.schema.names, file)]
-    return pyarrow.RecordBatch.from_arrays(chosen, names=list(columns), metadata=batch.schema.metadata)
+    for name in optional:
+        same = (
+            cells for other, cells in zip(batch.schema.names, batch.columns, strict=True) if key(other) == key(name)
+        )
+        chosen.append(next(same, pyarrow.nulls(len(batch), pyarrow.string())))
+    return pyarrow.RecordBatch.from_arrays(chosen, names=[*columns, *optional], metadata=batch.schema.metadata)
 
 
 def places_of(columns: Sequence[str], names: Sequence[str], file: Path) -> list[int]:

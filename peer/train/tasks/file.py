@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import inspect
 import json
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -25,18 +24,12 @@ if TYPE_CHECKING:
 
 
 TARGETS = ("target", "label", "class", "outcome", "diagnosis", "category", "y")  # common names of the target column
-_IS_NUMBERING = re.compile(r"(.*[\W_])?(id|nr|no|index|uuid)", re.IGNORECASE)
 
 
 def named(columns: Iterable[str], usual: Iterable[str]) -> str | None:
     """Return the first column with one of the `usual` names."""
     by_key = {key(column): column for column in columns}
     return next((by_key[name] for name in usual if name in by_key), None)
-
-
-def is_numbering(column: str) -> bool:
-    """Return whether a column's name marks it as an id of rows or persons."""
-    return _IS_NUMBERING.fullmatch(column) is not None
 
 
 def listed(names: Iterable[str]) -> str:
@@ -71,7 +64,7 @@ def ask_texts(ask: Ask, path: str, columns: Iterable[Profile]) -> str:
     """Prompt for the text column of the table in `path`. Raises `ConfigError` if there is none."""
     worded = [column for column in columns if column.content in ("text", "categories")]
     names = [column.name for column in worded]
-    texts = [column for column in worded if column.has_texts and not is_numbering(column.name)]
+    texts = [column for column in worded if column.has_texts and not (column.identifies and column.hint)]
     longest = max(texts, key=lambda column: column.longest).name if texts else ""
     lacking = f"{path}: no column has texts; --task table learns from numbers, dates and categories"
     if names:

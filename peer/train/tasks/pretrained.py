@@ -366,7 +366,7 @@ class TextTask(PretrainedTask):
     def propose(cls, path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         """Prompt for the text column, the label column, the classes and the model."""
         from peer.train.readers.profile import counts_in, profiles
-        from peer.train.tasks.table_rows import ask_classes_of, usual_target
+        from peer.train.tasks.table_proposal import ask_classes_of, usual_target
 
         columns = {column.name: column for column in profiles(path)}
         text = ask_texts(ask, path, columns.values())

@@ -240,17 +240,20 @@ class RowSet(Dataset[Any]):
         targets = [piece.targets for piece in pieces if piece.targets is not None]
         inputs = [piece.inputs for piece in pieces]
         self._parts = [torch.from_numpy(np.concatenate(part)) for part in (inputs, targets) if part]
+        self._persons = [piece.persons for piece in pieces if piece.persons is not None]
 
     def __len__(self) -> int:
         return len(self._parts[0]) if self._parts else 0
 
     def hashes(self) -> NDArray[np.uint64]:
-        """Return a hash of each row's content, [N]."""
+        """Return a hash of each row's person, or else of its content, [N]."""
         found = np.zeros(len(self), dtype=np.uint64)
         for part in self._parts:
             rows = np.ascontiguousarray(part.numpy()).reshape(len(self), -1)
             for word in rows.view(np.uint32).T:
                 found = mixed_bits(found ^ word)
+        if self._persons and len(np.unique(persons := np.concatenate(self._persons))) > 1:
+            return np.where(persons > 0, persons, found)
         return found
 
     def __getitem__(self, place: Any) -> Any:

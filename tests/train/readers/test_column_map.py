@@ -8,7 +8,8 @@ import pytest
 
 from peer.config.peer_file import DataSettings
 from peer.train.readers.column_map import SAME, Column, ColumnMap, OwnColumn
-from peer.train.tasks.table_rows import alike, is_same, match, read_columns
+from peer.train.tasks.table_matching import alike, is_same, match
+from peer.train.tasks.table_rows import read_columns
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,8 @@ from pyarrow import parquet
 
 from peer.errors import ConfigError
 from peer.train.readers import files as text
-from peer.train.readers.profile import Cells, profiles
+from peer.train.readers.cells import Cells
+from peer.train.readers.profile import profiles
 from peer.train.readers.tables import read_table
 
 CLEAN = """\

@@ -1,0 +1,194 @@
+"""Converts table cells to numbers, dates and categories. Imports pyarrow."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+from pyarrow import Array, RecordBatch
+
+from peer.errors import ConfigError
+from peer.train.readers.column_map import category_key, command_to_add
+from peer.train.readers.numbers import (
+    Mark,
+    Order,
+    date_order,
+    is_missing,
+    marks_of,
+    parse_dates,
+    parse_numbers,
+    unclear,
+    unit_of,
+    votes_of,
+)
+from peer.train.readers.tables import DELIMITER, place_of
+
+UNKNOWN, ABSENT = -1, -2  # the codes of an unknown category and of an empty cell
+_US_PER_DAY = 86_400_000_000
+
+
+class Parsed(NamedTuple):
+    """Parsed cells, float64 [N] with NaN for missing ones, and the cells that could not be parsed."""
+
+    values: NDArray[np.float64]
+    wrong: Any = ()
+
+
+class Cells:
+    """Parses the cells of one file. The first unambiguous rows set the decimal mark and the date order for all rows."""
+
+    def __init__(self, file: Path) -> None:
+        self.file = file
+        self._mark: Mark | None = None
+        self._marks: dict[str, Mark | None] = {}
+        self._orders: dict[str, Order] = {}
+
+    def look(self, rows: RecordBatch, names: Iterable[str | int]) -> None:
+        """Detect the decimal mark in the columns `names`. Call this for each piece before `numbers`.
+
+        A column with evidence uses its mark. The other columns use that of the majority.
+        """
+        if self._mark is not None:
+            return
+        places = [name if isinstance(name, int) else rows.schema.names.index(name) for name in names]
+        votes = {
+            rows.schema.names[place]: votes_of(as_text(rows.column(place)))
+            for place in places
+            if is_text(rows.column(place))
+        }
+        self._mark, marks = marks_of(votes, is_comma_separated=(rows.schema.metadata or {}).get(DELIMITER) == b",")
+        self._marks.update(marks)
+
+    def question(self, name: str, column: Array) -> str:
+        """Return the question that must be settled before a column can be read as numbers, or ""."""
+        if self._marks.get(name, self._mark) is not None or not is_text(column):
+            return ""
+        number = unclear(as_text(column))
+        return "" if number is None else unclear_number(self.file, name, number)
+
+    def numbers(self, name: str, column: Array) -> NDArray[np.float64]:
+        """Parse a column as numbers, with NaN for missing cells. Raises `ConfigError` for any other cell."""
+        if question := self.question(name, column):
+            raise ConfigError(question)
+        parsed = self.parsed_numbers(column, name)
+        if len(parsed.wrong):
+            unit = unit_of(as_text(column)) if is_text(column) else ""
+            raise ConfigError(no_number(self.file, name, str(parsed.wrong[0]), unit))
+        return parsed.values
+
+    def days(self, name: str, column: Array) -> NDArray[np.float64]:
+        """Parse a column as days since 1970, with NaN for missing cells. Raises `ConfigError` for any other cell."""
+        days = self.parsed_days(name, column)
+        if name not in self._orders and is_text(column) and not np.isnan(days.values).all():
+            date = column[int(np.flatnonzero(~np.isnan(days.values))[0])].as_py()
+            raise ConfigError(unclear_date(self.file, name, date))
+        if len(days.wrong):
+            raise ConfigError(no_date(self.file, name, str(days.wrong[0])))
+        return days.values
+
+    def classes(self, name: str, column: Array, classes: Sequence[str]) -> NDArray[np.int64]:
+        """Return each row's class index, or `ABSENT`. Raises `ConfigError` for an unknown class."""
+        found, unknown = codes(column, numbered(classes))
+        if unknown:
+            strange = next(iter(unknown))
+            where = place_of(self.file, name, strange)
+            raise ConfigError(
+                f"{where}: column {name!r}: {strange!r} is not a class of the swarm, which has "
+                f"{', '.join(classes)[:200]}; correct the cell, or ask the founder to add the class: "
+                f"{command_to_add([strange])}"
+            )
+        return found
+
+    def parsed_numbers(self, column: Array, name: str = "") -> Parsed:
+        """Parse the column `name` as numbers, and collect the invalid cells."""
+        if pyarrow.types.is_temporal(column.type):
+            return Parsed(np.full(len(column), np.nan), column.drop_null())
+        if not is_text(column):
+            return Parsed(_floats(column))
+        return _parsed(as_text(column), parse_numbers(as_text(column), self._marks.get(name, self._mark) or "."))
+
+    def parsed_days(self, name: str, column: Array) -> Parsed:
+        """Parse the column `name` as dates, and collect the invalid cells. The column's date order is remembered."""
+        if pyarrow.types.is_temporal(column.type):
+            return Parsed(_floats(column.cast(pyarrow.timestamp("us")).cast(pyarrow.int64())) / _US_PER_DAY)
+        text = as_text(column)
+        if name not in self._orders and (order := date_order(text)):
+            self._orders[name] = order
+        return _parsed(text, parse_dates(text, self._orders.get(name, "day first")))
+
+
+def unclear_number(file: Path, name: str, cell: str) -> str:
+    """Return the message for a number whose decimal mark is ambiguous."""
+    digits, point = re.sub("[.,]", "", cell), cell.replace(",", ".")
+    return f"{place_of(file, name, cell)}: column {name!r}: is {cell} {digits} or {point}? Write {digits} or {point}0"
+
+
+def unclear_date(file: Path, name: str, cell: str) -> str:
+    """Return the message for a date whose order is ambiguous."""
+    return f"{place_of(file, name, cell)}: column {name!r}: is {cell} day or month first? Write dates as 2024-01-31"
+
+
+def no_number(file: Path, name: str, cell: str, unit: str) -> str:
+    """Return the message for an invalid number. `unit` is that of the other cells, or ""."""
+    return _invalid(file, name, cell, f"number in {unit}, as others in the column" if unit else "number")
+
+
+def no_date(file: Path, name: str, cell: str) -> str:
+    """Return the message for an invalid date."""
+    return _invalid(file, name, cell, "date such as 2024-01-31")
+
+
+def _invalid(file: Path, name: str, cell: str, what: str) -> str:
+    return f"{place_of(file, name, cell)}: column {name!r}: {cell!r} is not a {what}; correct it, or empty the cell"
+
+
+def categories(column: Array) -> tuple[list[str], NDArray[np.int64]]:
+    """Return a column's distinct values as text, and each row's index into them, int64 [N]. An empty cell is ""."""
+    encoded = pc.dictionary_encode(pc.fill_null(as_text(column), ""))
+    return encoded.dictionary.to_pylist(), encoded.indices.to_numpy(zero_copy_only=False).astype(np.int64)
+
+
+def numbered(names: Sequence[str]) -> dict[str, int]:
+    """Map the `category_key` of each name to its index."""
+    return {category_key(name): number for number, name in enumerate(names)}
+
+
+def codes(column: Array, known: Mapping[str, int]) -> tuple[NDArray[np.int64], Counter[str]]:
+    """Return each row's code, int64 [N], and the counts of unknown categories.
+
+    A code is the index in `known` (see `numbered`), `UNKNOWN` or `ABSENT`.
+    """
+    different, places = categories(column)
+    found = [known.get(name, UNKNOWN) if (name := category_key(text)) else ABSENT for text in different]
+    counts = np.bincount(places, minlength=len(different)).tolist()
+    unknown = {text: count for text, code, count in zip(different, found, counts, strict=True) if code == UNKNOWN}
+    return np.array(found, dtype=np.int64)[places], Counter(unknown)
+
+
+def _parsed(text: Array, numbers: Array) -> Parsed:
+    if numbers.null_count == text.null_count:
+        return Parsed(_floats(numbers))
+    return Parsed(_floats(numbers), text.filter(pc.and_not(numbers.is_null(), is_missing(text))))
+
+
+def _floats(column: Array) -> NDArray[np.float64]:
+    values: NDArray[np.float64] = column.cast(pyarrow.float64()).to_numpy(zero_copy_only=False)
+    return np.where(np.isfinite(values), values, np.nan)
+
+
+def is_text(column: Array) -> bool:
+    """Return whether the cells are texts."""
+    kind = column.type.value_type if pyarrow.types.is_dictionary(column.type) else column.type
+    return bool(pyarrow.types.is_string(kind) or pyarrow.types.is_large_string(kind))
+
+
+def as_text(column: Array) -> Array:
+    """Return the cells as texts."""
+    return column.cast(pyarrow.string())

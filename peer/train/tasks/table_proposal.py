@@ -1,0 +1,220 @@
+"""Proposes the target and the input columns of a new swarm from the founder's table. Imports pyarrow."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from peer.errors import ConfigError
+from peer.train.local_task import Ask
+from peer.train.readers.column_map import SAME, key, on_one_line
+from peer.train.readers.files import MOSTLY
+from peer.train.readers.profile import COMMON, Profile, counts_in, profiles
+from peer.train.tasks.file import TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
+from peer.train.tasks.table_rows import TableRows
+
+if TYPE_CHECKING:
+    from peer.train.tasks.table import TableTask
+
+MIN_SCALED = 10  # values that a column needs for its rounded statistics to be published
+
+MAX_CATEGORIES = 254
+"""The most named categories of a column. The others are hashed."""
+
+SPARES, MORE_SPARES = 8, 64
+"""A column's inputs for hashed categories: if the named ones cover nearly all rows, and if they do not."""
+
+MAX_SHOWN_CODES = 30
+MAX_EXAMPLE = 40  # the most characters of an example cell
+MAX_GUESSED_CLASSES = 20  # an integer column with at most this number of distinct values is proposed as classes
+
+
+def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
+    """Return the parameters of a `TableTask` for data like that in `path`; `test` may have further classes."""
+    found = profiles(path)
+    columns = [column for column in found if column.content != "nothing"]
+    names = [column.name for column in columns]
+    if len(names) < 2:
+        raise ConfigError(
+            f"{path}: expected two columns at least, separated by comma, semicolon, tab or |;"
+            " --task language learns from plain texts"
+        )
+    plain = [column for column in columns if not column.has_free_text]
+    last = [column.name for column in plain if not column.numbering] or [column.name for column in plain] or [""]
+    lacking = f"{path}: all columns look like free text; name the one to predict with --param target=COLUMN"
+    target = ask_column(ask, "Column to predict", names, usual_target(columns) or last[-1], "target", lacking)
+    others = [column for column in found if column.name != target]
+    what_it_is = _target(next(column for column in columns if column.name == target), ask, counts_in(test, target))
+    scale = ", ".join(f"{name} {value:g}" for name, value in what_it_is.items() if name != "classes")
+    shown = [f"  {listed([target])}: {scale}"] if scale else []
+    return {"target": target, **what_it_is, **_inputs(others, ask, shown)}
+
+
+def usual_target(columns: Iterable[Profile]) -> str | None:
+    """Return the column with a usual name for targets, unless it has remarks on single persons."""
+    return named((column.name for column in columns if not column.has_rare_texts), TARGETS)
+
+
+def ask_classes_of(column: Profile, ask: Ask, more: Iterable[str]) -> list[str]:
+    """Prompt for the classes in a column, and propose `more` too. Free text is never proposed. Raises `ConfigError`."""
+    found = dict.fromkeys([*column.counts(), *more])
+    if column.has_rare_texts:
+        question = f"{column.name} has free text. Classes that members may see, or * for all {len(found)} values"
+        names = ask_names(ask, question, [], "classes")
+        if "*" not in names and len(names) < 2:
+            raise ConfigError(
+                f"{column.name} has free text, which all members would see as classes; choose another column, or list"
+                """ the classes: --param 'classes=["a", "b"]'"""
+            )
+        if "*" not in names:
+            return names
+    return ask_classes(ask, column.name, found)
+
+
+def _target(column: Profile, ask: Ask, more: dict[str, int]) -> dict[str, Any]:
+    """Return the target's classes, or the rounded mean and spread of an amount."""
+    classes = column.counts()
+    if column.content == "numbers":
+        are_few = 0 < len(classes) <= MAX_GUESSED_CLASSES and all(name.lstrip("+-").isdigit() for name in classes)
+        if not ask(f"Is {column.name} a class or an amount", "class" if are_few else "amount").startswith("c"):
+            _require_clear(column)
+            return _scale(column.mean, column.spread)
+    elif column.content != "categories" or not column.repeats:
+        raise ConfigError(f"{column.name} has too many different values to be classes; choose another column")
+    return {"classes": ask_classes_of(column, ask, more)}
+
+
+def _inputs(columns: list[Profile], ask: Ask, shown: Sequence[str]) -> dict[str, Any]:
+    """Show the founder what members will see, with the lines `shown`, and return the confirmed input columns."""
+    unfit = {column.name: why for column in columns if (why := _unfit(column))}
+    usable = [column for column in columns if column.name not in unfit]
+    ids = [column.name for column in usable if column.identifies]
+    remarks = [column.name for column in usable if column.name not in ids and _is_remarks(column)]
+    person = _person(columns)
+    proposed = _by_type(column for column in usable if column.name not in {*ids, *remarks})
+    lines = [f"  {content}: {listed(proposed[content])}" for content in ("numbers", "dates") if content in proposed]
+    lines += [*(_line(name, names) for name, names in proposed.get("categories", {}).items()), *shown]
+    if ids:
+        lines += [f"Ids, which the model does not use if you ignore them: {listed(ids)}"]
+    if remarks:
+        lines += ["Free text, which stays on this device if you ignore it:"]
+        lines += [_line(column.name, _named(column)) for column in usable if column.name in remarks]
+    if unfit:
+        lines += ["Not used:", *(f"  {listed([name])}: {why}" for name, why in unfit.items())]
+    if person:
+        lines += [f"Rows with the same {listed([person])} are held out together."]
+    question = "\n".join(["Members will see these columns and categories:", *lines, "Columns to ignore (- for none)"])
+    left_out = ask_names(ask, question, ids + remarks or ["-"])
+    known = {key(column.name): column.name for column in columns} | {"-": ""}
+    if strange := [name for name in left_out if key(name) not in known]:
+        raise ConfigError(f"there is no column {strange[0]!r} to leave out; the table has: {listed(known.values())}")
+    gone = {known[key(name)] for name in left_out}
+    kept = [column for column in usable if column.name not in gone]
+    for column in kept:
+        if not _is_categorical(column):
+            _require_clear(column)
+    is_grouped = person and (person in gone or person in unfit)
+    return {**_by_type(kept), **({"person": person} if is_grouped else {})}
+
+
+def _by_type(columns: Iterable[Profile]) -> dict[str, Any]:
+    """Return the parameters that make `columns` the inputs."""
+    found: dict[str, Any] = {"numbers": [], "dates": [], "categories": {}, "spares": 0}
+    for column in columns:
+        if not _is_categorical(column):
+            found[column.content].append(column.name)
+            continue
+        counts = column.counts()
+        found["categories"][column.name] = names = _named(column)
+        is_covered = sum(counts[name] for name in names) >= MOSTLY * sum(counts.values())
+        found["spares"] = max(found["spares"], SPARES if is_covered else MORE_SPARES)
+    return {parameter: value for parameter, value in found.items() if value}
+
+
+def _line(column: str, names: Sequence[str]) -> str:
+    """Return a line with a column's categories. Of many codes, it has only the first. Words could reveal more."""
+    are_codes = len(names) > MAX_SHOWN_CODES and all(re.search(r"\d", name) for name in names)
+    shown = f"{listed(names[:MAX_SHOWN_CODES])} and {len(names) - MAX_SHOWN_CODES} more" if are_codes else listed(names)
+    return f"  {listed([column])}: {shown}"
+
+
+def _is_categorical(column: Profile) -> bool:
+    return column.content == "categories" or (column.is_coded and not column.identifies)
+
+
+def _is_remarks(column: Profile) -> bool:
+    return column.content == "categories" and column.is_remarks
+
+
+def _person(columns: Iterable[Profile]) -> str:
+    """Return the column that identifies persons, or "". Without a telling name, it is an id that repeats.
+
+    A telling name counts even if no person has two rows here, because that may differ at other sites.
+    """
+    ids = [column for column in columns if column.identifies and (column.has_ties or column.hint == "person id")]
+    ids.sort(key=lambda column: (not column.hint.startswith("person"), not column.has_ties, "name" in key(column.name)))
+    return ids[0].name if ids else ""
+
+
+def _unfit(column: Profile) -> str:
+    """Return the reason why a column is unusable, or ""."""
+    if column.content == "nothing":
+        return "empty"
+    if column.numbering:
+        return "only numbers the rows"
+    if column.content in ("numbers", "dates") and not _is_categorical(column):
+        return ""
+    if len(column.counts()) == 1:
+        return "the same in all rows"
+    if column.identifies:
+        return "identifies rows or persons"
+    if column.is_common:
+        return ""
+    example = on_one_line(column.example)[:MAX_EXAMPLE]
+    if column.repeats:
+        return f"most values are in fewer than {COMMON} rows, and are not numbers or dates: {example!r}"
+    return f"most cells differ, and are not numbers or dates: {example!r}"
+
+
+def _require_clear(column: Profile) -> None:
+    if column.question:
+        raise ConfigError(column.question)
+
+
+def _named(column: Profile) -> list[str]:
+    """Return the most common categories, which get an input each."""
+    counts = column.counts()
+    common = sorted((name for name in counts if counts[name] >= COMMON), key=lambda name: (-counts[name], name))
+    return ordered(common[:MAX_CATEGORIES])
+
+
+def rounded_scales(schema: TableTask.Config, path: str) -> dict[str, list[float]]:
+    """Return the mean and the spread of each column with numbers or dates, rounded to the spread's first digit.
+
+    A column that is constant or has few values gets 0 and 1, because its mean could be one person's value.
+    """
+    names = (*schema.numbers, *schema.dates)
+    first_K, sums_3K = np.full(len(names), np.nan), np.zeros((3, len(names)))
+    for piece in TableRows(schema, path, SAME, with_targets=True):
+        values_NK = piece.inputs[:, : len(names)].astype(np.float64)
+        first_K = np.where(np.isnan(first_K), np.fmax.reduce(values_NK, axis=0, initial=np.nan), first_K)
+        values_NK -= first_K  # so that a constant column has a spread of exactly 0
+        sums_3K += [np.isfinite(values_NK).sum(axis=0), np.nansum(values_NK, axis=0), np.nansum(values_NK**2, axis=0)]
+    scales: dict[str, list[float]] = {name: [0, 1] for name in names}
+    for name, first, (count, total, squares) in zip(names, first_K.tolist(), sums_3K.T.tolist(), strict=True):
+        if count >= MIN_SCALED and (variance := squares / count - (total / count) ** 2) > 0:
+            rounded = [float(f"{value:.12g}") for value in _scale(first + total / count, variance**0.5).values()]
+            scales[name] = [int(value) if value.is_integer() else value for value in rounded]
+    return scales
+
+
+def _scale(mean: float, spread: float) -> dict[str, float]:
+    """Round mean and spread, so that they suffice for scaling but reveal nothing about a person."""
+    if not spread:
+        return {"mean": mean}
+    step = 10.0 ** math.floor(math.log10(spread))
+    return {"mean": round(mean / step) * step, "spread": round(spread / step) * step}
