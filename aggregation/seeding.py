@@ -38,9 +38,13 @@ def torch_seeded(seed: int, device: torch.device | None = None) -> Iterator[None
 
     Unless `device` is a GPU, only the CPU generator is seeded, because `torch.manual_seed` takes milliseconds.
     """
-    has_gpu = device is not None and device.type != "cpu"
-    with torch.random.fork_rng(devices=[device] if device is not None and device.type == "cuda" else []):
-        (torch if has_gpu else torch.default_generator).manual_seed(seed)
+    if device is None or device.type == "cpu":
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(seed)
+            yield
+        return
+    with torch.random.fork_rng(devices=[device], device_type=device.type):
+        torch.manual_seed(seed)
         yield
 
 

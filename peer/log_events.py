@@ -45,6 +45,7 @@ _TRAINING = {
     "data_changed_while_loading": "The data changed while it was loaded, so it is loaded again.",
     "data_loaded": "The data is loaded.",
     "micro_batch": "Each batch is computed in parts, as train.micro_batch demands.",
+    "gpu_not_used": "A GPU does not work, so training uses the next one or the CPU. `murmuration doctor` checks it.",
     "memory_short": "Memory is short, so each batch is computed in smaller parts.",
     "measured_in_parts": "The test set is large, so the result is a mean over its parts.",
     "mixing_is_slower": "Mixing takes longer on this machine than it could. The results are the same.",

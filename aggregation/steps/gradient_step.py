@@ -76,6 +76,7 @@ class LocalStep(Protocol):
 
 
 PIECE_ENTRIES = 1 << 18
+GPU_PIECES = 32  # at most, because each call of a GPU has a fixed cost
 
 
 class GradientConfig(RateConfig, frozen=True, forbid_unknown_fields=True):
@@ -125,19 +126,19 @@ class GradientStep(ABC):
             spent.set_aside(h)
             g_BD, now_B = self.gradient(st, oracle, h, ctx)
             self.follow(st, g_BD, ctx, direction)
-            loss_B += now_B.to(loss_B).masked_fill(H.le(h).to(loss_B.device), 0.0)
+            add_losses(loss_B, now_B, H.le(h))
         spent.put_back()
         self.end(st, H, ctx)
         return loss_B.cpu().double() / H.clamp_min(1)
 
     def follow(self, st: Store, g: Tensor, ctx: Ctx, direction: Direction | None = None) -> None:
         """Move x once, in place, by the update for the gradient `g` [B, D]."""
-        x_BD, rate_B1 = st["x"], ctx.lr.to(st["x"])[:, None]
+        x_BD, rate_B1 = st["x"], as_column(ctx.lr, st["x"])
         self._is_decayed = direction is not None and self.decays_gradient
         if direction is not None:
             g = direction(self._with_decay(st, g, ctx) if self.decays_gradient else g)
         update_BD = self.update(st, g, ctx)
-        for columns in _pieces(*x_BD.shape):
+        for columns in pieces_of(x_BD):
             x_BD[:, columns] -= rate_B1 * update_BD[:, columns]
 
     def decayed(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:
@@ -153,9 +154,33 @@ class GradientStep(ABC):
         return g_BD
 
 
-def _pieces(b: int, width: int) -> Iterator[slice]:
-    """Yield columns that cover [b, width], so that the temporaries of a large model fit into the cache."""
+def as_column(values_B: Tensor, x_BD: Tensor) -> Tensor:
+    """Return `values_B` from the CPU as factors for the rows of `x_BD`.
+
+    One value stays on the CPU as a scalar, because a copy would wait until the GPU has finished its work.
+    """
+    if len(values_B) == 1 and not x_BD.is_cpu:
+        return values_B[0].to(x_BD.dtype)
+    return values_B.to(x_BD.dtype).to(x_BD.device)[:, None]
+
+
+def widened(values: Tensor) -> Tensor:
+    """Return `values` in float64 for a long sum, unless they are on a GPU. Some lack float64, and all sum in trees."""
+    return values.double() if values.is_cpu else values
+
+
+def add_losses(sum_B: Tensor, loss_B: Tensor, is_done_B: Tensor) -> None:
+    """Add `loss_B` to `sum_B` in place, except in the rows `is_done_B`. That mask is on the CPU."""
+    loss_B = loss_B.to(sum_B)
+    sum_B += loss_B.masked_fill(is_done_B.to(sum_B.device), 0.0) if is_done_B.any() else loss_B
+
+
+def pieces_of(x_BD: Tensor) -> Iterator[slice]:
+    """Yield columns that cover `x_BD`, so that temporaries fit into a CPU's cache, or take little of a GPU's memory."""
+    b, width = x_BD.shape
     columns = max(1, PIECE_ENTRIES // max(1, b))
+    if not x_BD.is_cpu:
+        columns = max(columns, width // GPU_PIECES + 1)
     for start in range(0, width, columns):
         yield slice(start, min(start + columns, width))
 

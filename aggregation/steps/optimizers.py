@@ -10,7 +10,17 @@ from aggregation.errors import build_nested, check_nested
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.steps import registry
-from aggregation.steps.gradient_step import Direction, GradientConfig, GradientStep, Oracle, SpentRows
+from aggregation.steps.gradient_step import (
+    Direction,
+    GradientConfig,
+    GradientStep,
+    Oracle,
+    SpentRows,
+    add_losses,
+    as_column,
+    pieces_of,
+    widened,
+)
 from aggregation.store import Store
 
 # B nodes, D entries of the model
@@ -156,12 +166,16 @@ class Adam(GradientStep):
         m_BD.lerp_(g, 1.0 - c.beta1)
         s_BD.mul_(c.beta2).addcmul_(g, g, value=1.0 - c.beta2)
         # float64 on [B]: 1 − β₂ would lose half of its digits in float32
-        start_m_B1, start_s_B1 = ((1.0 - beta ** k_B.double()).to(x_BD.device)[:, None] for beta in (c.beta1, c.beta2))
-        d_BD = (s_BD / start_s_B1.to(x_BD)).sqrt_().add_(c.epsilon)
-        d_BD = torch.div(self._followed(m_BD / start_m_B1.to(x_BD), g), d_BD, out=d_BD)
+        start_m_B1, start_s_B1 = (as_column(1.0 - beta ** k_B.double(), x_BD) for beta in (c.beta1, c.beta2))
+        d_BD = (s_BD / start_s_B1).sqrt_().add_(c.epsilon)
+        for columns in pieces_of(x_BD):
+            d_BC = d_BD[:, columns]
+            torch.div(self._followed(m_BD[:, columns] / start_m_B1, g[:, columns]), d_BC, out=d_BC)
         if c.weight_decay:
             for span in ctx.space.trained:
-                d_BD[:, span] += c.weight_decay * x_BD[:, span]
+                d_BS, x_BS = d_BD[:, span], x_BD[:, span]
+                for columns in pieces_of(x_BS):
+                    d_BS[:, columns] += c.weight_decay * x_BS[:, columns]
         return d_BD
 
     def _followed(self, mean: Tensor, g: Tensor) -> Tensor:
@@ -319,11 +333,11 @@ class GrowingBatches:
             is_over_B = ~goes_on_B
             sum_BD += g_BD
             whole_BD += g_BD.masked_fill(is_over_B.to(g_BD.device)[:, None], 0.0)
-            squares_B += g_BD.double().square().sum(dim=1).cpu().masked_fill(is_over_B, 0.0)
+            squares_B += widened(g_BD).square().sum(dim=1).cpu().masked_fill(is_over_B, 0.0)
             num_B += 1
-            loss_B += now_B.to(loss_B).masked_fill(is_over_B.to(loss_B.device), 0.0)
+            add_losses(loss_B, now_B, is_over_B)
             is_due_B = (num_B >= a_B) | (h + 1 >= H)
-            self._follow(st, sum_BD / num_B.to(sum_BD)[:, None], ctx, direction, is_due_B)
+            self._follow(st, sum_BD / as_column(num_B, sum_BD), ctx, direction, is_due_B)
             sum_BD.masked_fill_(is_due_B.to(sum_BD.device)[:, None], 0.0)
             num_B.masked_fill_(is_due_B, 0)
         spent.put_back()
@@ -342,7 +356,7 @@ class GrowingBatches:
     def _grown(self, a_B: Tensor, whole_BD: Tensor, squares_B: Tensor, H: Tensor) -> Tensor:
         """Return how many mini-batches the next round's steps take."""
         n_B = H.double()
-        mean_B = whole_BD.double().square().sum(dim=1).cpu() / n_B.clamp_min(1).square()
+        mean_B = widened(whole_BD).square().sum(dim=1).cpu() / n_B.clamp_min(1).square()
         noise_B = (squares_B - n_B * mean_B).clamp_min(0.0) / (n_B - 1).clamp_min(1)
         signal_B = (mean_B - noise_B / n_B.clamp_min(1)).clamp_min(1e-300)
         wanted_B = (noise_B / (self.config.noise**2 * signal_B)).ceil().clamp(1, self.config.most).long()

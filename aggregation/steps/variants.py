@@ -11,7 +11,17 @@ from aggregation import Component
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.seeding import rng
-from aggregation.steps.gradient_step import Direction, GradientConfig, GradientStep, Oracle, SpentRows, loss_at
+from aggregation.steps.gradient_step import (
+    Direction,
+    GradientConfig,
+    GradientStep,
+    Oracle,
+    SpentRows,
+    add_losses,
+    as_column,
+    loss_at,
+    widened,
+)
 from aggregation.steps.optimizers import HeavyBall, heavy_ball
 from aggregation.steps.schedule import RateConfig
 from aggregation.store import Store
@@ -73,7 +83,7 @@ class SAM(GradientStep):
 def climbed(x_BD: Tensor, g_BD: Tensor, rho: float, *, adaptive: bool = False) -> Tensor:
     """Return x + ε, [B, D] as a new tensor: the step of length ρ along the gradient, which is zero at buffers."""
     scaled_BD = x_BD.abs() * g_BD if adaptive else g_BD
-    norm_B1 = torch.linalg.vector_norm(scaled_BD, dim=1, keepdim=True, dtype=torch.float64)
+    norm_B1 = torch.linalg.vector_norm(widened(scaled_BD), dim=1, keepdim=True)
     climb_BD: Tensor = scaled_BD * (rho / (norm_B1 + 1e-12)).to(x_BD)
     if adaptive:
         climb_BD *= x_BD.abs()
@@ -207,7 +217,7 @@ class APFL(Component):
         v_BD = self._private(st, ctx)
         num_steps = int(H.max()) if len(H) else 0
         loss_B = x_BD.new_zeros(H.shape)
-        rate_B1 = ctx.lr.to(x_BD)[:, None]
+        rate_B1 = as_column(ctx.lr, x_BD)
         spent = SpentRows(st, H)
         for h in range(num_steps):
             spent.set_aside(h)
@@ -215,12 +225,12 @@ class APFL(Component):
             before_BD = v_BD - x_BD
             g_BD, now_B = oracle(x_BD, h)
             x_BD -= rate_B1 * (g_BD if direction is None else direction(g_BD))
-            loss_B += now_B.to(loss_B).masked_fill((h >= H).to(loss_B.device), 0.0)
+            add_losses(loss_B, now_B, h >= H)
             g_BD, _ = oracle(mixture_BD, h)
             alpha_B = st["apfl.alpha"]
-            v_BD -= rate_B1 * alpha_B.to(rate_B1)[:, None] * g_BD
+            v_BD -= rate_B1 * as_column(alpha_B, x_BD) * g_BD
             if h == 0 and self.config.adapt:
-                slope_B = torch.linalg.vecdot(before_BD.double(), g_BD.double()).to(alpha_B.device)
+                slope_B = torch.linalg.vecdot(widened(before_BD), widened(g_BD)).to(alpha_B.device)
                 alpha_B.sub_(ctx.lr.to(alpha_B) * slope_B).clamp_(0.0, 1.0)
         spent.put_back()
         has_trained_B1 = (H > 0).to(x_BD.device)[:, None]
@@ -241,7 +251,7 @@ class APFL(Component):
 
 def _mixture(st: Store) -> Tensor:
     x_BD = st["x"]
-    return x_BD + st["apfl.alpha"].to(x_BD)[:, None] * (st["apfl.v"] - x_BD)
+    return x_BD + as_column(st["apfl.alpha"], x_BD) * (st["apfl.v"] - x_BD)
 
 
 DRAWN_BITS = 40
@@ -308,10 +318,10 @@ class ZerothOrder(GradientStep):
                 z_BD[:, span] = 0.0
             step_BD = self.config.epsilon * z_BD
             plus_BD = x_BD + step_BD
-            up_B = loss_at(oracle, plus_BD, h).double().cpu()
+            up_B = loss_at(oracle, plus_BD, h).cpu().double()
             for span in ctx.space.spans("buffer"):  # the first evaluation of a batch updates running statistics
                 x_BD[:, span] = plus_BD[:, span]
-            down_B = loss_at(oracle, x_BD - step_BD, h).double().cpu()
+            down_B = loss_at(oracle, x_BD - step_BD, h).cpu().double()
             slopes.append((up_B - down_B) / (2 * self.config.epsilon))
             g_BD += (slopes[-1] / self.config.directions)[:, None].to(x_BD) * z_BD
             loss_B += (up_B + down_B) / (2 * self.config.directions)

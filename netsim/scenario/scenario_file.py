@@ -310,7 +310,7 @@ class WorldSettings(Section, frozen=True, kw_only=True):
         str,
         knob(
             "The device for large models, such as convolutional and pretrained ones: cpu, auto (a GPU, if there is "
-            "one), mps, cuda or cuda:<number>. Results differ by rounding.",
+            "one), mps, xpu, cuda or cuda:<number>. Results differ by rounding.",
             pattern=DEVICES,
         ),
     ] = "cpu"

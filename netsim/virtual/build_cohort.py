@@ -29,6 +29,7 @@ from netsim.virtual.user_metrics import UserMetrics
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.errors import ConfigError
 from peer.train.batch_norm import averaged_layers
+from peer.train.hardware.devices import choose_device
 from peer.train.learner import ClassSums
 from peer.train.local_oracle import LocalOracle
 from peer.train.local_task import LocalTask
@@ -46,7 +47,6 @@ from peer.train.partition import Indices, Labels, groups_split, public_numbers, 
 from peer.train.settings import TrainConfig
 from peer.train.task import Data, Task, tasks
 from peer.train.tasks.public_sets import DatasetTask
-from peer.train.tensors import choose_device
 
 NOTHING: Indices = np.empty(0, dtype=np.int64)
 STREAMED = 1000  # test samples that are read from a stream, unless the scenario sets a number

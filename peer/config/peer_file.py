@@ -57,7 +57,7 @@ def check_attack(piece: Piece) -> None:
 
 Sha256 = Annotated[str, knob("", pattern="^[0-9a-f]{64}$")]
 
-DEVICES = r"^(auto|cpu|mps|cuda(:[0-9]{1,3})?)$"
+DEVICES = r"^(auto|cpu|mps|(cuda|xpu)(:[0-9]{1,3})?)$"
 """The pattern of `train.device`."""
 
 
@@ -68,7 +68,8 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     device: Annotated[
         str,
         knob(
-            "Where torch computes: auto, cpu, mps, cuda or cuda:<number>. auto tries CUDA, Apple's GPU, then the CPU.",
+            "Where torch computes: auto, cpu, cuda (NVIDIA, AMD), xpu (Intel) or mps (Apple); cuda:1 is a second GPU. "
+            "auto takes the first kind of GPU that works, or else the CPU.",
             pattern=DEVICES,
         ),
     ] = "auto"
@@ -105,8 +106,8 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     precision: Annotated[
         Literal["auto", "float32", "bfloat16"],
         knob(
-            "Precision of matrix products in tasks on local data. auto: bfloat16 if the hardware has it, but not for "
-            "a model below 100,000 parameters on a CPU. The model stays float32."
+            "Precision of the model's forward pass in tasks on local data. auto: bfloat16 for the tasks text, language "
+            "and images if the hardware has it, else float32. Weights, losses and metrics stay float32."
         ),
     ] = "auto"
     micro_batch: Annotated[

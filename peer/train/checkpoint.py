@@ -142,7 +142,7 @@ def checkpoint_file(state: State) -> TensorFile:
 
 def _is_large(state: State) -> bool:
     """Return whether a copy of `state` would take much main memory."""
-    return all(tensor.is_cpu for tensor in state.store.values()) and _size_bytes(state) >= LARGE_STATE_BYTES
+    return _size_bytes(state) >= LARGE_STATE_BYTES
 
 
 def _size_bytes(state: State) -> int:
@@ -157,13 +157,13 @@ def load_checkpoint(snapshot: Snapshot, state: State) -> bool:
     tensors = safetensors.torch.load_file(snapshot.path)
     x = state.store["x"]
     # Copy the tensors out of the mapped file, because the last bits of a sum depend on memory alignment.
-    store = {n.removeprefix(STORE): t.to(x.device, copy=True) for n, t in tensors.items() if n.startswith(STORE)}
+    store = {n.removeprefix(STORE): t.clone() for n, t in tensors.items() if n.startswith(STORE)}
     local = {name.removeprefix(LOCAL): t for name, t in tensors.items() if name.startswith(LOCAL)}
     fits = "x" in store and store["x"].shape == x.shape and _shapes(state.local).items() <= _shapes(local).items()
     if not fits or _LOSS not in tensors:
         raise TrainerError(f"{snapshot.path} does not fit the task's model; has its code or a package changed?")
     header = snapshot.header
-    mixed = tensors[MIXED].to(x.device, copy=True) if MIXED in tensors else None
+    mixed = tensors[MIXED].clone() if MIXED in tensors else None
     loss = float(tensors[_LOSS])
     state.restore(
         State(Store(store), local, header.round, header.steps, header.trained, loss, mixed, _ALONE in tensors)

@@ -232,7 +232,7 @@ class EventTrainer(SlicedTrainer):
     def _vectors(self, path: Path) -> dict[str, Tensor]:
         """Decode a message whose layout was checked: [1, W] for each channel. Raises `PacketError`."""
         packet = map_packet(path, self._channels.fields, self._space.width, self._layout)
-        return {channel: vector.to(self._home) for channel, vector in self._channels.decode(packet.fields).items()}
+        return self._channels.decode(packet.fields)
 
     def _begin_steps(self, round: int, at: float, site: Weighting) -> Standing:
         self._drop_slices()  # the caller has abandoned any earlier steps

@@ -24,12 +24,12 @@ from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
 from peer.errors import TrainerError
 from peer.train import batch_norm
+from peer.train.hardware.memory import is_out_of_memory
+from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
 from peer.train.local_task import Answers, LocalTask, size_of
 from peer.train.measuring import (
     Measuring,
-    Seen,
     computing_in_pieces,
-    is_out_of_memory,
     mixed_picks,
     pieces_of,
     samples_at_once,
@@ -63,7 +63,6 @@ from peer.train.sets import (
     unwrapped,
 )
 from peer.train.settings import UNLIKE, TrainConfig
-from peer.train.tensors import computing, precision_for
 
 Found = TypeVar("Found")
 
@@ -88,7 +87,7 @@ class LocalOracle(GradientOracle):
         self.task, self._sets, self._config, self._device = task, sets, config, device
         self._common = None if common is None else unwrapped(common)[0]
         self._on_notice = on_notice
-        self._precision = precision_for(config.train.precision, model, device)
+        self._uses_bfloat16 = uses_bfloat16(config.train.precision, model, device, suits_task=task.suits_bfloat16)
         self.is_stream, self.split = sets.is_stream, sets.split
         held_out: Any = sets.held_out
         self.num_held_out = len(held_out) if is_indexable(held_out) else None
@@ -202,8 +201,7 @@ class LocalOracle(GradientOracle):
         for piece, count in zip(pieces, terms, strict=True):
             if not count:  # its mean loss would be NaN
                 continue
-            with computing(self._precision, self._device):
-                loss = self.task.loss(self._model, piece)
+            loss = self._computed(self.task.loss, piece)
             if len(pieces) > 1:
                 loss = loss * (count / sum(terms))
             if learns:
@@ -224,7 +222,7 @@ class LocalOracle(GradientOracle):
     @cached_property
     def _loader(self) -> DataLoader[Any]:
         train, workers = self._sets.train, self._config.train.workers
-        is_pinned = self._device.type == "cuda"
+        is_pinned = self._device.type in ("cuda", "xpu")
         if self.is_stream:
             return stream_loader(train, self.batch_size, self._collate, workers=workers, is_pinned=is_pinned)
         return picked_loader(
@@ -264,14 +262,9 @@ class LocalOracle(GradientOracle):
         if samples is None:
             return None
         measuring = Measuring(self.task)
-
-        def seen(batch: Any) -> Seen:
-            with computing_in_pieces(self._model, self._at_once):
-                return self._computed(measuring.look, batch)
-
         size = self._metric_size(samples) if sees_whole_set(self.task) else 0
         for batch in self._some(samples, self._config.data.measured, size):
-            measuring.add(self._within_memory(partial(seen, batch), batch))
+            measuring.add(self._evaluated(measuring.look, batch))
         found = measuring.found(name)
         if found is not None and found.parts > 1 and not self._has_reported_parts:
             self._has_reported_parts = True
@@ -288,8 +281,19 @@ class LocalOracle(GradientOracle):
         return self._sizes.get(id(samples), 1)
 
     def _computed(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
-        with computing(self._precision, self._device):
+        if not self._uses_bfloat16:
             return look(self._model, batch)
+        with computing_in_bfloat16(self._model, self._device):
+            return look(self._model, batch)
+
+    def _evaluated(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
+        """Return `look(model, batch)`. The model is in evaluation mode, and computes pieces that fit into memory."""
+
+        def in_pieces() -> Found:
+            with computing_in_pieces(self._model, self._at_once):
+                return self._computed(look, batch)
+
+        return self._within_memory(in_pieces, batch)
 
     def _some(self, samples: Any, count: int, part: int = 0) -> Iterator[Any]:
         """Yield batches of `count` evenly spaced samples, or of the first ones of a stream. Every call gives the same.
@@ -314,7 +318,7 @@ class LocalOracle(GradientOracle):
         self._load_for_eval(x)
         if self.num_samples:
             for batch in self._some(self._sets.train, self.num_samples):
-                yield self._computed(self.task.answers, batch)
+                yield self._evaluated(self.task.answers, batch)
 
     def judge(self, rng: torch.Generator) -> LocalJudge:
         return LocalJudge(self, rng)
@@ -331,7 +335,7 @@ class LocalOracle(GradientOracle):
     def at(self, x: Tensor, look: Callable[[nn.Module, Any], Found], batches: list[Any]) -> list[Found]:
         """Return `look(model, batch)` for each batch, with the model at `x` [D]."""
         self._load_for_eval(x)
-        return [self._computed(look, batch) for batch in batches]
+        return [self._evaluated(look, batch) for batch in batches]
 
 
 class LocalJudge:

@@ -133,6 +133,9 @@ class LocalTask(ABC):
     fits_batches: ClassVar[bool] = True
     """Whether a new swarm derives its batch size and epochs from the founder's number of samples."""
 
+    suits_bfloat16: ClassVar[bool] = False
+    """Whether `train.precision = "auto"` may choose bfloat16, which has only two to three decimal digits."""
+
     config: LocalConfig
 
     def __init__(self, config: LocalConfig) -> None:

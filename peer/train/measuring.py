@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import TrainerError
+from peer.train.hardware.memory import is_out_of_memory
 from peer.train.local_task import LABELS, Answers, LocalTask, accuracy_of, has_labels, size_of, sums_of, targets_of
 from peer.train.protocol import describe_error
 from peer.train.results import ACCURACY, ClassRow, Measured, Sums, total
@@ -231,14 +232,6 @@ def terms_of(batch: Any, model: nn.Module) -> float:
 def _has_decoder(model: nn.Module) -> bool:
     """Return whether this is an encoder-decoder model, which also predicts the first target token."""
     return bool(getattr(getattr(model, "config", None), "is_encoder_decoder", False))
-
-
-def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether `error` means that the GPU or the machine ran out of memory."""
-    message = str(error)
-    return isinstance(error, torch.OutOfMemoryError | MemoryError) or (
-        isinstance(error, RuntimeError) and ("out of memory" in message or "can't allocate memory" in message)
-    )
 
 
 MAX_SAMPLES = 10_000  # the most samples that a custom metric gets at once, because many metrics compare all pairs

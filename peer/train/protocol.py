@@ -24,6 +24,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from peer.errors import PACKAGES, MurmurationError, TrainerError, not_installed
+from peer.train.hardware.memory import describe_shortage
 from peer.train.requests import AnyRequest
 from peer.train.settings import TrainConfig
 from topology.errors import TopologyError
@@ -237,10 +238,8 @@ def describe_error(error: BaseException) -> str:
     if isinstance(error, ModuleNotFoundError) and (module := _BROUGHT_BY.get(error.name or "", error.name)) in PACKAGES:
         instead = " (or set train.enabled = false)" if module == "torch" else ""
         return not_installed([module]) + instead
-    if type(error).__name__ == "OutOfMemoryError":  # torch's, for all accelerators
-        return f"the accelerator is out of memory ({_first_line(error)})"
-    if isinstance(error, MemoryError) or "can't allocate memory" in str(error):
-        return "out of memory"
+    if shortage := describe_shortage(type(error).__name__, str(error)):
+        return shortage
     if "CUDA error" in str(error):
         return _first_line(error)
     if described := _describe_traceback(str(error)):  # from a data loader process
@@ -295,6 +294,8 @@ def _describe_traceback(text: str) -> str:
         if described and any(words in text[end : found.start()] for words in _CHAINED):
             del described[-1]  # this exception is chained to the previous one and replaces it
         error = found["error"][:_MAX_LINE].removeprefix("peer.errors.TrainerError: ")  # its message is enough
+        kind, _, message = error.partition(": ")
+        error = describe_shortage(kind, message) or error
         described.append((any(map(_is_of_team, frames)), f"{error}{_place(frames)}"))
         end = found.end()
     return max(described, key=lambda one: one[0], default=(False, ""))[1]

@@ -31,6 +31,7 @@ def environment_for(threads: int) -> dict[str, str]:
     """Return the variables that a trainer needs before it imports torch and numpy."""
     defaults = {
         "PYTORCH_ENABLE_MPS_FALLBACK": "1",  # use the CPU for operations that Apple's GPUs lack
+        "USE_HUB_KERNELS": "NO",  # otherwise transformers downloads code from the hub and runs it
         "THP_MEM_ALLOC_ENABLE": "1",  # huge pages save a fifth of the CPU time of large models
     }
     pools = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(threads))

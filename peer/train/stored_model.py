@@ -32,6 +32,7 @@ from peer.config.task_files import located
 from peer.errors import IntegrityError, TrainerError
 from peer.store.snapshots import Snapshot, committed, verify_file
 from peer.train.checkpoint import LOCAL, MIXED, SORTED, STORE
+from peer.train.hardware.devices import choose_device
 from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, size_of
 from peer.train.measuring import Measuring, computing_in_pieces, mixed_picks, samples_at_once, sees_whole_set
 from peer.train.optimizer_state import moments_of
@@ -49,7 +50,6 @@ from peer.train.sets import (
 )
 from peer.train.snapshot_form import SnapshotForm, snapshot_form
 from peer.train.task import Task, tasks
-from peer.train.tensors import choose_device
 
 
 class PublicSet(LocalTask):

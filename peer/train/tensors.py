@@ -1,13 +1,10 @@
 """Moves tensors between torch and files without copying a whole model, and checks received models. Imports torch.
 
-The choice of torch device and precision is here too.
-
 Shapes: D exchanged parameters, W entries of a message, K slots, C columns of a piece, N bytes.
 """
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import ctypes
 import math
@@ -16,7 +13,7 @@ import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, Literal
+from typing import IO
 
 import safetensors.torch
 import torch
@@ -29,60 +26,7 @@ from aggregation.param_space import ParamSpace, norm_of_piece
 from aggregation.store import MessageForm, Store
 from peer.errors import TrainerError
 from peer.store.tensor_file import Layout, TensorData, TensorFile, TensorShape, snapshot_size
-
-
-def choose_device(name: str) -> torch.device:
-    """Return the torch device `name`. "auto" is CUDA, else Apple's MPS, else the CPU. Raises `TrainerError`."""
-    has_mps = torch.backends.mps.is_available()
-    if name == "auto":
-        name = "cuda" if torch.cuda.is_available() else "mps" if has_mps else "cpu"
-    device = torch.device(name)
-    if device.type == "cuda":
-        if (device.index or 0) >= torch.cuda.device_count():
-            raise TrainerError(f"device = {name!r}: torch finds {torch.cuda.device_count()} CUDA devices here")
-        return torch.device("cuda", device.index or 0)
-    if device.type == "mps" and not has_mps:
-        raise TrainerError(f"device = {name!r}: torch finds no Apple GPU here")
-    return device
-
-
-def has_float64(device: torch.device) -> bool:
-    """Return whether the device supports float64, which mixing uses for sums. Apple's GPUs do not."""
-    try:
-        torch.zeros(1, dtype=torch.float64, device=device)
-    except (TypeError, RuntimeError):
-        return False
-    return True
-
-
-Precision = Literal["auto", "float32", "bfloat16"]
-SMALL_MODEL = 100_000  # parameters
-_CPU_UNITS = ("amx_bf16", "avx512_bf16")
-"""Without one of these, bfloat16 matrix products on a CPU are many times slower than float32 ones."""
-
-
-def computing(precision: Precision, device: torch.device) -> contextlib.AbstractContextManager[None]:
-    """Return the autocast context for a forward pass. Parameters stay float32."""
-    if precision == "float32" or (precision == "auto" and not has_bfloat16(device)):
-        return contextlib.nullcontext()
-    return torch.autocast(device.type, dtype=torch.bfloat16)
-
-
-def precision_for(precision: Precision, model: torch.nn.Module, device: torch.device) -> Precision:
-    """Return float32 instead of "auto" for a small model on a CPU, where the conversions cost more than they save."""
-    is_small = device.type == "cpu" and sum(parameter.numel() for parameter in model.parameters()) < SMALL_MODEL
-    return "float32" if precision == "auto" and is_small else precision
-
-
-def has_bfloat16(device: torch.device) -> bool:
-    """Return whether the device supports bfloat16 in hardware."""
-    if device.type == "cuda":
-        return bool(torch.cuda.is_bf16_supported(including_emulation=False))
-    if device.type == "cpu":
-        found: Mapping[str, Any] = getattr(torch.cpu, "get_capabilities", dict)()  # torch 2.6 has none
-        return any(found.get(unit, False) for unit in _CPU_UNITS)
-    return False
-
+from peer.train.hardware.devices import CPU
 
 PIECE_BYTES = 64 << 20
 
@@ -90,7 +34,6 @@ PIECE_BYTES = 64 << 20
 class OnDevice:
     """Reads a GPU tensor in pieces, so that main memory never needs a whole copy of the model.
 
-    The next piece is copied while the caller writes the current one. A piece is valid until the next one is requested.
     `tensor` must not change until it is read.
     """
 
@@ -102,32 +45,10 @@ class OnDevice:
         return len(self._bytes_N)
 
     def __iter__(self) -> Iterator[memoryview]:
-        pieces = torch.split(self._bytes_N, PIECE_BYTES)
-        is_cuda = self._bytes_N.is_cuda  # CUDA copies asynchronously, but only into pinned memory
-        places = [torch.empty(len(pieces[0]), dtype=torch.uint8, pin_memory=is_cuda) for _ in pieces[:2]]
-        coming = _Copy(pieces[0], places[0])
-        for number in range(1, len(pieces) + 1):
-            ready = coming
-            if number < len(pieces):
-                coming = _Copy(pieces[number], places[number % 2])
-            yield ready.wait()
-
-
-class _Copy:
-    """An asynchronous copy of one piece into `place_N`."""
-
-    def __init__(self, piece_N: Tensor, place_N: Tensor) -> None:
-        self._copied_N = place_N[: len(piece_N)].copy_(piece_N, non_blocking=piece_N.is_cuda)
-        self._event = torch.cuda.current_stream(piece_N.device).record_event() if piece_N.is_cuda else None
-
-    def wait(self) -> memoryview:
-        if self._event is not None:
-            self._event.synchronize()
-        return self._copied_N.numpy().data
+        return (piece.cpu().numpy().data for piece in torch.split(self._bytes_N, PIECE_BYTES))
 
 
 PIECE_ENTRIES = 1 << 17  # entries read at once from a mapped file; they fit in the L2 cache
-CARD_FACTOR = 128  # a GPU needs pieces of tens of megabytes, because each call has a fixed cost
 MANY_ENTRIES = 10_000_000
 _WORDS = {
     torch.float64: "F64",
@@ -216,7 +137,7 @@ class _FieldPieces:
 
 def encoded_file(codec: ModelCodec, st: Store, x: Tensor, ctx: Ctx) -> TensorFile:
     """Encode `x` [1, W] as the content of a file. `x` must not change until the file is written."""
-    if not codec.by_piece or x.device.type != "cpu":
+    if not codec.by_piece:
         return packet_file(codec.encode(st, x, ctx))
     words = {field: _WORDS[getattr(torch, field.dtype)] for field in codec.fields}
     return TensorFile(
@@ -251,32 +172,23 @@ def mean_of(models_KC: Tensor, weights: Sequence[float] = ()) -> Tensor:
 
 def norm(x: Tensor, spans: Sequence[slice] | None = None) -> float:
     """Return the Euclidean norm of `x` [D], or of its `spans`. It is not finite if any entry is not."""
-    return _norm_of(Rows([x], len(x)), (slice(0, len(x)),) if spans is None else spans, x.device)
+    return _norm_of(Rows([x], len(x)), (slice(0, len(x)),) if spans is None else spans)
 
 
-def _norm_of(models: Values, spans: Sequence[slice], device: torch.device) -> float:
+def _norm_of(models: Values, spans: Sequence[slice]) -> float:
     """Return the norm of the first slot of `models`, read in pieces."""
-    return math.sqrt(_sum_of_squares(models.slot(0, piece, device) for piece in _pieces(spans, device)))
+    return math.sqrt(_sum_of_squares(models.slot(0, piece, CPU) for piece in _pieces(spans)))
 
 
 def _sum_of_squares(parts: Iterable[Tensor]) -> float:
-    """Return the sum of all squared entries. A GPU is synchronised only once, at the end."""
-    total, on_card = 0.0, []
-    for part in parts:
-        if part.device.type == "cpu":  # keeping small tensors between large ones would fragment the memory
-            total += norm_of_piece(part) ** 2
-        else:
-            on_card.append(torch.linalg.vector_norm(part, dtype=torch.float64))
-    for found in torch.stack(on_card).cpu().tolist() if on_card else ():
-        total += found**2
-    return total
+    """Return the sum of all squared entries."""
+    return sum((norm_of_piece(part) ** 2 for part in parts), 0.0)
 
 
-def _pieces(spans: Sequence[slice], device: torch.device) -> Iterator[slice]:
-    entries = PIECE_ENTRIES if device.type == "cpu" else PIECE_ENTRIES * CARD_FACTOR
+def _pieces(spans: Sequence[slice]) -> Iterator[slice]:
     for span in spans:
-        for start in range(span.start, span.stop, entries):
-            yield slice(start, min(start + entries, span.stop))
+        for start in range(span.start, span.stop, PIECE_ENTRIES):
+            yield slice(start, min(start + PIECE_ENTRIES, span.stop))
 
 
 def check_model(model: Tensor | Values, space: ParamSpace) -> tuple[str, float]:
@@ -284,12 +196,11 @@ def check_model(model: Tensor | Values, space: ParamSpace) -> tuple[str, float]:
 
     The norm excludes running statistics, because they have the scale of the data.
     """
-    device = model.device if isinstance(model, Tensor) else torch.device("cpu")
     models = Rows([model], len(model)) if isinstance(model, Tensor) else model
-    size = _norm_of(models, space.parameters, device)
-    if not (math.isfinite(size) and math.isfinite(_norm_of(models, space.spans("buffer"), device))):
+    size = _norm_of(models, space.parameters)
+    if not (math.isfinite(size) and math.isfinite(_norm_of(models, space.spans("buffer")))):
         return "not_finite", size
-    is_negative = any(bool((models.slot(0, span, device) < 0).any()) for span in space.variances)
+    is_negative = any(bool((models.slot(0, span, CPU) < 0).any()) for span in space.variances)
     return "negative_variance" if is_negative else "", size
 
 
@@ -357,18 +268,18 @@ class EncodedSnapshots:
 
 
 def distances(x: Tensor, others: Values, spans: Sequence[slice] | None = None) -> list[float]:
-    """Return ||v - x|| for each slot v of `others`. `x` [D] may be on another torch device.
+    """Return ||v - x|| for each slot v of `others`.
 
     Only the contiguous `spans` count, if given. Above `MANY_ENTRIES`, an eighth of the entries gives an estimate.
     """
-    pieces = list(_pieces(spans if spans is not None else (slice(0, len(x)),), x.device))
+    pieces = list(_pieces(spans if spans is not None else (slice(0, len(x)),)))
     num_entries = sum(piece.stop - piece.start for piece in pieces)
     if num_entries > MANY_ENTRIES:
         pieces = [slice(piece.start, (piece.start + piece.stop + 1) // 2) for piece in pieces[::4]]
     seen = sum(piece.stop - piece.start for piece in pieces)
     found = []
     for k in range(others.shape[1]):
-        total = _sum_of_squares(others.slot(k, piece, x.device)[0] - x[piece] for piece in pieces)
+        total = _sum_of_squares(others.slot(k, piece, CPU)[0] - x[piece] for piece in pieces)
         found.append(math.sqrt(total * num_entries / max(1, seen)))
     return found
 

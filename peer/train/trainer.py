@@ -32,10 +32,13 @@ import torch
 from torch import Tensor, nn
 
 from aggregation.algorithms import Algorithm
+from aggregation.algorithms import registry as algorithms
 from aggregation.contribution import standings
 from aggregation.neighbourhood import Ctx, Inbox, Meta, block
 from aggregation.seeding import derived_seed, peer_number, rows_rng
 from aggregation.sites import UNWEIGHTED, Weighting
+from aggregation.steps import registry as step_registry
+from aggregation.steps.gradient_step import LocalStep
 from aggregation.store import Store
 from aggregation.vector_pool import empty_like
 from peer.core.influence import Weighed
@@ -46,6 +49,8 @@ from peer.identity import peer_id_of
 from peer.train import requests
 from peer.train.checkpoint import CheckpointWriter, Place, State, heartbeats, load_checkpoint
 from peer.train.checks import LabelCheck, mean_without, write_masked
+from peer.train.hardware.devices import has_float64
+from peer.train.hardware.steps import StepsOnGpu
 from peer.train.learner import Learner
 from peer.train.local_oracle import LocalOracle
 from peer.train.local_task import LocalTask
@@ -501,15 +506,24 @@ class Trainer(Learner):
             return fewer
 
         num_steps = self._oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
+        method = replace(self._method, step=self._step_on_device())
         began = self._worked_s()
         with self._seeded("training", round=round // config.gossip_steps):  # for dropout and similar layers
-            loss = self._method.train(store, self._oracle, torch.tensor([num_steps]), replace(ctx, lr=stretch * ctx.lr))
+            loss = method.train(store, self._oracle, torch.tensor([num_steps]), replace(ctx, lr=stretch * ctx.lr))
         is_timed = rule is not None and getattr(rule, "is_timed", True)
         if is_timed and num_steps:  # saved in the checkpoint, so that a repeated round has the same number of steps
             store[STEP_S] = torch.tensor([(self._worked_s() - began) / num_steps], dtype=torch.float64)
         self._oracle.end_round()
         self._on_progress("training", num_steps, num_steps)
         return float(loss[0]), num_steps
+
+    def _step_on_device(self) -> LocalStep:
+        """Return the local step. It stays on the CPU if it may need float64 and the GPU lacks that."""
+        config, step = self._config, self._method.step
+        if self._device.type == "cpu" or not self._has_own_model:
+            return step
+        is_ours = step_registry.is_builtin(config.step.name) and algorithms.is_builtin(config.algorithm.name)
+        return StepsOnGpu(step, self._device, uses_state=is_ours) if is_ours or has_float64(self._device) else step
 
     def _worked_s(self) -> float:
         """Return the clock that times local steps. Subclasses subtract pauses."""
@@ -584,7 +598,7 @@ class Trainer(Learner):
         if type(algorithm).on_view is Algorithm.on_view:
             return
         view = torch.tensor([derived_seed(0, b"".join(authors), "", 0, "view") >> 1])
-        before = self._state.store.get(VIEW, view).cpu()  # a checkpoint loads it to the model's device
+        before = self._state.store.get(VIEW, view)
         self._state.store[VIEW] = view
         if not torch.equal(before, view):
             algorithm.on_view(self._state.store, ctx)

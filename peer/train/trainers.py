@@ -171,8 +171,8 @@ class StreamTrainer(Trainer):
     def _initial(self) -> Tensor:
         """Return the initial model [D]."""
         with self._seeded("model", node=""):
-            model = self._new_model().to(self._device)
-        return self._space.flatten(model, out=torch.empty(self._space.width, device=self._home))
+            model = self._new_model()
+        return self._space.flatten(model, out=torch.empty(self._space.width))
 
     def _check_channels(self) -> None:
         algorithm = self._method.algorithm

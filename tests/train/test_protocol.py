@@ -97,7 +97,10 @@ def test_ends_are_put_into_words(code: int, words: str) -> None:
 def test_errors_are_put_into_words() -> None:
     out_of_memory = type("OutOfMemoryError", (RuntimeError,), {})
     assert mentions(describe_error(out_of_memory("tried to allocate 20 GiB\nmore")), "out of memory … 20 GiB")
-    assert describe_error(RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried")) == "out of memory"
+    of_machine = RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried")
+    assert mentions(describe_error(of_machine), "machine is out of memory … smaller")
+    of_apple = RuntimeError("MPS backend out of memory (MPS allocated: 9 GB). Tried to allocate 256.00 MB on private")
+    assert mentions(describe_error(of_apple), "GPU is out of memory … 256.00 MB … train.device")
     assert describe_error(TrainerError("a plain line")) == "a plain line"
     for module in ("torch", "peft"):
         assert f"pip install {module}" in describe_error(ModuleNotFoundError("", name=module))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 import torch
 
@@ -14,9 +12,8 @@ from benchmarks.measuring import forget_peak, peak_bytes, resident_bytes
 from peer.store.atomic import atomic_write
 from peer.store.tensor_file import snapshot_size
 from peer.train import tensors
-from peer.train.tensors import Snapshots, distances, has_bfloat16, map_snapshot, precision_for, tensor_file
+from peer.train.tensors import Snapshots, distances, map_snapshot, tensor_file
 from tests.aggregation.mixers.one_node import NO_CONTEXT
-from tests.train.team import opened, team
 
 CPU = torch.device("cpu")
 
@@ -71,40 +68,3 @@ def test_mixing_files_takes_memory_for_pieces_only(tmp_path, rule, params):
     rise = peak_bytes() - before
     assert torch.equal(mixed[0], expected)
     assert rise < 12e6 + 20e6, "the result, and pieces; five neighbours are 60 MB"
-
-
-# Products of matrices in fewer bits, models in float32.
-
-
-SEEING = """
-    kinds = []
-    def loss(model, batch):
-        scores = model(batch[0])
-        kinds.append(scores.dtype)
-        return nn.functional.cross_entropy(scores, batch[1])
-    def data(path): return TensorDataset(*pairs())
-"""
-
-
-@pytest.mark.parametrize("precision", ["float32", "bfloat16", "auto"])
-def test_what_is_computed_in_bfloat16(precision: str, tmp_path: Path) -> None:
-    trainer = opened(team(tmp_path, SEEING + f"    # {precision}", precision=precision, local_steps=100))
-    trained = trainer.train(0)
-    narrow = precision == "bfloat16"  # the model is too small for "auto"
-    assert set(trainer._task._module.kinds) == {torch.bfloat16 if narrow else torch.float32}  # type: ignore[union-attr]
-    assert {parameter.dtype for parameter in trainer._model.parameters()} == {trainer._x.dtype} == {torch.float32}
-    assert trained.accuracy >= 0.8
-
-
-def test_only_a_small_model_on_a_cpu_gives_up_bfloat16() -> None:
-    small, large = torch.nn.Linear(4, 4), torch.nn.Linear(400, 400)
-    assert precision_for("auto", small, CPU) == "float32"
-    assert precision_for("auto", large, CPU) == precision_for("auto", small, torch.device("cuda")) == "auto"
-
-
-def test_cpus_that_have_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    for found, has_it in (({}, False), ({"avx2": True, "amx_bf16": False}, False), ({"avx512_bf16": True}, True)):
-        monkeypatch.setattr(torch.cpu, "get_capabilities", lambda found=found: found)
-        assert has_bfloat16(CPU) == has_it
-    monkeypatch.delattr(torch.cpu, "get_capabilities")
-    assert not has_bfloat16(CPU)

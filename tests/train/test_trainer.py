@@ -24,10 +24,11 @@ from peer.store import atomic
 from peer.store.snapshots import SnapshotStore
 from peer.train import checkpoint
 from peer.train.oracle import Batches
+from peer.train.protocol import describe_error
 from peer.train.requests import Mask, Saved, Slot, Unmask
 from peer.train.settings import TrainConfig
 from peer.train.task import tasks
-from peer.train.tensors import choose_device, distances, norm
+from peer.train.tensors import distances, norm
 from peer.train.trainer import Trainer
 from tests.train.samples import digits, manifest_of, rogue, slot_of, values, without_age
 from topology.registry import Piece
@@ -360,7 +361,7 @@ def test_what_no_disk_refused_is_not_called_saved_either(tmp_path: Path, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr(atomic, "flush_to_disk", fail)
         trainer.mix(0, 1, 0, [])
-        assert without_age(trainer.train(1).saved) == Saved(0, "out of memory")
+        assert without_age(trainer.train(1).saved) == Saved(0, describe_error(MemoryError()))
     assert not list(tmp_path.glob("checkpoint-*"))
     assert trainer.mix(1, 2, 0, []).saved is None
     assert without_age(trainer.train(2).saved) == Saved(2)
@@ -430,23 +431,6 @@ def test_targets_that_are_no_labels_cannot_be_split(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(type(task), "train_data", lambda self: data._replace(targets=data.targets.float()))
     with pytest.raises(TrainerError, match="are not labels"):
         Trainer(digits(tmp_path)).open()
-
-
-def test_devices() -> None:
-    assert choose_device("cpu") == torch.device("cpu")
-    with pytest.raises(TrainerError, match="cuda:77"):
-        choose_device("cuda:77")
-
-
-@pytest.mark.parametrize(("cuda", "mps", "found"), [(True, True, "cuda"), (False, True, "mps"), (False, False, "cpu")])
-def test_the_best_device_is_found(cuda: bool, mps: bool, found: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: cuda)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: int(cuda))
-    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: mps)
-    assert choose_device("auto").type == found
-    if not mps:
-        with pytest.raises(TrainerError, match="no Apple GPU"):
-            choose_device("mps")
 
 
 def test_batches_cover_each_epoch_once() -> None:

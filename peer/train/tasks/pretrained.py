@@ -50,6 +50,8 @@ class PretrainedTask(LocalTask):
     few_steps: ClassVar[Piece] = Piece("between", {"least": 10, "most": 200})
     """The default step count if only a small part is sent. `most` limits the drift between devices' classes."""
 
+    suits_bfloat16 = True
+
     config: Any
 
     @classmethod

@@ -8,14 +8,14 @@ import torch
 from aggregation.attacks import registry as attacks
 from aggregation.codecs import registry as codecs
 from aggregation.mixers import registry as mixers
-from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood, Rows
+from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import rows_rng
 from aggregation.steps import registry as steps
 from aggregation.store import Store
 from aggregation.wrappers import registry as wrappers
 from peer.train import tensors
-from peer.train.tensors import distances, map_snapshot, norm
+from peer.train.tensors import map_snapshot
 from tests.aggregation.algorithms.test_personalised import D, P, Taught, distributions, mix
 from tests.aggregation.attacks.views import craft
 from tests.aggregation.codecs.test_codecs import SPACE, context, vectors
@@ -28,7 +28,7 @@ from tests.train.test_tensors import write
 
 @pytest.fixture
 def gpu():
-    """Components compute on the CPU if the GPU lacks float64."""
+    """Only the simulator mixes on a GPU, and only on one with float64."""
     return "cuda"
 
 
@@ -129,12 +129,8 @@ def test_attacks(name, gpu):
 
 
 @pytest.mark.parametrize("width", [1, 16, 17, 1000])
-def test_files_and_norms_piece_by_piece(tmp_path, monkeypatch, gpu, width):
+def test_a_file_is_written_in_pieces_piece_by_piece(tmp_path, monkeypatch, gpu, width):
     monkeypatch.setattr(tensors, "PIECE_BYTES", 64)  # 16 entries
-    monkeypatch.setattr(tensors, "PIECE_ENTRIES", 3)
-    monkeypatch.setattr(tensors, "CARD_FACTOR", 5)
-    x, v = torch.randn(2, width, generator=torch.Generator().manual_seed(0))
+    v = torch.randn(width, generator=torch.Generator().manual_seed(0))
     (path,) = write(tmp_path, [v.to(gpu)])
     assert torch.equal(map_snapshot(path, width), v)
-    assert norm(x.to(gpu)) == pytest.approx(float(x.norm()))
-    assert distances(x.to(gpu), Rows([v.to(gpu)], width)) == pytest.approx([float((x - v).norm())])

@@ -102,7 +102,7 @@ CRASHES = {
     "sys_exit": r"trainer train: exited with code 1$",
     "SIGKILL": r"trainer train: killed by signal 9 \(SIGKILL; out of memory\?\)$",
     "SIGSEGV": r"trainer train: killed by signal 11 \(SIGSEGV; a fault in native code\)$",
-    "memory": r"trainer train: out of memory$",
+    "memory": r"trainer train: the machine is out of memory; ",
     "cuda": r"trainer train: CUDA error: an illegal memory access was encountered$",
     "close_fds": r"trainer train: ",
     "nonsense": r"trainer train: the trainer's pipe carries ",

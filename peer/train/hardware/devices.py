@@ -1,0 +1,68 @@
+"""Chooses the torch device, and tries it. Imports torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from peer.errors import TrainerError
+from peer.train.protocol import describe_error
+
+CPU = torch.device("cpu")
+GPU_NAMES = {"cuda": "CUDA", "xpu": "Intel", "mps": "Apple"}
+"""The kinds of GPU, in the order in which "auto" tries them. torch calls AMD's GPUs "cuda" too."""
+
+
+def choose_device(name: str, on_notice: Callable[[str, str], None] = lambda _event, _detail: None) -> torch.device:
+    """Return the torch device `name`, and make it this thread's current one. Raises `TrainerError` if it fails.
+
+    "auto" is the first GPU that works, or else the CPU. `on_notice` gets the reason for each GPU that it skips.
+    """
+    if name != "auto":
+        return _tried(name)
+    for kind in GPU_NAMES:
+        if num_gpus(kind):
+            try:
+                return _tried(kind)
+            except TrainerError as error:
+                on_notice("gpu_not_used", str(error))
+    return CPU
+
+
+def num_gpus(kind: str) -> int:
+    """Return how many GPUs of this kind torch finds."""
+    module = getattr(torch, kind)
+    return int(module.device_count()) if module.is_available() else 0
+
+
+def _tried(name: str) -> torch.device:
+    """Return the device `name` after a small computation. torch also lists GPUs that are full or too old for it."""
+    kind, _, number = name.partition(":")
+    if kind == "cpu":
+        return CPU
+    index, count = int(number or 0), num_gpus(kind)
+    if index >= count:
+        found = f"no {GPU_NAMES[kind]} GPU" if not count else f"only {', '.join(f'{kind}:{n}' for n in range(count))}"
+        raise TrainerError(f'device = {name!r}: torch finds {found} here; set train.device = "auto"')
+    device = torch.device(kind, index)
+    try:
+        make_current(device)
+        ones = torch.ones(8, 8, device=device)
+        (ones @ ones).sum().item()
+    except (RuntimeError, AssertionError) as error:  # torch raises both for a broken installation
+        raise TrainerError(f"{device} cannot compute: {describe_error(error)}") from error
+    return device
+
+
+def make_current(device: torch.device) -> None:
+    """Make `device` the default GPU of this thread. Otherwise torch occupies GPU 0 for queries and pinned memory."""
+    if device.type in ("cuda", "xpu"):
+        getattr(torch, device.type).set_device(device)
+
+
+def has_float64(device: torch.device) -> bool:
+    """Return whether the device supports float64. Apple's GPUs and many of Intel's do not."""
+    if device.type == "xpu":
+        return bool(torch.xpu.get_device_properties(device).has_fp64)
+    return device.type != "mps"

@@ -1,0 +1,90 @@
+"""The choice of device and precision, on a machine without a GPU."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from peer.errors import TrainerError
+from peer.train.hardware.devices import CPU, choose_device
+from peer.train.hardware.precision import converted, has_bfloat16, uses_bfloat16
+from tests.train.team import opened, team
+
+SEEING = """
+    inside, outside = set(), set()
+    class Seeing(nn.Sequential):
+        def forward(self, x):
+            scores = super().forward(x)
+            inside.add(scores.dtype)
+            return scores.sigmoid()[:, 0]
+    def model(): return Seeing(nn.Linear(4, 400), nn.ReLU(), nn.Linear(400, 400), nn.Linear(400, 1))
+    def loss(model, batch):
+        chances = model(batch[0])
+        outside.add((chances[None] @ chances).dtype)
+        return nn.functional.binary_cross_entropy(chances, batch[1].float())
+    def metric(model, batch):
+        return ((model(batch[0]).cpu().numpy() > 0.5) == batch[1].cpu().numpy()).mean()
+    def data(path): return TensorDataset(*pairs())
+"""
+
+
+@pytest.fixture
+def fast_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": True}, raising=False)
+
+
+@pytest.mark.parametrize("precision", ["float32", "bfloat16", "auto"])
+def test_only_the_forward_pass_uses_bfloat16_and_only_on_request(
+    precision: str, tmp_path: Path, fast_cpu: None
+) -> None:
+    trainer = opened(team(tmp_path, SEEING + f"    # {precision}", precision=precision, local_steps=30))
+    trained = trainer.train(0)
+    module = trainer._task._module  # type: ignore[union-attr]
+    assert module.inside == {torch.bfloat16 if precision == "bfloat16" else torch.float32}
+    assert module.outside == {parameter.dtype for parameter in trainer._model.parameters()} == {torch.float32}
+    assert trained.accuracy >= 0.8
+
+
+def test_auto_needs_a_task_that_suits_it_and_a_large_model(fast_cpu: None) -> None:
+    small, large = torch.nn.Linear(4, 4), torch.nn.Linear(400, 400)
+    assert uses_bfloat16("auto", large, CPU, suits_task=True)
+    assert not uses_bfloat16("auto", large, CPU, suits_task=False)
+    assert not uses_bfloat16("auto", small, CPU, suits_task=True)
+
+
+def test_nested_outputs_become_float32() -> None:
+    narrow = torch.ones(2, dtype=torch.bfloat16)
+    output = {"a": [narrow, torch.ones(1).long()], "b": SimpleNamespace(logits=narrow), "c": narrow.max(0)}
+    wide = converted(output, torch.bfloat16, torch.float32)
+    assert {wide["a"][0].dtype, wide["b"].logits.dtype, wide["c"].values.dtype} == {torch.float32}
+    assert wide["a"][1].dtype == torch.int64
+    assert output["b"].logits is narrow
+
+
+def test_cpus_that_have_bfloat16(monkeypatch: pytest.MonkeyPatch) -> None:
+    for found, has_it in (({}, False), ({"avx2": True, "amx_bf16": False}, False), ({"avx512_bf16": True}, True)):
+        monkeypatch.setattr(torch.cpu, "get_capabilities", lambda found=found: found)
+        assert has_bfloat16(CPU) == has_it
+    monkeypatch.delattr(torch.cpu, "get_capabilities")
+    assert not has_bfloat16(CPU)
+
+
+@pytest.mark.parametrize("name", ["cuda:77", "xpu:77"])
+def test_a_missing_gpu_is_named(name: str) -> None:
+    with pytest.raises(TrainerError, match=f"{name}.*torch finds .*auto"):
+        choose_device(name)
+
+
+@pytest.mark.skipif(torch.version.cuda is not None, reason="this torch may have a GPU that works")
+def test_auto_skips_a_gpu_that_cannot_compute(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
+    notices: list[tuple[str, str]] = []
+    assert choose_device("auto", lambda *notice: notices.append(notice)).type != "cuda"
+    assert [event for event, _ in notices] == ["gpu_not_used"]
+    with pytest.raises(TrainerError, match="cuda:0 cannot compute"):
+        choose_device("cuda")
