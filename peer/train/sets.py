@@ -7,6 +7,7 @@ would yield the whole stream.
 
 from __future__ import annotations
 
+import array
 import contextlib
 import multiprocessing
 import os
@@ -361,8 +362,13 @@ def parted(samples: Any, own: NDArray[np.int64], is_held_out: NDArray[np.bool_])
     if is_held_out.all():  # with very few samples, training has priority
         is_held_out = np.zeros_like(is_held_out)
     kept = own[~is_held_out]
-    unseen = Subset(samples, own[is_held_out].tolist()) if is_held_out.any() else None
-    return samples if len(kept) == len(samples) else Subset(samples, kept.tolist()), unseen
+    unseen = _subset(samples, own[is_held_out]) if is_held_out.any() else None
+    return samples if len(kept) == len(samples) else _subset(samples, kept), unseen
+
+
+def _subset(samples: Any, numbers: NDArray[np.int64]) -> Subset[Any]:
+    """Return these samples. An array of the standard library needs a fifth of a list's memory, and gives plain ints."""
+    return Subset(samples, array.array("q", numbers.astype(np.int64).tobytes()))
 
 
 def held_out_mask(samples: Any, share: float) -> NDArray[np.bool_]:

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
-from peer.train.tasks import pretrained_sets
+from peer.train.readers import spill
 from peer.train.trainer import Trainer
 from tests.cli.test_content import Says, says
 from tests.cli.trained_device import file_task, make_device, output_of, trained
@@ -196,5 +196,5 @@ def test_a_table_as_people_save_it(says: Says, tmp_path: Path, monkeypatch: pyte
     first, *rows = clean.read_text().splitlines(keepends=True)
     for number, part in enumerate([rows[:1], rows[1:]]):
         (tmp_path / f"part{number}.csv").write_text("".join([first, *part]))
-    monkeypatch.setattr(pretrained_sets, "SET_SHARE", 0.0)  # too much for the memory: read as a stream
+    monkeypatch.setattr(spill, "TABLE_SHARE", 0.0)  # too much for the memory
     assert rows_of(says("predict", tmp_path / "shop", tmp_path / "part*.csv")) == expected

@@ -13,9 +13,8 @@ import torch
 
 from peer.errors import ConfigError
 from peer.train.local_task import LocalTask
-from peer.train.sets import is_indexable
+from peer.train.readers import spill
 from peer.train.task import tasks
-from peer.train.tasks import pretrained_sets
 from peer.train.tasks.table import TableTask
 from tests.train.sites import accuracies, site
 from tests.wording import mentions
@@ -243,22 +242,40 @@ def test_a_founder_may_say_otherwise(tmp_path: Path) -> None:
             propose(path, answers(*given))
 
 
-def test_more_rows_than_memory_has_room_for_are_a_stream_of_the_same_rows(
+def test_more_rows_than_memory_has_room_for_are_read_from_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = "age,seen,sex,outcome\n" + "".join(f"{n},,f,{'ill' if n % 2 else 'well'}\n" for n in range(3000))
     for name in "abc":
         in_file(tmp_path, text, f"{name}.csv")
     whole = task().data(str(tmp_path))
-    for share in ("SET_SHARE", "WINDOW_SHARE"):
-        monkeypatch.setattr(pretrained_sets, share, 1e-6)
-    stream = task().data(str(tmp_path))
-    assert len(whole) == 9000
-    assert not is_indexable(stream)
-    seen, again = ([(int(inputs[0]), int(target)) for inputs, target in stream] for _ in range(2))
-    assert seen == again, "held-out samples are known by their place"
-    assert sorted(seen) == sorted((int(inputs[0]), int(target)) for inputs, target in whole)
-    assert seen[:3000] != sorted(seen[:3000]), "shuffled"
+    monkeypatch.setattr(spill, "memory_bytes", lambda: 800_000)
+    mapped = task().data(str(tmp_path))
+    assert len(whole) == len(mapped) == 9000
+    torch.testing.assert_close(mapped[:], whole[:], rtol=0, atol=0, equal_nan=True)
+    assert (mapped.hashes() == whole.hashes()).all()
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "gone"))
+    with pytest.raises(ConfigError, match="set TMPDIR"):
+        task().data(str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("own", "limits"),
+    [
+        ("0::/", {"memory.max": "4096"}),
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.high": "4096"}),
+        ("4:memory:/docker/1\n1:cpu:/", {"memory/memory.limit_in_bytes": "4096"}),
+    ],
+)
+def test_the_limit_of_a_container_counts_as_its_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, limits: dict[str, str]
+) -> None:
+    for name, content in {**limits, "own": own}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{content}\n")
+    monkeypatch.setattr(spill, "CGROUPS", tmp_path)
+    monkeypatch.setattr(spill, "OWN_CGROUPS", tmp_path / "own")
+    assert spill.memory_bytes() == 4096
 
 
 def wine(folder: Path) -> tuple[Piece, list[Path]]:

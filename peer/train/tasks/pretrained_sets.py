@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 import numpy as np
-import psutil
 import torch
 from numpy.typing import NDArray
 from torch.utils.data import Dataset, IterableDataset
 
 from peer.train.local_task import LABELS
 from peer.train.readers.media import ImageFile, documents
+from peer.train.readers.spill import memory_bytes
 from peer.train.sets import hashes_of
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Stream(IterableDataset[Any], Generic[P]):
 
 
 def _memory(share: float) -> int:
-    return int(psutil.virtual_memory().total * share)
+    return int(memory_bytes() * share)
 
 
 def _windows(pieces: Iterable[P], most: int) -> Iterator[list[P]]:

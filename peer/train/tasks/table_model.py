@@ -5,7 +5,7 @@ Shapes: N rows, K columns, P parts of a model, C outputs, D exchanged parameters
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -16,7 +16,8 @@ from torch.nn import functional
 from torch.utils.data import Dataset
 
 from aggregation.param_space import ParamSpace
-from peer.train.sets import mixed_bits
+from peer.train.readers.spill import joined
+from peer.train.sets import HASHED_AT_ONCE, mixed_bits
 
 if TYPE_CHECKING:
     from peer.train.tasks.table_rows import Rows
@@ -234,13 +235,11 @@ def sorted_places(num_numbers: int, written: Mapping[str, Sequence[str]], space:
 
 
 class RowSet(Dataset[Any]):
-    """Rows [N, K], with targets [N] or without, in memory."""
+    """Rows [N, K], with targets [N] or without, in memory or mapped into it."""
 
-    def __init__(self, pieces: list[Rows]) -> None:
-        targets = [piece.targets for piece in pieces if piece.targets is not None]
-        inputs = [piece.inputs for piece in pieces]
-        self._parts = [torch.from_numpy(np.concatenate(part)) for part in (inputs, targets) if part]
-        self._persons = [piece.persons for piece in pieces if piece.persons is not None]
+    def __init__(self, pieces: Iterable[Rows]) -> None:
+        inputs, targets, self._persons = joined(pieces) or (None, None, None)
+        self._parts = [torch.from_numpy(part) for part in (inputs, targets) if part is not None]
 
     def __len__(self) -> int:
         return len(self._parts[0]) if self._parts else 0
@@ -248,12 +247,13 @@ class RowSet(Dataset[Any]):
     def hashes(self) -> NDArray[np.uint64]:
         """Return a hash of each row's person, or else of its content, [N]."""
         found = np.zeros(len(self), dtype=np.uint64)
-        for part in self._parts:
-            rows = np.ascontiguousarray(part.numpy()).reshape(len(self), -1)
-            for word in rows.view(np.uint32).T:
-                found = mixed_bits(found ^ word)
-        if self._persons and len(np.unique(persons := np.concatenate(self._persons))) > 1:
-            return np.where(persons > 0, persons, found)
+        for begin in range(0, len(self), HASHED_AT_ONCE):
+            some = slice(begin, begin + HASHED_AT_ONCE)
+            for part in self._parts:
+                for word in part[some].numpy().reshape(len(found[some]), -1).view(np.uint32).T:
+                    found[some] = mixed_bits(found[some] ^ word)
+        if self._persons is not None and len(np.unique(self._persons)) > 1:
+            return np.where(self._persons > 0, self._persons, found)
         return found
 
     def __getitem__(self, place: Any) -> Any:

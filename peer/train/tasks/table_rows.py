@@ -64,10 +64,6 @@ class Rows(NamedTuple):
     targets: NDArray[Any] | None
     persons: NDArray[np.uint64] | None = None
 
-    @property
-    def nbytes(self) -> int:
-        return sum(part.nbytes for part in self if part is not None)
-
 
 def _person_hashes(column: Array) -> NDArray[np.uint64]:
     """Return a hash of each cell, [N], or 0 for an empty one. 17 and 17.0 are the same person."""

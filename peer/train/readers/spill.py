@@ -1,0 +1,84 @@
+"""Keeps the rows of a table in memory, or in temporary files if they outgrow it.
+
+The files are mapped into memory, so the system reads the rows of each batch when they are needed. Such a table still
+has a length, and is shuffled and split as any other. The files have no name, so they vanish with the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import mmap
+import os
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+from numpy.typing import NDArray
+
+from peer.errors import ConfigError
+
+TABLE_SHARE = 1 / 8  # of the memory; joining the pieces needs as much again
+CGROUPS, OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+
+Parts = Sequence[NDArray[Any] | None]
+"""Arrays with one entry for each row."""
+
+
+def memory_bytes() -> int:
+    """Return the size of the device's memory, or the lower limit of this process's container or service."""
+    return min([int(psutil.virtual_memory().total), *_cgroup_limits()])
+
+
+def _cgroup_limits() -> Iterator[int]:
+    """Yield the memory limits of this process's control groups and their parents, in versions 1 and 2."""
+    for line in OWN_CGROUPS.read_text().splitlines() if OWN_CGROUPS.exists() else ():
+        _, controllers, name = line.split(":", 2)
+        group = Path(name.lstrip("/"))
+        files = {"": ("memory.max", "memory.high"), "memory": ("memory.limit_in_bytes",)}.get(controllers, ())
+        for folder, file in itertools.product([group, *group.parents], files):
+            with contextlib.suppress(OSError, ValueError):  # no such group in a container, or "max"
+                yield int((CGROUPS / controllers / folder / file).read_text())
+
+
+def joined(pieces: Iterable[Parts]) -> list[NDArray[Any] | None]:
+    """Concatenate each part of all pieces. Empty without pieces. Raises `ConfigError` if the disk is full."""
+    room_bytes = memory_bytes() * TABLE_SHARE
+    pieces = iter(pieces)
+    kept: list[Parts] = []
+    for piece in pieces:
+        kept.append(piece)
+        room_bytes -= sum(part.nbytes for part in piece if part is not None)
+        if room_bytes < 0 and any(part is not None and len(part) for part in piece):
+            return _spilled(itertools.chain(_drained(kept), pieces), piece)
+    return [None if parts[0] is None else np.concatenate(parts) for parts in zip(*kept, strict=True)]
+
+
+def _drained(pieces: list[Parts]) -> Iterator[Parts]:
+    while pieces:
+        yield pieces.pop(0)
+
+
+def _spilled(pieces: Iterable[Parts], example: Parts) -> list[NDArray[Any] | None]:
+    """Write each part to a file, and map it. /var/tmp is preferred, because /tmp is often in memory."""
+    folder = os.environ.get("TMPDIR") or ("/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir())  # noqa: S108  the files have no name
+    try:
+        with contextlib.ExitStack() as stack:
+            files = [stack.enter_context(tempfile.TemporaryFile(dir=folder)) for _ in example]
+            for piece in pieces:
+                for file, part in zip(files, piece, strict=True):
+                    if part is not None:
+                        file.write(part.tobytes())
+            return [None if part is None else _mapped(file, part) for file, part in zip(files, example, strict=True)]
+    except OSError as error:
+        raise ConfigError(
+            f"{folder}: cannot store a table that outgrows the memory: {error.strerror}; set TMPDIR to a larger disk"
+        ) from None
+
+
+def _mapped(file: Any, example: NDArray[Any]) -> NDArray[Any]:
+    file.flush()
+    return np.frombuffer(mmap.mmap(file.fileno(), 0), example.dtype).reshape(-1, *example.shape[1:])
