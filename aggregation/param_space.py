@@ -57,6 +57,13 @@ class Segment:
     kind: Kind
     is_frozen: bool = field(default=False, compare=False)
     """Whether the parameter needs no gradient. Peers need not agree on this, so it is not part of the hash."""
+    alias: str = ""
+    """The name that peers agree on, if the local `name` may differ because the model has wrappers."""
+
+    @property
+    def shared_name(self) -> str:
+        """The name in the hash and in shared files."""
+        return self.alias or self.name
 
     @property
     def size(self) -> int:
@@ -99,14 +106,15 @@ class ParamSpace:
     def from_module(cls, model: torch.nn.Module, selector: Selector = everything, base: bytes = b"") -> ParamSpace:
         """Lay out the parameters of `model` in its own order, then its floating-point buffers.
 
-        A tensor shared by two layers appears once. Integer buffers are never passed to the selector. Raises
-        `SpaceError` if a selected tensor is not of real floating point, or if nothing is selected.
+        A tensor shared by two layers appears once. Buffers that cannot be averaged are never passed to the selector:
+        integers, and masks with infinite entries. Raises `SpaceError` if a selected tensor is not of real floating
+        point, or if nothing is selected.
         """
         segments: list[Segment] = []
         offset = 0
         for name, tensor, guess in _tensors(model):
-            is_counter = guess == "buffer" and not tensor.is_floating_point()
-            kind = None if is_counter else selector(name, tensor, guess)
+            is_local = guess == "buffer" and not (tensor.is_floating_point() and _is_finite(tensor))
+            kind = None if is_local else selector(name, tensor, guess)
             if kind is None:
                 continue
             if not tensor.is_floating_point():
@@ -122,7 +130,7 @@ class ParamSpace:
         """SHA-256 over names, shapes, kinds and `base`: equal exactly when vectors mean the same (32 bytes)."""
         digest = hashlib.sha256(b"murmuration/space/1\0")
         for segment in self.segments:
-            for text in (segment.name, segment.kind, ",".join(map(str, segment.shape))):
+            for text in (segment.shared_name, segment.kind, ",".join(map(str, segment.shape))):
                 data = text.encode()
                 digest.update(len(data).to_bytes(4) + data)
         digest.update(self.base)
@@ -329,6 +337,11 @@ def is_frozen(tensor: Tensor) -> bool:
     return isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
 
 
+def _is_finite(tensor: Tensor) -> bool:
+    """Return whether all entries are finite in float32, the type of the flat vector."""
+    return tensor.is_meta or bool(tensor.float().isfinite().all())
+
+
 @_without_gradients
 def _move_gradient(place: Tensor, parameter: Tensor) -> None:
     """Move the first gradient of `parameter` to `place`, where later ones accumulate. The bits are those of 0 + g."""
@@ -362,13 +375,13 @@ def _joined(segments: Iterable[Segment]) -> tuple[slice, ...]:
 
 
 def _tensors(model: torch.nn.Module) -> Iterator[tuple[str, Tensor, Kind]]:
-    """Yield every parameter, then every buffer that is saved: name, live tensor, kind guessed from its layer."""
+    """Yield every parameter, then every saved buffer that is dense and real: name, live tensor, guessed kind."""
     layers = dict(model.named_modules())
     for name, parameter in model.named_parameters():
         yield name, parameter, _kind(layers[name.rpartition(".")[0]], parameter)
     saved = set(model.state_dict(keep_vars=True))
     for name, buffer in model.named_buffers():
-        if name in saved:
+        if name in saved and buffer.layout == torch.strided and not buffer.is_complex():
             yield name, buffer, "buffer"
 
 

@@ -84,7 +84,7 @@ class Trained(Selector, Component):
         frozen: dict[str, Tensor] = {name: t for name, t in model.named_parameters() if is_frozen(t)}
         for prefix, layer in frozen_layers(model):
             for name, buffer in layer.named_buffers(recurse=False):
-                if buffer.is_floating_point():  # others are counters, which stay local
+                if buffer.is_floating_point() and buffer.layout == torch.strided:  # others stay local
                     frozen[f"{prefix}.{name}".lstrip(".")] = buffer
 
         def kind(name: str, tensor: Tensor, guess: Kind) -> Kind | None:

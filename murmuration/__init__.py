@@ -41,6 +41,7 @@ def join(
     *,
     keep: Sequence[Stateful] = (),
     by_epochs: bool = False,
+    unfreezes: bool | None = None,
 ) -> Joined:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
 
@@ -51,7 +52,11 @@ def join(
 
     Call `step(loss)` after each optimizer step. A round has `method.local_steps` steps, or `local_epochs` epochs over
     `samples` in batches of `batch_size`. After each round, the neighbours' models are mixed into `model`, in place.
-    The optimizer is not changed.
+    The optimizer is not changed, unless it has master weights.
+
+    Pass `unfreezes=True` if the script unfreezes layers later. All frozen parameters are then exchanged from the
+    start. With `False` they never are. By default they are exchanged if that costs little and the model has no LoRA
+    adapters. A script that unfreezes other parameters is stopped.
 
     In a new swarm all sites do the same steps in a round, so all loops should have the same number of steps. If
     the loop has a number of epochs instead, pass `by_epochs=True`. A small site then does fewer steps in each round,
@@ -80,18 +85,20 @@ def join(
     check_packages(FOR_TRAINING)
     from peer.train.joined import join_swarm
 
-    return join_swarm(model, samples, evaluate, keep, by_epochs=by_epochs)
+    return join_swarm(model, samples, evaluate, keep, by_epochs=by_epochs, unfreezes=unfreezes)
 
 
-def callback(*, samples: int | None = None, evaluate: Callable[[nn.Module], float] | None = None) -> Any:
+def callback(
+    *, samples: int | None = None, evaluate: Callable[[nn.Module], float] | None = None, unfreezes: bool | None = None
+) -> Any:
     """Return a callback that makes the `Trainer` of transformers train in the swarm.
 
         trainer = transformers.Trainer(model, args, train_dataset=data, callbacks=[murmuration.callback()])
         trainer.train()         # returns with the swarm's final model
         trainer.save_model()
 
-    `samples` and `evaluate` are as in `join`. By default, `samples` is the length of the training set. After a restart,
-    the optimizer, the schedule and the number of steps continue, unless the script passes `resume_from_checkpoint`.
+    The arguments are as in `join`. By default, `samples` is the length of the training set. After a restart, the
+    optimizer, the schedule and the number of steps continue, unless the script passes `resume_from_checkpoint`.
     """
     check_packages(FOR_TRAINING)
     from peer.errors import need
@@ -101,23 +108,25 @@ def callback(*, samples: int | None = None, evaluate: Callable[[nn.Module], floa
 
     from murmuration.callbacks import TransformersSwarm
 
-    return TransformersSwarm.with_base(TrainerCallback, samples, evaluate)
+    return TransformersSwarm.with_base(TrainerCallback, samples, evaluate, unfreezes)
 
 
-def lightning_callback(*, samples: int | None = None, evaluate: Callable[[nn.Module], float] | None = None) -> Any:
+def lightning_callback(
+    *, samples: int | None = None, evaluate: Callable[[nn.Module], float] | None = None, unfreezes: bool | None = None
+) -> Any:
     """Return a callback that makes the `Trainer` of Lightning train in the swarm.
 
         trainer = lightning.Trainer(max_epochs=10, callbacks=[murmuration.lightning_callback()])
         trainer.fit(module, loader)     # returns with the swarm's final model
         trainer.save_checkpoint("model.ckpt")
 
-    `samples` and `evaluate` are as in `join`. By default, `samples` is the length of the training set. After a restart,
-    the optimizers, the schedules and the epoch continue, unless the script passes `ckpt_path`.
+    The arguments are as in `join`. By default, `samples` is the length of the training set. After a restart, the
+    optimizers, the schedules and the epoch continue, unless the script passes `ckpt_path`.
     """
     check_packages(FOR_TRAINING)
     from murmuration.callbacks import LightningSwarm, lightning_base
 
-    return LightningSwarm.with_base(lightning_base(), samples, evaluate)
+    return LightningSwarm.with_base(lightning_base(), samples, evaluate, unfreezes)
 
 
 def simulate(

@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 class SwarmCallback:
     """The part of a callback that is the same for all libraries."""
 
-    def __init__(self, samples: int | None, evaluate: Evaluate | None) -> None:
-        self._samples, self._evaluate = samples, evaluate
+    def __init__(self, samples: int | None, evaluate: Evaluate | None, unfreezes: bool | None) -> None:
+        self._samples, self._evaluate, self._unfreezes = samples, evaluate, unfreezes
         self._swarm: Joined | None = None  # while the loop runs
 
     @classmethod
-    def with_base(cls, base: type, samples: int | None, evaluate: Evaluate | None) -> Any:
+    def with_base(cls, base: type, samples: int | None, evaluate: Evaluate | None, unfreezes: bool | None) -> Any:
         """Return a callback that is also an instance of the library's class `base`."""
-        return type(cls.__name__, (cls, base), {})(samples, evaluate)
+        return type(cls.__name__, (cls, base), {})(samples, evaluate, unfreezes)
 
     def _join(
         self,
@@ -43,7 +43,9 @@ class SwarmCallback:
         if self._swarm is None:  # a library may begin again, for example with a smaller batch
             samples = _count_samples(loader()) if self._samples is None else self._samples
             parts = [_Saved(part, is_resumed) for part in keep]
-            self._swarm = join_swarm(model, samples, self._evaluate, parts, by_epochs=by_epochs)
+            self._swarm = join_swarm(
+                model, samples, self._evaluate, parts, by_epochs=by_epochs, unfreezes=self._unfreezes
+            )
         return self._swarm.steps
 
     def _step(self, loss: Tensor | float) -> bool:

@@ -75,6 +75,7 @@ from peer.node.discovery import (
     relays_in,
     transport_limits,
 )
+from peer.node.layouts import Layouts
 from peer.node.member_search import MemberSearch
 from peer.node.metrics_history import LOOK_S, AloneModels, MetricsHistory
 from peer.node.node import Node, new_membership
@@ -208,6 +209,13 @@ class Daemon:
             executor.output.notice = partial(note_report, self.notices)
         self.breaks = TrainingPauses(folder, peer.when) if executor is not None else None
         self.current = self._make_learning(executor)
+        self.node.layouts = Layouts(
+            transport,
+            self.notices,
+            own=self.current.layout,
+            is_linked=self._links.is_linked,
+            on_unlike=self.node.leave_out,
+        )
         self._alone = AloneModels(self.content, self.current.common, self.current.supervisor)
 
         # Output for users

@@ -50,6 +50,7 @@ _TRAINING = {
     "measured_in_parts": "The test set is large, so the result is a mean over its parts.",
     "mixing_is_slower": "Mixing takes longer on this machine than it could. The results are the same.",
     "not_trained": "A part of the model is not trained. To train all of it, change method.selector.",
+    "frozen_weights_changed": "Training has changed frozen weights. They are saved, but members do not mix them.",
     "models_far_apart": "The models of the devices differ too much. All scripts must begin with the same weights.",
     "script_loop_ended": "The training script has finished its loop.",
     "script_changed": "The training script has changed, so it begins at step 0 with the saved model.",

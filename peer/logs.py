@@ -122,7 +122,20 @@ def _console(stream: TextIO) -> list[Processor]:
 
 
 def _json() -> list[Processor]:
-    return [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
+    return [structlog.processors.format_exc_info, _finite_fields, structlog.processors.JSONRenderer()]
+
+
+def _finite_fields(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    """Write NaN and infinity as null, because JSON has no such numbers."""
+    return {key: _finite(value) for key, value in event.items()}
+
+
+def _finite(value: object) -> object:
+    if isinstance(value, dict):
+        return {key: _finite(part) for key, part in value.items()}
+    if isinstance(value, list | tuple):
+        return [_finite(part) for part in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def _route_standard_logging(stream: _ForgivingStream, shared: list[Processor], rendering: list[Processor]) -> None:

@@ -51,6 +51,7 @@ TORCH_ALLOWED = (
     "peer.train.local_oracle",
     "peer.train.local_task",
     "peer.train.measuring",
+    "peer.train.models",
     "peer.train.oracle",
     "peer.train.partition",
     "peer.train.script_trainer",

@@ -218,3 +218,11 @@ def test_doctor_names_every_notice():
     notices.say("clock", "The clock is 3 h behind.", "Set the clock.")
     found = findings(Evidence(peer=PeerFile(), status=a_status(notices=notices.all())))
     assert [(f.topic, f.level, f.do) for f in found][-1] == ("clock", "problem", "Set the clock.")
+
+
+def test_json_has_null_for_numbers_that_are_not_finite() -> None:
+    stream = io.StringIO()
+    configure_logs(LogSettings(format="json"), stream)
+    structlog.get_logger().info("round", accuracy=float("nan"), losses=[1.5, float("-inf")])
+    line = json.loads(stream.getvalue())
+    assert (line["accuracy"], line["losses"]) == (None, [1.5, None])

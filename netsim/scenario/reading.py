@@ -180,6 +180,7 @@ ADDED = {
         "contribution",
         "contribution_every",
         "first_weights",
+        "layout",
         "step_count",
         "site_weights",
         "max_share",

@@ -86,6 +86,8 @@ def suited(swarm: SwarmFile, task: Piece) -> SwarmFile:
         method = msgspec.structs.replace(method, step_count=kind.step_count_for(task.params))
     if method.selector == plain.selector:
         method = msgspec.structs.replace(method, selector=Piece("trained"))
+    if task.name in (SCRIPT_TASK, "file") or not tasks.is_builtin(task.name):  # only a team's model has wrappers
+        method = msgspec.structs.replace(method, layout="canonical")
     return with_classes_of(msgspec.structs.replace(swarm, method=method), task)
 
 

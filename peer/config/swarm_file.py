@@ -50,6 +50,14 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         Piece,
         knob("The tensors that are trained and exchanged. The others keep their initial values."),
     ] = Piece("all")
+    layout: Annotated[
+        Literal["written", "canonical"],
+        knob(
+            "How the tensors of a team's model are laid out. written: by their names in the model. canonical: by their "
+            "names without wrappers such as DataParallel and torch.compile, and with the small frozen layers of a "
+            "script, which it may unfreeze later."
+        ),
+    ] = "written"
     codec: Annotated[
         Piece | None,
         knob(

@@ -47,6 +47,7 @@ NEWER = frozenset(
         "method.contribution",
         "method.contribution_every",
         "method.first_weights",
+        "method.layout",
         "method.step_count",
         *OF_SITES,
         "rounds.patience",

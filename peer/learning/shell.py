@@ -226,6 +226,8 @@ class ModelTransfers:
         """
         if digest in self._held:
             return True
+        if self._node.layouts is not None and await self._node.layouts.differs(provider):
+            return False
         async with self._removing:
             self._fetching[digest] += 1
         try:

@@ -21,7 +21,7 @@ import trio
 from peer.control.status import CORRECTION, State
 from peer.core.snapshots import RoundReady
 from peer.core.timing import Backoff, Uniform
-from peer.errors import StoreError, TrainerError, UnfitDataError
+from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.train import requests
 from peer.train.data_files import stamps_of
 from peer.train.requests import Executor, Mixed, Opened, Request, Saved, Trained
@@ -258,6 +258,8 @@ class TrainerSupervisor:
                 self._note_crash(error)
                 continue
             break
+        if self.progress.opened is not None and opened.space != self.progress.opened.space:
+            raise ConfigError("the model's layers have changed while this device was running; start it again")
         self._is_open = True
         self.progress.opened, self.progress.accuracy = opened, opened.accuracy
         self.progress.own_accuracy = opened.own_accuracy

@@ -19,6 +19,7 @@ from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.config.template import differing
 from peer.core.addresses import split_peer
+from peer.core.layouts import Layout
 from peer.core.membership import KeyUse, OtherDevice
 from peer.core.messages import PeerId
 from peer.core.timing import Uniform
@@ -114,6 +115,11 @@ class CurrentLearning:
     def supervisor(self) -> TrainerSupervisor:
         assert self.learning is not None
         return self.learning.supervisor
+
+    def layout(self) -> Layout | None:
+        """Return the layout of the local model, or None until a trainer has reported it."""
+        opened = None if self.learning is None else self.learning.progress.opened
+        return None if opened is None else opened.layout
 
     async def save(self) -> None:
         """Write a checkpoint now, if there is a trainer. Raises `TrainerError` or `StoreError`."""

@@ -40,6 +40,7 @@ from peer.net.content.protocol import ContentServer, Pace, Uplink
 from peer.net.links import LinkDown, Links, LinkUp, Received
 from peer.net.probes import Probes, Questions
 from peer.net.transport import FaultLog, Offload, Transport
+from peer.node.layouts import Layouts
 from peer.state.shared_state import SharedState
 from peer.store.chunks import Reader
 from peer.store.content import ContentStore, Describe
@@ -245,6 +246,7 @@ class Node:
         self.faults = FaultLog("peer_misbehaved")
         self.view_changed = trio.Event()  # set and replaced each time the neighbours are recomputed
         self.state: SharedState | None = None  # set this before `run`
+        self.layouts: Layouts | None = None  # the same
         self.graph: Graph[PeerId] = Graph({})  # of all members that train; not updated while this device does not
         self._shell: Shell | None = None
         self._neighbours: tuple[PeerId, ...] = ()
@@ -281,7 +283,8 @@ class Node:
         self._shell = shell
         now = trio.current_time()
         for peer in self.links.peers():
-            shell.link_up(peer, now)
+            if not self._is_unlike(peer):
+                shell.link_up(peer, now)
         self._recompute_neighbours()
         self.flush()
 
@@ -307,6 +310,7 @@ class Node:
             now = trio.current_time()
             match event:
                 case LinkUp(peer=peer):
+                    self._forget_layout(peer)
                     self.membership.link_up(peer, now)
                     if self.state is not None:
                         self.state.link_up(peer, now)
@@ -314,6 +318,7 @@ class Node:
                         self._shell.link_up(peer, now)
                 case LinkDown(peer=peer):
                     self.membership.link_down(peer, now, has_broken=event.has_broken)
+                    self._forget_layout(peer)
                     if self.state is not None:
                         self.state.link_down(peer, now)
                     if self._shell is not None:
@@ -324,7 +329,7 @@ class Node:
                     self.state.receive_message(message, peer, now)
                 case Received(peer=peer, message=message):
                     # Without a shell, an offer is dropped. Its sender will repeat it.
-                    if self._shell is not None:
+                    if self._shell is not None and not self._is_unlike(peer):
                         self._shell.receive_message(message, peer, now)
             self.flush()
 
@@ -443,11 +448,27 @@ class Node:
         self.links.set_wanted(wanted, {peer: members[peer].addresses for peer in spares})
 
     def punish(self, peer: PeerId, kind: str) -> None:
-        """Disconnect a peer that violated the protocol, and ban it for a while."""
+        """Disconnect a peer that violated the protocol, and ban it for a while. Another model is no violation."""
+        if kind == "wrong_space" and self.layouts is not None:
+            self.nursery.start_soon(self.layouts.explain, peer)
+            return
         ban_s = self.links.settings.ban_s
         self.faults.note(kind, peer, ban_s=ban_s)
         if self._nursery is not None:
             self._nursery.start_soon(self.links.drop, peer, kind, ban_s)
+
+    def leave_out(self, peer: PeerId) -> None:
+        """Continue the exchanges without a member whose model differs, as if it were offline."""
+        if self._shell is not None:
+            self._shell.link_down(peer, trio.current_time())
+        self.flush()
+
+    def _forget_layout(self, peer: PeerId) -> None:
+        if self.layouts is not None:
+            self.layouts.forget(peer)
+
+    def _is_unlike(self, peer: PeerId) -> bool:
+        return self.layouts is not None and peer in self.layouts.unlike
 
     # Content ---------------------------------------------------------------------------------------------------
 

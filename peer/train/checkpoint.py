@@ -3,7 +3,7 @@
 A checkpoint contains these tensors. Its header has the round and the steps (`peer.store.snapshots`).
 
     store.<name>    every tensor of the `aggregation.Store`: x, and the state of optimizers and mixing rules
-    local.<name>    tensors of the model that are not exchanged (integer counters, personal layers)
+    local.<name>    tensors of the model that are not exchanged (`peer.train.models.local_state`)
     trainer.loss    the mean loss of the round's local steps, if they are done
     trainer.mixed   the model before these steps, as the last exchange left it
     trainer.alone   no model of another device has been mixed in or adopted
@@ -17,7 +17,7 @@ import math
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -32,6 +32,7 @@ from peer.store.content_folder import MAX_BYTES
 from peer.store.dag import chunk_bytes_for
 from peer.store.snapshots import Origin, Snapshot, SnapshotStore
 from peer.store.tensor_file import TensorFile
+from peer.train.models.local_state import LocalState
 from peer.train.oracle import NoticeHook, ProgressHook
 from peer.train.protocol import describe_error
 from peer.train.requests import Saved
@@ -76,10 +77,10 @@ _ALONE = "trainer.alone"
 
 @dataclass
 class State:
-    """A trainer's state. `local` has live tensors of the model. Every tensor in `store` has one row."""
+    """A trainer's state. `local` is the model's `LocalState`, or a copy of it. Every tensor in `store` has one row."""
 
     store: Store
-    local: dict[str, Tensor]
+    local: Mapping[str, Tensor]
     round: int = 0  # counts exchanges, and a round of the method may have several
     steps: int = 0  # total, across restarts
     trained: bool = False  # the local steps of `round` are done, or it has none
@@ -116,9 +117,8 @@ class State:
 
     def restore_local(self, before: State) -> None:
         """Restore only the tensors that are not exchanged."""
-        for name, tensor in self.local.items():
-            if before.local[name] is not tensor:
-                tensor.data.copy_(before.local[name])
+        assert isinstance(self.local, LocalState), "a copy is never restored"
+        self.local.load(before.local)
 
 
 def _copied(tensor: Tensor, old: Tensor | None) -> Tensor:
@@ -159,7 +159,8 @@ def load_checkpoint(snapshot: Snapshot, state: State) -> bool:
     # Copy the tensors out of the mapped file, because the last bits of a sum depend on memory alignment.
     store = {n.removeprefix(STORE): t.clone() for n, t in tensors.items() if n.startswith(STORE)}
     local = {name.removeprefix(LOCAL): t for name, t in tensors.items() if name.startswith(LOCAL)}
-    fits = "x" in store and store["x"].shape == x.shape and _shapes(state.local).items() <= _shapes(local).items()
+    assert isinstance(state.local, LocalState)
+    fits = "x" in store and store["x"].shape == x.shape and state.local.fits(local)
     if not fits or _LOSS not in tensors:
         raise TrainerError(f"{snapshot.path} does not fit the task's model; has its code or a package changed?")
     header = snapshot.header
@@ -169,10 +170,6 @@ def load_checkpoint(snapshot: Snapshot, state: State) -> bool:
         State(Store(store), local, header.round, header.steps, header.trained, loss, mixed, _ALONE in tensors)
     )
     return SORTED in tensors
-
-
-def _shapes(tensors: dict[str, Tensor]) -> dict[str, tuple[int, ...]]:
-    return {name: tuple(tensor.shape) for name, tensor in tensors.items()}
 
 
 class Place(NamedTuple):
@@ -228,7 +225,10 @@ class CheckpointWriter:
         if found.header.swarm != self._config.swarm.hex():
             raise TrainerError(f"{self._config.folder} holds the model of another swarm; choose another `store.folder`")
         if found.header.space != self._space.hex():
-            raise TrainerError(f"{found.path} does not fit the task's model; has its code or a package changed?")
+            raise TrainerError(
+                f"{found.path} does not fit the task's model; has its code or a package changed? "
+                f"To discard the saved model, delete {self._config.folder}"
+            )
         self.saved = Place(found.header.round, found.header.trained)
         self._written_s = self.clock() - max(0.0, time.time() - found.path.stat().st_mtime)
         return found

@@ -35,9 +35,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from aggregation.param_space import is_frozen
-from peer.errors import StoreError, TrainerError
+from peer.errors import ConfigError, StoreError, TrainerError
 from peer.train import protocol
 from peer.train.checkpoint import heartbeats
+from peer.train.models.layout import thawing_in, unwrapped
+from peer.train.models.master_weights import MasterWeights
+from peer.train.models.watch import MixWatch
 from peer.train.process import SOCKET_VARIABLE
 from peer.train.protocol import describe_error
 from peer.train.requests import Opened
@@ -63,13 +66,13 @@ from peer.train.worker import Channel, InterruptedCommand, Service, end_with_dae
 class Leader(Site):
     """Rank 0 of a multi-process script. Its trainer uses a CPU twin of the model, because no rank has all shards."""
 
-    def __init__(self, model: nn.Module, state: LoopState) -> None:
+    def __init__(self, model: nn.Module, state: LoopState, unfreezes: bool | None) -> None:
         self.state = state
-        self._group = _Group(model)
+        self._group = _Group(model, unfreezes)
         whole = self._group.gather(frozen_too=True)
         self.model = _twin(self._group.model, whole, {})
-        frozen = {name for name, tensor in self._group.model.named_parameters() if is_frozen(tensor)}
-        self._moving = {name: tensor for name, tensor in whole.items() if name not in frozen}
+        frozen = {name for name, tensor in self.model.named_parameters() if is_frozen(tensor)}
+        self._moving = {name: tensor for name, tensor in whole.items() if self._group.thaws or name not in frozen}
 
     def judged(self, evaluate: Evaluate) -> Evaluate:
 
@@ -84,7 +87,8 @@ class Leader(Site):
         self._group.send(command)
         if command is RankCommand.GIVE:
             for name, tensor in self._group.gather().items():
-                self._moving[name].copy_(tensor)
+                if name in self._moving:  # the trainer rejects others that are trained
+                    self._moving[name].copy_(tensor)
         elif command in (RankCommand.START, RankCommand.OVER):
             self._group.scatter(self._moving)
 
@@ -103,7 +107,7 @@ class Leader(Site):
         self._group.scatter_states([states[rank % len(states)] for rank in range(num_ranks)])
 
     def update_alone(self) -> bool:
-        current = {} if self._group.is_sharded else self._group.model.state_dict()
+        current = {} if self._group.is_sharded else unwrapped(self._group.model).state_dict()
         if any(name not in current or current[name].shape != tensor.shape for name, tensor in self._moving.items()):
             return False
         for name, tensor in self._moving.items():
@@ -114,9 +118,10 @@ class Leader(Site):
 class Follower:
     """Any rank other than 0."""
 
-    def __init__(self, model: nn.Module, evaluate: Evaluate | None, state: LoopState) -> None:
+    def __init__(self, model: nn.Module, evaluate: Evaluate | None, state: LoopState, unfreezes: bool | None) -> None:
         self.state = state
-        self._group = _Group(model)
+        self._group = _Group(model, unfreezes)
+        self._masters = MasterWeights(model)
         self._group.gather(frozen_too=True)
         self._evaluate = evaluate
 
@@ -125,6 +130,7 @@ class Follower:
         while True:
             command = self._group.receive()
             if command is RankCommand.GIVE:
+                self._masters.note_trained()
                 self._group.gather()
             elif command is RankCommand.SAVE:
                 self._group.gather_states(self.state)
@@ -137,6 +143,7 @@ class Follower:
             else:
                 if command in (RankCommand.START, RankCommand.OVER):
                     self._group.scatter({})
+                    self._masters.follow()
                 return command
 
 
@@ -146,10 +153,11 @@ class _Group:
     The FSDP and checkpoint modules of torch are imported late, because they would delay every script by a second.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, unfreezes: bool | None) -> None:
         from torch.distributed.fsdp import FSDPModule
 
         self.model = bare(model)
+        self.thaws = bool(thawing_in(self.model, unfreezes))
         self.is_sharded = any(isinstance(layer, FSDPModule) for layer in self.model.modules())
         # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
         self._commands = dist.new_group(backend="gloo", timeout=timedelta(days=365))
@@ -167,7 +175,8 @@ class _Group:
         from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 
         self._shard()
-        options = StateDictOptions(full_state_dict=True, cpu_offload=True, ignore_frozen_params=not frozen_too)
+        skips_frozen = not (frozen_too or self.thaws)
+        options = StateDictOptions(full_state_dict=True, cpu_offload=True, ignore_frozen_params=skips_frozen)
         found = get_model_state_dict(self.model, options=options)
         return {name: tensor for name, tensor in found.items() if isinstance(tensor, Tensor)}
 
@@ -211,6 +220,9 @@ def _twin(
     """Return a module tree of the same classes with the tensors in `whole`. It can be inspected but not called."""
     from torch.distributed.fsdp import FSDPModule
 
+    for name, child in layer.named_children():
+        if name in ("_orig_mod", "_checkpoint_wrapped_module"):  # torch omits these wrappers from the names in `whole`
+            return _twin(child, whole, made, at)
     kind = next(kind for kind in type(layer).__mro__ if not issubclass(kind, FSDPModule))
     twin = cast("nn.Module", object.__new__(kind))
     nn.Module.__init__(twin)
@@ -271,6 +283,8 @@ class Member(Joined):
         super().__init__(site.state)
         self._site = site
         self._has_ranks = is_shared()
+        model = script.model if script.original is None else script.original
+        self._masters, self._mixes = MasterWeights(model), MixWatch(model)
         self._channel = Channel(connection)
         # torch raises RuntimeError if another rank has ended. The launcher then reports the real cause.
         fatal = (RuntimeError,) if self._has_ranks else ()
@@ -309,13 +323,19 @@ class Member(Joined):
     def _count(self, command: protocol.Command, loss: Tensor | float) -> None:
         trainer = self._trainer
         try:
+            self._mixes.check()
             is_needed = trainer.count(loss)
         except InterruptedCommand:
             trainer.drop()
+        except ConfigError as error:
+            trainer.drop()
+            self._service.attempt(command, partial(_raise, error))
         else:
             if not is_needed:
                 self._site.broadcast(RankCommand.GO_ON)
                 return
+            self._masters.note_trained()
+            self._mixes.note_trained()
             self._site.broadcast(RankCommand.GIVE)
             trainer.keep()
             self._service.answer(command)
@@ -370,6 +390,8 @@ class Member(Joined):
                 if begins:
                     self._pending = command
                     self._site.broadcast(RankCommand.START)
+                    self._masters.follow()
+                    self._mixes.note_mixed()
                     return
             self._service.answer(command)
         self._trainer.show()
@@ -498,7 +520,13 @@ class Companion(Joined):
 
 
 def join_swarm(
-    model: nn.Module, samples: int, evaluate: Evaluate | None, keep: Sequence[Stateful] = (), *, by_epochs: bool = False
+    model: nn.Module,
+    samples: int,
+    evaluate: Evaluate | None,
+    keep: Sequence[Stateful] = (),
+    *,
+    by_epochs: bool = False,
+    unfreezes: bool | None = None,
 ) -> Joined:
     """Implement `murmuration.join`."""
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
@@ -514,10 +542,12 @@ def join_swarm(
     site = Site(model, state)
     if is_shared():
         if dist.get_rank() > 0:
-            return Companion(Follower(model, evaluate, state))
-        site = Leader(model, state)
+            return Companion(Follower(model, evaluate, state, unfreezes))
+        site = Leader(model, state, unfreezes)
     judged = None if evaluate is None else site.judged(evaluate)
-    return Member(Script(site.model, samples, judged, name_of(evaluate), bool(keep), by_epochs), site, connection)
+    original = model if is_shared() else None
+    script = Script(site.model, samples, judged, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
+    return Member(script, site, connection)
 
 
 def _flush_files() -> None:

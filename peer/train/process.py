@@ -27,7 +27,7 @@ import psutil
 import structlog
 import trio
 
-from peer.errors import StoreError, TrainerError, UnfitDataError
+from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.train import protocol
 from peer.train.protocol import describe_exit, describe_script_end
 from peer.train.requests import A, Opened, Request
@@ -540,6 +540,9 @@ class ProcessExecutor:
                 raise StoreError(answer.message)
             if answer.traceback:
                 self.output.notice("trainer_traceback", answer.traceback)
+            if answer.is_unfit and self._script:  # a restart would fail in the same way
+                await self._end()
+                raise ConfigError(answer.message)
             if answer.is_unfit and (files := self._config.data.files):
                 await self._end()
                 self.last_error = answer.message

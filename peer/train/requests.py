@@ -34,6 +34,7 @@ import msgspec
 from aggregation.sites import Weighting
 from peer.control.status import DataStatus, PrivacyStatus
 from peer.core.influence import Weighed
+from peer.core.layouts import Layout
 from peer.core.messages import Digest, Manifest, PeerId
 from peer.core.secret_merge_member import Masks
 from peer.train.results import Measured, Sums
@@ -433,6 +434,7 @@ class Opened(msgspec.Struct, frozen=True):
     saved: Saved | None = None  # the checkpoint that the trainer resumed from
     metric: str = "accuracy"  # name of the metric in all `accuracy` fields
     data: DataStatus | None = None
+    layout: Layout | None = None  # to compare with that of a member
 
 
 class Executor(Protocol):

@@ -24,7 +24,6 @@ from aggregation.codecs import registry as codecs
 from aggregation.method import Composition, ModelCodec
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
-from aggregation.selectors import registry as selectors
 from aggregation.store import MessageForm
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -35,6 +34,8 @@ from peer.train.checkpoint import LOCAL, MIXED, SORTED, STORE
 from peer.train.hardware.devices import choose_device
 from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, size_of
 from peer.train.measuring import Measuring, computing_in_pieces, mixed_picks, samples_at_once, sees_whole_set
+from peer.train.models.layout import space_of
+from peer.train.models.local_state import LocalState
 from peer.train.optimizer_state import moments_of
 from peer.train.oracle import MAX_JUDGED_SAMPLES
 from peer.train.results import ACCURACY, COMMON, HELD_OUT, Measured, short
@@ -131,8 +132,7 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: Given | None = None) -> 
     task.own_columns = peer.data.column_map
     with torch_seeded(derived_seed(swarm.seed, swarm_id(swarm), "", 0, "model")):  # as on every device
         model = task.model()
-    choice = swarm.method.selector
-    space = selectors.build(choice.name, choice.params).space(model)
+    space = space_of(model, swarm.method)
     round = _Loading(peer, swarm, task, model, space).load(given)
     return StoredModel(task, model.eval(), space, round)
 
@@ -219,9 +219,8 @@ class _Loading:
                 x = file.get_tensor(MIXED if MIXED in names else f"{STORE}x")[0]
                 places = None if SORTED in names else self._places_in(x)
                 self._space.unflatten_(self._model, x if places is None else x[places])
-                for name, tensor in self._space.local_state(self._model).items():
-                    if LOCAL + name in names:
-                        tensor.copy_(file.get_tensor(LOCAL + name))
+                local = {name.removeprefix(LOCAL): file.get_tensor(name) for name in names if name.startswith(LOCAL)}
+                LocalState(self._model, self._space).load(local)
         except (OSError, safetensors.SafetensorError) as error:
             raise IntegrityError(f"{path.name}: {error}") from error
 

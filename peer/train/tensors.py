@@ -27,6 +27,7 @@ from aggregation.store import MessageForm, Store
 from peer.errors import TrainerError
 from peer.store.tensor_file import Layout, TensorData, TensorFile, TensorShape, snapshot_size
 from peer.train.hardware.devices import CPU
+from peer.train.models.layout import unwrapped
 
 PIECE_BYTES = 64 << 20
 
@@ -312,14 +313,15 @@ def learned_values(space: ParamSpace, models: Iterable[Tensor], moments: dict[st
     for x in models:
         total, count = total.add_(x.cpu()), count + 1
     total /= count
-    values = {part.name: total[part.span].view(part.shape).float() for part in space.segments}
+    values = {part.shared_name: total[part.span].view(part.shape).float() for part in space.segments}
     return safetensors.torch.save(values | (moments or {}))
 
 
 @torch.no_grad()
 def take_values(model: nn.Module, content: bytes, name: str) -> None:
     """Copy the tensors in `content`, the file `name`, into `model`. Raises `TrainerError` if they do not fit."""
-    tensors = {**dict(model.named_parameters()), **dict(model.named_buffers())}
+    trees = (unwrapped(model), model)  # the file has canonical or written names
+    tensors = {key: one for tree in trees for key, one in (*tree.named_parameters(), *tree.named_buffers())}
     try:
         found = safetensors.torch.load(content)
     except safetensors.SafetensorError as error:

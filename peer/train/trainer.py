@@ -54,6 +54,7 @@ from peer.train.hardware.steps import StepsOnGpu
 from peer.train.learner import Learner
 from peer.train.local_oracle import LocalOracle
 from peer.train.local_task import LocalTask
+from peer.train.models.layout import described
 from peer.train.requests import A, Frozen, Handlers, Masked, Mixed, Opened, Saved, Slot, Standing, Trained, Verdict
 from peer.train.results import ACCURACY
 from peer.train.settings import TrainConfig
@@ -143,6 +144,7 @@ class Trainer(Learner):
             privacy=None if self._privacy is None else self._privacy.status(),
             saved=self._saving.status() if resumed and self._saving.saved != Place() else None,
             data=self._data,
+            layout=described(self._model, self._space),
         )
 
     def train(self, round: int, site: Weighting = UNWEIGHTED) -> Trained:
@@ -514,6 +516,7 @@ class Trainer(Learner):
         if is_timed and num_steps:  # saved in the checkpoint, so that a repeated round has the same number of steps
             store[STEP_S] = torch.tensor([(self._worked_s() - began) / num_steps], dtype=torch.float64)
         self._oracle.end_round()
+        self._check_model()
         self._on_progress("training", num_steps, num_steps)
         return float(loss[0]), num_steps
 

@@ -33,7 +33,11 @@ class Street:
         self.blamed: list[PeerId] = []
         self._verdicts = list(verdicts)
         node: Any = SimpleNamespace(
-            store=self.store, offload=self._offload, fetcher=self, punish=lambda peer, _: self.blamed.append(peer)
+            layouts=None,
+            store=self.store,
+            offload=self._offload,
+            fetcher=self,
+            punish=lambda peer, _: self.blamed.append(peer),
         )
         self.node = node
         self.transfers = ModelTransfers(node, self, size_bytes=7, rng=None)  # type: ignore[arg-type]

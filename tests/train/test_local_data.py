@@ -295,7 +295,7 @@ def test_checkpoints_that_have_frozen_weights_are_read(tmp_path: Path, monkeypat
     """Those that were written before they were left out."""
     config = team(tmp_path, FROZEN)
     with monkeypatch.context() as patched:
-        patched.setattr(Trainer, "_local_state", lambda self: self._space.local_state(self._model))
+        patched.setattr("peer.train.models.local_state.is_frozen", lambda _: False)
         trainer = opened(config)
         expected = rounds(trainer, 0, 2)
         trainer.close()

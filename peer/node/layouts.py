@@ -1,0 +1,134 @@
+"""Finds members whose model differs from the local one. That is a mistake and no attack, so they stay members.
+
+A device asks once for each link: before it fetches the member's first model, or when an offer has another hash. Both
+ends then show a notice that names the tensor. They exchange no models until one of them reconnects with another model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from peer.control.status import short, visible
+from peer.core.layouts import Layout, difference
+from peer.core.messages import PeerId
+from peer.errors import NetError
+from peer.logs import Notices
+from peer.net.link import MessageReader, send_message
+from peer.net.transport import NOT_SPOKEN, Stream, Transport
+
+LAYOUT_PROTOCOL: Final = "/murmuration/layout/1"
+ANSWER_S = 10.0
+MAX_BYTES = 4 * 1024**2  # `MAX_TENSORS` with the longest names
+TOPIC = "other model"
+REMEDY = (
+    "All sites need the same model. At the site whose model is wrong, correct the code or its packages, delete the "
+    "folder state/snapshots, and start the device again."
+)
+
+
+class Layouts:
+    """Compares the local layout, `own()`, with those of members. `on_unlike(peer)` is called when one differs."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        notices: Notices,
+        *,
+        own: Callable[[], Layout | None],
+        is_linked: Callable[[PeerId], bool],
+        on_unlike: Callable[[PeerId], None],
+    ) -> None:
+        self.unlike: dict[PeerId, str] = {}  # with the difference
+        self._transport, self._notices = transport, notices
+        self._own, self._is_linked, self._on_unlike = own, is_linked, on_unlike
+        self._alike: set[PeerId] = set()
+        self._serving: set[PeerId] = set()
+        self._explaining: set[PeerId] = set()
+        transport.set_handler(LAYOUT_PROTOCOL, self._serve)
+
+    async def differs(self, peer: PeerId) -> bool:
+        """Return whether `peer` has another layout. A member that cannot answer is assumed to have the same."""
+        if peer not in self._alike and peer not in self.unlike:
+            await self._compare(peer)
+        return peer in self.unlike
+
+    async def explain(self, peer: PeerId) -> None:
+        """Find the difference to a member that has shown another hash."""
+        if peer in self.unlike or peer in self._explaining:
+            return
+        self._explaining.add(peer)
+        try:
+            await self._compare(peer, is_known=True)
+        finally:
+            self._explaining.discard(peer)
+
+    def forget(self, peer: PeerId) -> None:
+        """Forget the result for a member whose link has opened or closed, because its model may have changed."""
+        self._alike.discard(peer)
+        if self.unlike.pop(peer, None) is not None:
+            self._show()
+
+    async def _compare(self, peer: PeerId, *, is_known: bool = False) -> None:
+        own = self._own()
+        if own is None:
+            return
+        try:
+            theirs = await self._ask(peer, own)
+        except NetError as error:
+            if str(error).startswith(NOT_SPOKEN):
+                self._note(peer, "its version of Murmuration cannot name the tensor" if is_known else "")
+            return
+        if theirs is not None:
+            self._note(peer, "" if theirs.space == own.space else difference(own, theirs))
+
+    async def _ask(self, peer: PeerId, own: Layout) -> Layout | None:
+        """Return the member's layout, or None if it is late or has none yet. Raises `NetError`."""
+        with trio.move_on_after(ANSWER_S):
+            stream = await self._transport.open_stream(peer, LAYOUT_PROTOCOL)
+            try:
+                await send_message(stream, Layout(own.space))
+                return await MessageReader[Layout](stream, Layout, MAX_BYTES).receive()
+            finally:
+                with trio.CancelScope(shield=True):  # does not block
+                    await stream.reset()
+        return None
+
+    async def _serve(self, stream: Stream) -> None:
+        peer, own = stream.peer, self._own()
+        if own is None or peer in self._serving or not self._is_linked(peer):
+            await stream.reset()
+            return
+        asked = None
+        self._serving.add(peer)
+        try:
+            with trio.move_on_after(ANSWER_S):
+                asked = await MessageReader[Layout](stream, Layout).receive()
+                if asked is not None:
+                    await send_message(stream, Layout(own.space) if asked.space == own.space else own, MAX_BYTES)
+                await stream.aclose()
+        finally:
+            self._serving.discard(peer)
+        if asked is not None and asked.space != own.space:
+            await self.explain(peer)
+
+    def _note(self, peer: PeerId, found: str) -> None:
+        if not self._is_linked(peer):
+            return
+        if not found:
+            self._alike.add(peer)
+        elif peer not in self.unlike:
+            self.unlike[peer] = found
+            self._show()
+            self._on_unlike(peer)
+
+    def _show(self) -> None:
+        if not self.unlike:
+            self._notices.end(TOPIC)
+            return
+        peer, found = min(self.unlike.items())
+        more = f" {len(self.unlike) - 1} more members differ too." if len(self.unlike) > 1 else ""
+        says = f"The model of {short(peer)} differs from this device's, so the two do not mix: {visible(found)}."
+        self._notices.say(TOPIC, says + more, REMEDY)

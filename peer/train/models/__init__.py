@@ -1,0 +1,1 @@
+"""Models as teams write them: wrappers, frozen layers, state that is not exchanged, and master weights."""

@@ -1,0 +1,107 @@
+"""Lays out the exchanged tensors of a team's model, whatever wrappers it has. Imports torch.
+
+A wrapper, such as `DataParallel` or `torch.compile`, adds a part to the names of its tensors. A *canonical name* lacks
+these parts. With `method.layout = "canonical"`, selectors and members see only canonical names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain, islice
+from typing import cast
+
+from torch import nn
+
+from aggregation.param_space import ParamSpace, is_frozen
+from aggregation.selectors import registry as selectors
+from peer.config.swarm_file import MethodSettings
+from peer.core.layouts import MAX_NAME, MAX_TENSORS, Layout, TensorForm
+
+WRAPPED = (
+    "module",  # DataParallel, DistributedDataParallel, DeepSpeed
+    "_module",  # Opacus
+    "_orig_mod",  # torch.compile
+    "_checkpoint_wrapped_module",
+    "_fsdp_wrapped_module",
+    "_forward_module",  # Lightning Fabric
+)
+"""The names under which wrappers keep their layer."""
+
+FEW_FROZEN = 1_000_000  # frozen parameters that cost little to exchange: 4 MB
+
+
+def inner_of(layer: nn.Module) -> nn.Module | None:
+    """Return the layer that `layer` wraps, or None if it is no wrapper. A wrapper has one child and no tensors."""
+    children = dict(layer.named_children())
+    if len(children) != 1 or next(iter(children)) not in WRAPPED:
+        return None
+    has_tensors = any(True for _ in chain(layer.parameters(recurse=False), layer.buffers(recurse=False)))
+    return None if has_tensors else next(iter(children.values()))
+
+
+def unwrapped(layer: nn.Module) -> nn.Module:
+    """Return a module tree without wrappers that shares all tensors with `layer`. `layer` is not changed."""
+    if (inner := inner_of(layer)) is not None:
+        return unwrapped(inner)
+    children = {name: child if child is None else unwrapped(child) for name, child in layer._modules.items()}
+    if all(child is layer._modules[name] for name, child in children.items()):
+        return layer
+    view = cast("nn.Module", object.__new__(type(layer)))
+    vars(view).update(vars(layer), _modules=children)
+    return view
+
+
+def written_names(model: nn.Module) -> dict[str, str]:
+    """Return the name that each parameter and buffer has in `model`, by its canonical name."""
+    plain = unwrapped(model)
+    canonical = chain(plain.named_parameters(), plain.named_buffers())
+    written = chain(model.named_parameters(), model.named_buffers())
+    return {short: full for (short, _), (full, _) in zip(canonical, written, strict=True)}
+
+
+def space_of(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Parameter] = ()) -> ParamSpace:
+    """Return the layout of the tensors that `model` exchanges. The frozen parameters `thawing` count as trained."""
+    selector = selectors.build(method.selector.name, method.selector.params)
+    with _trainable(thawing):
+        if method.layout != "canonical":
+            return selector.space(model)
+        space = selector.space(unwrapped(model))
+    written = written_names(model)
+    return ParamSpace([replace(one, name=written[one.name], alias=one.name) for one in space.segments], space.base)
+
+
+def thawing_in(model: nn.Module, unfreezes: bool | None) -> list[nn.Parameter]:
+    """Return the frozen parameters that a script may train later. See `murmuration.join` for `unfreezes`."""
+    frozen = [one for one in model.parameters() if not one.requires_grad and one.is_floating_point()]
+    if unfreezes is None:
+        has_adapters = any("lora_" in name for name, _ in model.named_parameters())
+        num_trained = sum(one.numel() for one in model.parameters() if one.requires_grad)
+        unfreezes = not has_adapters and sum(one.numel() for one in frozen) <= max(FEW_FROZEN, num_trained)
+    return frozen if unfreezes else []
+
+
+@contextlib.contextmanager
+def _trainable(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+    for parameter in parameters:
+        parameter.requires_grad_(True)
+    try:
+        yield
+    finally:
+        for parameter in parameters:
+            parameter.requires_grad_(False)
+
+
+def described(model: nn.Module, space: ParamSpace) -> Layout:
+    """Return the description of `space` that members compare."""
+    forms = [TensorForm(one.shared_name[:MAX_NAME], one.shape, one.kind) for one in space.segments]
+    exchanged = {one.name for one in space.segments}
+    if space.base:
+        parameters = dict(model.named_parameters())
+        for name, written in written_names(model).items():
+            tensor = parameters.get(written)
+            if tensor is not None and is_frozen(tensor) and written not in exchanged:
+                role = f"frozen {str(tensor.dtype).removeprefix('torch.')}"
+                forms.append(TensorForm(name[:MAX_NAME], tuple(tensor.shape), role))
+    return Layout(space.space_hash, tuple(islice(forms, MAX_TENSORS)))

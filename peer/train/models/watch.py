@@ -1,0 +1,123 @@
+"""Checks in each round what the layout assumed about a team's model. Imports torch.
+
+    `FrozenWatch`   parameters outside the layout are not trained
+    `MixWatch`      the script continues from the mixed weights
+
+Both read only a few entries of each tensor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+import torch
+from torch import Tensor, nn
+
+from aggregation.param_space import ParamSpace
+from peer.errors import ConfigError
+from peer.train.models.layout import unwrapped
+
+NUM_SAMPLED = 64  # entries of each tensor
+MAX_NAMED = 3
+UNDONE = 0.2  # a mix is undone if one step leaves less than this share of its change
+NUM_UNDONE = 3  # rounds in a row, because one large step may return by chance
+
+
+def sample_of(tensor: Tensor) -> Tensor:
+    """Return a copy of evenly spaced entries, on the tensor's device. Of a sharded tensor, it reads the local shard."""
+    local = tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor.data  # type: ignore[attr-defined]
+    flat = local.reshape(-1)
+    return flat[:: len(flat) // NUM_SAMPLED | 1].clone()  # an odd stride visits all columns of usual matrices
+
+
+def named(names: Collection[str]) -> str:
+    """Return the first names, and the number of the others."""
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(list(names)[:MAX_NAMED]) + more
+
+
+class FrozenWatch:
+    """Watches the parameters of `model` that are neither exchanged nor saved. `exchanged` has canonical names."""
+
+    def __init__(self, model: nn.Module, space: ParamSpace, exchanged: Collection[str], remedy: str) -> None:
+        self._model, self._remedy = model, remedy
+        parameters = self._parameters()
+        self._known = set(parameters)
+        is_left_out = {name: name not in exchanged and not one.requires_grad for name, one in parameters.items()}
+        self.frozen = [name for name in parameters if space.base and is_left_out[name]]
+        self._samples = {name: _bits(parameters[name]) for name in self.frozen if not parameters[name].is_meta}
+
+    def check(self) -> list[str]:
+        """Return the frozen parameters that have changed since the last call. Raises `ConfigError` for trained ones."""
+        parameters = self._parameters()
+        if added := [name for name, one in parameters.items() if name not in self._known and one.requires_grad]:
+            raise ConfigError(
+                f"the model got new parameters during training, which no member mixes: {named(added)}; "
+                "build the whole model first, with its adapters and lazy layers"
+            )
+        frozen = {name: parameters[name] for name in self.frozen if name in parameters}
+        if thawed := [name for name, one in frozen.items() if one.requires_grad or one.grad is not None]:
+            raise ConfigError(f"parameters were unfrozen, but no member mixes them: {named(thawed)}; {self._remedy}")
+        watched = [name for name in frozen if name in self._samples and not frozen[name].is_meta]
+        changed = [name for name in watched if not _is_same(self._samples[name], _bits(frozen[name]))]
+        for name in changed:
+            del self._samples[name]
+        return changed
+
+    def _parameters(self) -> dict[str, nn.Parameter]:
+        return dict(unwrapped(self._model).named_parameters())
+
+
+def _bits(tensor: Tensor) -> Tensor:
+    return sample_of(tensor).cpu().nan_to_num()
+
+
+def _is_same(before: Tensor, now: Tensor) -> bool:
+    """Compare two samples. A conversion to another type is no change."""
+    return torch.equal(before.to(now.dtype), now)
+
+
+class MixWatch:
+    """Detects a script that writes a copy of its old weights over the mixed ones in the first step of each round."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._trained: dict[str, Tensor] = {}
+        self._mixed: dict[str, Tensor] = {}
+        self._num_undone = 0
+
+    def note_trained(self) -> None:
+        """Call this after the last local step of a round."""
+        self._trained = self._sampled()
+
+    def note_mixed(self) -> None:
+        """Call this when the model has the weights for the next round."""
+        self._mixed = self._sampled() if self._trained else {}
+
+    def check(self) -> None:
+        """Call this after each local step. Raises `ConfigError` if the mixes are undone."""
+        if not self._mixed:
+            return
+        mixed, trained, now = self._mixed, self._trained, self._sampled()
+        self._mixed = {}
+        names = [name for name in now if name in mixed and name in trained]
+        changes = _distances((mixed[name], trained[name]) for name in names)
+        rests = _distances((now[name], trained[name]) for name in names)
+        if not any(changes):
+            return
+        self._num_undone = self._num_undone + 1 if sum(rests) < UNDONE * sum(changes) else 0
+        if self._num_undone >= NUM_UNDONE:
+            undone = [name for name, rest, change in zip(names, rests, changes, strict=True) if rest < UNDONE * change]
+            raise ConfigError(
+                f"the script's optimizer undoes each mix of {named(undone)}, so this site learns nothing from others; "
+                "if it has master weights, copy the model's weights into them after each swarm.step()"
+            )
+
+    def _sampled(self) -> dict[str, Tensor]:
+        return {name: sample_of(one).float() for name, one in self._model.named_parameters() if one.requires_grad}
+
+
+def _distances(pairs: Iterable[tuple[Tensor, Tensor]]) -> list[float]:
+    """Return the distance in each pair. A GPU is synchronised only once."""
+    found = [torch.dist(one, other.to(one.device)) for one, other in pairs]
+    return torch.stack([one.to(found[0].device) for one in found]).tolist() if found else []
