@@ -176,8 +176,8 @@ class ParamSpace:
     @_without_gradients
     def unflatten_(self, model: torch.nn.Module, x: Tensor) -> None:
         """Write `x` [D] into the exchanged tensors of `model`, in place."""
-        x = self._fits(x).to(_device(model))  # one transfer, if x is on another device
         borrows = model in self._borrowers
+        x = self._fits(x).to(_device(model)) if borrows else self._fits(x)  # a model may be spread over devices
         for segment, tensor in self._pairs(model):
             values = x[segment.span].view(segment.shape)
             if borrows and isinstance(tensor, torch.nn.Parameter) and tensor.dtype == values.dtype:

@@ -28,9 +28,10 @@ from peer.config.peer_file import (
     TrainSettings,
 )
 from peer.config.swarm_file import SwarmFile
-from peer.config.task_files import HASHES, task_files
+from peer.config.task_files import HASHES, MODULES, code_of_task, task_files
 from peer.core.messages import PeerId
 from peer.identity import Identity
+from peer.train.team.modules import hashes_of, modules_beside
 from topology.families import Placed, scatter
 from topology.families import registry as families
 from topology.graph import Graph
@@ -40,7 +41,11 @@ from topology.registry import Piece
 def swarm_task(task: Piece) -> Piece:
     """Return a scenario's task in the form of a swarm file: file names with hashes. Raises `ConfigError`."""
     params = dict(task.params)
+    if modules := _modules_of(task):
+        params[MODULES] = hashes_of(modules)
     for file in task_files(task):
+        if file.parameter == MODULES:
+            continue
         params[file.parameter] = Path(file.name).name
         params[HASHES[file.parameter]] = file.sha256 or content_hash(Path(file.name)).hex()
     return Piece(task.name, params)
@@ -49,7 +54,16 @@ def swarm_task(task: Piece) -> Piece:
 def copy_task_files(task: Piece, folder: Path) -> None:
     """Copy the files of a scenario's task into a device's folder."""
     for file in task_files(task):
-        shutil.copy(file.name, folder)
+        if file.parameter != MODULES:
+            shutil.copy(file.name, folder)
+    for name, content in _modules_of(task).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
+
+
+def _modules_of(task: Piece) -> dict[str, bytes]:
+    code = code_of_task(task)
+    return {} if code is None else modules_beside(Path(code.name))
 
 
 SAMPLES = "samples.txt"
@@ -124,6 +138,7 @@ class LivePopulation:
     def peer_file(self, peer: int, bootstrap: tuple[str, ...], net: NetSettings) -> PeerFile:
         bad = self.roles.attackers
         attack = AttackerSettings()
+        code = code_of_task(swarm_task(self.scenario.task))
         if peer in bad:
             accomplices = tuple(self.identities[other].peer_id for other in bad if other != peer)
             attack = AttackerSettings(attack=self.scenario.attack.attack, accomplices=accomplices)
@@ -134,7 +149,7 @@ class LivePopulation:
                 step_s=self._step_s / self.roles.speed[peer],
                 hang_timeout_s=PATIENCE_S,
                 checkpoint_every_s=0.0,
-                trusts=tuple(file.sha256 for file in task_files(swarm_task(self.scenario.task))),
+                trusts=() if code is None else (code.sha256,),
             ),
             data=self.data_of(peer),
             store=STORE,

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import torch_seeded
 from peer.errors import ConfigError
-from peer.train.local_task import run_team_file
 from peer.train.protocol import describe_error
 from peer.train.sets import moved
+from peer.train.team.running import run_team_file
 
 KEY = "measure.metrics"
 

@@ -17,7 +17,17 @@ from peer.config.components import why_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.reading import settings_of
 from peer.config.swarm_file import SwarmFile, swarm_id, whole_numbers_as_int
-from peer.config.task_files import HASHES, MAX_BYTES, check_name, reads_local_data, task_files
+from peer.config.task_files import (
+    HASHES,
+    MAX_BYTES,
+    MAX_MODULES_BYTES,
+    MODULES,
+    check_module_name,
+    check_name,
+    code_of_task,
+    reads_local_data,
+    task_files,
+)
 from peer.control.shared import SETTINGS
 from peer.control.status import NoDaemonError, visible
 from peer.errors import ConfigError
@@ -26,6 +36,7 @@ from peer.train.protocol import describe_error
 from peer.train.readers.column_map import category_key
 from peer.train.task import tasks
 from peer.train.tasks.file import for_other_classes, listed
+from peer.train.team.modules import MAX_MODULES, hashes_of, modules_beside
 from topology.registry import Piece
 
 INSTEAD = {
@@ -61,6 +72,7 @@ class ChosenTask(NamedTuple):
     piece: Piece
     files: Mapping[str, Source] = {}  # by parameter; they are copied beside the swarm file
     data: Path | None = None  # this device's data, if the task reads local data
+    modules: Mapping[str, bytes] = {}  # that the Python file imports from its folder, by name
 
     @property
     def in_place(self) -> Piece:
@@ -76,7 +88,8 @@ class ChosenTask(NamedTuple):
     @property
     def code_sha256(self) -> str:
         """The hash of the team's code, or "" if there is none."""
-        return str(self.piece.params["sha256"]) if self.piece.name == "file" else ""
+        code = code_of_task(self.piece) if self.piece.name == "file" else None
+        return "" if code is None else code.sha256
 
 
 def _names(value: object) -> list[str]:
@@ -119,13 +132,16 @@ def chosen_task(
     files. The parameters are not validated here.
     """
     files: dict[str, Source] = {}
+    modules: dict[str, bytes] = {}
     given = dict(given)
     public = str(given.pop("public", ""))
     if task == "file":
         raise ConfigError("--task file: name the Python file itself, such as --task patients.py")
     if is_file(task):
         files["file"] = code = _read(Path(task), "file")
-        piece = Piece("file", {"file": code.path.name, "sha256": code.sha256, **({"params": given} if given else {})})
+        modules = _modules_beside(code.path)
+        optional = {key: value for key, value in ((MODULES, hashes_of(modules)), ("params", given)) if value}
+        piece = Piece("file", {"file": code.path.name, "sha256": code.sha256, **optional})
     else:
         piece = Piece(task, {**suited, **given})
         if data is not None and ask is not None and reads_local_data(piece):
@@ -153,7 +169,26 @@ def chosen_task(
             raise ConfigError(f"{name}: has the same name as the task's file; rename one")
         named = {parameter: common.path.name, f"{parameter}_sha256": common.sha256}
         piece = Piece(piece.name, {**piece.params, **named})
-    return ChosenTask(piece, files, data)
+    return ChosenTask(piece, files, data, modules)
+
+
+def _modules_beside(file: Path) -> dict[str, bytes]:
+    """Read and list the modules that all members will get with the task's file. Raises `ConfigError`."""
+    try:
+        modules = modules_beside(file)
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: cannot be read: {error.strerror}") from error
+    sizes = [len(content) for content in modules.values()]
+    if len(sizes) > MAX_MODULES or sum(sizes) > MAX_MODULES_BYTES or max(sizes, default=0) > MAX_BYTES["file"]:
+        raise ConfigError(
+            f"{file}: imports {len(sizes)} modules with {sum(sizes)} bytes; newcomers are sent at most {MAX_MODULES}, "
+            f"with {MAX_BYTES['file']} bytes each and {MAX_MODULES_BYTES} in all; {INSTEAD['file']}"
+        )
+    for name in modules:
+        check_module_name(name)
+    if modules:
+        click.echo(f"code    every member gets {file.name} and its modules: {', '.join(modules)}")
+    return modules
 
 
 def _with_added(task: Piece, added: Sequence[str]) -> Piece:

@@ -8,6 +8,7 @@ import re
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import chain, repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
@@ -46,7 +47,9 @@ from peer.config.peer_file import IdentitySettings, LogSettings, PeerFile, Swarm
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.task_files import (
+    MODULES,
     check_local_data,
+    check_module_name,
     check_name,
     consent_needed,
     is_content_of,
@@ -456,7 +459,7 @@ def _make_settings(
 def _check_files(folder: Path, swarm: SwarmFile) -> None:
     """Raise `ConfigError` if a file of the swarm's task has an unsafe name, or a name that is taken."""
     for file in task_files(swarm.task):
-        check_name(file.name)
+        (check_module_name if file.parameter == MODULES else check_name)(file.name)
         path = folder / file.name
         if path.exists() and not (path.is_file() and is_content_of(file, path.read_bytes())):
             raise ConfigError(
@@ -466,7 +469,7 @@ def _check_files(folder: Path, swarm: SwarmFile) -> None:
 
 def _keep_files(folder: Path, swarm: SwarmFile, contents: tuple[bytes, ...]) -> None:
     """Write the files of the swarm's task beside the swarm file, without running them."""
-    for file, content in zip(task_files(swarm.task), (*contents, b"", b"", b""), strict=False):
+    for file, content in zip(task_files(swarm.task), chain(contents, repeat(b"")), strict=False):
         if is_content_of(file, content):
             make_file(folder / file.name, content)
         elif not (folder / file.name).exists():

@@ -343,6 +343,8 @@ def _settle(folder: Path, chosen: ChosenTask) -> None:
     """Write the task's files beside the swarm file, and the data path and consent into `peer.toml`."""
     for file in chosen.files.values():
         make_file(folder / file.path.name, file.content)
+    for name, content in chosen.modules.items():
+        make_file(folder / name, content)
     if chosen.data is not None:
         change_setting(folder / PEER_FILE, "data", "path", str(chosen.data))
     if chosen.code_sha256:

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     import trio
 
     from peer.config.swarm_file import SwarmFile
-    from peer.config.task_files import TaskFile
 
 
 PEER_FILE = "peer.toml"
@@ -239,16 +238,20 @@ def with_consent(peer: PeerFile, swarm: SwarmFile, folder: Path, given: str = ""
     `given` is the hash from `--trust`. Without it, the owner is asked on a terminal. No code of the swarm runs here.
     Raises `ConfigError` if `given` is another hash.
     """
-    from peer.config.task_files import check_file, file_without_consent, is_meant
+    from peer.config.task_files import check_file, file_without_consent, is_meant, task_files
     from peer.config.template import change_setting
 
     file = file_without_consent(peer, swarm)
     if file is None:
         return peer
-    check_file(file, peer.swarm.file)
+    files = [one for one in task_files(swarm.task) if one.is_code]
+    for one in files:
+        check_file(one, peer.swarm.file)
     if given and not is_meant(file, given):
-        raise ConfigError(f"--trust {given}: {file.name} has the SHA-256 {file.sha256}; the file was not run")
-    if not given and not (is_terminal() and _agrees(file, peer.swarm.file.parent, swarm.membership.founder)):
+        what = f"{file.name} with its modules" if len(files) > 1 else file.name
+        raise ConfigError(f"--trust {given}: {what} has the SHA-256 {file.sha256}; the file was not run")
+    sources = {one.name: one.path_in(peer.swarm.file.parent).read_bytes() for one in files}
+    if not given and not (is_terminal() and _agrees(sources, file.sha256, swarm.membership.founder)):
         return peer
     trusts = (*peer.train.trusts, file.sha256)
     change_setting(folder / PEER_FILE, "train", "trusts", list(trusts))
@@ -256,28 +259,31 @@ def with_consent(peer: PeerFile, swarm: SwarmFile, folder: Path, given: str = ""
     return msgspec.structs.replace(peer, train=train)
 
 
-def _agrees(file: TaskFile, folder: Path, founder: str) -> bool:
-    source = file.path_in(folder).read_bytes()
-    click.echo("\n".join(_facts(file, source, founder)))
+def _agrees(sources: dict[str, bytes], sha256: str, founder: str) -> bool:
+    click.echo("\n".join(_facts(sources, sha256, founder)))
     while True:
         answer = click.prompt("Run it on this device? yes, no, or s to see it", default="no").strip().lower()
         if answer in ("s", "show", "see"):
-            click.echo(_listing(source))
+            for name, source in sources.items():
+                click.echo(f"{visible(name)}:\n{_listing(source)}" if len(sources) > 1 else _listing(source))
         elif answer in ("yes", "no", "n"):
             return bool(answer == "yes")
 
 
-def _facts(file: TaskFile, source: bytes, founder: str) -> list[str]:
+def _facts(sources: dict[str, bytes], sha256: str, founder: str) -> list[str]:
     from peer.config.task_files import imports_of
 
     try:
-        imports = ", ".join(imports_of(source)) or "nothing"
+        imports = ", ".join(sorted({name for source in sources.values() for name in imports_of(source)})) or "nothing"
     except ValueError as error:
         imports = f"unknown: {error}"
     return [
         f"The swarm trains with Python code from {founder or 'its founder'}:",
-        f"  file     {visible(file.name)}, {len(source.splitlines())} lines, {len(source)} bytes",
-        f"  SHA-256  {file.sha256}",
+        *(
+            f"  file     {visible(name)}, {len(one.splitlines())} lines, {len(one)} bytes"
+            for name, one in sources.items()
+        ),
+        f"  SHA-256  {sha256}",
         f"  imports  {visible(imports)}",
         "It would run with your rights: it can read, change and send everything that you can on this device.",
     ]

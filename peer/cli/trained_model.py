@@ -179,12 +179,13 @@ def device_in(folder: Path, cid: str | None, snapshot: Path | None) -> Device:
 
 def _check_code(peer: PeerFile, swarm: SwarmFile, folder: Path) -> None:
     """Raise `ConfigError` unless the task's Python file exists, is trusted, and has the packages that it needs."""
-    for path, file in code_of(peer, swarm):
+    for _, file in code_of(peer, swarm):
         check_file(file, peer.swarm.file)
-        if untrusted_file(peer, swarm) is not None:
-            command = f"murmuration run {folder} --trust {file.sha256[:MIN_PREFIX]}"
-            raise ConfigError(f"{path}: may not run on this device; read it, then consent: {command}")
-        check_packages(path)
+    if (code := untrusted_file(peer, swarm)) is not None:
+        command = f"murmuration run {folder} --trust {code.sha256[:MIN_PREFIX]}"
+        path = code.path_in(peer.swarm.file.parent)
+        raise ConfigError(f"{path}: may not run on this device; read it, then consent: {command}")
+    check_packages(swarm.task, peer.swarm.file.parent)
 
 
 def code_of(peer: PeerFile, swarm: SwarmFile) -> list[tuple[Path, TaskFile]]:
@@ -431,8 +432,11 @@ def _write_folder(device: Device, stored: StoredModel, path: Path, form: str | N
     measured = _measured(device, stored)  # first, because merging destroys the model
     ready = prepared(stored, form, merge=merge, data=device.peer.data)
     write_folder(ready, path, task, device.batch_size)
-    for code, _ in code_of(device.peer, swarm):
-        shutil.copyfile(code, path / code.name)
+    sources = [code for code, _ in code_of(device.peer, swarm)]
+    for code in sources:
+        copy = path / code.relative_to(sources[0].parent)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(code, copy)
     facts = Facts(
         swarm=swarm.name,
         swarm_id=swarm_id(swarm).hex(),

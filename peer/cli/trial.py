@@ -38,7 +38,7 @@ def after_trial(swarm: SwarmFile, chosen: ChosenTask, *, is_settled: bool = Fals
     if the task does not train.
     """
     if "file" in chosen.files:
-        check_packages(chosen.files["file"].path)
+        check_packages(chosen.in_place, Path())
     fits_batches = not is_settled and may_fit_batches(swarm)
     trial = _tried(swarm, chosen.in_place, DataSettings(path=chosen.data), fits_batches=fits_batches)
     found = swarm if is_settled else fitted(swarm, trial)

@@ -15,7 +15,7 @@ import re
 import shlex
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,6 +24,8 @@ from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, TrainerError, UnavailableError
 from peer.train.local_task import LocalTask, check_hash
 from peer.train.task import tasks
+from peer.train.team.modules import NAME as MODULE_NAME
+from peer.train.team.modules import code_hash, import_name
 from peer.version import VERSION
 from topology.errors import PieceError
 from topology.registry import Piece
@@ -31,11 +33,16 @@ from topology.registry import Piece
 HASHES = {"file": "sha256", "test": "test_sha256", "public": "public_sha256", "start": "start_sha256"}
 """Task parameter that names a file -> the parameter with its hash."""
 
+MODULES = "modules"
+"""The task parameter with the names and hashes of the modules that its Python file imports."""
+
 MODEL = "model"
 """The task parameter that names a pretrained model, or a folder with one."""
 
 MAX_BYTES = {"file": 256 * 1024, "test": 4 * 1024**2, "public": 4 * 1024**2, "start": 16 * 1024**2}
 """The largest file of each kind that is sent to new members. Larger code must be a package; larger data is copied."""
+
+MAX_MODULES_BYTES = 4 * 1024**2  # all modules together
 
 PLAIN_NAME = re.compile(r"[^\W_][\w .+-]{0,99}")
 MIN_PREFIX = 16  # hex digits of a hash that `--trust` needs
@@ -56,11 +63,11 @@ class TaskFile(NamedTuple):
 
     @property
     def is_code(self) -> bool:
-        return self.parameter == "file"
+        return self.parameter in ("file", MODULES)
 
     @property
     def max_bytes(self) -> int:
-        return MAX_BYTES[self.parameter]
+        return MAX_BYTES["file" if self.is_code else self.parameter]
 
 
 def task_files(task: Piece) -> Iterator[TaskFile]:
@@ -69,11 +76,26 @@ def task_files(task: Piece) -> Iterator[TaskFile]:
         name = task.params.get(parameter)
         if name and (its_hash in task.params or tasks.is_builtin(task.name)):
             yield TaskFile(parameter, str(name), str(task.params.get(its_hash, "")))
+    folder = Path(str(task.params.get("file", ""))).parent
+    for name, sha256 in sorted(modules_of(task).items()):
+        yield TaskFile(MODULES, str(folder / name), sha256)
+
+
+def modules_of(task: Piece) -> dict[str, str]:
+    """Return the hash of each module that the task's Python file imports from its folder."""
+    modules = task.params.get(MODULES) if tasks.is_builtin(task.name) and task.params.get("file") else None
+    return {str(name): str(sha256) for name, sha256 in modules.items()} if isinstance(modules, dict) else {}
+
+
+def code_of_task(task: Piece) -> TaskFile | None:
+    """Return the task's Python file with the hash that users trust, which also covers its modules."""
+    file = next((file for file in task_files(task) if file.is_code), None)
+    return None if file is None else file._replace(sha256=code_hash(file.sha256, modules_of(task)))
 
 
 def located(task: Piece, folder: Path) -> Piece:
     """Return `task` with absolute paths for its files and a local pretrained model. `folder` has the swarm file."""
-    paths = {file.parameter: str(file.path_in(folder)) for file in task_files(task)}
+    paths = {file.parameter: str(file.path_in(folder)) for file in task_files(task) if file.parameter != MODULES}
     model = folder / Path(str(task.params.get(MODEL, ""))).expanduser()
     if MODEL in task.params and model.is_dir():
         paths[MODEL] = str(model.absolute())
@@ -108,6 +130,14 @@ def check_name(name: str) -> None:
         raise ConfigError(f"{name!r}: a device uses this name for another file; rename the task's file")
 
 
+def check_module_name(name: str) -> None:
+    """Raise `ConfigError` unless this is the path of a Python module inside a device's folder."""
+    if not re.match(MODULE_NAME, name):
+        raise ConfigError(f"{name!r}: a module of a task needs a name that Python can import")
+    if (folder := name.partition("/")[0]).casefold() in _own_names():
+        raise ConfigError(f"{name!r}: a device uses the name {folder} for its files; rename the task's folder")
+
+
 def _own_names() -> frozenset[str]:
     own = PeerFile()
     paths = (own.identity.key, own.swarm.file, own.swarm.card, own.store.folder, own.control.socket)
@@ -120,9 +150,9 @@ def file_without_consent(peer: PeerFile, swarm: SwarmFile) -> TaskFile | None:
 
 
 def untrusted_file(peer: PeerFile, swarm: SwarmFile) -> TaskFile | None:
-    """Return a Python file of the task whose hash is not in `train.trusts`, or None."""
-    files = task_files(swarm.task)
-    return next((file for file in files if file.is_code and file.sha256 not in peer.train.trusts), None)
+    """Return the result of `code_of_task` if its hash is not in `train.trusts`, or None."""
+    file = code_of_task(swarm.task)
+    return None if file is None or file.sha256 in peer.train.trusts else file
 
 
 def consent_needed(peer: PeerFile, swarm: SwarmFile) -> str:
@@ -147,17 +177,21 @@ def imports_of(source: bytes) -> list[str]:
     return sorted({name.partition(".")[0] for node in ast.walk(_tree(source)) for name in _imported(node)})
 
 
-def missing_for(source: bytes) -> str:
-    """Return a message with the missing packages of a Python file and their install command, or ""."""
+def missing_for(source: bytes, own: Collection[str] = ()) -> str:
+    """Return a message with the missing packages of a Python file and their install command, or "".
+
+    `own` are the names under which it imports the task's modules.
+    """
     needed = [text for text in dependencies_of(source) if not _is_installed(text)]
     if needed:
         return f"needs packages that are not installed here; run: pip install {shlex.join(needed)}"
     if dependencies_of(source):
         return ""
-    at_once = {name.partition(".")[0] for node in _tree(source).body for name in _imported(node)}
+    at_once = {name.partition(".")[0] for node in _tree(source).body for name in _imported(node)} - set(own)
     unknown = sorted(name for name in at_once if name not in sys.modules and importlib.util.find_spec(name) is None)
     if unknown:
-        return f"imports {', '.join(unknown)}, not installed here; install its package with pip"
+        advice = "install its package with pip, or put your own module beside this file"
+        return f"imports {', '.join(unknown)}, not installed here; {advice}"
     return ""
 
 
@@ -223,9 +257,7 @@ def check_local_data(peer: PeerFile, swarm: SwarmFile, path: Path) -> None:
         check_file(file, peer.swarm.file)
     if file_without_consent(peer, swarm) is not None:
         return
-    for file in task_files(swarm.task):
-        if file.is_code:
-            check_packages(file.path_in(peer.swarm.file.parent))
+    check_packages(swarm.task, peer.swarm.file.parent)
     if tasks.is_builtin(swarm.task.name) and reads_local_data(swarm.task):
         _check_data(peer, path)
 
@@ -241,14 +273,20 @@ def reads_local_data(task: Piece) -> bool:
         return False
 
 
-def check_packages(path: Path) -> None:
-    """Raise `ConfigError` if a Python file needs packages that are not installed."""
-    try:
-        missing = missing_for(path.read_bytes())
-    except ValueError as error:
-        raise ConfigError(f"{path}: {error}") from None
-    if missing:
-        raise ConfigError(f"{path}: {missing}")
+def check_packages(task: Piece, folder: Path) -> None:
+    """Raise `ConfigError` if the task's Python files in `folder` need packages that are not installed."""
+    paths = [file.path_in(folder) for file in task_files(task) if file.is_code]
+    own = {import_name(name).partition(".")[0] for name in modules_of(task)}
+    for path in paths:
+        try:
+            source = path.read_bytes()
+            missing = missing_for(source, own)
+        except ValueError as error:
+            raise ConfigError(f"{path}: {error}") from None
+        if missing:
+            raise ConfigError(f"{path}: {missing}")
+        if path == paths[0] and dependencies_of(source):  # the list covers the modules too
+            return
 
 
 def check_file(file: TaskFile, swarm_file: Path) -> None:
@@ -261,7 +299,7 @@ def check_file(file: TaskFile, swarm_file: Path) -> None:
         raise ConfigError(f"{path}: no such file; copy it from another member: {swarm_file} names it") from None
     except OSError as error:
         raise UnavailableError(f"{path}: cannot be read: {error.strerror}") from error
-    if not file.sha256:
+    if not file.sha256 and file.parameter in HASHES:
         raise ConfigError(f'{swarm_file}: task.{HASHES[file.parameter]} is missing; write "{found}"')
     try:
         check_hash(path, found, file.sha256)

@@ -290,7 +290,7 @@ def fault_in_proof(
 
 MAX_PLACES = 16
 MAX_SWARM_FILE_BYTES = 32 * 1024
-MAX_TASK_FILES = 4
+MAX_TASK_FILES = 68  # four kinds of files, and the modules of the code
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True):

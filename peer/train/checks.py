@@ -74,6 +74,9 @@ class LabelCheck:
         if not due or not self._has_classes or self._oracle.is_stream:  # training needs all samples of a stream
             return
         batches = self._oracle.judged(rng)
+        if not all(self._oracle.at(filled(neighbours, due[0][0])[0], self._oracle.task.gives_answers, batches[:1])):
+            self._has_classes = False
+            return
         for slot, one in due:
             answers = self._oracle.at(filled(neighbours, slot)[0], self._oracle.task.answers, batches)
             self._has_classes = not any(labels is not None and labels.ndim != 1 for _, labels in answers[:1])

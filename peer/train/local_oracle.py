@@ -11,6 +11,7 @@ Shapes: D exchanged parameters, M models, P batches for judging, C classes.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cached_property, partial
@@ -56,6 +57,7 @@ from peer.train.sets import (
     Sets,
     batches_of,
     even_picks,
+    is_float64,
     is_indexable,
     moved,
     picked_loader,
@@ -195,7 +197,7 @@ class LocalOracle(GradientOracle):
 
     def _accumulate(self, batch: Any, *, learns: bool) -> Tensor:
         """Compute the loss and the gradients of a batch by accumulating its micro-batches."""
-        pieces = list(pieces_of(batch, self._at_once))
+        pieces = list(pieces_of(batch, self._at_once)) if self._at_once < self.batch_size else [batch]
         terms = [terms_of(piece, self._model) for piece in pieces] if len(pieces) > 1 else [1.0]
         total = torch.zeros((), device=self._device)
         for piece, count in zip(pieces, terms, strict=True):
@@ -215,7 +217,7 @@ class LocalOracle(GradientOracle):
             if self._stream is None:
                 self._stream = batches_of(self._loader)
             for batch in self._stream:
-                return moved(batch, self._device)
+                return moved(batch, self._device, keeps_float64=is_float64(self._model))
             self._stream = None
         raise TrainerError("data() returns a stream without samples")
 
@@ -263,8 +265,9 @@ class LocalOracle(GradientOracle):
             return None
         measuring = Measuring(self.task)
         size = self._metric_size(samples) if sees_whole_set(self.task) else 0
+        most = min(size, len(samples)) if is_indexable(samples) else size
         for batch in self._some(samples, self._config.data.measured, size):
-            measuring.add(self._evaluated(measuring.look, batch))
+            measuring.add(self._evaluated(measuring.look, batch, most))
         found = measuring.found(name)
         if found is not None and found.parts > 1 and not self._has_reported_parts:
             self._has_reported_parts = True
@@ -286,11 +289,15 @@ class LocalOracle(GradientOracle):
         with computing_in_bfloat16(self._model, self._device):
             return look(self._model, batch)
 
-    def _evaluated(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
-        """Return `look(model, batch)`. The model is in evaluation mode, and computes pieces that fit into memory."""
+    def _evaluated(self, look: Callable[[nn.Module, Any], Found], batch: Any, most: int = 0) -> Found:
+        """Return `look(model, batch)`. The model is in evaluation mode, and computes pieces that fit into memory.
+
+        `most` is the most samples that the batch can have, if that is not the batch size.
+        """
+        has_samples_first = size_of(batch) <= (most or self.batch_size)  # unlike graphs with their nodes first
 
         def in_pieces() -> Found:
-            with computing_in_pieces(self._model, self._at_once):
+            with computing_in_pieces(self._model, self._at_once if has_samples_first else sys.maxsize):
                 return self._computed(look, batch)
 
         return self._within_memory(in_pieces, batch)
@@ -310,7 +317,7 @@ class LocalOracle(GradientOracle):
             ).batches()
         for done, batch in enumerate(batches):
             self._on_progress("evaluating", done, 0)
-            yield moved(batch, self._device)
+            yield moved(batch, self._device, keeps_float64=is_float64(self._model))
 
     @torch.no_grad()
     def answers(self, x: Tensor) -> Iterator[Answers]:

@@ -18,13 +18,10 @@ Shapes: N samples in a batch, C classes, D exchanged parameters.
 from __future__ import annotations
 
 import hashlib
-import inspect
-import linecache
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from types import ModuleType
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, Protocol
 
 import msgspec
@@ -283,6 +280,10 @@ class LocalTask(ABC):
         has_classes = bool(self.classes) if targets is None else _are_labels(targets)
         return Answers(_two_classes(output) if has_classes else output, targets)
 
+    def gives_answers(self, model: nn.Module, batch: Any) -> bool:  # noqa: ARG002  the interface
+        """Return whether `answers` suits this model. If not, only its loss is measured."""
+        return True
+
     def predictions(self, model: nn.Module, batch: Any) -> list[dict[str, str | float]] | None:  # noqa: ARG002
         """Return a row of `murmuration predict` for each sample. None: the command derives it from `answers`."""
         return None
@@ -301,7 +302,7 @@ class LocalTask(ABC):
 
         An override gets the whole test set as one batch, up to the limits in `peer.train.measuring`.
         """
-        if has_labels(batch):
+        if has_labels(batch) and self.gives_answers(model, batch):
             return accuracy_of(self.answers(model, batch))
         targets = targets_of(batch)
         if targets is not None and self._has_amounts(batch, targets):
@@ -373,10 +374,17 @@ def sums_of(found: Score | Sums) -> Sums:
 def size_of(batch: Any) -> int:
     """Return the number of samples in a batch."""
     if isinstance(batch, Mapping):
-        batch = next(iter(batch.values()))
-    elif isinstance(batch, tuple | list) and batch and hasattr(batch[0], "__len__"):
+        parts = [part for part in batch.values() if _has_length(part)]
+        batch = parts[0] if parts else None
+    elif isinstance(batch, tuple | list) and batch and _has_length(batch[0]):
         batch = batch[0]
-    return len(batch)
+    if isinstance(batch, Mapping):
+        return size_of(batch)
+    return len(batch) if _has_length(batch) else 1
+
+
+def _has_length(value: Any) -> bool:
+    return hasattr(value, "__len__") and not isinstance(value, str) and getattr(value, "ndim", 1) > 0
 
 
 def _output_of(model: nn.Module, batch: Any) -> Tensor:
@@ -414,10 +422,7 @@ def _two_classes(output: Tensor) -> Tensor:
     return torch.cat([torch.zeros_like(output), output], dim=1) if output.shape[1] == 1 else output
 
 
-# Team files ---------------------------------------------------------------------------------------------------------
-
-MODULE = "murmuration_task_"  # prefix of the module names of team files
-_files: dict[str, tuple[str, str]] = {}  # path and SHA-256 of each team file that has run, by module name
+# Files of a task ----------------------------------------------------------------------------------------------------
 
 
 def read_hashed(path: Path, sha256: str) -> bytes:
@@ -438,49 +443,6 @@ def check_hash(path: Path, found: str, agreed: str) -> None:
             f"{path}: has changed: its SHA-256 is {found[:16]}…, the swarm agreed on {agreed[:16]}…; put the old file"
             " back, or create a new swarm with the new one"
         )
-
-
-def files_named_in(pickled: bytes) -> list[tuple[str, str]]:
-    """Return path and SHA-256 of the team files whose classes or functions occur in a pickle."""
-    return [file for name, file in _files.items() if name.encode() in pickled]
-
-
-def run_team_file(path: Path, sha256: str) -> ModuleType:
-    """Run a team's Python file as a module, once per process. Exceptions from the file propagate.
-
-    The bytes that run are the bytes that were hashed. The module's name depends only on them, so its objects can be
-    pickled to other processes that have run the same file.
-    """
-    content = read_hashed(path, sha256)
-    digest = hashlib.sha256(content).hexdigest()
-    name = f"{MODULE}{digest[:16]}"
-    _files[name] = str(path.absolute()), digest
-    if name in sys.modules:
-        return sys.modules[name]
-    module = ModuleType(name)
-    module.__file__ = str(path)
-    code = compile(content, str(path), "exec")
-    linecache.checkcache(str(path))
-    sys.modules[name] = module
-    try:
-        exec(code, module.__dict__)  # noqa: S102  the team's code, which this device's operator has accepted
-    except BaseException:
-        del sys.modules[name]
-        raise
-    return module
-
-
-def task_module(file: str, sha256: str, needed: Sequence[str], params: Mapping[str, Any]) -> ModuleType:
-    """Run a team file. Raises `TrainerError` unless it has the functions `needed` and its `model` accepts `params`."""
-    module = run_team_file(Path(file), sha256)
-    for name in needed:
-        if not callable(getattr(module, name, None)):
-            raise TrainerError(f"{file}: has no function {name}(); a task needs {' and '.join(needed)}")
-    try:
-        inspect.signature(module.model).bind(**params)
-    except TypeError as error:
-        raise TrainerError(f"{file}: model() and task.params: {error}") from None
-    return module
 
 
 def started(model: nn.Module, start: str, sha256: str) -> nn.Module:

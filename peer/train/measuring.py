@@ -270,7 +270,7 @@ class Measuring:
             return Seen(count, None, self._answers(model, batch), task.compared(model, batch))
         if task.has_own("metric"):
             return Seen(count, sums_of(task.metric(model, batch)), self._answers(model, batch))
-        if not has_labels(batch):
+        if not (has_labels(batch) and task.gives_answers(model, batch)):
             return Seen(count, sums_of(task.metric(model, batch)))
         answers = task.answers(model, batch)
         return Seen(count, accuracy_of(answers), answers)

@@ -32,10 +32,11 @@ from torch.utils.data.sampler import BatchSampler, RandomSampler, SequentialSamp
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.store.record import read_record, write_record
-from peer.train.local_task import LocalTask, files_named_in, run_team_file, targets_of
+from peer.train.local_task import LocalTask, targets_of
 from peer.train.partition import split
 from peer.train.protocol import describe_error
 from peer.train.readers.files import sample_numbers
+from peer.train.team.running import TeamFile, files_named_in, run_team_file
 
 Collate = Callable[[list[Any]], Any]
 MAX_KEPT_BYTES = 1 << 28
@@ -126,17 +127,22 @@ def bytes_of(batch: Any) -> int:
     return batch.nbytes if isinstance(batch, np.ndarray) else sys.getsizeof(batch)
 
 
-def moved(batch: Any, device: torch.device) -> Any:
-    """Move a nested batch to `device`. float64 becomes float32, because some GPUs lack it."""
+def is_float64(model: torch.nn.Module) -> bool:
+    """Return whether the model computes in float64, judged by its first parameter."""
+    return any(parameter.dtype == torch.float64 for parameter in islice(model.parameters(), 1))
+
+
+def moved(batch: Any, device: torch.device, *, keeps_float64: bool = False) -> Any:
+    """Move a nested batch to `device`. By default float64 becomes float32, the type of most models."""
     if isinstance(batch, Tensor):
-        narrow = batch.float() if batch.dtype == torch.float64 else batch
+        narrow = batch.float() if batch.dtype == torch.float64 and not keeps_float64 else batch
         return narrow.to(device, non_blocking=narrow.is_pinned())
     if isinstance(batch, Mapping):
-        return {key: moved(value, device) for key, value in batch.items()}
+        return {key: moved(value, device, keeps_float64=keeps_float64) for key, value in batch.items()}
     if hasattr(batch, "to"):  # the object knows which of its parts to move
         return batch.to(device)
     if isinstance(batch, tuple | list):
-        parts = [moved(value, device) for value in batch]
+        parts = [moved(value, device, keeps_float64=keeps_float64) for value in batch]
         return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)
     return batch
 
@@ -178,10 +184,10 @@ class _Payload:
     """Samples and their collate function, for a worker process. The worker runs the team's files before unpickling."""
 
     def __init__(self, samples: Any, collate: Collate) -> None:
-        self._packed: tuple[list[tuple[str, str]], bytes] | None = None
+        self._packed: tuple[list[TeamFile], bytes] | None = None
         self._content = samples, collate
 
-    def __getstate__(self) -> tuple[list[tuple[str, str]], bytes]:
+    def __getstate__(self) -> tuple[list[TeamFile], bytes]:
         try:
             content = pickle.dumps(self._content)
         except Exception as error:  # the team's objects may raise anything
@@ -191,14 +197,14 @@ class _Payload:
             ) from error
         return files_named_in(content), content
 
-    def __setstate__(self, packed: tuple[list[tuple[str, str]], bytes]) -> None:
+    def __setstate__(self, packed: tuple[list[TeamFile], bytes]) -> None:
         self._packed = packed
 
     def unpacked(self) -> tuple[Any, Collate]:
         if self._packed is not None:
             files, content = self._packed
-            for path, sha256 in files:
-                run_team_file(Path(path), sha256)
+            for file in files:
+                run_team_file(*file)
             self._content, self._packed = pickle.loads(content), None  # noqa: S301  from the trainer
         return self._content
 

@@ -42,6 +42,7 @@ from peer.train.results import ACCURACY, COMMON, HELD_OUT, Measured, short
 from peer.train.sets import (
     batches_of,
     even_picks,
+    is_float64,
     is_indexable,
     moved,
     picked_loader,
@@ -299,7 +300,7 @@ def in_order(
     else:
         batches = islice(batches_of(stream_loader(samples, batch_size, collate)), -(-at_most // batch_size))
     for batch in batches:
-        yield moved(batch, stored.device)
+        yield moved(batch, stored.device, keeps_float64=is_float64(stored.model))
         on_batch(size_of(batch))
 
 

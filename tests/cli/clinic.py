@@ -32,3 +32,17 @@ def write_clinic(folder: Path) -> None:
     rows = [f"{number % 7},{number % 5},{int(number % 7 > number % 5)}" for number in range(120)]
     for place, name in enumerate(("patients.csv", "other.csv", "test.csv")):
         (folder / name).write_text("\n".join(rows[40 * place : 40 * place + 40]))
+
+
+def write_modules(folder: Path) -> None:
+    """Write a team's file whose model is in a package beside it, and a module that it does not import."""
+    (folder / "clinic_nets").mkdir()
+    files = {
+        "patients.py": f"{SOURCE}\nfrom clinic_nets import Net\n\ndef model():\n    return Net(2, Net.classes)\n",
+        "clinic_nets/__init__.py": "from .small import Net\n",
+        "clinic_nets/small.py": "import torch, clinic_sizes as s\nclass Net(torch.nn.Linear): classes = s.CLASSES",
+        "clinic_sizes.py": "CLASSES = 2\n",
+        "private.py": "PASSWORD = 1\n",
+    }
+    for name, source in files.items():
+        (folder / name).write_text(source)

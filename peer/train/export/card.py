@@ -302,7 +302,7 @@ def _in_task(task: Piece) -> tuple[str, str]:
 
 def _module_of(task: Piece) -> str:
     """Return the module name of the task's Python file, or "" if it cannot be imported by name."""
-    names = [Path(file.name).stem for file in task_files(task) if file.is_code]
+    names = [Path(file.name).stem for file in task_files(task) if file.parameter == "file"]
     return next((name for name in names if name.isidentifier() and not keyword.iskeyword(name)), "")
 
 

@@ -5,17 +5,20 @@ from __future__ import annotations
 import csv
 import inspect
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 
 from peer.errors import ConfigError, TrainerError
-from peer.train.local_task import Ask, LocalConfig, LocalTask, Score, size_of, task_module
+from peer.train.local_task import Ask, LocalConfig, LocalTask, Score, size_of, targets_of
 from peer.train.protocol import describe_error
 from peer.train.readers.column_map import category_key, key, on_one_line
 from peer.train.results import Sums, name_of
+from peer.train.team.modules import Modules
+from peer.train.team.running import TeamFile, task_module
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -144,6 +147,7 @@ class FileTask(LocalTask):
         sha256: Annotated[
             str, msgspec.Meta(description="SHA-256 of the file: all members run the same.", pattern="^([0-9a-f]{64})?$")
         ] = ""
+        modules: Modules = msgspec.field(default_factory=dict)
         params: Annotated[dict[str, Any], msgspec.Meta(description="Keyword arguments of `model`.")] = msgspec.field(
             default_factory=dict
         )
@@ -152,7 +156,9 @@ class FileTask(LocalTask):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self._module = task_module(config.file, config.sha256, NEEDED, config.params)
+        self._module = task_module(TeamFile(Path(config.file), config.sha256, config.modules), NEEDED, config.params)
+        self._gives_answers: bool | None = None
+        self._needs_training_mode = False
         self.classes = tuple(map(str, getattr(self._module, "classes", ())))
         metric = getattr(self._module, "metric", None)
         if all(hasattr(metric, name) for name in ("update", "compute", "reset")):
@@ -195,8 +201,24 @@ class FileTask(LocalTask):
         own = getattr(self._module, "loss", None)
         if own is None:
             return super().loss(model, batch)
-        loss: Tensor = own(model, batch)
-        return loss
+        if not model.training and not self._needs_training_mode:
+            with _unless_unsuited():
+                return cast("Tensor", own(model, batch))
+            self._needs_training_mode = True
+        if model.training:
+            return cast("Tensor", own(model, batch))
+        with _as_in_training(model):
+            return cast("Tensor", own(model, batch)).detach()
+
+    def gives_answers(self, model: nn.Module, batch: Any) -> bool:
+        """Try the default call of the model once, because a team's loss may call it in any other way."""
+        if self._gives_answers is None and self.has_own("loss"):
+            suits = False
+            with _unless_unsuited():
+                scores, targets = self.answers(model, batch).scores, targets_of(batch)
+                suits = scores.ndim <= 2 and (targets is None or len(scores) == len(targets))
+            self._gives_answers = suits
+        return self._gives_answers is not False
 
     def metric(self, model: nn.Module, batch: Any) -> Score | Sums:
         own = getattr(self._module, "metric", None)
@@ -215,6 +237,30 @@ class FileTask(LocalTask):
                 " texts, numbers, or dictionaries with the same keys"
             )
         return rows
+
+
+@contextmanager
+def _unless_unsuited() -> Iterator[None]:
+    """Ignore an error of the team's code in this block, unless memory has run out."""
+    try:
+        yield
+    except Exception as error:  # the team's code may raise anything
+        if isinstance(error, MemoryError) or "memory" in str(error):
+            raise
+
+
+@contextmanager
+def _as_in_training(model: nn.Module) -> Iterator[None]:
+    """Evaluate a loss that needs gradients or the training mode, as a detector's does. The model learns nothing."""
+    import torch
+
+    for layer in model.modules():
+        layer.training = not hasattr(layer, "running_mean") and "Dropout" not in type(layer).__name__
+    try:
+        with torch.enable_grad():
+            yield
+    finally:
+        model.eval()
 
 
 def _takes_model_and_batch(function: Any) -> bool:

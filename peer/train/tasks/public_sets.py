@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 
 from peer.errors import TrainerError
-from peer.train.local_task import FileHash, StartFile, note, started, task_module
+from peer.train.local_task import FileHash, StartFile, note, started
 from peer.train.task import Data
+from peer.train.team.modules import Modules
+from peer.train.team.running import TeamFile, task_module
 
 if TYPE_CHECKING:
     from numpy import float32, int64
@@ -271,6 +273,7 @@ class DatasetTask(ClassTask):
             ),
         ] = ""
         sha256: FileHash = ""
+        modules: Modules = msgspec.field(default_factory=dict)
         params: Annotated[dict[str, Any], msgspec.Meta(description="Keyword arguments of that function.")] = (
             msgspec.field(default_factory=dict)
         )
@@ -295,7 +298,8 @@ class DatasetTask(ClassTask):
 
         sets, config = self._sets, self._config
         if config.file:
-            own = task_module(config.file, config.sha256, ("model",), config.params).model(**config.params)
+            file = TeamFile(Path(config.file), config.sha256, config.modules)
+            own = task_module(file, ("model",), config.params).model(**config.params)
             name, model = Path(config.file).name, seeing(sets.train.inputs, own)
         else:
             name = self._kind

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import torch
 
-from peer.train.local_task import run_team_file
 from peer.train.sets import unwrapped
 from peer.train.task import tasks
+from peer.train.team.running import run_team_file
 
 FOLDER = Path(__file__).parents[3] / "examples" / "kinds"
 SLOW = pytest.mark.slow
