@@ -92,7 +92,8 @@ def test_another_model_is_named_at_both_sites_and_no_site_is_banned(tmp_path: Pa
         statuses = [daemon.status() for daemon in swarm.daemons]
     assert mentions(first, "2.weight has the shape [4, 16] here, and [5, 16] there")
     assert mentions(second, "2.weight has the shape [5, 16] here, and [4, 16] there")
-    assert [(status.num_links, status.faults) for status in statuses] == [(1, {}), (1, {})]
+    assert [status.num_links for status in statuses] == [1, 1]
+    assert not [event for one in swarm.daemons for event in log_events(one.log_path, ("peer_misbehaved",))]
 
 
 def test_a_script_that_unfreezes_other_layers_ends_its_daemon_with_the_remedy(tmp_path: Path) -> None:
@@ -104,7 +105,7 @@ def test_a_script_that_unfreezes_other_layers_ends_its_daemon_with_the_remedy(tm
 
 
 TRAINED = {
-    "detector": ["model.backbone", "model.encoder", "class_labels_classifier"],
+    "detector": ["model.encoder", "model.decoder", "bbox_predictor"],  # transformers freezes the backbone
     "encoder": ["bert.encoder.layer.0", "bert.encoder.layer.1", "classifier"],
     "language": ["lora_A", "lora_B"],
 }
