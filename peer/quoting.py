@@ -1,0 +1,27 @@
+"""Quotes users' text, so that it stays text in messages, terminals and Markdown."""
+
+from __future__ import annotations
+
+import html
+import re
+
+MAX_EXCERPT = 60  # characters
+
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def excerpt(text: object) -> str:
+    """Return the start of a cell or name in quotes, with unprintable characters escaped."""
+    whole = str(text)
+    return repr(whole) if len(whole) <= MAX_EXCERPT else f"{whole[:MAX_EXCERPT]!r}…"
+
+
+def without_controls(text: str) -> str:
+    r"""Escape the characters that control a terminal or reorder its text (`\x1b`). Line feeds and tabs stay."""
+    return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+def in_markdown(text: str) -> str:
+    """Return `text` on one line, so that it is shown as it is in a paragraph, heading or table cell."""
+    line = without_controls(re.sub(r"\s*[\r\n]\s*", " ", text.strip()))
+    return html.escape(re.sub(r"([\\`*_\[\]|~$])", r"\\\1", line), quote=False)
