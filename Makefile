@@ -34,7 +34,7 @@ $(VENV)/.demo: pyproject.toml constraints.txt deploy/install.py
 
 $(VENV)/.installed: $(VENV)/.demo
 	@echo "Installing the optional packages and the tools for tests"
-	@$(BIN)/python deploy/install.py optimal,hpc,pretrained,onnx,datasets,privacy --group dev
+	@$(BIN)/python deploy/install.py optimal,hpc,formats,pretrained,onnx,datasets,privacy --group dev
 	@# libp2p brings trio-typing: stubs of the trio of 2022, which hide trio's own types from mypy.
 	@rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	@touch $@

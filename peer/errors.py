@@ -135,6 +135,8 @@ PACKAGES = {
     "sklearn": "scikit-learn",
     "matplotlib": "matplotlib",
     "pyarrow": "pyarrow",
+    "python_calamine": "python-calamine",
+    "pyreadstat": "pyreadstat",
     "transformers": "transformers",
     "pandas": "pandas",
     "peft": "peft",

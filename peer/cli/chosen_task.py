@@ -33,7 +33,7 @@ from peer.control.status import NoDaemonError, visible
 from peer.errors import ConfigError
 from peer.train.local_task import Ask
 from peer.train.protocol import describe_error
-from peer.train.readers.column_map import category_key
+from peer.train.readers.column_map import category_key, code_of, key, numbered
 from peer.train.task import tasks
 from peer.train.tasks.file import for_other_classes, listed
 from peer.train.team.modules import MAX_MODULES, hashes_of, modules_beside
@@ -151,7 +151,7 @@ def chosen_task(
                 proposed = kind.propose(str(data), answers, test)
             except ModuleNotFoundError as error:
                 raise ConfigError(describe_error(error)) from error
-            piece = Piece(task, {**suited, **proposed, **answers.left})
+            piece = Piece(task, {**suited, **_without_given(proposed, answers.left), **answers.left})
         if data is not None and reads_local_data(piece):
             kind = tasks.piece(task)
             piece = Piece(task, dict(kind.completed(piece.params, str(data))))
@@ -191,17 +191,29 @@ def _modules_beside(file: Path) -> dict[str, bytes]:
     return modules
 
 
+def _without_given(proposed: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a proposal without the columns whose type the founder has given."""
+    types = ("numbers", "dates", "categories")
+    taken = {key(name) for one in types if isinstance(given.get(one), list | dict) for name in given[one]}
+    kept = dict(proposed)
+    for one in proposed.keys() & types:
+        free = [name for name in proposed[one] if key(name) not in taken]
+        kept[one] = {name: proposed[one][name] for name in free} if one == "categories" else free
+    return kept
+
+
 def _with_added(task: Piece, added: Sequence[str]) -> Piece:
     """Append the classes that the task does not have yet. Raises `ConfigError`."""
-    classes = {category_key(name): name for name in _names(task.params.get("classes"))}
+    classes = _names(task.params.get("classes"))
     if not classes:
         advice = "; change the classes in its Python file" if task.name == "file" else ""
         raise ConfigError(f"--add-class: this task has no list of classes{advice}")
     for name in added:
         if not category_key(name):
             raise ConfigError(f"--add-class {name!r}: this marks a missing value; choose another name")
-        classes.setdefault(category_key(name), name.strip())
-    return Piece(task.name, {**task.params, "classes": list(classes.values())})
+        if code_of(name, numbered(classes)) < 0:
+            classes.append(name.strip())
+    return Piece(task.name, {**task.params, "classes": classes})
 
 
 def is_file(task: str) -> bool:
@@ -216,16 +228,16 @@ def parameters(texts: Iterable[str]) -> dict[str, Any]:
 
 def _parameter(text: str) -> tuple[str, Any]:
     """Return a key and its value in the canonical form that other members read: 2.0 becomes 2."""
-    key, is_pair, value = text.partition("=")
-    if not is_pair or not key.isidentifier():
+    name, is_pair, value = text.partition("=")
+    if not is_pair or not name.isidentifier():
         raise click.UsageError(f"--param {text}: write KEY=VALUE, such as hidden=32")
     try:
         found = msgspec.json.decode(value)
     except (msgspec.DecodeError, ValueError, RecursionError):
-        return key, value  # a text without quotes
+        return name, value  # a text without quotes
     if found is None:
         raise click.UsageError(f"--param {text}: null is not a value; leave the parameter out")
-    return key, whole_numbers_as_int(found)
+    return name, whole_numbers_as_int(found)
 
 
 def _read(path: Path, parameter: str) -> Source:
@@ -308,7 +320,7 @@ def succeeding_task(
     word = task or files.get("file") or before.name
     is_same = before.name == ("file" if is_file(word) else word)
     kept = before.params.get("params", {}) if before.name == "file" else before.params
-    known = {key: value for key, value in kept.items() if key not in {*HASHES, *HASHES.values()}} if is_same else {}
+    known = {name: value for name, value in kept.items() if name not in {*HASHES, *HASHES.values()}} if is_same else {}
     data, test = data or old.peer.data.path, test or files.get("test", "")
     chosen = chosen_task(word, data, test, {**known, **given}, None if is_same else ask, added=added)
     if added and chosen.classes == _names(before.params.get("classes")):

@@ -54,6 +54,7 @@ from peer.config.site_fits import with_choice
 from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
 from peer.config.task_files import reads_local_data
 from peer.config.template import change_setting, peer_toml, swarm_toml
+from peer.core.admission import MAX_SWARM_FILE_BYTES
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.train.readers.column_map import command_to_add
@@ -184,6 +185,7 @@ def new(
     if admission is None and not yes:
         click.echo("\n".join(f"  {word:<11} {meaning}" for word, meaning in ADMISSIONS.items()))
     admission = admission or _asked("Who may join", "invite", yes, list(ADMISSIONS))
+    _check_size(follows)
     check_pieces(follows, folder / SWARM_FILE)
     agree_to_copies(chosen, asks=is_terminal() and not yes)
     identity = _identity(folder, origin, takes_default=yes)
@@ -268,6 +270,15 @@ def _asked_of_data(question: str, proposed: str, *, takes_default: bool) -> str:
     if takes_default and proposed:
         click.echo("\n".join(answered(question, proposed)) if is_brief() else f"{question}: {proposed}")
     return _asked(question, proposed, takes_default)
+
+
+def _check_size(swarm: SwarmFile) -> None:
+    """Raise `ConfigError` if newcomers could not receive the swarm file."""
+    if (size_bytes := len(swarm_toml(swarm).encode())) > MAX_SWARM_FILE_BYTES:
+        raise ConfigError(
+            f"the swarm's settings, with all columns, categories and classes, take {size_bytes:,} bytes, beyond the"
+            f" limit of {MAX_SWARM_FILE_BYTES:,}; use fewer columns or shorter names"
+        )
 
 
 def _names() -> str:

@@ -36,6 +36,7 @@ from peer.control.shared import CHECKPOINT
 from peer.control.status import NoAnswerError, NoDaemonError, RefusedError, visible
 from peer.errors import ConfigError, StoreError, need
 from peer.store.atomic import atomic_path, is_taken
+from peer.train.data_files import split_part
 from peer.train.protocol import as_trainer_error, describe_error
 from peer.train.results import EXPORT_MARK, FACTS_FILE, FORMS, ONNX, SUFFIXES, ClassRow, Measured, write_table
 
@@ -136,7 +137,7 @@ class Device(NamedTuple):
 
 
 def _existing(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
-    if value and not glob.has_magic(value) and not Path(value).exists():
+    if value and not glob.has_magic(value) and not split_part(Path(value))[0].exists():
         raise click.UsageError(f"{value}: no such file or folder")
     return value
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, TrainerError, UnavailableError
+from peer.train.data_files import split_part
 from peer.train.local_task import LocalTask, check_hash
 from peer.train.task import tasks
 from peer.train.team.modules import NAME as MODULE_NAME
@@ -317,5 +318,5 @@ def _check_data(peer: PeerFile, path: Path) -> None:
 
 def is_there(data: Path) -> bool:
     """Return whether a file or folder has this name, or matches this pattern."""
-    data = data.absolute()
+    data, _ = split_part(data.absolute())
     return data.exists() or any(Path(data.anchor).glob(str(data.relative_to(data.anchor))))

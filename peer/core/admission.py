@@ -289,7 +289,8 @@ def fault_in_proof(
 
 
 MAX_PLACES = 16
-MAX_SWARM_FILE_BYTES = 32 * 1024
+MAX_SWARM_FILE_BYTES = 768 * 1024  # a table's file names all columns and categories; versions before 0.4.0 take 32 KiB
+MAX_ANSWER_BYTES = MAX_SWARM_FILE_BYTES + 64 * 1024
 MAX_TASK_FILES = 68  # four kinds of files, and the modules of the code
 
 

@@ -35,6 +35,15 @@ class Stamp(NamedTuple):
 Stamps = Mapping[str, Stamp]
 
 
+def split_part(path: Path) -> tuple[Path, str]:
+    """Split `book.xlsx#Sheet` or `archive.zip#table.csv` into the file and its part. Other paths have the part ""."""
+    text = str(path)
+    for place, char in enumerate(text):
+        if char == "#" and os.path.isfile(text[:place]) and not os.path.lexists(text):  # noqa: PTH113  Path raises for long names
+            return Path(text[:place]), text[place + 1 :]
+    return path, ""
+
+
 def stamps_of(paths: Sequence[Path], state: Path | None = None) -> Stamps:
     """Return the stamp of each file. `paths` are files, folders or patterns.
 
@@ -51,7 +60,7 @@ def stamps_of(paths: Sequence[Path], state: Path | None = None) -> Stamps:
 
 def _files_in(paths: Sequence[Path], state: Path | None) -> Iterator[str]:
     for path in paths:
-        for top in {str(path), *glob.glob(str(path), recursive=True)}:  # noqa: PTH207  the pattern is absolute
+        for top in {str(split_part(path)[0]), *glob.glob(str(path), recursive=True)}:  # noqa: PTH207  the pattern is absolute
             yield top
             for folder, folders, files in os.walk(top, followlinks=True):
                 folders[:] = [name for name in folders if name[0] != "." and Path(folder, name).resolve() != state]

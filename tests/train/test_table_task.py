@@ -135,7 +135,7 @@ def test_an_outlier_is_no_more_than_ten_deviations_away() -> None:
     [
         ({"numbers": ["age", "Age "]}, "'Age ' is named twice"),
         ({"numbers": ["outcome"]}, "'outcome' is named twice"),
-        ({"categories": {"sex": ["f", "F"]}}, "sex: 'F' is named twice"),
+        ({"categories": {"sex": ["f", "f "]}}, "sex: 'f ' is named twice"),
         ({"classes": ["ill"]}, "at least two"),
         ({"numbers": [], "dates": [], "categories": {}}, "name a column"),
         ({"spread": 0}, "spread"),

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from peer.core.addresses import endpoint_of, is_circuit
 from peer.core.admission import (
     FAULTS,
+    MAX_ANSWER_BYTES,
     RAISE_LIMIT,
     SWARM_FULL,
     Elsewhere,
@@ -332,7 +333,7 @@ async def _answer(transport: Transport, member: PeerId, knock: Knock) -> Admitte
             raise
         try:
             await send_message(stream, knock)
-            reader = MessageReader[JoinAnswer](stream, JoinAnswer)
+            reader = MessageReader[JoinAnswer](stream, JoinAnswer, MAX_ANSWER_BYTES)
             answer = await reader.receive()
             if isinstance(answer, Welcome):
                 scope.deadline = math.inf  # `FILE_PACE` sets the deadlines for files

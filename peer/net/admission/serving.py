@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from peer.core.addresses import DialQuota, DialRates
-from peer.core.admission import JoinAnswer, Knock, Refused, Welcome
+from peer.core.admission import MAX_ANSWER_BYTES, JoinAnswer, Knock, Refused, Welcome
 from peer.core.messages import PeerId
 from peer.errors import FramingError
 from peer.net.content.protocol import Pace, Uplink
@@ -78,7 +78,7 @@ class JoinServer:
                 files = self._files if isinstance(answer, Welcome) and knock.wants_files else ()
                 if isinstance(answer, Welcome):
                     answer = msgspec.structs.replace(answer, file_bytes=tuple(map(len, files)))
-                await send_message(stream, answer)
+                await send_message(stream, answer, MAX_ANSWER_BYTES)
             with trio.fail_after(FILE_PACE.piece_s(sum(map(len, files)))):
                 for content in files:
                     await self._uplink.send(stream, content, FILE_PACE)

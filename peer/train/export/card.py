@@ -16,8 +16,7 @@ from peer.train.export import ADAPTERS, Ready, has_adapters, is_sentence_classif
 from peer.train.export.bundle import bundle
 from peer.train.export.table_program import PROGRAM
 from peer.train.local_task import LocalTask
-from peer.train.readers.cells import ABSENT
-from peer.train.readers.column_map import on_one_line
+from peer.train.readers.column_map import ABSENT, on_one_line
 from peer.train.results import FACTS_FILE, FILES, HUGGINGFACE, ONNX, Measured
 from peer.train.stored_model import PublicSet
 from peer.train.tasks.pretrained import ImageTask, PretrainedTask, TextTask

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from pyarrow import Array, RecordBatch
 
 from peer.errors import ConfigError
-from peer.train.readers.column_map import category_key, command_to_add
+from peer.train.readers.column_map import UNKNOWN, code_of, command_to_add, numbered
 from peer.train.readers.numbers import (
     Mark,
     Order,
@@ -30,7 +30,7 @@ from peer.train.readers.numbers import (
 )
 from peer.train.readers.tables import DELIMITER, place_of
 
-UNKNOWN, ABSENT = -1, -2  # the codes of an unknown category and of an empty cell
+MAX_QUOTED = 100  # characters of a cell in a message
 _US_PER_DAY = 86_400_000_000
 
 
@@ -57,13 +57,12 @@ class Cells:
         """
         if self._mark is not None:
             return
-        places = [name if isinstance(name, int) else rows.schema.names.index(name) for name in names]
-        votes = {
-            rows.schema.names[place]: votes_of(as_text(rows.column(place)))
-            for place in places
-            if is_text(rows.column(place))
-        }
-        self._mark, marks = marks_of(votes, is_comma_separated=(rows.schema.metadata or {}).get(DELIMITER) == b",")
+        header = rows.schema.names
+        places = [name if isinstance(name, int) else header.index(name) for name in names]
+        texts = {header[place]: as_text(rows.column(place)) for place in places if is_text(rows.column(place))}
+        votes = dict(zip(texts, votes_of(list(texts.values())), strict=True))
+        delimiter = (rows.schema.metadata or {}).get(DELIMITER, b",")  # JSON and typed files have decimal points
+        self._mark, marks = marks_of(votes, is_comma_separated=delimiter == b",")
         self._marks.update(marks)
 
     def question(self, name: str, column: Array) -> str:
@@ -100,9 +99,9 @@ class Cells:
             strange = next(iter(unknown))
             where = place_of(self.file, name, strange)
             raise ConfigError(
-                f"{where}: column {name!r}: {strange!r} is not a class of the swarm, which has "
+                f"{where}: column {name!r}: {strange[:MAX_QUOTED]!r} is not a class of the swarm, which has "
                 f"{', '.join(classes)[:200]}; correct the cell, or ask the founder to add the class: "
-                f"{command_to_add([strange])}"
+                f"{command_to_add([strange[:MAX_QUOTED]])}"
             )
         return found
 
@@ -117,7 +116,7 @@ class Cells:
     def parsed_days(self, name: str, column: Array) -> Parsed:
         """Parse the column `name` as dates, and collect the invalid cells. The column's date order is remembered."""
         if pyarrow.types.is_temporal(column.type):
-            return Parsed(_floats(column.cast(pyarrow.timestamp("us")).cast(pyarrow.int64())) / _US_PER_DAY)
+            return Parsed(_floats(column.cast(pyarrow.timestamp("us"), safe=False).cast(pyarrow.int64())) / _US_PER_DAY)
         text = as_text(column)
         if name not in self._orders and (order := date_order(text)):
             self._orders[name] = order
@@ -146,7 +145,8 @@ def no_date(file: Path, name: str, cell: str) -> str:
 
 
 def _invalid(file: Path, name: str, cell: str, what: str) -> str:
-    return f"{place_of(file, name, cell)}: column {name!r}: {cell!r} is not a {what}; correct it, or empty the cell"
+    where = place_of(file, name, cell)
+    return f"{where}: column {name!r}: {cell[:MAX_QUOTED]!r} is not a {what}; correct it, or empty the cell"
 
 
 def categories(column: Array) -> tuple[list[str], NDArray[np.int64]]:
@@ -155,18 +155,13 @@ def categories(column: Array) -> tuple[list[str], NDArray[np.int64]]:
     return encoded.dictionary.to_pylist(), encoded.indices.to_numpy(zero_copy_only=False).astype(np.int64)
 
 
-def numbered(names: Sequence[str]) -> dict[str, int]:
-    """Map the `category_key` of each name to its index."""
-    return {category_key(name): number for number, name in enumerate(names)}
-
-
 def codes(column: Array, known: Mapping[str, int]) -> tuple[NDArray[np.int64], Counter[str]]:
     """Return each row's code, int64 [N], and the counts of unknown categories.
 
     A code is the index in `known` (see `numbered`), `UNKNOWN` or `ABSENT`.
     """
     different, places = categories(column)
-    found = [known.get(name, UNKNOWN) if (name := category_key(text)) else ABSENT for text in different]
+    found = [code_of(text, known) for text in different]
     counts = np.bincount(places, minlength=len(different)).tolist()
     unknown = {text: count for text, code, count in zip(different, found, counts, strict=True) if code == UNKNOWN}
     return np.array(found, dtype=np.int64)[places], Counter(unknown)
@@ -179,7 +174,7 @@ def _parsed(text: Array, numbers: Array) -> Parsed:
 
 
 def _floats(column: Array) -> NDArray[np.float64]:
-    values: NDArray[np.float64] = column.cast(pyarrow.float64()).to_numpy(zero_copy_only=False)
+    values: NDArray[np.float64] = column.cast(pyarrow.float64(), safe=False).to_numpy(zero_copy_only=False)
     return np.where(np.isfinite(values), values, np.nan)
 
 

@@ -9,16 +9,19 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import shlex
 import unicodedata
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 NO_CATEGORY = frozenset({"", "na", "n/a", "#n/a", "<na>", "nan", "null"})
-_LINE_BREAK = re.compile(r"\s*[\r\n]\s*")
-_NUMBER = re.compile(r"[+-]?\d+(\.\d+)?")
+UNKNOWN, ABSENT = -1, -2  # the codes of an unknown category and of an empty cell
+_LINE_BREAK = re.compile(r"(?<!\s)\s*[\r\n]\s*")
+_NUMBER = re.compile(r"[+-]?\d+(\.\d+|,(?!000$)0+)?")  # 1,0 is 1, but 1,000 may be a thousand
 
 
 def on_one_line(name: str) -> str:
@@ -33,10 +36,33 @@ def key(name: object) -> str:
 
 def category_key(value: object) -> str:
     """Normalise a category for comparison: `1.0` and `01` become `1`, and `Yes ` becomes `yes`. "" means missing."""
+    text = str(value)
+    return _cached_key(text) if len(text) < 100 else _category_key(text)
+
+
+def _category_key(value: str) -> str:
     text = key(value)
     if _NUMBER.fullmatch(text):
-        return f"{float(text):.15g}"
+        return f"{float(text.replace(',', '.')):.15g}"
     return "" if text in NO_CATEGORY else text
+
+
+_cached_key = functools.lru_cache(maxsize=1 << 16)(_category_key)  # each piece of a table has the same categories
+
+
+def numbered(names: Sequence[str]) -> dict[str, int]:
+    """Map the `category_key` of each name to its index. Names with the same key, such as Aa and aa, stay apart."""
+    counts = Counter(map(category_key, names))
+    return {
+        name.strip() if counts[category_key(name)] > 1 else category_key(name): number
+        for number, name in enumerate(names)
+    }
+
+
+def code_of(cell: str, known: Mapping[str, int]) -> int:
+    """Return the index of a cell in `known` (see `numbered`), `UNKNOWN` or `ABSENT`."""
+    name = category_key(cell)
+    return known.get(cell.strip(), known.get(name, UNKNOWN)) if name else ABSENT
 
 
 def spare_code(value: str, num_known: int, spares: int) -> int:
@@ -88,11 +114,14 @@ class ColumnMap(NamedTuple):
     columns: Mapping[str, str] = {}
     values: Mapping[str, Mapping[str, str]] = {}
 
-    def own(self, name: str) -> OwnColumn:
-        """Return the device's column for the swarm's column `name`. Raises `ValueError` for an invalid formula."""
+    def own(self, name: str, missing: Iterable[str] = ()) -> OwnColumn:
+        """Return the device's column for the swarm's column `name`, in which the words `missing` mean no value.
+
+        Raises `ValueError` for an invalid formula.
+        """
         formula = next((given for column, given in self.columns.items() if key(column) == key(name)), name)
         words = next((given for column, given in self.values.items() if key(column) == key(name)), {})
-        values = {category_key(own): word for own, word in words.items()}
+        values = {category_key(own): word for own, word in {**dict.fromkeys(missing, ""), **words}.items()}
         if formula in (name, ""):
             return OwnColumn(formula, values=values)
         found = _FORMULA.fullmatch(formula.strip())

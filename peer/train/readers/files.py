@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import bz2
 import codecs
+import contextlib
 import glob
 import gzip
 import io
+import lzma
+import os
 import re
 import ssl
 import urllib.error
 import urllib.request
-from collections.abc import Collection, Iterable, Iterator
+import zipfile
+import zlib
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
-from pathlib import Path
-from typing import BinaryIO, TextIO, cast
+from pathlib import Path, PurePath
+from typing import Any, TextIO
 
 import numpy as np
 from numpy.typing import NDArray
 
 from peer.errors import ConfigError, TrainerError
+from peer.train.data_files import split_part
 from peer.train.local_task import note
 from topology.errors import HEAD_BYTES, NotTextError, encoding_of, text_of
 
@@ -30,14 +37,14 @@ MOSTLY = 0.95
 def files_of(path: str, suffixes: Collection[str], lacking: str = "") -> list[Path]:
     """Return the sorted files of `path`, which is a file, a folder (searched recursively) or a glob pattern.
 
-    In a folder or pattern, only files with one of `suffixes` count, gzipped or not. If there is none, this raises
+    In a folder or pattern, only files with one of `suffixes` count, compressed or not. If there is none, this raises
     `ConfigError` with the text `lacking`, or with the suffixes.
     """
     place = Path(path)
     if place.exists() and not place.is_dir():
         return [place]
     if place.is_dir():
-        found = list(place.rglob("*"))
+        found = list(_files_below(place))
     else:
         found = [Path(name) for name in glob.glob(path, recursive=True)]  # noqa: PTH207  Path takes no absolute pattern
         if not found:
@@ -49,12 +56,88 @@ def files_of(path: str, suffixes: Collection[str], lacking: str = "") -> list[Pa
     return files
 
 
+def _files_below(top: Path) -> Iterator[Path]:
+    """Yield the files in a folder and its subfolders. A linked folder counts, unless its files already do."""
+    seen: set[Path] = set()
+    real_top = top.resolve()
+    for folder, folders, names in os.walk(top, followlinks=True):
+        real = Path(folder).resolve()
+        is_alias = Path(folder) != top and Path(folder).is_symlink() and real.is_relative_to(real_top)
+        if real in seen or is_alias or (real in real_top.parents):
+            folders.clear()
+            continue
+        seen.add(real)
+        folders.sort()
+        yield from (Path(folder, name) for name in names)
+
+
 def _counts(file: Path, place: Path, suffixes: Collection[str]) -> bool:
-    """Return whether a file is data, and not a hidden file such as `.DS_Store` or the lock file `~$table.csv`."""
-    name = file.name.lower().removesuffix(".gz")
     shown = file.relative_to(place) if place.is_dir() else Path(file.name)
-    is_hidden = any(part.startswith((".", "~$")) for part in shown.parts)
-    return not is_hidden and Path(name).suffix in suffixes and file.is_file()
+    return not is_hidden(shown.as_posix()) and suffix_of(file) in suffixes and file.is_file()
+
+
+_OF_PROGRAMS = (".", "~$", "__MACOSX", "@eaDir", "#recycle", "$RECYCLE.BIN", "_delta_log", "_temporary")
+
+
+def is_hidden(name: str) -> bool:
+    """Return whether a program made a file for itself, such as `.DS_Store` or the lock file `~$table.csv`."""
+    return any(part.startswith(_OF_PROGRAMS) for part in PurePath(name).parts)
+
+
+def suffix_of(file: PurePath, packings: Collection[str] = (".gz", ".bz2", ".xz")) -> str:
+    """Return the ending of a name in lower case, without that of its compression."""
+    return (PurePath(file.stem) if file.suffix.lower() in packings else file).suffix.lower()
+
+
+DAMAGED = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, NotImplementedError, UnicodeError)
+"""The errors of a file or archive that cannot be read."""
+
+_PACKINGS: dict[bytes, Callable[[Any], Any]] = {
+    rb"\x1f\x8b": gzip.open,
+    rb"BZh\d(1AY|\x17rE)": bz2.open,
+    rb"\xfd7zXZ": lzma.open,
+}
+MAX_SEEKABLE_BYTES = 1 << 30
+
+
+@contextlib.contextmanager
+def unpacked(path: Path) -> Iterator[io.BufferedReader]:
+    """Open the bytes of a file, which may be compressed or `archive.zip#name`. Raises `ConfigError`."""
+    file, part = split_part(path)
+    try:
+        with contextlib.ExitStack() as stack:
+            opened: Any = stack.enter_context(file.open("rb"))
+            if part:
+                opened = io.BufferedReader(stack.enter_context(_member(zipfile.ZipFile(opened), file, part)))
+            for signature, unpack in _PACKINGS.items():
+                if re.match(signature, opened.peek(8)):
+                    opened = io.BufferedReader(stack.enter_context(unpack(opened)))
+            yield opened
+    except DAMAGED as error:
+        raise ConfigError(f"{path}: cannot be read: {getattr(error, 'strerror', None) or error}") from None
+
+
+def _member(archive: zipfile.ZipFile, file: Path, name: str) -> Any:
+    entry = next((entry for entry in archive.infolist() if PurePath(entry.filename) == PurePath(name)), None)
+    if entry is None:
+        raise ConfigError(f"{file}: has no file {name!r}")
+    if entry.flag_bits & 1:
+        raise ConfigError(f"{file}: has a password; unpack it first")
+    return archive.open(entry)
+
+
+def seekable(path: Path) -> Any:
+    """Return the name of a plain file, or the bytes of a compressed one as a file in memory. Raises `ConfigError`."""
+    with unpacked(path) as opened:
+        if isinstance(opened.raw, io.FileIO):
+            return str(path)
+        content = io.BytesIO()
+        while chunk := opened.read(1 << 24):
+            content.write(chunk)
+            if content.tell() > MAX_SEEKABLE_BYTES:
+                raise ConfigError(f"{path}: unpacks to more than the limit of 1 GiB for its format; unpack it first")
+        content.seek(0)
+        return content
 
 
 PIECE_CHARS = 1 << 20
@@ -69,44 +152,45 @@ _MAX_RUN = 3  # consecutive non-ASCII bytes; Western languages have no more, and
 def text_pieces(path: Path) -> Iterator[str]:
     """Yield a file's text in pieces, with line feeds as line ends. Raises `ConfigError` if it is not text.
 
-    The file may be gzipped, and in UTF-8, UTF-16 or cp1252. cp1252 is logged, because another code page may be meant.
+    The file may be compressed, and in UTF-8, UTF-16 or cp1252. cp1252 is logged, because it may be another code page.
     """
-    try:
-        with path.open("rb") as file, _opened(file, path) as text:
-            while piece := text.read(PIECE_CHARS):
-                if _western_words:
-                    _report_cp1252(path, _western_words.pop())
-                if "\0" in piece:
-                    piece = piece.replace("\0", "")
-                yield piece
-    except UnicodeDecodeError:
-        _western_words.clear()
-        raise ConfigError(f"{path}: is neither UTF-8 nor UTF-16 nor Western text (cp1252): save it as UTF-8") from None
-    except (OSError, EOFError) as error:
-        raise ConfigError(f"{path}: cannot be read: {getattr(error, 'strerror', None) or error}") from None
+    with unpacked(path) as file:
+        try:
+            with _as_text(file, path) as text:
+                while piece := text.read(PIECE_CHARS):
+                    if _western_words:
+                        _report_cp1252(path, _western_words.pop())
+                    yield piece.replace("\0", "")
+        except UnicodeError:
+            _western_words.clear()
+            raise ConfigError(
+                f"{path}: is neither UTF-8 nor UTF-16 nor Western text (cp1252): save it as UTF-8"
+            ) from None
 
 
-def lines_of(pieces: Iterable[str]) -> Iterator[str]:
-    """Yield the lines of a text that is split into arbitrary pieces."""
-    rest = ""
+def lines_of(pieces: Iterable[str], path: Path, most: int) -> Iterator[str]:
+    """Yield the lines of a text that is split into arbitrary pieces. Raises `ConfigError` beyond `most` characters."""
+    rest: list[str] = []
     for piece in pieces:
-        *lines, rest = (rest + piece).split("\n")
-        yield from lines
-    if rest:
-        yield rest
+        first, *others = piece.split("\n")
+        rest.append(first)
+        if sum(map(len, rest)) > most:
+            raise ConfigError(f"{path}: a line has more than {most:,} characters, which is the limit")
+        if others:
+            yield from ("".join(rest), *others[:-1])
+            rest = others[-1:]
+    if any(rest):
+        yield "".join(rest)
 
 
-def _opened(file: BinaryIO, path: Path) -> TextIO:
-    buffered = cast("io.BufferedReader", file)
-    if buffered.peek(2)[:2] == b"\x1f\x8b":
-        buffered = cast("io.BufferedReader", gzip.GzipFile(fileobj=file))
+def _as_text(file: io.BufferedReader, path: Path) -> TextIO:
     try:
-        encoding = encoding_of(buffered.peek(HEAD_BYTES))
+        encoding = encoding_of(file.peek(HEAD_BYTES))
     except NotTextError as error:
         raise ConfigError(f"{path}{error}") from None
     codecs.register_error(_WESTERN, _as_western)
     errors = _WESTERN if encoding.startswith("utf-8") else "strict"
-    return io.TextIOWrapper(buffered, encoding, errors, newline=None)
+    return io.TextIOWrapper(file, encoding, errors, newline=None)
 
 
 def _as_western(error: UnicodeError) -> tuple[str, int]:
@@ -129,10 +213,16 @@ def _as_western(error: UnicodeError) -> tuple[str, int]:
     return letter, start + 1
 
 
-@lru_cache(maxsize=1000)
 def _report_cp1252(path: Path, word: str) -> None:
-    """Log this once per file, although each epoch reads the file again."""
-    note(f"{path}: is not UTF-8; {word!r} is read as Western text (cp1252). If that is wrong, save the file as UTF-8")
+    note_once(
+        f"{path}: is not UTF-8; {word!r} is read as Western text (cp1252). If that is wrong, save the file as UTF-8"
+    )
+
+
+@lru_cache(maxsize=1000)
+def note_once(line: str) -> None:
+    """Log a line once, although a file is read several times."""
+    note(line)
 
 
 ANSWER_S = 5.0

@@ -103,7 +103,9 @@ _OF_PERSON = re.compile(
     r"|mrn|ssn|seqn|(first|last|full|sur|given|vor|nach)name"
 )
 _MAYBE_PERSON = re.compile(rf"({_PERSON})(code|ref)?|[ep]id|name|e?mail(address)?|(tele)?phone(number)?")
-_OF_RECORD = re.compile(rf"(record|study|case|fall|encounter|row|sample|accession|serial)?({_ID}|{_NUMBER})|rownames")
+_OF_RECORD = re.compile(
+    rf"(record|study|case|fall|encounter|row|sample|accession|serial)?({_ID}|{_NUMBER})|rownames|index|indexlevel|unnamed"
+)
 _CODES = re.compile(r"code|zip|zipcode|postcode|plz|fips|icd|drg|cpt|diag|diagnosis|dx|no|nr|nbr")
 _AMOUNTS = frozenset(
     {"age", "year", "years", "days", "months", "time", "n", "num", "number", "of", "at", "to", "since"}

@@ -6,7 +6,7 @@ A number such as `12,5` shows whether the decimal mark is a comma or a point, bu
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import pyarrow
@@ -18,10 +18,15 @@ Mark = Literal[".", ","]
 MISSING = (
     *("", "-", "--", "\u2013", "\u2014", "?", ".", "..", "...", "\u2026"),
     *("na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "(null)", "\\n", "none", "missing", "unknown"),
-    *("#div/0!", "#value!", "#ref!", "#num!", "#name?"),
+    *("#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!", "#nv", "#wert!", "#n/d", "#valeur!"),
+    *("._", *(f".{letter}" for letter in "abcdefghijklmnopqrstuvwxyz")),  # SAS and Stata
+    *("nat", "inf", "-inf", "+inf", "infinity", "-infinity", "nil", "undefined", "[null]", "<null>", "---", "*", ":"),
+    *("n.a", "nd", "n.d.", "n/d", "nr", "k.a.", "unk", "ni", "nask", "asku", "not available", "not done"),
 )
 """Cell values that mean a missing number, in lower case."""
 
+_MISSING_CELLS = pyarrow.array([None, *MISSING], pyarrow.string())
+FIRST_TRIED = 16
 THOUSANDS = {".": "[,' \u2019]", ",": "[.' \u2019]"}  # the possible thousands separators for each decimal mark
 EXPONENT = r"([eE][+-]?\d+)?$"
 WHOLE = r"^[+-]?\d+$"
@@ -30,7 +35,10 @@ ZERO = "^[0.,]+$"
 UNCLEAR = r"^[+-]?[1-9]\d{0,2}[.,]\d{3}$"
 LIST = r"^\d{1,2}([,.] ?\d{1,2}){2,}$"
 UNIT = r"(?:%|\p{Sc}|USD|EUR|GBP|CHF)"
-HAS_UNIT = rf"^[+-]?\s*{UNIT}\s*[+-]?[\d.,]|\d\s*{UNIT}$"
+MEASURE = r"(?:[mμnp]?g/[dm]?[lL]|[mμ]mol/[lL]|mmHg|bpm|years|days|lbs?|[km]g|[ckm]m|m[lL]|°[CF])"
+ANY_UNIT = f"(?:{UNIT}|{MEASURE})"
+HAS_UNIT = rf"^[+-]?\s*{UNIT}\s*[+-]?[\d.,]|\d\s*{ANY_UNIT}$"
+LIMIT = r"^[<>≤≥]=? ?(-?[\d.,])"  # a laboratory's detection limit, such as >90
 
 
 class Votes(NamedTuple):
@@ -61,17 +69,31 @@ def marks_of(votes: Mapping[str, Votes], *, is_comma_separated: bool) -> tuple[M
     return usual or ("." if is_comma_separated else None), marks
 
 
-def votes_of(column: Array) -> Votes:
-    """Count the evidence for each decimal mark in a text column. A column with lists such as `1,3,4` gives none."""
-    text = _amounts(column)
+def votes_of(columns: Sequence[Array]) -> list[Votes]:
+    """Count the evidence for each decimal mark in text columns. A column with lists such as `1,3,4` gives none.
+
+    All columns are searched together, because compiling a pattern takes as long as matching a thousand cells.
+    """
+    if not columns:
+        return []
+    texts = [column if plain_numbers(column) is not None else _amounts(column) for column in columns]
+    encoded = pc.dictionary_encode(pyarrow.concat_arrays(texts).fill_null(""))
+    places = encoded.indices.to_numpy().reshape(len(columns), -1)
     counts = [
-        pc.sum(pc.match_substring_regex(text, pattern)).as_py() or 0
-        for pattern in (unambiguous("."), unambiguous(","), UNCLEAR, WHOLE)
+        pc.match_substring_regex(encoded.dictionary, pattern).to_numpy(zero_copy_only=False)[places].sum(axis=1)
+        for pattern in (LIST, unambiguous("."), unambiguous(","), UNCLEAR, WHOLE)
     ]
-    votes = Votes(*counts)
-    if votes.mark and pc.sum(pc.match_substring_regex(text, LIST)).as_py():
-        return Votes(0, 0, 0, 0)
-    return votes
+    found = [(num_lists, Votes(*map(int, others))) for num_lists, *others in zip(*counts, strict=True)]
+    return [Votes(0, 0, 0, 0) if votes.mark and num_lists else votes for num_lists, votes in found]
+
+
+def plain_numbers(text: Array) -> Array | None:
+    """Return the cells as float64 if all are written as programs write numbers. This needs no pattern."""
+    try:
+        pc.cast(text[:FIRST_TRIED], pyarrow.float64())  # each cell that fails takes long
+        return pc.cast(text, pyarrow.float64())
+    except pyarrow.ArrowInvalid:
+        return None
 
 
 def unambiguous(mark: Mark) -> str:
@@ -102,31 +124,56 @@ def around_number(unit: str) -> str:
 
 def unclear(column: Array) -> str | None:
     """Return the first ambiguous number, such as `1.234`, or None."""
+    if not any(pc.any(pc.match_substring(column, mark)).as_py() for mark in ".,\uff0c\uff0e"):
+        return None
     found = column.filter(pc.match_substring_regex(_amounts(column), UNCLEAR))
     return found[0].as_py() if len(found) else None
 
 
+def is_measure(unit: str) -> bool:
+    """Return whether a unit must be in all cells, because a bare number may have another scale."""
+    return unit == "%" or re.fullmatch(MEASURE, unit) is not None
+
+
+def is_usual(unit: str, num_with_unit: int, num_cells: int) -> bool:
+    """Return whether enough cells have a unit, so that it is the column's and not a slip."""
+    least = num_cells / 2 if unit == "%" else num_cells // 2 + 1
+    return not is_measure(unit) or num_with_unit >= least
+
+
 def unit_of(text: Array) -> str:
-    """Return the first currency next to a number, or "%" if most cells have it, or else ""."""
+    """Return the first currency next to a number, or a measure if most cells have one, or else ""."""
     found = text.filter(pc.match_substring_regex(text, HAS_UNIT))
     if not len(found):
         return ""
-    unit = str(pc.struct_field(pc.extract_regex(found[:1], f"(?P<unit>{UNIT})"), "unit")[0])
-    return "" if unit == "%" and 2 * len(found) < len(text) - text.null_count else unit
+    unit = str(pc.struct_field(pc.extract_regex(found[:1], f"(?P<unit>{ANY_UNIT})"), "unit")[0])
+    return unit if is_usual(unit, len(found), len(text) - text.null_count) else ""
 
 
 def parse_numbers(text: Array, mark: Mark) -> Array:
     """Parse text as float64. A cell that is not a finite number becomes null."""
-    try:
-        numbers = pc.cast(pc.utf8_trim_whitespace(text) if mark == "." else _plain(text, mark), pyarrow.float64())
-    except pyarrow.ArrowInvalid:  # some cells need normalising
+    has_thousands = mark == "," and pc.any(pc.match_substring(text, ".")).as_py()
+    numbers = None if has_thousands else plain_numbers(text)
+    if numbers is None:
+        numbers = _usual_numbers(text, mark)
+    if numbers is None:
         numbers = pc.cast(_plain(text, mark), pyarrow.float64())
     return pc.if_else(pc.is_finite(numbers), numbers, None)
 
 
+def _usual_numbers(text: Array, mark: Mark) -> Array | None:
+    """Return the cells as float64 if all are missing, or plain numbers with this decimal mark."""
+    text = pc.if_else(is_missing(text), None, pc.utf8_trim_whitespace(text))
+    if mark == ".":
+        return plain_numbers(text)
+    return (
+        None if pc.any(pc.match_substring(text, ".")).as_py() else plain_numbers(pc.replace_substring(text, ",", "."))
+    )
+
+
 def is_missing(text: Array) -> Array:
     """Return a mask of the cells that mean a missing number."""
-    return pc.is_in(pc.utf8_lower(pc.utf8_trim_whitespace(text)), pyarrow.array([None, *MISSING], pyarrow.string()))
+    return pc.is_in(pc.utf8_lower(pc.utf8_trim_whitespace(text)), _MISSING_CELLS)
 
 
 def _plain(column: Array, mark: Mark) -> Array:
@@ -139,18 +186,19 @@ def _plain(column: Array, mark: Mark) -> Array:
 
 
 def _amounts(column: Array) -> Array:
-    """Normalise spaces, digits and minus signs, and remove the column's common unit.
+    """Normalise spaces, digits and minus signs, and remove the column's common unit. A limit is its number.
 
-    An amount in another unit does not parse later. In a column of percentages, a number without % becomes null.
+    An amount in another unit does not parse later. In a column with a measure, a number without it becomes null.
     """
     text = pc.utf8_trim_whitespace(pc.utf8_normalize(column, "NFKC"))
     text = pc.replace_substring(text, "\u2212", "-")
     text = pc.replace_substring_regex(text, ACCOUNTING, r"-\1")
+    text = pc.replace_substring_regex(text, LIMIT, r"\1")
     unit = unit_of(text)
     if not unit:
         return text
     bare = pc.replace_substring_regex(text, around_number(unit), r"\1")
-    if unit != "%":
+    if not is_measure(unit):
         return bare
     return pc.if_else(pc.or_(pc.ends_with(text, unit), pc.match_substring_regex(text, ZERO)), bare, None)
 
@@ -159,10 +207,11 @@ Order = Literal["year first", "day first", "month first"]
 
 _DAY_S = 86_400
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-HAS_MONTH = r"^\W*\d{0,4}[-/. ]*[A-Za-z]{3,9}[-/. ]+\d"
+HAS_MONTH = r"^\W*\d{0,4}[-/. ]*[A-Za-z]{3,9}[-/. ]*\d"
+PACKED_DATE = r"^(\d{1,2})([A-Za-z]{3})(\d{4})"  # as SAS and Stata write it: 31JAN2024
 _TIME = (
-    r"(?:(?:T|,? +)(?P<hour>\d{1,2}):(?P<minute>\d{2})(?::\d{2}(?:[.,]\d+)?)?"
-    r"(?: ?(?P<half>[AaPp])\.?[Mm]\.?)?(?: ?Z|[+-]\d{2}:?\d{2})?)?$"
+    r"(?:(?:[T:]|,? +)(?P<hour>\d{1,2}):(?P<minute>\d{2})(?::\d{2}(?:[.,]\d+)?)?"
+    r"(?: ?(?P<half>[AaPp])\.?[Mm]\.?)?(?: ?Z| UTC| GMT| ?[+-]\d{2}(?::?\d{2})?)?)?$"
 )
 FORMS: dict[Order, str] = {
     "year first": r"^(?P<year>\d{4})[-/.](?P<month>m?\d{1,2})(?:[-/.](?P<day>\d{1,2}))?" + _TIME,
@@ -177,7 +226,8 @@ def parse_dates(text: Array, order: Order) -> Array:
 
     A month without a day means its first day.
     """
-    parts = pc.extract_regex(_with_months(pc.utf8_trim_whitespace(text)), FORMS[order])
+    encoded = pc.dictionary_encode(text)
+    parts = pc.extract_regex(_with_months(pc.utf8_trim_whitespace(encoded.dictionary)), FORMS[order])
     month = pc.utf8_trim(pc.struct_field(parts, "month"), "m-/ ")
     day = pc.struct_field(parts, "day")
     day = pc.if_else(pc.equal(day, ""), "1", day)
@@ -192,7 +242,7 @@ def parse_dates(text: Array, order: Order) -> Array:
     hour = pc.add(hour, pc.if_else(pc.equal(half, "p"), 12.0, 0.0))
     for number, per_day in ((hour, 24.0), (_number(pc.struct_field(parts, "minute")), 24.0 * 60)):
         days = pc.add(days, pc.divide(number, per_day))
-    return days
+    return days.take(encoded.indices)
 
 
 def _number(text: Array) -> Array:
@@ -203,6 +253,7 @@ def _with_months(text: Array) -> Array:
     """Replace month names with m01 to m12."""
     if not pc.any(pc.match_substring_regex(text, HAS_MONTH)).as_py():
         return text
+    text = pc.replace_substring_regex(text, PACKED_DATE, r"\1-\2-\3")
     for number, month in enumerate(MONTHS, 1):
         text = pc.replace_substring_regex(text, rf"(?i)\b{month}[a-z]*\.?", f"m{number:02}", max_replacements=1)
     return text

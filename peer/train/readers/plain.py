@@ -1,7 +1,8 @@
 """Reads tables with the standard library alone, for the `predict.py` of an export.
 
 The other readers parse whole columns with pyarrow, which training needs for speed. This one parses single cells, with
-their patterns, rules and messages. `tests/train/readers/test_plain.py` compares the results. Parquet needs pyarrow.
+their patterns, rules and messages. `tests/train/readers/test_plain.py` compares the results. Formats other than CSV
+and JSON need their libraries.
 """
 
 from __future__ import annotations
@@ -19,41 +20,46 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from peer.errors import ConfigError
-from peer.train.readers.cells import ABSENT, no_date, no_number, numbered, unclear_date, unclear_number
-from peer.train.readers.column_map import ColumnMap, OwnColumn, category_key, spare_code
-from peer.train.readers.files import TABLE_SUFFIXES, files_of, text_pieces
+from peer.train.readers.cells import no_date, no_number, unclear_date, unclear_number
+from peer.train.readers.column_map import (
+    UNKNOWN,
+    ColumnMap,
+    OwnColumn,
+    code_of,
+    key,
+    numbered,
+    spare_code,
+)
+from peer.train.readers.formats.blocks import MAX_ROW_CHARS, other_width, without_indents
+from peer.train.readers.formats.columnar import chooser, columnar_pieces, python_cells, usable
+from peer.train.readers.formats.detection import COLUMNAR, delimited, format_of, partition_of, table_files
+from peer.train.readers.formats.json_rows import json_records
 from peer.train.readers.numbers import (
     ACCOUNTING,
+    ANY_UNIT,
     FORMS,
     HAS_MONTH,
     HAS_UNIT,
+    LIMIT,
     LIST,
     MISSING,
     MONTHS,
+    PACKED_DATE,
     THOUSANDS,
     UNCLEAR,
-    UNIT,
     WHOLE,
     ZERO,
     Mark,
     Votes,
     around_number,
     grouped,
+    is_measure,
+    is_usual,
     marks_of,
     unambiguous,
     ungrouped,
 )
-from peer.train.readers.tables import (
-    MAX_ROW_CHARS,
-    blocks,
-    format_of,
-    json_cell,
-    json_records,
-    layout_in,
-    other_width,
-    places_of,
-    without_indents,
-)
+from peer.train.readers.tables import places_of
 
 
 class Inputs(NamedTuple):
@@ -63,6 +69,7 @@ class Inputs(NamedTuple):
     dates: Sequence[str]
     categories: Mapping[str, Sequence[str]]
     spares: int
+    missing: Mapping[str, Sequence[str]] = {}  # further words for a missing value, by column
 
 
 class Table(NamedTuple):
@@ -79,38 +86,48 @@ def encoded_rows(data: Any, inputs: Inputs, own: ColumnMap) -> list[list[float]]
 
     `data` is a path, a data frame, or a list of rows as dictionaries. Raises `ConfigError` for an invalid cell.
     """
-    columns = [own.own(name) for name in (*inputs.numbers, *inputs.dates, *inputs.categories)]
+    columns = [
+        own.own(name, inputs.missing.get(name, ())) for name in (*inputs.numbers, *inputs.dates, *inputs.categories)
+    ]
     wanted = [column.name for column in columns if column.name]
     if isinstance(data, str | os.PathLike):
-        tables = [_table_in(file, wanted) for file in files_of(str(data), TABLE_SUFFIXES)]
+        amounts = [column.name for column in columns[: len(inputs.numbers)]]
+        tables = [_table_in(file, str(data), wanted, amounts) for file in table_files(str(data))]
     else:
         tables = [_table_of(data)]
     return [row for table in tables if any(table.columns) for row in _encoded(table, columns, inputs)]
 
 
-def _table_in(file: Path, wanted: Sequence[str]) -> Table:
+def _table_in(file: Path, path: str, wanted: Sequence[str], amounts: Sequence[str]) -> Table:
+    partition = partition_of(file, path)
+    wanted = [name for name in wanted if key(name) not in map(key, partition)]
     form = format_of(file)
-    if form == "json":
-        records = [{name: json_cell(value) for name, value in record.items()} for record in json_records(file)]
-        return _table_of(records)._replace(file=file)
-    if form == "parquet":
-        try:
-            from pyarrow import parquet
+    if form == "JSON":
+        table = _table_of(json_records(file))._replace(file=file)
+    else:
+        table = _typed_table(file, form, wanted) if form in COLUMNAR else _text_table(file, form, wanted, amounts)
+    added = [name for name in partition if table.columns and key(name) not in map(key, table.names)]
+    constant = [[partition[name]] * len(table.columns[0]) for name in added]
+    return table._replace(names=[*added, *table.names], columns=[*constant, *table.columns])
 
-            return _table_of(parquet.read_table(file).to_pylist())._replace(file=file)
-        except ImportError:
-            raise ConfigError(f"{file}: is a Parquet file; save it as CSV, or run: pip install pyarrow") from None
-        except (OSError, ValueError) as error:
-            raise ConfigError(f"{file}: cannot be read as Parquet: {str(error).splitlines()[0]}") from None
-    pieces = text_pieces(file)
-    (delimiter, names, start), head = layout_in(pieces, file, wanted)
+
+def _typed_table(file: Path, form: str, wanted: Sequence[str]) -> Table:
+    names: list[str] = []
+    columns: list[list[Any]] = []
+    for rows in columnar_pieces(file, form, chooser(wanted)):
+        names = rows.schema.names
+        columns = columns or [[] for _ in names]
+        for name, cells, column in zip(names, columns, rows.columns, strict=True):
+            cells.extend(python_cells(usable(column, name, file)))
+    return Table(file, names, columns)
+
+
+def _text_table(file: Path, form: str, wanted: Sequence[str], amounts: Sequence[str]) -> Table:
+    layout, found = delimited(file, form, wanted, amounts)
+    delimiter, names = layout.delimiter, layout.names
     usual = csv.field_size_limit(MAX_ROW_CHARS)
     try:
-        rows = [
-            row
-            for text, line in blocks(head, start, pieces, delimiter, file)
-            for row in _split(text, delimiter, len(names), file, line)
-        ]
+        rows = [row for text, line in found for row in _split(text, delimiter, len(names), file, line)]
     finally:
         csv.field_size_limit(usual)
     while rows and not any(rows[-1]):
@@ -149,7 +166,7 @@ def _encoded(table: Table, columns: Sequence[OwnColumn], inputs: Inputs) -> list
     given = list(zip(columns, cells, strict=True))
     first_date, first_category = len(inputs.numbers), len(inputs.numbers) + len(inputs.dates)
     votes = {own.name: _votes(one) for own, one in given[:first_date] if _is_text(one)}
-    usual, marks = marks_of(votes, is_comma_separated=table.delimiter == ",")
+    usual, marks = marks_of(votes, is_comma_separated=table.delimiter in ("", ","))
     found = [
         list(map(own.converted, _numbers(one, marks.get(own.name, usual), table.file, own.name)))
         for own, one in given[:first_date]
@@ -172,8 +189,9 @@ def _is_text(cells: Sequence[Any]) -> bool:
 
 
 def _codes(cells: Sequence[Any], known: Mapping[str, int], spares: int) -> list[float]:
-    keys = ("" if cell is None else category_key(cell) for cell in cells)
-    return [known.get(name, spare_code(name, len(known), spares)) if name else ABSENT for name in keys]
+    texts = ["" if cell is None else str(cell) for cell in cells]
+    found = {text: code_of(text, known) for text in set(texts)}
+    return [spare_code(text, len(known), spares) if found[text] == UNKNOWN else found[text] for text in texts]
 
 
 @functools.cache
@@ -191,16 +209,17 @@ def _matching(pattern: str, cells: Sequence[str | None]) -> list[str]:
 
 def _unit(cells: Sequence[str | None]) -> str:
     found = _matching(HAS_UNIT, cells)
-    unit = str(_pattern(UNIT).findall(found[0])[0]) if found else ""
-    return "" if unit == "%" and 2 * len(found) < sum(cell is not None for cell in cells) else unit
+    unit = str(_pattern(ANY_UNIT).findall(found[0])[0]) if found else ""
+    return unit if is_usual(unit, len(found), sum(cell is not None for cell in cells)) else ""
 
 
 def _amounts(cells: Sequence[str | None]) -> list[str | None]:
     """Normalise spaces, digits and minus signs, and remove the column's common unit."""
     texts = [cell and unicodedata.normalize("NFKC", cell).strip().replace("\u2212", "-") for cell in cells]
     texts = [text and _pattern(ACCOUNTING).sub(r"-\1", text) for text in texts]
+    texts = [text and _pattern(LIMIT).sub(r"\1", text) for text in texts]
     unit = _unit(texts)
-    if unit == "%":
+    if is_measure(unit):
         texts = [text if text and (text.endswith(unit) or _pattern(ZERO).search(text)) else None for text in texts]
     return [text and _pattern(around_number(unit)).sub(r"\1", text) for text in texts] if unit else texts
 
@@ -242,6 +261,7 @@ def _days(cells: Sequence[Any], file: Path, name: str) -> list[float]:
     cells = [None if cell is None else str(cell) for cell in cells]
     texts = [(cell or "").strip() for cell in cells]
     if _matching(HAS_MONTH, texts):
+        texts = [_pattern(PACKED_DATE).sub(r"\1-\2-\3", text) for text in texts]
         for number, word in enumerate(MONTHS, 1):
             texts = [_pattern(rf"(?i)\b{word}[a-z]*\.?").sub(f"m{number:02}", text, count=1) for text in texts]
     found = {order: [_day(text, form) for text in texts] for order, form in FORMS.items()}

@@ -6,7 +6,8 @@ import functools
 import itertools
 import math
 import re
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
@@ -20,6 +21,7 @@ from peer.errors import ConfigError
 from peer.train.readers.cells import Cells, as_text
 from peer.train.readers.column_map import category_key, key
 from peer.train.readers.files import MOSTLY
+from peer.train.readers.formats.columnar import fault_of
 from peer.train.readers.identifiers import MIN_ROWS, Numbering, are_serial_numbers, hint_of
 from peer.train.readers.numbers import (
     is_missing,
@@ -32,6 +34,8 @@ MAX_DIFFERENT = 50_000
 
 MAX_RARE = 1000  # a column with more distinct values is categorical only if most rows have common ones
 MAX_COUNTED_BYTES = 1 << 23
+MAX_NUMBER = 1e38  # in single precision
+MAX_MISSING_WORDS = 5
 
 MAX_DECIMALS = 20
 """A numeric column with at most this number of distinct values may have fractional classes, such as 3.5 stars."""
@@ -45,6 +49,8 @@ COMMON = 5
 _REMARKS = re.compile(r"(.*[\W_])?(remark|comment|note|memo|free[\W_]?text)s?([\W_]*\d+)?", re.IGNORECASE)
 
 _CODE = r"^\s*[A-Z]{1,2}\d[\dA-Z.]*\s*$"  # such as V57 among the diagnoses 428 and 250.01
+_ANSWERS = frozenset({"m", "f", "w", "y", "n", "t", "j", "x", "no", "ja", "si", "ok"})  # people type them in any case
+MAX_CODE_CHARS = 4
 FEW = 12  # so few distinct values identify nobody
 
 Content = Literal["nothing", "numbers", "dates", "categories", "text"]
@@ -76,55 +82,102 @@ class Tally:
         return self._cells[0], self._counts[0].astype(np.int64)
 
 
+def _differ(spellings: Mapping[str, int]) -> bool:
+    """Return whether spellings of one word are different values, as the genotypes Aa and aa, or long numeric codes."""
+    if len(spellings) < 2:
+        return False
+    if all(text.isdecimal() for text in spellings):
+        return len({text.lstrip("0") for text in spellings}) > 1
+    first = next(iter(spellings))
+    if key(first) in _ANSWERS or sum(count >= COMMON for count in spellings.values()) < 2:
+        return False
+    is_irregular = any(text not in (text.lower(), text.upper(), text.title(), text.capitalize()) for text in spellings)
+    return sum(map(str.isalpha, first)) in (1, 2) or (is_irregular and len(first) <= MAX_CODE_CHARS)
+
+
+def _plain_name(text: str) -> str:
+    """Return a category's name. pandas writes 1 as 1.0 if the column has a gap."""
+    return re.sub(r"^(-?\d+)(\.|,(?!000$))0+$", r"\1", text) if text.endswith("0") else text
+
+
 class Profile:
     """The inferred type and statistics of one column.
 
     `example` is its first non-numeric cell, and `longest` is the length of the longest one. `question` is as in
-    `Cells.question`.
+    `Cells.question`. `fault` tells why the cells are unusable, if they are.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self._num_filled = self._num_numbers = self._num_dates = self._num_codes = 0
         self.longest = 0
-        self.example = self.question = ""
+        self.example = self.question = self.fault = ""
         self.numbering = Numbering()
         self._sum = self._sum_of_squares = 0.0
         self.hint = hint_of(name)
         self._has_fractions = False
-        self._tally = Tally()
+        self._is_factor = False  # the file declares the column as categorical
+        self._tally, self._words = Tally(), Tally()  # all cells, and those that are no numbers
 
     def add(self, column: Array, cells: Cells) -> None:
+        self.fault = self.fault or fault_of(column)
+        if self.fault:
+            return
+        self._is_factor |= pyarrow.types.is_dictionary(column.type)
+        if pyarrow.types.is_boolean(column.type) or pyarrow.types.is_dictionary(column.type):
+            column = as_text(column)
         self._tally.add(as_text(column), MAX_DIFFERENT // 10 if self._has_fractions else MAX_DIFFERENT)
         if self._num_filled and not self._num_numbers and not self._num_dates:  # a text column, so skip parsing
             self._num_filled += len(column) - column.null_count
             return
         parsed = cells.parsed_numbers(column, self.name)
-        numbers = parsed.values[~np.isnan(parsed.values)]
+        numbers = parsed.values[~np.isnan(parsed.values)].clip(-MAX_NUMBER, MAX_NUMBER)
         if len(parsed.wrong) and self._num_dates == self._num_filled:  # only while all cells so far were dates
             self._num_dates += int(np.isfinite(cells.parsed_days(self.name, column).values).sum())
         if len(parsed.wrong):
             self._num_codes += pc.sum(pc.match_substring_regex(as_text(parsed.wrong), _CODE)).as_py()
+            self.longest = max(self.longest, pc.max(pc.utf8_length(as_text(parsed.wrong))).as_py())
+            self.example = self.example or as_text(parsed.wrong)[0].as_py()
+            self._words.add(as_text(parsed.wrong), MAX_RARE)
         self._has_fractions |= bool((numbers % 1).any())
         self.numbering.add(cells.file, numbers)
         self.question = self.question or cells.question(self.name, column)
-        self.example = self.example or str(next(iter(parsed.wrong), ""))
         self._num_filled += len(numbers) + len(parsed.wrong)
         self._num_numbers += len(numbers)
         self._sum += float(numbers.sum())
         self._sum_of_squares += float(np.square(numbers).sum())
-        self.longest = max([self.longest, *(len(str(cell)) for cell in parsed.wrong[:MAX_RARE])])
 
     @functools.cached_property
     def content(self) -> Content:
         """The column's type, ignoring a few wrong cells."""
-        if not self._num_filled:
+        if self.fault or not self._num_filled:
             return "nothing"
-        if self._num_numbers >= MOSTLY * self._num_filled and not self._has_codes:
+        num_filled = self._num_filled - sum(self._repeated_words.values())
+        if self._num_numbers >= MOSTLY * num_filled and not (self._has_codes or self._has_ranges):
             return "numbers"
         if self._num_dates >= MOSTLY * self._num_filled:
             return "dates"
-        return "categories" if self._tally.is_whole and (self.num_different <= MAX_RARE or self.is_common) else "text"
+        return "categories" if self._tally.is_whole and (self.num_different <= MAX_RARE or self.repeats) else "text"
+
+    @functools.cached_property
+    def _repeated_words(self) -> dict[str, int]:
+        """The few words that recur between many different numbers, such as "refused", and the rows of each."""
+        cells, counts = self._words.counted()
+        if not len(cells) or not self._words.is_whole or self.num_different - len(cells) <= MAX_DECIMALS:
+            return {}
+        words = zip(cells.to_pylist(), counts.tolist(), strict=True)
+        found = {word: count for word, count in words if count >= COMMON and not re.search(r"\d", word)}
+        return found if len(found) <= MAX_MISSING_WORDS else {}
+
+    @property
+    def missing_words(self) -> list[str]:
+        """The words that mean a missing number in this column, besides the usual ones."""
+        return sorted({word.strip() for word in self._repeated_words}) if self.content == "numbers" else []
+
+    @property
+    def _has_ranges(self) -> bool:
+        """Whether cells such as >2 are among few values. They are categories then, and no detection limits."""
+        return self.num_different <= FEW and any(re.match(r"\s*[<>≤≥]", cell) for cell in self.counts())
 
     @property
     def _has_codes(self) -> bool:
@@ -136,6 +189,14 @@ class Profile:
     def num_different(self) -> int:
         """The number of distinct cells, or a lower bound."""
         return len(self._tally.counted()[0])
+
+    @property
+    def is_numerous(self) -> bool:
+        """Whether the values are short and repeat, but are too many to be counted."""
+        cells, counts = self._tally.counted()
+        return (
+            self.content == "text" and not self._tally.is_whole and counts.sum() >= 2 * len(cells) > cells.nbytes / 20
+        )
 
     @property
     def is_common(self) -> bool:
@@ -188,17 +249,17 @@ class Profile:
 
     @property
     def is_coded(self) -> bool:
-        """Whether the numbers are repeated codes, as in `ward_id` or `zip`."""
-        return self.content == "numbers" and self.hint in ("code", "id") and self.is_common
+        """Whether the numbers are repeated codes, as in `ward_id`, `zip` or a factor of R."""
+        return self.content == "numbers" and (self._is_factor or self.hint in ("code", "id")) and self.is_common
 
     @property
     def has_texts(self) -> bool:
         """Whether the column has free text and not categories: most cells differ or have several words."""
+        if self.content != "categories":
+            return self.content == "text"
         counts = self.counts()
         num_words = sum(len(text.split()) * count for text, count in counts.items())
-        return self.content == "text" or (
-            self.content == "categories" and (not self.repeats or num_words >= SEVERAL * sum(counts.values()))
-        )
+        return not self.repeats or num_words >= SEVERAL * sum(counts.values())
 
     @property
     def has_rare_texts(self) -> bool:
@@ -241,16 +302,23 @@ class Profile:
 
     @functools.cached_property
     def _categories(self) -> dict[str, int]:
+        return {_plain_name(next(iter(same))): sum(same.values()) for same in self.spellings}
+
+    @functools.cached_property
+    def spellings(self) -> list[dict[str, int]]:
+        """The rows of each spelling of each category, the most common first."""
         if not self._tally.is_whole:
-            return {}
+            return []
         cells, counts = self._tally.counted()
-        order = np.argsort(-counts, kind="stable")
-        spellings: dict[str, str] = {}
-        found: Counter[str] = Counter()
-        for text, count in zip(cells.take(order).to_pylist(), counts[order].tolist(), strict=True):
+        groups: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        for text, count in zip(cells.to_pylist(), counts.tolist(), strict=True):
             if name := category_key(text):
-                found[spellings.setdefault(name, text.strip())] += count
-        return dict(found)
+                groups[name][text.strip()] += count
+        found: list[dict[str, int]] = []
+        for group in groups.values():
+            same = dict(group.most_common())
+            found += [{text: count} for text, count in same.items()] if _differ(same) else [same]
+        return found
 
     @property
     def mean(self) -> float:
@@ -279,8 +347,10 @@ def profiles(path: str, max_pieces: int | None = None) -> list[Profile]:
         reader = cells.setdefault(file, Cells(file))
         reader.look(rows, range(rows.num_columns))
         for name, column in zip(rows.schema.names, rows.columns, strict=True):
-            if name:
-                found.setdefault(key(name), Profile(name)).add(column, reader)
+            if name and len(column):
+                if key(name) not in found:
+                    found[key(name)] = Profile(name)
+                found[key(name)].add(column, reader)
     if not found:
         raise ConfigError(f"{path}: has no rows")
     return list(found.values())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import inspect
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
@@ -15,7 +15,7 @@ import msgspec
 from peer.errors import ConfigError, TrainerError
 from peer.train.local_task import Ask, LocalConfig, LocalTask, Score, size_of, targets_of
 from peer.train.protocol import describe_error
-from peer.train.readers.column_map import category_key, key, on_one_line
+from peer.train.readers.column_map import category_key, code_of, key, numbered, on_one_line
 from peer.train.results import Sums, name_of
 from peer.train.team.modules import Modules
 from peer.train.team.running import TeamFile, task_module
@@ -75,10 +75,14 @@ def ask_texts(ask: Ask, path: str, columns: Iterable[Profile]) -> str:
     return ask_column(ask, "Column with the texts", names, named(names, ["text"]) or longest, "text", lacking)
 
 
-def ask_classes(ask: Ask, what: str, found: Iterable[str]) -> list[str]:
-    """Prompt for the classes of a new swarm. The founder may add classes that only other members have."""
+def ask_classes(ask: Ask, what: str, found: Iterable[str], apart: Collection[str] = ()) -> list[str]:
+    """Prompt for the classes of a new swarm. The founder may add classes that only other members have.
+
+    Names that differ only in case are one class, unless they are in `apart`.
+    """
     question = f"Classes of {what}, which members will see; add those that only others have"
-    names = {category_key(name): name for name in ask_names(ask, question, ordered(found), "classes")}
+    answer = ask_names(ask, question, ordered(found), "classes")
+    names = {name if name in apart else category_key(name): name for name in answer}
     if len(names) < 2:
         raise ConfigError(
             f"{what}: a swarm needs at least two classes, got {listed(names.values())!r}; "
@@ -96,8 +100,8 @@ def for_other_classes(content: bytes, old: Sequence[str], new: Sequence[str], mo
     import torch
 
     shapes = {name: tensor.shape for name, tensor in model.state_dict().items()}
-    before = {category_key(name): row for row, name in enumerate(old)}
-    rows = [before.get(category_key(name), len(old)) for name in new]
+    before = numbered(old)
+    rows = [row if (row := code_of(name, before)) >= 0 else len(old) for name in new]
     values = safetensors.torch.load(content)
     for name, value in values.items():
         if value.shape[:1] == (len(old),) and shapes.get(name) == (len(new), *value.shape[1:]):

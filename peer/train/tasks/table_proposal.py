@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from peer.errors import ConfigError
-from peer.train.local_task import Ask
-from peer.train.readers.column_map import SAME, key, on_one_line
+from peer.train.local_task import Ask, note
+from peer.train.readers.column_map import SAME, category_key, code_of, key, numbered, on_one_line
 from peer.train.readers.files import MOSTLY
+from peer.train.readers.identifiers import MIN_ROWS
 from peer.train.readers.profile import COMMON, Profile, counts_in, profiles
 from peer.train.tasks.file import TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
 from peer.train.tasks.table_rows import TableRows
@@ -30,6 +31,9 @@ SPARES, MORE_SPARES = 8, 64
 
 MAX_SHOWN_CODES = 30
 MAX_EXAMPLE = 40  # the most characters of an example cell
+MAX_CLASSES = 10_000
+KIND = "kind"  # `--param kind=class` or `--param kind=amount` answers the question; the swarm file shows the result
+CHOOSE = "choose another column with --param target=COLUMN"
 MAX_GUESSED_CLASSES = 20  # an integer column with at most this number of distinct values is proposed as classes
 
 
@@ -38,20 +42,74 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
     found = profiles(path)
     columns = [column for column in found if column.content != "nothing"]
     names = [column.name for column in columns]
+    if len(names) < 2 <= len(found):
+        unused = next(column for column in found if column.content == "nothing")
+        raise ConfigError(f"{path}: needs two usable columns, but {unused.name!r} {unused.fault or 'is empty'}")
     if len(names) < 2:
         raise ConfigError(
             f"{path}: expected two columns at least, separated by comma, semicolon, tab or |;"
             " --task language learns from plain texts"
         )
-    plain = [column for column in columns if not column.has_free_text]
-    last = [column.name for column in plain if not column.numbering] or [column.name for column in plain] or [""]
-    lacking = f"{path}: all columns look like free text; name the one to predict with --param target=COLUMN"
-    target = ask_column(ask, "Column to predict", names, usual_target(columns) or last[-1], "target", lacking)
+    proposed, doubt = _default_target(columns)
+    lacking = f"{path}: {doubt}; name the column to predict with --param target=COLUMN"
+    target = ask_column(ask, "Column to predict", [column.name for column in found], proposed, "target", lacking)
+    chosen = next(column for column in found if column.name == target)
+    if chosen.content == "nothing":
+        raise ConfigError(f"{path}: column {target!r} {chosen.fault or 'is empty'}; choose another column to predict")
     others = [column for column in found if column.name != target]
-    what_it_is = _target(next(column for column in columns if column.name == target), ask, counts_in(test, target))
+    what_it_is = _target(chosen, ask, counts_in(test, target))
     scale = ", ".join(f"{name} {value:g}" for name, value in what_it_is.items() if name != "classes")
     shown = [f"  {listed([target])}: {scale}"] if scale else []
-    return {"target": target, **what_it_is, **_inputs(others, ask, shown)}
+    inputs = _inputs(others, ask, shown)
+    amounts = {*inputs.get("numbers", ()), *([] if "classes" in what_it_is else [target])}
+    missing = {column.name: column.missing_words for column in found if column.name in amounts and column.missing_words}
+    for name, words in missing.items():
+        note(f"missing {listed(words)} in {name}; the other cells are numbers")
+    for column in found:
+        if column.name in inputs.get("categories", ()) or (column is chosen and "classes" in what_it_is):
+            _note_spellings(column)
+    return {"target": target, **what_it_is, **inputs, **({"missing": missing} if missing else {})}
+
+
+def _note_spellings(column: Profile) -> None:
+    merged = [" = ".join(same) for same in column.spellings if len(same) > 1 and any(map(str.isalpha, "".join(same)))]
+    if merged:
+        note(f"same    in {column.name}: {'; '.join(merged)[: 4 * MAX_EXAMPLE]}")
+
+
+def _default_target(columns: Sequence[Profile]) -> tuple[str, str]:
+    """Return the column to propose as the target. If there is none, return "" and the reason."""
+    names = {key(column.name) for column in columns}
+    are_places = {"x", "y"} <= names and key(columns[-1].name) != "y"
+    if usual := usual_target(one for one in columns if not (are_places and key(one.name) == "y" and _is_amount(one))):
+        return usual, ""
+    plain = [column for column in columns if not column.has_free_text or column.is_numerous]
+    if not plain:
+        return "", "all columns look like free text"
+    last = ([column for column in plain if not column.numbering] or plain)[-1]
+    if _is_form_status(last):
+        return "", f"the last column, {last.name!r}, is the status of a REDCap form"
+    if last.identifies and not last.numbering and (last.hint or not last.repeats):
+        return "", f"the last column, {last.name!r}, identifies rows or persons"
+    return last.name, ""
+
+
+def _is_form_status(column: Profile) -> bool:
+    """Return whether REDCap added the column to a form: 0 is incomplete, 1 unverified, and 2 complete."""
+    if not re.fullmatch(r".*_complete|complete\?( \(\d+\))?", key(column.name)):
+        return False
+    values = set(map(category_key, column.counts()))
+    return ("2" in values and values <= {"0", "1", "2"}) or values <= {"incomplete", "unverified", "complete"}
+
+
+def _is_amount(column: Profile) -> bool:
+    """Return whether a target's numbers look like amounts. Two values, or a few whole ones that repeat, are classes."""
+    if column.content != "numbers" or column.num_different > 10 * MAX_GUESSED_CLASSES:
+        return column.content == "numbers" and not column.is_coded
+    classes = column.counts()
+    are_few = len(classes) <= MAX_GUESSED_CLASSES and all(name.lstrip("+-").isdigit() for name in classes)
+    are_distinct = len(classes) >= MIN_ROWS and not column.repeats
+    return not (len(classes) == 2 or (are_few and not are_distinct) or column.is_coded)
 
 
 def usual_target(columns: Iterable[Profile]) -> str | None:
@@ -61,7 +119,8 @@ def usual_target(columns: Iterable[Profile]) -> str | None:
 
 def ask_classes_of(column: Profile, ask: Ask, more: Iterable[str]) -> list[str]:
     """Prompt for the classes in a column, and propose `more` too. Free text is never proposed. Raises `ConfigError`."""
-    found = dict.fromkeys([*column.counts(), *more])
+    own = numbered(list(column.counts()))
+    found = dict.fromkeys([*column.counts(), *(name for name in more if code_of(name, own) < 0)])
     if column.has_rare_texts:
         question = f"{column.name} has free text. Classes that members may see, or * for all {len(found)} values"
         names = ask_names(ask, question, [], "classes")
@@ -72,19 +131,23 @@ def ask_classes_of(column: Profile, ask: Ask, more: Iterable[str]) -> list[str]:
             )
         if "*" not in names:
             return names
-    return ask_classes(ask, column.name, found)
+    return ask_classes(ask, column.name, found, own)
 
 
 def _target(column: Profile, ask: Ask, more: dict[str, int]) -> dict[str, Any]:
     """Return the target's classes, or the rounded mean and spread of an amount."""
-    classes = column.counts()
     if column.content == "numbers":
-        are_few = 0 < len(classes) <= MAX_GUESSED_CLASSES and all(name.lstrip("+-").isdigit() for name in classes)
-        if not ask(f"Is {column.name} a class or an amount", "class" if are_few else "amount").startswith("c"):
+        if not ask(
+            f"Is {column.name} a class or an amount", "amount" if _is_amount(column) else "class", KIND
+        ).startswith("c"):
             _require_clear(column)
             return _scale(column.mean, column.spread)
-    elif column.content != "categories" or not column.repeats:
-        raise ConfigError(f"{column.name} has too many different values to be classes; choose another column")
+    elif column.content == "dates":
+        raise ConfigError(f"{column.name} has dates, which cannot be predicted; {CHOOSE}")
+    elif not (column.repeats or column.is_numerous):
+        raise ConfigError(f"{column.name} has too many different values to be classes; {CHOOSE}")
+    if column.is_numerous or len(column.counts()) > MAX_CLASSES or not column.counts():
+        raise ConfigError(f"{column.name} has more than {MAX_CLASSES:,} classes, which is the limit; {CHOOSE}")
     return {"classes": ask_classes_of(column, ask, more)}
 
 
@@ -94,8 +157,8 @@ def _inputs(columns: list[Profile], ask: Ask, shown: Sequence[str]) -> dict[str,
     usable = [column for column in columns if column.name not in unfit]
     ids = [column.name for column in usable if column.identifies]
     remarks = [column.name for column in usable if column.name not in ids and _is_remarks(column)]
-    person = _person(columns)
-    proposed = _by_type(column for column in usable if column.name not in {*ids, *remarks})
+    person, unwanted = _person(columns), {*ids, *remarks}
+    proposed = _by_type(column for column in usable if column.name not in unwanted)
     lines = [f"  {content}: {listed(proposed[content])}" for content in ("numbers", "dates") if content in proposed]
     lines += [*(_line(name, names) for name, names in proposed.get("categories", {}).items()), *shown]
     if ids:
@@ -163,7 +226,9 @@ def _person(columns: Iterable[Profile]) -> str:
 def _unfit(column: Profile) -> str:
     """Return the reason why a column is unusable, or ""."""
     if column.content == "nothing":
-        return "empty"
+        return column.fault or "empty"
+    if _is_form_status(column):
+        return "the status of a REDCap form"
     if column.numbering:
         return "only numbers the rows"
     if column.content in ("numbers", "dates") and not _is_categorical(column):

@@ -1,6 +1,6 @@
 """Reads a device's table in the swarm's columns.
 
-Imports pyarrow. Shapes: N rows, K columns.
+Imports pyarrow. Shapes: N rows, K columns, D distinct values.
 """
 
 from __future__ import annotations
@@ -18,8 +18,19 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 from pyarrow import Array, RecordBatch
 
-from peer.train.readers.cells import ABSENT, Cells, categories, codes, numbered
-from peer.train.readers.column_map import SAME, ColumnMap, OwnColumn, category_key, spare_code
+from peer.train.readers.cells import MAX_QUOTED, Cells, categories
+from peer.train.readers.column_map import (
+    ABSENT,
+    SAME,
+    UNKNOWN,
+    ColumnMap,
+    OwnColumn,
+    category_key,
+    code_of,
+    numbered,
+    spare_code,
+)
+from peer.train.readers.formats.columnar import usable
 from peer.train.readers.tables import Piece, read_table
 
 if TYPE_CHECKING:
@@ -27,16 +38,19 @@ if TYPE_CHECKING:
     from peer.train.tasks.table import TableTask
 
 MAX_SHOWN = 5
+MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
 
 
-def read_columns(path: str, columns: Sequence[OwnColumn], optional: Sequence[str] = ()) -> Iterator[Piece]:
+def read_columns(
+    path: str, columns: Sequence[OwnColumn], optional: Sequence[str] = (), amounts: Sequence[str] = ()
+) -> Iterator[Piece]:
     """Yield the rows in `path` in pieces, with `columns` in order and the swarm's values in the cells.
 
-    Raises `ConfigError` if a column is missing. The `optional` columns follow, and are empty if they are missing.
+    Raises `ConfigError` if a column is missing. `optional` and `amounts` are as in `read_table`.
     """
     names = [column.name for column in columns]
-    for file, rows in read_table(path, [name for name in names if name], optional):
-        there = iter(rows.columns)
+    for file, rows in read_table(path, [name for name in names if name], optional, amounts):
+        there = (usable(cells, name, file) for cells, name in zip(rows.columns, rows.schema.names, strict=True))
         cells = [
             _replaced(next(there), column) if column.name else pyarrow.nulls(rows.num_rows, pyarrow.string())
             for column in columns
@@ -84,9 +98,10 @@ class TableRows:
     ) -> None:
         self._schema, self._path, self._with_targets = schema, path, with_targets
         self._numbers, self._dates, self._categories = (
-            [columns.own(name) for name in names] for names in (schema.numbers, schema.dates, schema.categories)
+            [columns.own(name, schema.missing.get(name, ())) for name in names]
+            for names in (schema.numbers, schema.dates, schema.categories)
         )
-        self._target = columns.own(schema.target)
+        self._target = columns.own(schema.target, schema.missing.get(schema.target, ()))
         self._person = columns.own(schema.person).name if schema.person and with_targets else ""
         self._has_persons = False
         self._known = {name: numbered(given) for name, given in schema.categories.items()}
@@ -103,7 +118,8 @@ class TableRows:
         self._num_without_target = 0
         self._others = {name: Counter() for name in schema.categories}
         self._unseen = {name: set(known.values()) for name, known in self._known.items()}
-        for file, rows in read_columns(self._path, own, [self._person] if self._person else []):
+        optional = [self._person] if self._person else []
+        for file, rows in read_columns(self._path, own, optional, [own[place].name for place in amounts]):
             reader = cells.setdefault(file, Cells(file))
             reader.look(rows, amounts)
             if self._with_targets:
@@ -128,7 +144,7 @@ class TableRows:
             yield f"{self._path}: has no values in {self._person!r}, so a person's rows are not held out together"
         for name, others in self._others.items():
             if others and (self._unseen[name] or not sys.stderr.isatty()):
-                shown = ", ".join(text for text, _ in others.most_common(MAX_SHOWN))
+                shown = ", ".join(text[:MAX_QUOTED] for text, _ in others.most_common(MAX_SHOWN) if text)
                 unlisted = f"{others.total()} rows have unlisted categories, which is fine because they are learned too"
                 yield f"{self._path}: column {name!r}: {unlisted}: {shown}"
 
@@ -147,17 +163,22 @@ class TableRows:
         columns += [cells.days(own.name, next(given)) for own in self._dates]
         for name, known in self._known.items():
             written = next(given)
-            found, others = codes(written, known)
-            if self._unseen[name]:
-                self._unseen[name] -= set(np.unique(found).tolist())
-            if others:
-                self._others[name].update(others)
-                spare = {category_key(other): spare_code(other, len(known), self._schema.spares) for other in others}
-                found, _ = codes(written, {**known, **spare})
+            different, places = categories(written)
+            found_D = np.array([code_of(text, known) for text in different], dtype=np.int64)
+            self._unseen[name] -= set(found_D.tolist())
+            counts_D = np.bincount(places, minlength=len(different))
+            for place in np.flatnonzero(found_D == UNKNOWN).tolist():
+                found_D[place] = spare_code(different[place], len(known), self._schema.spares)
+                if len(self._others[name]) < MAX_COUNTED or different[place] in self._others[name]:
+                    self._others[name][different[place]] += int(counts_D[place])
+                else:
+                    self._others[name][""] += int(counts_D[place])
+            found = found_D[places]
             columns.append(found)
         inputs = np.empty((rows.num_rows, len(columns)), dtype=np.float32)
-        for place, column in enumerate(columns):
-            inputs[:, place] = column
+        with np.errstate(over="ignore"):  # a number beyond single precision is infinite
+            for place, column in enumerate(columns):
+                inputs[:, place] = column
         return inputs
 
 
