@@ -113,7 +113,7 @@ class ParamSpace:
         segments: list[Segment] = []
         offset = 0
         for name, tensor, guess in _tensors(model):
-            is_local = guess == "buffer" and not (tensor.is_floating_point() and _is_finite(tensor))
+            is_local = guess == "buffer" and (not tensor.is_floating_point() or _is_mask(name, tensor))
             kind = None if is_local else selector(name, tensor, guess)
             if kind is None:
                 continue
@@ -337,9 +337,10 @@ def is_frozen(tensor: Tensor) -> bool:
     return isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
 
 
-def _is_finite(tensor: Tensor) -> bool:
-    """Return whether all entries are finite in float32, the type of the flat vector."""
-    return tensor.is_meta or bool(tensor.float().isfinite().all())
+def _is_mask(name: str, buffer: Tensor) -> bool:
+    """Return whether a buffer has entries that are not finite in float32, the type of the flat vector."""
+    is_observer = name.endswith((".min_val", ".max_val"))  # torch's ranges for quantization are infinite only at first
+    return not (is_observer or buffer.is_meta or bool(buffer.float().isfinite().all()))
 
 
 @_without_gradients

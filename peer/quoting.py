@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import html
+import io
 import re
+from typing import TextIO
 
 MAX_EXCERPT = 60  # characters
 
@@ -19,6 +21,29 @@ def excerpt(text: object) -> str:
 def without_controls(text: str) -> str:
     r"""Escape the characters that control a terminal or reorder its text (`\x1b`). Line feeds and tabs stay."""
     return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+class PlainTerminal(io.TextIOBase):
+    """Writes to the terminal `stream`, and escapes control characters.
+
+    It has no file number, so `input` writes its prompt here too.
+    """
+
+    encoding = "utf-8"  # `stream` does the real encoding; without this, click would write to `buffer`
+
+    def __init__(self, stream: TextIO) -> None:
+        self.stream = stream
+        self.buffer = stream.buffer  # for JSON
+
+    def write(self, text: str) -> int:
+        self.stream.write(without_controls(text))
+        return len(text)
+
+    def flush(self) -> None:
+        self.stream.flush()
+
+    def isatty(self) -> bool:
+        return True
 
 
 def in_markdown(text: str) -> str:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import csv
 import io
-import json
 import pickle
 import re
 import unicodedata
@@ -23,6 +22,7 @@ import msgspec
 from netsim.churn import Session
 from netsim.distributions import uniform_of
 from topology.errors import BadParameterError, NotTextError, text_of
+from topology.nesting import parse_json
 
 Unit = Literal["ms", "s", "min", "h", "d"]
 Order = Literal["told", "day first", "month first"]
@@ -219,7 +219,7 @@ def read_fedscale(path: Path) -> Sessions:
     content = content_of(path)
     try:
         clients = (
-            json.loads(text_of(content)) if content.lstrip()[:1] == b"{" else _DataUnpickler(io.BytesIO(content)).load()
+            parse_json(text_of(content)) if content.lstrip()[:1] == b"{" else _DataUnpickler(io.BytesIO(content)).load()
         )
         rows = {
             peer_key(str(client)): list(

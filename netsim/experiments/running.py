@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import os
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from itertools import repeat
@@ -42,6 +41,8 @@ from peer.cli.status_view import plain_table, print_wide, ratio
 from peer.control.status import visible
 from peer.errors import ConfigError, MurmurationError, need
 from peer.imports import lasting_objects
+from peer.quoting import excerpt
+from topology.nesting import TooDeepError, parse_toml
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -231,8 +232,10 @@ def parse_setting(text: str) -> tuple[str, Any]:
 def parse_value(text: str) -> Any:
     """Parse a TOML value. Return the text itself if it is not valid TOML."""
     try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
+        return parse_toml(f"value = {text}")["value"]
+    except TooDeepError as error:
+        raise ConfigError(f"the value {excerpt(text)} {error}") from None
+    except ValueError:
         return text
 
 

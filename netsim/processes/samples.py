@@ -15,6 +15,7 @@ from peer.cli.chosen_task import parameters
 from peer.control.status import visible
 from peer.errors import ConfigError, need
 from peer.train.partition import Indices
+from peer.train.readers.class_folders import below_common_parent, placed
 from peer.train.readers.column_map import category_key, key
 from peer.train.readers.files import TABLE_SUFFIXES, files_of
 from peer.train.readers.media import image_files
@@ -86,11 +87,10 @@ def _require_some(parts: Sequence[object], options: DataOptions) -> None:
 
 def _read_images(options: DataOptions) -> Samples:
     need("PIL", "transformers")
-    files = [file for file in image_files(str(options.data))[0] if not options.is_tested(file.path)]
+    images = [one for one in placed(image_files(str(options.data)).sound) if one.part != "test"]
+    files = [one.file for one in images if not options.is_tested(one.file.path)]
     _require_some(files, options)
-    folders = [file.folders for file in files]
-    while all(len(parts) > 1 and parts[0] == folders[0][0] for parts in folders):
-        folders = [parts[1:] for parts in folders]  # skip a common parent folder
+    folders = below_common_parent([file.folders for file in files])
     if not all(folders):
         raise ConfigError(f"{options.data}: expected a folder for each class, with its images in it")
     pairs = {parts[:2] for parts in folders}

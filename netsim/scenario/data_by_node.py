@@ -9,7 +9,6 @@ A name is a node of the graph file, or a peer such as peer-0003. In a partition 
 from __future__ import annotations
 
 import csv
-import json
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
@@ -24,6 +23,7 @@ from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.population import names_of
 from peer.errors import ConfigError
 from topology.errors import BadParameterError, NotTextError, text_of
+from topology.nesting import parse_json
 
 Indices = npt.NDArray[np.int64]
 OWNER_COLUMNS = ("node", "peer", "client", "device")
@@ -135,7 +135,7 @@ def _key(name: str) -> str:
 
 def _in_json(text: str) -> Iterator[tuple[str, str]]:
     """Yield (owner, entry) of an object with a list for each name, or of a list with a list for each peer."""
-    whole = json.loads(text)
+    whole = parse_json(text)
     for name, own in whole.items() if isinstance(whole, dict) else zip(names_of(len(whole)), whole, strict=True):
         for entry in own if isinstance(own, list) else [own]:
             if type(entry) not in (int, str):

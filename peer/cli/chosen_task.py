@@ -31,12 +31,13 @@ from peer.config.task_files import (
 from peer.control.shared import SETTINGS
 from peer.control.status import NoDaemonError, visible
 from peer.errors import ConfigError
-from peer.train.local_task import Ask
+from peer.train.local_task import Ask, note
 from peer.train.protocol import describe_error
 from peer.train.readers.column_map import category_key, code_of, key, numbered
 from peer.train.task import tasks
 from peer.train.tasks.file import for_other_classes, listed
 from peer.train.team.modules import MAX_MODULES, hashes_of, modules_beside
+from topology.nesting import TooDeepError, check_depth
 from topology.registry import Piece
 
 INSTEAD = {
@@ -99,8 +100,8 @@ def _names(value: object) -> list[str]:
 class Answers:
     """An `Ask` that answers from the parameters `given`, and passes other questions on to `ask`.
 
-    `suited` replaces the proposed defaults, and `added` extends the proposed classes. `left` contains the given
-    parameters that still apply after the questions.
+    `suited` replaces a proposal, by its value or else by its parameter. `added` extends the proposed classes. `left`
+    contains the given parameters that still apply after the questions.
     """
 
     def __init__(self, given: Mapping[str, Any], ask: Ask, suited: Mapping[str, str], added: Sequence[str]) -> None:
@@ -113,7 +114,7 @@ class Answers:
             return named + more if named else self._ask(question, proposed + more)
         if parameter in self.left:
             return str(self.left.pop(parameter))
-        return self._ask(question, self._suited.get(parameter, proposed))
+        return self._ask(question, self._suited.get(proposed) or self._suited.get(parameter, proposed))
 
 
 def chosen_task(
@@ -233,7 +234,10 @@ def _parameter(text: str) -> tuple[str, Any]:
         raise click.UsageError(f"--param {text}: write KEY=VALUE, such as hidden=32")
     try:
         found = msgspec.json.decode(value)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+        check_depth(found)
+    except (TooDeepError, RecursionError):
+        raise click.UsageError(f"--param {name}: the value {TooDeepError()}") from None
+    except (msgspec.DecodeError, ValueError):
         return name, value  # a text without quotes
     if found is None:
         raise click.UsageError(f"--param {text}: null is not a value; leave the parameter out")
@@ -256,6 +260,17 @@ def _read(path: Path, parameter: str) -> Source:
             f"{path}: {len(content)} bytes; newcomers are sent {MAX_BYTES[parameter]} at most; {INSTEAD[parameter]}"
         )
     return Source(path, content)
+
+
+def show_data(chosen: ChosenTask) -> None:
+    """Show what a pretrained task reads from the founder's data. Raises `ConfigError` if its model cannot read them."""
+    from peer.train.tasks.pretrained import PretrainedTask
+
+    piece = chosen.in_place
+    if chosen.data is not None and issubclass(tasks.piece(piece.name), PretrainedTask):
+        task: Any = tasks.build(piece.name, piece.params)
+        for line in task.described(str(chosen.data), is_new=True):
+            note(line)
 
 
 def agree_to_copies(chosen: ChosenTask, *, asks: bool) -> None:

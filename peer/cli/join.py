@@ -63,12 +63,13 @@ from peer.core.admission import Ticket, Welcome, fault_in_own_chain
 from peer.errors import ConfigError, MurmurationError, NetError
 from peer.identity import Identity, peer_id_of, verify
 from peer.imports import import_structlog
-from peer.train.local_task import LocalTask
+from peer.train.local_task import LocalTask, note
 from peer.train.protocol import describe_error
 from peer.train.readers.column_map import Column, ColumnMap, command_to_add
 from peer.train.spare import Spare
 from peer.train.task import tasks
-from peer.train.tasks.pretrained import MAX_NAMED, ImageTask
+from peer.train.tasks.file import MAX_NAMED
+from peer.train.tasks.pretrained import PretrainedTask
 from topology.registry import Piece
 
 if TYPE_CHECKING:
@@ -112,16 +113,19 @@ def fitted(task: Piece, data: Path, given: ColumnMap) -> ColumnMap:
     """
     kind = tasks.piece(task.name)
     has_columns = issubclass(kind, LocalTask) and kind.columns is not LocalTask.columns
-    if not (has_columns or kind is ImageTask):  # a team's code must not run yet
+    if not (
+        has_columns or (tasks.is_builtin(task.name) and issubclass(kind, PretrainedTask))
+    ):  # a team's code must not run yet
         return given
     built = tasks.build(task.name, task.params)
     assert isinstance(built, LocalTask), "its class is one"
     try:
-        if isinstance(built, ImageTask):
-            built.labelled_files(str(data))
-            return given
-        built.own_columns = _matched(built.columns(), data, given)
-        built.data(str(data))
+        built.own_columns = _matched(built.columns(), data, given) if has_columns else given
+        if isinstance(built, PretrainedTask):
+            for line in built.described(str(data), is_new=False):
+                note(line)
+        else:
+            built.data(str(data))
     except ModuleNotFoundError as error:
         click.echo(f"note    {data} is not checked: {describe_error(error)}", err=True)
     return built.own_columns

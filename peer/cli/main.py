@@ -13,6 +13,7 @@ from __future__ import annotations
 try:
     import ast
     import codecs
+    import contextlib
     import difflib
     import importlib
     import importlib.abc
@@ -30,6 +31,7 @@ try:
     import click
 
     from peer.errors import PACKAGES, ConfigError, MurmurationError, first_error, not_installed
+    from peer.quoting import PlainTerminal, without_controls
     from peer.version import VERSION
 except KeyboardInterrupt:  # Ctrl-C before `main` can catch it
     raise SystemExit(130) from None
@@ -106,6 +108,9 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, str]]] = {
 
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
+SHOW_NAMES = ("swarm", "join", "move", "init", "restore", "predict", "export")
+"""Commands that print names from data or from other devices, and that need no control codes themselves."""
+
 
 class LazyGroup(click.Group):
     """A group that knows its commands by name and imports one only to run it."""
@@ -167,6 +172,8 @@ def cli(ctx: click.Context) -> None:
     """Train a model on many devices without a central server."""
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
+    elif ctx.invoked_subcommand in SHOW_NAMES and sys.stdout.isatty():
+        ctx.with_resource(contextlib.redirect_stdout(PlainTerminal(sys.stdout)))
 
 
 def main(args: list[str] | None = None) -> NoReturn:
@@ -244,7 +251,7 @@ def _exit_code(error: BaseException) -> int:
 
 
 def _complain(message: str, exit_code: int) -> int:
-    click.echo(f"murmuration: {message}", err=True)
+    click.echo(f"murmuration: {without_controls(message)}", err=True)
     return exit_code
 
 

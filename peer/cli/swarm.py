@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import time
-import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -49,6 +48,7 @@ from peer.control.shared import (
 from peer.control.status import short, visible
 from peer.core.admission import SHORT_ID, read_ticket, ticket_text
 from peer.errors import ConfigError
+from topology.nesting import TooDeepError, parse_toml
 
 Cells = Callable[[Any, Mapping[str, str]], tuple[str, ...]]
 """Turns a row of the register, and the names of peers, into the cells of a table."""
@@ -242,8 +242,10 @@ def settings(folder: Path, history: bool, undo: bool, as_json: bool) -> None:
 def _value_in(text: str, key: str) -> Any:
     """Parse a value as TOML. A bare word is a text, or the name of a component."""
     try:
-        value = tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
+        value = parse_toml(f"value = {text}")["value"]
+    except TooDeepError as error:
+        raise ConfigError(f"{key}: the value {error}") from None
+    except ValueError:
         value = text
     section, _, name = key.rpartition(".")
     table = knobs_of(SwarmFile).get(section) if section else None

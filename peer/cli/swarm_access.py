@@ -26,6 +26,7 @@ from peer.core.kademlia import ip_of
 from peer.core.messages import PeerId
 from peer.errors import ConfigError
 from peer.identity import Identity, peer_id_of, public_key_in, public_key_of, verify
+from peer.quoting import PlainTerminal
 from topology.errors import NotTextError, text_of
 
 if TYPE_CHECKING:
@@ -90,8 +91,9 @@ def show_code(text: str) -> None:
     except segno.DataOverflowError:  # of members whose addresses are very long
         click.echo("the ticket is too long for a QR code", err=True)
     else:
-        has_blocks = "?" not in HALF_BLOCKS.encode(sys.stdout.encoding, "replace").decode(sys.stdout.encoding)
-        code.terminal(sys.stdout, compact=has_blocks)  # the larger form needs only ASCII and colours
+        out = sys.stdout.stream if isinstance(sys.stdout, PlainTerminal) else sys.stdout
+        has_blocks = "?" not in HALF_BLOCKS.encode(out.encoding, "replace").decode(out.encoding)
+        code.terminal(out, compact=has_blocks)  # the larger form needs only ASCII and colours
 
 
 def invitation_lines(peer: PeerFile, text: str, label: str) -> list[str]:

@@ -22,6 +22,7 @@ from peer.cli.chosen_task import (
     is_file,
     parameters,
     settings_now,
+    show_data,
     starting_from,
     succeeding,
     succeeding_task,
@@ -187,6 +188,7 @@ def new(
     admission = admission or _asked("Who may join", "invite", yes, list(ADMISSIONS))
     _check_size(follows)
     check_pieces(follows, folder / SWARM_FILE)
+    show_data(chosen)
     agree_to_copies(chosen, asks=is_terminal() and not yes)
     identity = _identity(folder, origin, takes_default=yes)
     discovery = _discovery(folder, origin, public_network, takes_default=yes)

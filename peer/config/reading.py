@@ -27,6 +27,7 @@ from peer.config.protocols import protocol_for
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from peer.errors import ConfigError, UnavailableError
 from topology.errors import NotTextError, PieceError, text_of
+from topology.nesting import TooDeepError, parse_toml
 from topology.registry import Piece
 
 # Expands `recipe = "monna"` in a swarm file or scenario into the components of that published method.
@@ -360,7 +361,7 @@ def read_text(path: Path, *, advice: str) -> str:
 
 def _parse(path: Path, text: str) -> dict[str, Any]:
     try:
-        return tomllib.loads(text)
+        return parse_toml(text)
     except tomllib.TOMLDecodeError as error:
         what, _, where = str(error).partition(" (at ")
         line = re.match(r"line (\d+)", where)
@@ -368,6 +369,10 @@ def _parse(path: Path, text: str) -> dict[str, Any]:
         raise ConfigError(
             f"{path}:{number}: not valid TOML: {what[:1].lower()}{what[1:]}{_lookalike(text, int(number))}"
         ) from None
+    except TooDeepError as error:
+        raise ConfigError(f"{path}: {error}") from None
+    except ValueError:  # Python's limit for the digits of an integer
+        raise ConfigError(f"{path}: not valid TOML: a number has too many digits") from None
 
 
 def _lookalike(text: str, number: int) -> str:

@@ -14,7 +14,6 @@ import importlib.util
 import re
 import shlex
 import sys
-import tomllib
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -29,6 +28,7 @@ from peer.train.team.modules import NAME as MODULE_NAME
 from peer.train.team.modules import code_hash, import_name
 from peer.version import VERSION
 from topology.errors import PieceError
+from topology.nesting import parse_toml
 from topology.registry import Piece
 
 HASHES = {"file": "sha256", "test": "test_sha256", "public": "public_sha256", "start": "start_sha256"}
@@ -207,7 +207,7 @@ def dependencies_of(source: bytes) -> tuple[str, ...]:
     if block is None:
         return ()
     lines = (line.removeprefix("#").removeprefix(" ") for line in block["content"].splitlines())
-    table = tomllib.loads("\n".join(lines))
+    table = parse_toml("\n".join(lines))
     found = table.get("dependencies", [])
     if not isinstance(found, list) or not all(isinstance(text, str) for text in found):
         raise ValueError("its script metadata has no list of dependencies")

@@ -220,9 +220,9 @@ def _twin(
     """Return a module tree of the same classes with the tensors in `whole`. It can be inspected but not called."""
     from torch.distributed.fsdp import FSDPModule
 
-    for name, child in layer.named_children():
+    for name, inner in layer.named_children():
         if name in ("_orig_mod", "_checkpoint_wrapped_module"):  # torch omits these wrappers from the names in `whole`
-            return _twin(child, whole, made, at)
+            return _twin(inner, whole, made, at)
     kind = next(kind for kind in type(layer).__mro__ if not issubclass(kind, FSDPModule))
     twin = cast("nn.Module", object.__new__(kind))
     nn.Module.__init__(twin)

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, Protocol
 import msgspec
 
 from peer.errors import TrainerError
+from peer.quoting import without_controls
 from peer.train.readers.column_map import SAME, Column, ColumnMap
 from peer.train.results import ACCURACY, Sums
 from topology.registry import Piece
@@ -317,8 +318,8 @@ class LocalTask(ABC):
 
 
 def note(line: str) -> None:
-    """Write a line about the data to the daemon's log."""
-    sys.stderr.write(f"{line}\n")
+    """Write a line about the data to the daemon's log, or to the terminal of a command."""
+    sys.stderr.write(f"{without_controls(line)}\n")
 
 
 def default_loss(output: Tensor, targets: Tensor) -> Tensor:

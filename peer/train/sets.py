@@ -357,7 +357,12 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
     if not len(samples):
         raise TrainerError(f"{settings.path}: no samples")
     own, mask = own_numbers(task, samples, settings), held_out_mask(samples, share)
-    if share and folder is not None and (keys := sample_keys(samples)) is not None:
+    if (
+        share
+        and folder is not None
+        and getattr(samples, "is_held_out", None) is None
+        and (keys := sample_keys(samples)) is not None
+    ):
         saved = saved.extended(keys, mask, share)
     train, unseen = parted(samples, own, mask[own])
     return Sets(train, unseen if held_out is None else held_out, loader, unseen, saved)
@@ -381,8 +386,11 @@ def held_out_mask(samples: Any, share: float) -> NDArray[np.bool_]:
     """Return a mask of the held-out samples. Both parts get at least one sample, if there are two.
 
     A hash decides: that of the sample's content or file if the set has `hashes()`, else that of its index. So a
-    held-out sample stays held out when others are added, and samples with the same hash stay together.
+    held-out sample stays held out when others are added, and samples with the same hash stay together. A set may
+    instead have its own mask, `is_held_out`.
     """
+    if (marks := getattr(samples, "is_held_out", None)) is not None:
+        return np.array(marks, dtype=np.bool_)
     count = len(samples)
     if not share or count < 2:
         return np.zeros(count, dtype=np.bool_)

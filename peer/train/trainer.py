@@ -55,6 +55,7 @@ from peer.train.learner import Learner
 from peer.train.local_oracle import LocalOracle
 from peer.train.local_task import LocalTask
 from peer.train.models.layout import described
+from peer.train.models.watch import named
 from peer.train.requests import A, Frozen, Handlers, Masked, Mixed, Opened, Saved, Slot, Standing, Trained, Verdict
 from peer.train.results import ACCURACY
 from peer.train.settings import TrainConfig
@@ -471,7 +472,9 @@ class Trainer(Learner):
             state.steps += num_steps
             if not (math.isfinite(self._own_norm) and math.isfinite(norm(self._x, self._space.spans("buffer")))):
                 # Neighbours would reject this model, and it would never recover. The next mix may help.
-                self._on_notice("training_diverged", f"round {round}: the model is not finite; its steps are undone")
+                wrong = [one.name for one in self._space.segments if not self._x[one.span].isfinite().all()]
+                detail = f"round {round}: the model is not finite; its steps are undone ({named(wrong)})"
+                self._on_notice("training_diverged", detail)
                 self._saving.wait()
                 state.restore(before)
                 state.loss = math.nan

@@ -14,11 +14,15 @@ from peer.cli.terminal import with_consent
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.task_files import check_local_data, content_to_send, located, untrusted_file
 from peer.errors import ConfigError, TrainerError
+from peer.identity import Identity
+from peer.learning.trainer_setup import train_config
 from peer.train.task import tasks
 from peer.train.team.modules import modules_beside
 from peer.train.team.running import files_named_in, run_team_file
 from tests.cli.clinic import FOUND, SHA256, SOURCE, write_modules
 from tests.cli.conftest import Says
+from tests.cli.test_export import loaded_by_readme
+from tests.cli.trained_device import trained
 from tests.wording import mentions
 
 NAMES = ["clinic_nets/__init__.py", "clinic_nets/small.py", "clinic_sizes.py"]
@@ -100,3 +104,12 @@ def test_a_module_replaces_neither_the_standard_library_nor_an_imported_package(
     with pytest.raises(TrainerError, match="the package torch has the same name"):
         run_team_file(tmp_path / "task.py", "")
     assert sys.modules["torch"] is torch
+
+
+@pytest.mark.usefixtures("founded")
+def test_an_export_has_the_modules(clinic: Says, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer, swarm = read_peer_file(Path("clinic/peer.toml")), read_swarm_file(Path("clinic/swarm.toml"))
+    trained(train_config(peer, swarm, Identity.load(peer.identity.key, None)))
+    clinic("export", "clinic", "-o", "out")
+    assert sorted(str(path.relative_to("out")) for path in Path("out").rglob("*.py")) == [*NAMES, "patients.py"]
+    assert loaded_by_readme(Path("out").absolute(), monkeypatch)["model"].out_features == 2

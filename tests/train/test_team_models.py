@@ -63,6 +63,18 @@ def test_a_released_swarm_keeps_the_hash_of_its_wrapped_model() -> None:
     assert space_of(model, MethodSettings()).space_hash == ParamSpace.from_module(model).space_hash
 
 
+def test_masks_stay_local_and_the_ranges_of_observers_are_exchanged() -> None:
+    model = nn.ModuleDict({"masks": nn.Linear(1, 1), "observer": nn.Module()})
+    model.masks.register_buffer("infinite", torch.tensor(-math.inf))
+    model.masks.register_buffer("lowest", torch.tensor([0, torch.finfo(torch.float32).min]))
+    model.observer.register_buffer("min_val", torch.tensor(math.inf))
+    for method, buffers in (
+        (CANONICAL, ["observer.min_val"]),
+        (MethodSettings(), ["masks.lowest", "observer.min_val"]),
+    ):
+        assert [one.name for one in space_of(model, method).segments if one.kind == "buffer"] == buffers
+
+
 def frozen_net(shift: float = 0.0, dtype: torch.dtype = torch.float32) -> nn.Module:
     model = net()
     model[0].requires_grad_(False).to(dtype).weight.add_(shift)

@@ -5,7 +5,6 @@ A reader raises `BadParameterError` with the name, or the error of the library t
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterable
 from io import BytesIO
@@ -16,6 +15,7 @@ from zipfile import BadZipFile
 from topology.errors import BadParameterError, text_of
 from topology.families.edge_list import Edge, edges_in, table_in, words_in
 from topology.families.matrices import EdgeWeights, Matrix, matrix_in, numbered
+from topology.nesting import parse_json
 
 MAX_NODES = 1_000_000  # that a file may declare without listing them
 _COUNT = re.compile(r"\s*(\d+)[ \t]*\n")
@@ -122,7 +122,7 @@ def _json(content: bytes, name: str) -> Found:
     import networkx as nx
     import numpy as np
 
-    data = json.loads(text_of(content))
+    data = parse_json(text_of(content))
     if isinstance(data, list):
         return _of_array(np.array(data, dtype=np.float64), name)
     key = "links" if "links" in data else "edges"

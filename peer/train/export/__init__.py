@@ -89,6 +89,8 @@ def write_file(ready: Ready, path: Path, classes: Sequence[str]) -> None:
     odd = [name for name, entry in ready.model.state_dict().items() if not isinstance(entry, Tensor)]
     if odd:
         raise TrainerError(f"{odd[0]} of the model's state is not a tensor; use --as state-dict")
+    if sparse := [name for name, entry in ready.model.state_dict().items() if entry.layout != torch.strided]:
+        raise TrainerError(f"{sparse[0]} is a sparse tensor, which safetensors cannot store; use --as state-dict")
     safetensors.torch.save_model(ready.model, str(path), metadata={"format": "pt", EXPORT_MARK: "1"})
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import keyword
-import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -12,11 +11,12 @@ from typing import Any
 import msgspec
 
 from peer.config.task_files import task_files
+from peer.quoting import in_markdown
 from peer.train.export import ADAPTERS, Ready, has_adapters, is_sentence_classifier
 from peer.train.export.bundle import bundle
 from peer.train.export.table_program import PROGRAM
 from peer.train.local_task import LocalTask
-from peer.train.readers.column_map import ABSENT, on_one_line
+from peer.train.readers.column_map import ABSENT
 from peer.train.results import FACTS_FILE, FILES, HUGGINGFACE, ONNX, Measured
 from peer.train.stored_model import PublicSet
 from peer.train.tasks.pretrained import ImageTask, PretrainedTask, TextTask
@@ -60,8 +60,24 @@ update_bn(batches, model)
 """
 
 
+IMPORT_READER = "from read_image import read_image  # gives images the contrast that they had in training"
+READ_IMAGE = """def read_image(file):
+    Image.MAX_IMAGE_PIXELS = MAX_PIXELS
+    with Image.open(file) as image:
+        return in_rgb(image, stretches={stretches})"""
+ABOUT_READER = """`read_image(file)` reads an image as the model's training did.
+
+Murmuration wrote this file from its own source (Apache License 2.0).
+"""
+
+
 def write_card(folder: Path, facts: Facts, ready: Ready, piece: Piece, task: LocalTask) -> None:
     """Write README.md and `FACTS_FILE` into `folder`, and the layers of a built-in model. `piece` names the task."""
+    if isinstance(task, ImageTask):
+        given = {"read_image": READ_IMAGE.format(stretches=task.stretches)}
+        (folder / "read_image.py").write_text(
+            bundle("peer.train.readers.contrast", given, given, ABOUT_READER), "utf-8"
+        )
     if isinstance(task, TableTask):
         usage = _table_usage(task, ready.form)
     else:
@@ -75,10 +91,12 @@ def write_card(folder: Path, facts: Facts, ready: Ready, piece: Piece, task: Loc
 
 
 def _readme(facts: Facts, usage: list[str]) -> str:
-    name = " ".join(facts.swarm.split())
+    name = in_markdown(" ".join(facts.swarm.split()))
     at = "" if facts.round is None else f", round {facts.round}"
     largest_first = sorted(facts.measured, key=lambda found: -found.samples)
-    measured = [f"- {_with_reliable_auc(found).in_words()}" for found in largest_first] or ["- not measured"]
+    measured = [f"- {in_markdown(_with_reliable_auc(found).in_words())}" for found in largest_first] or [
+        "- not measured"
+    ]
     origin = f"by the members of swarm {facts.swarm_id[:16]}."
     if facts.awaits_merge:
         origin = f"on one device of swarm {facts.swarm_id[:16]}, before the secret merge of all models had ended."
@@ -162,7 +180,9 @@ def _table_usage(task: TableTask, form: str) -> list[str]:
         program=PROGRAM,
         package="onnxruntime" if form == ONNX else "torch",
         answer=f"the predicted {target}" + (" (`label`) and its probability (`share`)" if config.classes else ""),
-        row="\n".join(f"    {own.own(name).name!r}: {cell!r}," for name, cell in cells.items() if own.own(name).name),
+        row="\n".join(
+            f"    {_code(own.own(name).name)}: {_code(cell)}," for name, cell in cells.items() if own.own(name).name
+        ),
         columns="\n".join(columns),
         absent=ABSENT,
         output=f"The softmax of its output gives the probabilities of {_literal(config.classes)}."
@@ -174,7 +194,12 @@ def _table_usage(task: TableTask, form: str) -> list[str]:
 
 def _literal(names: Iterable[str]) -> str:
     """Return users' names as a list, escaped for Markdown."""
-    return ", ".join(re.sub(r"([\\`*_\[\]<>|&~$])", r"\\\1", on_one_line(name)) for name in names)
+    return ", ".join(map(in_markdown, names))
+
+
+def _code(value: object) -> str:
+    """Return users' names as Python, without a character that could begin a tag."""
+    return repr(value).replace("<", r"\x3c")
 
 
 def _processor(task: LocalTask, *, has_torch: bool = True) -> tuple[list[str], list[str]]:
@@ -189,7 +214,8 @@ def _processor(task: LocalTask, *, has_torch: bool = True) -> tuple[list[str], l
 def _onnx_lines(ready: Ready, task: LocalTask) -> list[str]:
     """Return a program that loads the export into `session`, and runs it on a text or on zeros."""
     names, last = _processor(task, has_torch=False)  # the folder's Python file imports torch
-    lines = ["import numpy as np", "import onnxruntime", *_imports(names), ""]
+    reader = [IMPORT_READER] if isinstance(task, ImageTask) else []
+    lines = ["import numpy as np", "import onnxruntime", *_imports(names), *reader, ""]
     lines += [f'session = onnxruntime.InferenceSession("{FILES[ONNX]}")', *last]
     example = ready.examples[-1]
     if isinstance(task, PretrainedTask) and not isinstance(task, ImageTask):
@@ -197,7 +223,11 @@ def _onnx_lines(ready: Ready, task: LocalTask) -> list[str]:
         lines += [f"inputs = {{name: np.int64(tokens[name]) for name in {list(example)!r}}}"]
     else:
         zeros = (f'{name!r}: np.zeros({tuple(one.shape)}, "{one.numpy().dtype}")' for name, one in example.items())
-        source = 'processor(images, return_tensors="np")' if isinstance(task, ImageTask) else "a batch of any size"
+        source = (
+            'processor([read_image("photo.jpg")], return_tensors="np")'
+            if isinstance(task, ImageTask)
+            else "a batch of any size"
+        )
         lines += [f"inputs = {{{', '.join(zeros)}}}  # replace with {source}"]
     return [*lines, 'output = session.run(["output"], inputs)[0]']
 
@@ -212,7 +242,7 @@ def _torch_lines(folder: Path, ready: Ready, piece: Piece, task: LocalTask) -> l
     if isinstance(task, ImageTask):
         names += ["pipeline"]
         last += ['classify = pipeline("image-classification", model=model, image_processor=processor)']
-        last += ['# print(classify("photo.jpg"))']
+        last += [IMPORT_READER, '# print(classify(read_image("photo.jpg")))']
     model: Any = ready.model
     if ready.form != HUGGINGFACE:
         return [*_with_weights(ready, *_building(folder, ready, piece, task, names)), *last]
@@ -240,9 +270,9 @@ def _with_peft(model: Any, names: list[str]) -> list[str]:
     kind = type(base).__name__
     config = next(iter(model.peft_config.values()))
     options = [json.dumps(config.base_model_name_or_path)]
-    options += [f'revision="{config.revision}"'] if config.revision else []
+    options += [f"revision={json.dumps(config.revision)}"] if config.revision else []
     if "Classification" in kind:  # the base model may have had other classes
-        names_of_classes = [f"{name}={getattr(base.config, name)!r}" for name in ("id2label", "label2id")]
+        names_of_classes = [f"{name}={_code(getattr(base.config, name))}" for name in ("id2label", "label2id")]
         options += [*names_of_classes, "ignore_mismatched_sizes=True"]
     return [
         "from peft import PeftModel",

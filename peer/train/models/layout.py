@@ -10,11 +10,10 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, islice
-from typing import cast
 
-from torch import nn
+from torch import Tensor, nn
 
-from aggregation.param_space import ParamSpace, is_frozen
+from aggregation.param_space import ParamSpace, Segment, is_frozen
 from aggregation.selectors import registry as selectors
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import MAX_NAME, MAX_TENSORS, Layout, TensorForm
@@ -29,6 +28,7 @@ WRAPPED = (
 )
 """The names under which wrappers keep their layer."""
 
+HUGE = 1e30
 FEW_FROZEN = 1_000_000  # frozen parameters that cost little to exchange: 4 MB
 
 
@@ -48,7 +48,7 @@ def unwrapped(layer: nn.Module) -> nn.Module:
     children = {name: child if child is None else unwrapped(child) for name, child in layer._modules.items()}
     if all(child is layer._modules[name] for name, child in children.items()):
         return layer
-    view = cast("nn.Module", object.__new__(type(layer)))
+    view = object.__new__(type(layer))
     vars(view).update(vars(layer), _modules=children)
     return view
 
@@ -69,7 +69,17 @@ def space_of(model: nn.Module, method: MethodSettings, thawing: Sequence[nn.Para
             return selector.space(model)
         space = selector.space(unwrapped(model))
     written = written_names(model)
-    return ParamSpace([replace(one, name=written[one.name], alias=one.name) for one in space.segments], space.base)
+    segments: list[Segment] = []
+    for segment in space.segments:
+        if segment.kind != "buffer" or not _is_huge(model.get_buffer(written[segment.name])):
+            offset = segments[-1].span.stop if segments else 0
+            segments.append(replace(segment, name=written[segment.name], alias=segment.name, offset=offset))
+    return ParamSpace(segments, space.base)
+
+
+def _is_huge(buffer: Tensor) -> bool:
+    """Return whether a buffer is a mask with the lowest finite number, which would overflow in a weighted sum."""
+    return not buffer.is_meta and bool((buffer.float().nan_to_num(posinf=0, neginf=0).abs() >= HUGE).any())
 
 
 def thawing_in(model: nn.Module, unfreezes: bool | None) -> list[nn.Parameter]:

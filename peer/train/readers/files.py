@@ -34,11 +34,11 @@ MOSTLY = 0.95
 """A column or a file with this share of numbers is numeric. In a column, the other cells are errors."""
 
 
-def files_of(path: str, suffixes: Collection[str], lacking: str = "") -> list[Path]:
+def files_of(path: str, suffixes: Collection[str] | None, lacking: str = "") -> list[Path]:
     """Return the sorted files of `path`, which is a file, a folder (searched recursively) or a glob pattern.
 
-    In a folder or pattern, only files with one of `suffixes` count, compressed or not. If there is none, this raises
-    `ConfigError` with the text `lacking`, or with the suffixes.
+    In a folder or pattern, only files with one of `suffixes` count, compressed or not. None admits all. If there is no
+    file, this raises `ConfigError` with the text `lacking`, or with the suffixes.
     """
     place = Path(path)
     if place.exists() and not place.is_dir():
@@ -51,7 +51,7 @@ def files_of(path: str, suffixes: Collection[str], lacking: str = "") -> list[Pa
             raise ConfigError(f"{path}: no such file or folder")
     files = sorted(file for file in found if _counts(file, place, suffixes))
     if not files:
-        lacking = lacking or "no file that ends in " + ", ".join(sorted(suffixes))
+        lacking = lacking or "no file that ends in " + ", ".join(sorted(suffixes or ()))
         raise ConfigError(f"{path}: {lacking}")
     return files
 
@@ -71,12 +71,16 @@ def _files_below(top: Path) -> Iterator[Path]:
         yield from (Path(folder, name) for name in names)
 
 
-def _counts(file: Path, place: Path, suffixes: Collection[str]) -> bool:
+def _counts(file: Path, place: Path, suffixes: Collection[str] | None) -> bool:
     shown = file.relative_to(place) if place.is_dir() else Path(file.name)
-    return not is_hidden(shown.as_posix()) and suffix_of(file) in suffixes and file.is_file()
+    return not is_hidden(shown.as_posix()) and (suffixes is None or suffix_of(file) in suffixes) and file.is_file()
 
 
-_OF_PROGRAMS = (".", "~$", "__MACOSX", "@eaDir", "#recycle", "$RECYCLE.BIN", "_delta_log", "_temporary")
+_OF_PROGRAMS = (
+    *(".", "~$", "__MACOSX", "__pycache__", "PaxHeader", "_delta_log", "_temporary"),
+    *("$RECYCLE.BIN", "RECYCLER", "System Volume Information", "lost+found", "Network Trash Folder", "Temporary Items"),
+    *("@eaDir", "@tmp", "#recycle", "#snapshot", "@Recycle", "@Recently-Snapshot", "@Transcode", "~snapshot"),  # NAS
+)
 
 
 def is_hidden(name: str) -> bool:

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-import io
+import contextlib
+import os
 import re
+import warnings
 import zipfile
+import zlib
+from collections import Counter
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, NamedTuple
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from peer.errors import ConfigError
-from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, text_pieces
+from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, is_hidden, text_pieces
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -74,8 +79,35 @@ def _between_words(pieces: Iterator[str]) -> Iterator[str]:
         yield rest
 
 
-MAX_16_BIT = 65_535
 LACKING = "no images; expected a folder or a ZIP archive of files such as .jpg or .png"
+NO_PIXELS = ("BUFR", "EPS", "GRIB", "HDF5", "MPEG", "WMF")  # Pillow knows these formats, but cannot decode them itself
+SIDE_FILES = (".txt", ".md", ".csv", ".json", ".xml", ".xmp", ".yaml", ".db", ".ini", ".aae", ".py")
+UNREAD = {
+    **dict.fromkeys((".dcm", ".dicom", ".ima"), "DICOM"),
+    **dict.fromkeys((".heic", ".heif"), "HEIC"),
+    **dict.fromkeys((".cr2", ".cr3", ".nef", ".arw", ".dng", ".raf", ".orf"), "camera RAW"),
+    **{suffix: suffix[1:].upper() for suffix in (".svg", ".svs", ".ndpi", ".czi", ".nd2", ".exr", ".jxl", ".avif")},
+    ".nii": "NIfTI",
+}
+"""Image formats that are not read, by suffix."""
+
+DICOM_MARK = slice(128, 132)  # such files often have no suffix
+MAX_ASPECT = 500  # models scale the shorter side, so the longer side of a thin image would exhaust the memory
+FLAT = 16  # an image with a smaller range of values has almost no contrast
+_DAMAGE = (OSError, SyntaxError, ValueError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error)
+
+
+class Look(NamedTuple):
+    """The size of an image, and the range of its values in the file and for the model."""
+
+    size: tuple[int, int]
+    stored: tuple[float, float]
+    seen: tuple[int, int]
+    has_pages: bool
+
+    @property
+    def is_flat(self) -> bool:
+        return self.seen[1] - self.seen[0] < FLAT
 
 
 class ImageFile(NamedTuple):
@@ -85,31 +117,76 @@ class ImageFile(NamedTuple):
     folders: tuple[str, ...]
     entry: str = ""
 
-    def read(self) -> Image.Image:
-        """Return the image in RGB, upright. Raises `ConfigError` for a damaged one."""
-        from PIL import Image, ImageOps
+    def read(self, *, stretches: bool = True) -> Image.Image:
+        """Return the image as `peer.train.readers.contrast.in_rgb` does. Raises `ConfigError` for a damaged one."""
+        from peer.train.readers.contrast import in_rgb
 
         try:
-            with Image.open(self._opened()) as image:
-                return _in_rgb(ImageOps.exif_transpose(image))
-        except (OSError, SyntaxError, ValueError) as error:  # Pillow raises built-in errors for most damage
+            with self._image() as image:
+                return in_rgb(image, stretches=stretches)
+        except _DAMAGE as error:
             raise ConfigError(f"{self.shown}: damaged image ({error}): remove it") from None
 
-    def is_sound(self) -> bool:
-        """Return whether the file has a valid image header."""
-        from PIL import Image
+    def look(self, *, stretches: bool) -> Look:
+        """Decode the image, and describe it. Raises as `read` does."""
+        seen = np.asarray(self.read(stretches=stretches))
+        with self._image() as image:
+            has_pages = image.format == "TIFF" and getattr(image, "is_animated", False)
+            values = np.asarray(image) if image.mode[0] in "IF" else seen
+        known = values[np.isfinite(values)] if values.dtype.kind == "f" else values
+        stored = (float(known.min()), float(known.max())) if known.size else (0.0, 0.0)
+        return Look(image.size, stored, (int(seen.min()), int(seen.max())), has_pages)
 
+    def is_sound(self) -> bool:
+        """Return whether the file has a valid image header. Raises `ConfigError` if the image is too large."""
         try:
-            with Image.open(self._opened()):
+            with self._image():
                 return True
-        except OSError:
+        except _DAMAGE:
             return False
 
-    def _opened(self) -> Path | io.BytesIO:
-        if not self.entry:
-            return self.path
-        with zipfile.ZipFile(self.path) as archive:
-            return io.BytesIO(archive.read(self.entry))
+    @contextlib.contextmanager
+    def _image(self) -> Iterator[Image.Image]:
+        from PIL import Image
+
+        from peer.train.readers.contrast import MAX_PIXELS
+
+        Image.MAX_IMAGE_PIXELS = MAX_PIXELS  # Pillow's own limit is below the largest cameras
+        too_large = f"{self.shown}: has more than {MAX_PIXELS:,} pixels, which is the limit; scale it down or cut it"
+        with self._opened() as file:
+            try:
+                with warnings.catch_warnings(action="error", category=Image.DecompressionBombWarning):
+                    image = Image.open(file)
+            except (Image.DecompressionBombWarning, Image.DecompressionBombError):
+                raise ConfigError(too_large) from None
+            if max(image.size) > MAX_ASPECT * min(image.size):
+                raise ConfigError(
+                    f"{self.shown}: has {image.width} x {image.height} pixels, and the limit for the ratio of "
+                    f"the sides is {MAX_ASPECT}; cut or remove it"
+                )
+            yield image
+
+    def _opened(self) -> IO[bytes]:
+        return _archive(self.path).open(self.entry) if self.entry else self.path.open("rb")
+
+    @property
+    def suffix(self) -> str:
+        return PurePosixPath((self.entry or self.path.name).lower().removesuffix(".gz")).suffix
+
+    @property
+    def format(self) -> str:
+        """The name of the format of a file that is not read."""
+        if self.suffix in UNREAD:
+            return UNREAD[self.suffix]
+        with contextlib.suppress(*_DAMAGE), self._opened() as file:
+            if file.read(DICOM_MARK.stop)[DICOM_MARK] == b"DICM":
+                return "DICOM"
+        return self.suffix[:20] or "no suffix"
+
+    @property
+    def is_picture(self) -> bool:
+        """Whether a file that is not read has a known format for images."""
+        return self.format in UNREAD.values()
 
     @property
     def shown(self) -> str:
@@ -117,46 +194,85 @@ class ImageFile(NamedTuple):
         return f"{self.path}: {self.entry}" if self.entry else str(self.path)
 
 
-def image_files(path: str) -> tuple[list[ImageFile], list[ImageFile]]:
-    """Return the valid and the damaged images in a folder, an archive or a glob pattern, sorted by name.
+class Images(NamedTuple):
+    """The files of a data path, each list sorted by name. `unread` has other formats, without notes and lists."""
 
-    Files without an image suffix are ignored. Raises `ConfigError` if there is no valid image.
+    sound: list[ImageFile]
+    damaged: list[ImageFile]
+    unread: list[ImageFile]
+
+    def left_out(self) -> Iterator[str]:
+        """Yield a sentence for each kind of file that is left out."""
+        if self.damaged:
+            yield f"{len(self.damaged):,} damaged images are left out: {self.damaged[0].shown}"
+        if self.unread:
+            counts = Counter(file.format for file in self.unread).most_common(5)
+            formats = ", ".join(f"{name} {count:,}" for name, count in counts)
+            yield (
+                f"{len(self.unread):,} files are left out, because their format is not read ({formats}), such as "
+                f"{self.unread[0].shown}; convert images to PNG or JPEG"
+            )
+
+
+def image_files(path: str) -> Images:
+    """Return the files in a folder, a ZIP archive or a glob pattern.
+
+    Raises `ConfigError` if there is no valid image, or if an image is beyond the limits.
     """
     from PIL import Image
 
-    suffixes = tuple(Image.registered_extensions())
+    formats = Image.registered_extensions()
+    suffixes = {suffix for suffix, name in formats.items() if name in Image.OPEN and name not in NO_PIXELS}
     in_archive = Path(path).is_file() and zipfile.is_zipfile(path)
-    found = list(_in_archive(Path(path), suffixes) if in_archive else _in_files(path, suffixes))
-    sound: list[ImageFile] = []
-    damaged: list[ImageFile] = []
-    for file in found:
-        (sound if file.is_sound() else damaged).append(file)
-    if not sound:
-        raise ConfigError(f"{path}: {LACKING}")
-    return sound, damaged
+    images = Images([], [], [])
+    for file in _in_archive(Path(path)) if in_archive else _in_files(path):
+        if file.suffix in suffixes:
+            (images.sound if file.is_sound() else images.damaged).append(file)
+        elif file.suffix not in SIDE_FILES:
+            images.unread.append(file)
+    if not images.sound:
+        raise ConfigError("; ".join([f"{path}: {LACKING}", *images.left_out()]))
+    return images
 
 
-def _in_files(path: str, suffixes: tuple[str, ...]) -> Iterator[ImageFile]:
+def _in_files(path: str) -> Iterator[ImageFile]:
     place = Path(path)
-    for file in files_of(path, suffixes, LACKING):
-        yield ImageFile(file, file.relative_to(place).parts[:-1] if place.is_dir() else (file.parent.name,))
+    is_folder = place.is_dir()
+    for file in files_of(path, None, LACKING):
+        yield ImageFile(file, file.relative_to(place).parts[:-1] if is_folder else (file.parent.name,))
 
 
-def _in_archive(path: Path, suffixes: tuple[str, ...]) -> Iterator[ImageFile]:
-    with zipfile.ZipFile(path) as archive:
-        entries = sorted(entry for entry in archive.namelist() if entry.lower().endswith(suffixes))
+def _in_archive(path: Path) -> Iterator[ImageFile]:
+    try:
+        entries = sorted(_archive(path).infolist(), key=lambda entry: entry.filename)
+    except _DAMAGE as error:
+        raise ConfigError(f"{path}: is a damaged ZIP archive ({error})") from None
     for entry in entries:
-        parts = PurePosixPath(entry).parts
-        if not any(part.startswith((".", "__MACOSX")) for part in parts):
-            yield ImageFile(path, parts[:-1], entry)
+        parts = PurePosixPath(_name_of(entry)).parts
+        if entry.flag_bits & _ENCRYPTED:
+            raise ConfigError(f"{path}: has a password; unpack it first")
+        if not entry.filename.endswith(("/", "\\")) and not any(map(is_hidden, parts)):
+            yield ImageFile(path, parts[:-1], entry.filename)
 
 
-def _in_rgb(image: Image.Image) -> Image.Image:
-    """Convert to 8-bit RGB. Pillow would clip brighter values instead of scaling them."""
-    from PIL import Image
+_ENCRYPTED, _UTF_8 = 0x1, 0x800  # flags of a ZIP entry
 
-    if image.mode[0] not in "IF":
-        return image.convert("RGB")
-    values = np.asarray(image, dtype=np.float64)
-    brightest = MAX_16_BIT if image.mode[0] == "I" else max(1.0, float(values.max()))
-    return Image.fromarray((values.clip(0) * (255 / brightest)).round().astype(np.uint8)).convert("RGB")
+
+def _name_of(entry: zipfile.ZipInfo) -> str:
+    """Return an entry's path. Some archivers write backslashes, or UTF-8 without the flag for it."""
+    name = entry.filename.replace("\\", "/")
+    if not entry.flag_bits & _UTF_8:
+        with contextlib.suppress(UnicodeError):
+            return name.encode("cp437").decode()
+    return name
+
+
+def _archive(path: Path) -> zipfile.ZipFile:
+    """Return the open archive, because each opening reads the list of all entries."""
+    found = path.stat()
+    return _open_archive(path, (found.st_ino, found.st_mtime_ns, found.st_size, os.getpid()))
+
+
+@lru_cache(maxsize=4)
+def _open_archive(path: Path, _version: tuple[int, ...]) -> zipfile.ZipFile:
+    return zipfile.ZipFile(path)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import codecs
 import gzip
 import io
-import json
 import math
 import pickle
 import re
@@ -25,6 +24,7 @@ from numpy.typing import NDArray
 from peer.errors import TrainerError, need
 from peer.train.readers.files import prefer_cache, text_pieces
 from topology.errors import NotTextError, text_of
+from topology.nesting import parse_json
 
 Rows = NDArray[np.int64]
 Values = NDArray[Any]
@@ -266,7 +266,7 @@ def _read_leaf(paths: Sequence[Path]) -> InMemory:
     users: list[str] = []
     for path in paths:
         try:
-            samples_of = json.loads(text_of(path.read_bytes()))[DATA]
+            samples_of = parse_json(text_of(path.read_bytes()))[DATA]
             for user, samples in samples_of.items():
                 if len(samples["x"]) != len(samples["y"]):
                     raise ValueError(f"user {user!r} has {len(samples['x'])} x and {len(samples['y'])} y")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import inspect
 import json
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from peer.train.readers.profile import Profile
 
 
+MAX_NAMED = 20  # classes in one message
 TARGETS = ("target", "label", "class", "outcome", "diagnosis", "category", "y")  # common names of the target column
 
 
@@ -89,6 +91,16 @@ def ask_classes(ask: Ask, what: str, found: Iterable[str], apart: Collection[str
             "name those of other devices with --add-class"
         )
     return list(names.values())
+
+
+def class_sizes(classes: Sequence[str], labels: Sequence[int]) -> str:
+    """Return the number of samples of each class. Of many classes, it names the largest and the smallest ones."""
+    counts = Counter(labels)
+    sizes = sorted(((counts[number], name) for number, name in enumerate(classes)), key=lambda pair: -pair[0])
+    words = [f"{listed([name[:40]])} {size:,}" for size, name in sizes]
+    if len(words) > MAX_NAMED:
+        words[MAX_NAMED // 2 : -MAX_NAMED // 2] = [f"{len(words) - MAX_NAMED:,} more"]
+    return ", ".join(words)
 
 
 def for_other_classes(content: bytes, old: Sequence[str], new: Sequence[str], model: nn.Module) -> bytes:
@@ -206,7 +218,7 @@ class FileTask(LocalTask):
         if own is None:
             return super().loss(model, batch)
         if not model.training and not self._needs_training_mode:
-            with _unless_unsuited():
+            with _Attempt():
                 return cast("Tensor", own(model, batch))
             self._needs_training_mode = True
         if model.training:
@@ -218,7 +230,7 @@ class FileTask(LocalTask):
         """Try the default call of the model once, because a team's loss may call it in any other way."""
         if self._gives_answers is None and self.has_own("loss"):
             suits = False
-            with _unless_unsuited():
+            with _Attempt():
                 scores, targets = self.answers(model, batch).scores, targets_of(batch)
                 suits = scores.ndim <= 2 and (targets is None or len(scores) == len(targets))
             self._gives_answers = suits
@@ -243,14 +255,14 @@ class FileTask(LocalTask):
         return rows
 
 
-@contextmanager
-def _unless_unsuited() -> Iterator[None]:
-    """Ignore an error of the team's code in this block, unless memory has run out."""
-    try:
-        yield
-    except Exception as error:  # the team's code may raise anything
-        if isinstance(error, MemoryError) or "memory" in str(error):
-            raise
+class _Attempt:
+    """Ignores an error of the team's code in its block, unless memory has run out."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _at: object) -> bool:
+        return isinstance(error, Exception) and not isinstance(error, MemoryError) and "memory" not in str(error)
 
 
 @contextmanager

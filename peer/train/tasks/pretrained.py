@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
@@ -11,8 +11,8 @@ import msgspec
 
 from peer.errors import ConfigError
 from peer.train.local_task import FEATURES, LABELS, Answers, Ask, LocalConfig, LocalTask, default_loss, note
-from peer.train.readers.column_map import Column, category_key, command_to_add
-from peer.train.tasks.file import ask_classes, ask_column, ask_texts
+from peer.train.readers.column_map import Column
+from peer.train.tasks.file import ask_column, ask_texts
 from topology.registry import Piece
 
 if TYPE_CHECKING:
@@ -101,6 +101,13 @@ class PretrainedTask(LocalTask):
 
         return FeatureSet(samples, self.collate, lambda: self._frozen) if self.keeps_features else samples
 
+    def described(self, path: str, *, is_new: bool) -> Iterable[str]:  # noqa: ARG002  the interface
+        """Return lines that show a user what is read from `path`. Raises `ConfigError` for unusable data.
+
+        If the swarm `is_new`, the user can still choose another model.
+        """
+        return ()
+
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         if FEATURES not in batch:
             return super().loss(model, batch)
@@ -139,7 +146,6 @@ def _cause(error: Exception) -> str:
 
 
 MODEL = "microsoft/resnet-50"
-MAX_NAMED = 20  # unknown classes in one message
 
 
 class ImageTask(PretrainedTask):
@@ -167,6 +173,13 @@ class ImageTask(PretrainedTask):
                 ge=0, le=4096, description="Pixels of the shorter side after scaling. 0: as the model expects."
             ),
         ] = 0
+        contrast: Annotated[
+            Literal["fixed", "stretched"],
+            msgspec.Meta(
+                description="stretched: an image with more than 8 bits is scaled from its own range, and a transparent"
+                " one gets a background. fixed: 16 bits are scaled from 0 to 65,535, and transparency is ignored."
+            ),
+        ] = "fixed"
 
     kind = "AutoModelForImageClassification"
     step = Piece("adam", {"lr": 0.001})
@@ -181,8 +194,10 @@ class ImageTask(PretrainedTask):
     @classmethod
     def propose(cls, path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         """Take the classes from the folder names in `path` and `test`, and prompt for the model."""
-        classes = set().union(*(_classes_in(each) for each in (path, test) if each))
-        return {"classes": ask_classes(ask, "the images", classes), **ask_model(ask, MODEL)}
+        from peer.train.tasks.image_folders import ask_image_classes
+
+        classes = ask_image_classes(ask, [each for each in (path, test) if each])
+        return {"classes": classes, "contrast": "stretched", **ask_model(ask, MODEL)}
 
     @cached_property
     def processor(self) -> Any:
@@ -192,55 +207,38 @@ class ImageTask(PretrainedTask):
         return load_processor("AutoImageProcessor", self.config.model, self.config.revision, **size)
 
     def data(self, path: str) -> Any:
-        return self._set(*self.labelled_files(path))
+        """Return the labelled images. Those in a folder `val` are marked, and those in a folder `test` are left out."""
+        from peer.train.tasks.image_folders import labelled
 
-    def labelled_files(self, path: str) -> tuple[list[ImageFile], list[int]]:
-        """Return the images and their labels, without loading the model. Raises `ConfigError` for an unknown class."""
-        files = self._files(path)
-        numbers = {category_key(name): number for number, name in enumerate(self.classes)}
-        labels = [_label_of(file, numbers) for file in files]
-        if unknown := [file for file, label in zip(files, labels, strict=True) if label < 0]:
-            names = list(dict.fromkeys(file.folders[-1] for file in unknown if file.folders))[:MAX_NAMED]
-            adding = f", or ask the founder to add the class: {command_to_add(names)}" if names else ""
-            raise ConfigError(
-                f"{unknown[0].shown}: is not in a folder named after a class of the swarm: "
-                f"{', '.join(self.classes)[:200]}; rename its folder or move it away{adding}"
-            )
-        return files, labels
+        files, labels, is_held_out, _ = labelled(self._files(path), self.classes)
+        return self._set(files, labels, is_held_out)
 
     def unlabelled(self, path: str) -> Any:
         """Return the images in all folders, sorted by name, without labels."""
-        return self._set(self._files(path), None)
+        return self._set(self._files(path), None, None)
+
+    def described(self, path: str, *, is_new: bool) -> Iterable[str]:  # noqa: ARG002  the interface
+        from peer.train.readers.media import image_files
+        from peer.train.tasks.image_folders import described
+
+        return described(image_files(path), self.classes, stretches=self.stretches)
+
+    @property
+    def stretches(self) -> bool:
+        return self.config.contrast == "stretched"
 
     def _files(self, path: str) -> list[ImageFile]:
         from peer.train.readers.media import image_files
 
-        files, damaged = image_files(path)
-        if damaged:
-            note(f"{path}: {len(damaged)} damaged images are left out: {damaged[0].shown}")
-        return files
+        images = image_files(path)
+        for line in images.left_out():
+            note(f"{path}: {line}")
+        return images.sound
 
-    def _set(self, files: list[ImageFile], labels: list[int] | None) -> Any:
+    def _set(self, files: list[ImageFile], labels: list[int] | None, is_held_out: list[bool] | None) -> Any:
         from peer.train.tasks.pretrained_sets import ImageSet
 
-        return self.with_features(ImageSet(files, labels, self.processor))
-
-
-def _label_of(file: ImageFile, numbers: Mapping[str, int]) -> int:
-    """Return the class of the outermost folder around an image that has a class name, or -1."""
-    return next((numbers[key] for key in map(category_key, file.folders) if key in numbers), -1)
-
-
-def _classes_in(path: str) -> set[str]:
-    """Return the names of the image folders in `path`. Raises `ConfigError` if there are none."""
-    from peer.train.readers.media import image_files
-
-    folders = [file.folders for file in image_files(path)[0]]
-    while folders[0] and all(len(parts) > 1 and parts[0] == folders[0][0] for parts in folders):
-        folders = [parts[1:] for parts in folders]  # skip a common parent folder
-    if not all(folders):
-        raise ConfigError(f"{path}: expected a folder for each class, with its images in it")
-    return {parts[0] for parts in folders}
+        return self.with_features(ImageSet(files, labels, self.processor, is_held_out, stretches=self.stretches))
 
 
 IGNORED = -100  # the label that the loss of transformers ignores
@@ -296,6 +294,11 @@ class LanguageTask(PretrainedTask):
             raise ConfigError(f"{path}: has no texts; --task table learns from numbers")
         return ask_model(ask, LANGUAGE_MODEL)
 
+    def described(self, path: str, *, is_new: bool) -> Iterable[str]:
+        from peer.train.tasks.text_reports import described_documents
+
+        return described_documents(self, path, is_new=is_new, is_english=self.config.model == LANGUAGE_MODEL)
+
     def data(self, path: str) -> Any:
         from peer.train.readers.media import document_files
         from peer.train.tasks.pretrained_sets import BlockSet, Stream, TokenStream, fitting_set
@@ -326,6 +329,9 @@ class LanguageTask(PretrainedTask):
 
 
 TEXT_MODEL = "distilbert/distilbert-base-uncased"
+SENTENCE_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
+MULTILINGUAL_TEXT_MODEL = "google-bert/bert-base-multilingual-cased"
+MULTILINGUAL_SENTENCE_MODEL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
 
 class TextTask(PretrainedTask):
@@ -358,7 +364,7 @@ class TextTask(PretrainedTask):
         ] = 256
 
     kind = "AutoModelForSequenceClassification"
-    embedding: ClassVar[Mapping[str, str]] = {"model": "sentence-transformers/all-MiniLM-L6-v2", "train": "sentence"}
+    embedding: ClassVar[Mapping[str, str]] = {"model": SENTENCE_MODEL, "train": "sentence"}
     step = Piece("adam", {"lr": 0.002})
     few_steps = Piece("between", {"least": 10, "most": 10})
 
@@ -367,8 +373,10 @@ class TextTask(PretrainedTask):
     @classmethod
     def propose(cls, path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         """Prompt for the text column, the label column, the classes and the model."""
+        from peer.train.readers.languages import are_foreign
         from peer.train.readers.profile import counts_in, profiles
         from peer.train.tasks.table_proposal import ask_classes_of, usual_target
+        from peer.train.tasks.text_reports import texts_in
 
         columns = {column.name: column for column in profiles(path)}
         text = ask_texts(ask, path, columns.values())
@@ -382,14 +390,26 @@ class TextTask(PretrainedTask):
         proposed = usual_target(columns[name] for name in others) or last
         label = ask_column(ask, "Column with their classes", others, proposed, "label", lacking)
         classes = ask_classes_of(columns[label], ask, counts_in(test, label))
-        chosen = ask_model(ask, cls.embedding["model"])
-        part = cls.embedding if chosen["model"] == cls.embedding["model"] else {}
+        is_foreign = are_foreign(texts_in(path, text))
+        chosen = ask_model(ask, MULTILINGUAL_SENTENCE_MODEL if is_foreign else SENTENCE_MODEL)
+        part = {"train": "sentence"} if chosen["model"] in (SENTENCE_MODEL, MULTILINGUAL_SENTENCE_MODEL) else {}
         return {"text": text, "label": label, "classes": classes, **part, **chosen}
 
     @classmethod
     def suited_to(cls, given: Mapping[str, Any]) -> Mapping[str, str]:
         """Propose a larger model if the founder trains more than a layer on sentence embeddings."""
-        return {} if given.get("train", "sentence") == "sentence" else {"model": TEXT_MODEL}
+        if given.get("train", "sentence") == "sentence":
+            return {MULTILINGUAL_SENTENCE_MODEL: MULTILINGUAL_SENTENCE_MODEL}  # also where a method names a model
+        return {"model": TEXT_MODEL, MULTILINGUAL_SENTENCE_MODEL: MULTILINGUAL_TEXT_MODEL}
+
+    def described(self, path: str, *, is_new: bool) -> Iterable[str]:
+        from peer.train.tasks.text_reports import described_texts
+
+        config = self.config
+        instead = MULTILINGUAL_SENTENCE_MODEL if config.train == "sentence" else MULTILINGUAL_TEXT_MODEL
+        return described_texts(
+            self, path, instead, is_new=is_new, is_english=config.model in (TEXT_MODEL, SENTENCE_MODEL)
+        )
 
     @property
     def keeps_features(self) -> bool:

@@ -87,11 +87,19 @@ PIXELS = "pixel_values"
 
 
 class ImageSet(Dataset[Any]):
-    """Preprocessed images, with or without labels."""
+    """Preprocessed images, with or without labels. `is_held_out` marks those that the user has set aside."""
 
-    def __init__(self, files: Sequence[ImageFile], labels: Sequence[int] | None, processor: Callable[..., Any]) -> None:
-        self.labels = labels
-        self._files, self._processor = files, processor
+    def __init__(
+        self,
+        files: Sequence[ImageFile],
+        labels: Sequence[int] | None,
+        processor: Callable[..., Any],
+        is_held_out: Sequence[bool] | None,
+        *,
+        stretches: bool,
+    ) -> None:
+        self.labels, self.is_held_out = labels, is_held_out
+        self._files, self._processor, self._stretches = files, processor, stretches
 
     @property
     def names(self) -> list[str]:
@@ -105,7 +113,8 @@ class ImageSet(Dataset[Any]):
         return hashes_of(Path(name).name.encode() for name in self.names)
 
     def __getitem__(self, place: int) -> dict[str, Any]:
-        pixels = self._processor(images=[self._files[place].read()], return_tensors="pt")[PIXELS][0]
+        image = self._files[place].read(stretches=self._stretches)
+        pixels = self._processor(images=[image], return_tensors="pt")[PIXELS][0]
         return {PIXELS: pixels} if self.labels is None else {PIXELS: pixels, LABELS: self.labels[place]}
 
 

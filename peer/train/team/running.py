@@ -44,7 +44,7 @@ class _Importer(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
     def offer(self, folder: Path, modules: Mapping[str, bytes]) -> None:
         """Replace the modules. Raises `TrainerError` if one has the name of a package that is already imported."""
-        sources = {}
+        sources: dict[str, _Source] = {}
         for name, content in modules.items():
             for parent in PurePosixPath(name).parents[:-1]:  # a package needs no `__init__.py`
                 sources.setdefault(import_name(str(parent)), _Source(folder / parent / PACKAGE, b""))

@@ -322,7 +322,11 @@ def test_founders_are_proposed_columns_classes_and_a_model(texts: Path, images: 
     assert proposed == {"text": "text", "label": "label", "classes": ["food", "money", "sport"], "model": str(texts)}
     digits = write_digits(tmp_path / "digits", range(20), only=(1, 2))
     asked = answers("1, 2, 3", str(images))
-    assert tasks.piece("images").propose(str(digits), asked) == {"classes": ["1", "2", "3"], "model": str(images)}  # type: ignore[union-attr]
+    assert tasks.piece("images").propose(str(digits), asked) == {
+        "classes": ["1", "2", "3"],
+        "contrast": "stretched",
+        "model": str(images),
+    }
     proposed = tasks.piece("language").propose(str(file), answers("text", str(texts)))  # type: ignore[union-attr]
     assert proposed == {"text": "text", "model": str(texts)}
     for name, path, given, message in (
