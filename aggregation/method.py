@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from aggregation import best_model
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
 from aggregation.codecs.base import Codec, Field, Packet
@@ -214,17 +215,23 @@ class Method:
     """Q: number of exchanges between two phases of local steps."""
     ledger: Ledger | None = None
     """Scores the neighbours' models before they are weighed."""
+    keeps_best: bool = False
+    """Whether x is the best model so far between two rounds (`aggregation.best_model`)."""
 
     def init(self, st: Store, ctx: Ctx) -> None:
         """Create the state of new nodes. `st["x"]` must exist."""
         self.algorithm.init(st, ctx)
         if self.outer is not None:
             st[ANCHOR] = st["x"].clone()
+        if self.keeps_best:
+            best_model.begin(st, ctx.space)
 
     def train(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx) -> Tensor:
         """Do `H` [B] int64 local steps on `st["x"]`, in place; return the mean loss over them, float64 [B]."""
         if self.algorithm.embeds:
             return H.new_zeros(H.shape).double()
+        if self.keeps_best:
+            best_model.resume(st)
         if self.ledger is not None:
             self.ledger.begin(st)
         scales_progress = any(site.progress < 1 for site in ctx.sites)
@@ -290,6 +297,10 @@ class Method:
             self.algorithm.on_view(st, ctx)
         if self.outer is not None:
             self._outer_step(st, ctx, catching_up=catching_up)
+        if self.keeps_best and catching_up:
+            best_model.begin(st, ctx.space)
+        elif self.keeps_best:
+            best_model.keep(st, ctx)
 
     def _outer_step(self, st: Store, ctx: Ctx, *, catching_up: bool) -> None:
         assert self.outer is not None
@@ -345,8 +356,10 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
     step_count: Piece | None = None
     gossip_steps: int = 1
 
-    def build(self, total_rounds: int = 0) -> Method:
+    def build(self, total_rounds: int = 0, *, may_keep_best: bool = False) -> Method:
         """Return the method. `total_rounds` is the default length of the learning rate's schedule.
+
+        `may_keep_best` means that steps and mixing take turns, and that held-out losses may leave a device.
 
         Raises `PieceError` for unknown names, parameters, and rules for unknown channels.
         """
@@ -365,4 +378,5 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
             outer=None if self.outer is None else outer.build(self.outer.name, self.outer.params),
             step_count=None if count is None else step_counts.build(count.name, count.params),
             gossip_steps=self.gossip_steps,
+            keeps_best=may_keep_best and self.algorithm.name == "gossip" and self.outer is None,
         )

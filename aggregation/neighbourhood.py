@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from aggregation.errors import NotFiniteError, ShapeError
 from aggregation.lazy_torch import Tensor, torch
@@ -300,6 +300,14 @@ class Evaluator(Protocol):
 
     def per_class_f1(self, models: Tensor) -> Tensor:
         """Return the F1 score of each model and class: [B, M, W] -> [B, M, classes]."""
+
+
+@runtime_checkable
+class HeldOutEvaluator(Protocol):
+    """An `Evaluator` of nodes that have samples which they never train on."""
+
+    def held_out_losses(self, models: Tensor) -> Tensor:
+        """Return the loss of each model, then the number of samples: [B, M, W] -> [B, M + 1]. NaN without samples."""
 
 
 class Public(Protocol):

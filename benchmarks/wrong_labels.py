@@ -109,7 +109,7 @@ def played(header: list[str], sites: list[Rows], seed: int) -> list[set[int]]:
         for path, rows in zip([*paths, Path(folder) / "all.csv"], [*sites, list(chain(*sites))], strict=True):
             with path.open("w", newline="") as file:
                 csv.writer(file).writerows([header, *rows])
-        params = {**TableTask.propose(str(Path(folder) / "all.csv"), _accept), "with_linear": True}
+        params = {**TableTask.propose(str(Path(folder) / "all.csv"), _accept), "embeds": False}
         trainers = [Trainer(config(path, params, seed)) for path in paths]
         authors = [bytes([site + 1]) * 32 for site in range(len(sites))]
         number = {peer_id_of(author): site for site, author in enumerate(authors)}

@@ -75,9 +75,10 @@ from peer.node.discovery import (
     relays_in,
     transport_limits,
 )
+from peer.node.gain import AloneModels, SiteGain, has_site_gain
 from peer.node.layouts import Layouts
 from peer.node.member_search import MemberSearch
-from peer.node.metrics_history import LOOK_S, AloneModels, MetricsHistory
+from peer.node.metrics_history import LOOK_S, MetricsHistory
 from peer.node.node import Node, new_membership
 from peer.node.pauses import TrainingPauses
 from peer.node.reporting import (
@@ -217,6 +218,7 @@ class Daemon:
             on_unlike=self.node.leave_out,
         )
         self._alone = AloneModels(self.content, self.current.common, self.current.supervisor)
+        self._site_gain = SiteGain(self.current.supervisor, lambda: self.reporting.has_mixed)
 
         # Output for users
         self.metrics = Metrics()
@@ -320,6 +322,8 @@ class Daemon:
         if self.breaks is not None:
             nursery.start_soon(self.breaks.run, self.node, self.current.supervisor)
             nursery.start_soon(self._alone.run)
+            if has_site_gain(self.current.swarm):
+                nursery.start_soon(self._site_gain.run)
         await nursery.start(self.page.run)
         nursery.start_soon(self._addresses.follow_relays)
 
@@ -461,6 +465,7 @@ class Daemon:
             executor=executor,
             metrics=self.metrics,
             common=self.current.common,
+            site_gain=self._site_gain,
             reach=self._search.status if self._search is not None else None,
             discovery=self.discovery,
             notices=self.notices,
@@ -534,7 +539,7 @@ class Daemon:
         def urgent() -> object:
             progress = self.current.supervisor().progress
             final = progress.state == "done" and progress.accuracy
-            return final, self._alone.own, self._alone.measured, self.reporting.is_apart
+            return final, self._alone.own, self._alone.measured, self.reporting.is_apart, self._site_gain.newest is None
 
         if self.current.learning is None:
             await trio.sleep_forever()
@@ -549,7 +554,8 @@ class Daemon:
             return Facts()
         held_out, mixed = learning.progress.own_accuracy, learning.progress.mixed
         is_comparable = status.has_common_test and not is_secret(self.current.swarm.protocol)
-        is_hidden = bool(self.current.common.why_off)
+        is_hidden, common = bool(self.current.common.why_off), self.current.common
+        held_out = None if is_hidden else held_out
         return Facts(
             status.round,
             status.accuracy_mixed if is_comparable else None,
@@ -557,10 +563,12 @@ class Daemon:
             status.trainer.device,
             (public.cid, Snapshot(public.root.round, public.root.size_bytes)) if public is not None else None,
             mixed.standings if mixed is not None else {},
-            held_out.sums if held_out is not None and not is_hidden else None,
+            None if held_out is None else held_out.sums,
             self._alone.own,
             self._alone.measured,
             self.reporting.is_apart,
+            None if held_out is None else held_out.log_loss,
+            held_out.histograms if held_out is not None and common.shares_histograms else (),
         )
 
 

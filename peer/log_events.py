@@ -83,6 +83,8 @@ _EXCHANGES = {
     "newest_model_not_fetched": "A member's newest model could not be downloaded. Other members are tried.",
     "newest_model_refused": "A member's newest model failed the checks, and was deleted. Other members are tried.",
     "no_dht_to_begin_from": "This device cannot look for the swarm's newest model. To allow it, set discovery.dht.",
+    "gain_not_measured": "The comparison with the best model of this site alone has failed. It is tried again later.",
+    "data_changed_sharply": "The reloaded data differs sharply from the earlier data.",
     "alone_model_not_measured": "A model that a member trained alone was not measured, so its gain may be missing.",
 }
 

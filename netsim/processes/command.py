@@ -295,7 +295,11 @@ class MissedTargetError(MurmurationError):
     type=click.IntRange(2, 64),
     help="Number of daemons; default: 8, or one for each site of --by, up to 8. Without --by, --data has 3 or 4.",
 )
-@click.option("--rounds", type=click.IntRange(1, 100_000), help="Number of rounds; default: 50, or 200 with dadao.")
+@click.option(
+    "--rounds",
+    type=click.IntRange(1, 100_000),
+    help="Number of rounds; default: 50; 200 with dadao; 300 for a large table.",
+)
 @click.option(
     "--seed", default=1, show_default=True, type=click.IntRange(0), help="Seed of the data split and the initial model."
 )
@@ -334,7 +338,7 @@ def demo(
     With --attack, the default method is MoNNA, which withstands attacks if the devices have similar data. Add --method
     d-psgd to see plain averaging under attack.
     """
-    rounds = rounds or (200 if method == "dadao" else 50)  # a round of DADAO is one short step
+    usual_rounds = 200 if method == "dadao" else 50  # a round of DADAO is one short step
     if data is not None:
         for path in filter(None, (data, test)):
             if path.resolve().is_relative_to(out.resolve()):
@@ -347,14 +351,22 @@ def demo(
         method = method or (AGAINST_ATTACKS if attack else "")
         peers = peers or (MOST_SITES if by else 4 if attack else 3)
         _prepare(out)
-        chosen = DataOptions(data, out, by, task or "", param, peers, rounds, seed, method, hostile, test, kill_one)
-        run_on_data(chosen, Console())
+        chosen = DataOptions(
+            data, out, by, task or "", param, peers, rounds or usual_rounds, seed, method, hostile, test, kill_one
+        )
+        run_on_data(chosen, Console(), may_extend=rounds is None)
         return
     if by or test or task or param:
         raise click.UsageError("--by, --test, --task and --param need --data FILE")
     need("torch", "sklearn", "matplotlib")
     options = DemoOptions(
-        num_peers=peers or 8, rounds=rounds, seed=seed, kill_one=kill_one, method=method, attack=attack, out=out
+        num_peers=peers or 8,
+        rounds=rounds or usual_rounds,
+        seed=seed,
+        kill_one=kill_one,
+        method=method,
+        attack=attack,
+        out=out,
     )
     results = run_demo(options, Console())
     if not (results.all_are_close and results.all_gained):

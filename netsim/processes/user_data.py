@@ -3,8 +3,9 @@
     read ─▶ `swarm new -y` on all samples ─▶ hold out a test set, split the rest ─▶ daemons, and trainers alone
 
 A child process (`python -m netsim.processes.user_data FOLDER ...`) trains each device's model alone, because that
-imports torch. Alone, a device always uses the default method. Both sides have the same test set, and are compared after
-the same number of rounds.
+imports torch. For a table, that is the better of scikit-learn's boosting and linear model. For other data, it is the
+default method after the same number of rounds. Both sides have the same test set. If its classes are unequal, they are
+compared by AUC.
 """
 
 from __future__ import annotations
@@ -54,13 +55,14 @@ from peer.control.status import CORRECTION, Status, visible
 from peer.errors import ConfigError
 from peer.store.atomic import atomic_write
 from peer.train.readers.column_map import category_key, key
-from peer.train.results import ACCURACY, shown, uncertainty
+from peer.train.results import ACCURACY, AUC, shown, uncertainty
 from topology.registry import Piece
 
 MOST_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}
 """Larger data is sampled, because a pretrained model must compute each text or image in the first rounds."""
 ROUND_LIMIT_S, LEAST_LIMIT_S = 1.2, 60.0  # a slow machine stops after this time for each planned round
 RESTART_LIMIT_S = 120.0  # more time, for a killed daemon to load again
+LARGE_TABLE, SHORT_ROUNDS = 3000, 300  # from this number of rows, the network needs this many rounds
 UNTIMED_ROUNDS = 5  # they load the model, and a pretrained one computes each sample once
 DEADLINE_S = 3600.0  # devices on one busy machine wait for each other
 MOST_FAILURES = 3  # of a trainer in a row
@@ -98,6 +100,7 @@ class Device(msgspec.Struct, frozen=True):
     samples: int
     alone: float | None = None
     together: float | None = None
+    alternative: str = ""  # for a table: the kind of scikit-learn's model that gives `alone`
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,8 +116,11 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     attackers: tuple[Device, ...] = ()
 
 
-def run_on_data(options: DataOptions, console: Console) -> None:
-    """Run the demo in the empty folder `options.out`. Raises `SwarmError` or `ConfigError`."""
+def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = False) -> None:
+    """Run the demo in the empty folder `options.out`. Raises `SwarmError` or `ConfigError`.
+
+    With `may_extend`, a large table gets more rounds if they are short.
+    """
 
     def say(line: str) -> None:
         console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)
@@ -126,7 +132,10 @@ def run_on_data(options: DataOptions, console: Console) -> None:
     say(f"{options.data} has {samples.size:,} {samples.noun}.{sampled} Choosing a model ...")
     whole = samples.write(numbers, folder / "all")
     swarm = founded(whole, samples.task, options)
-    plain = founded(whole, samples.task, dataclasses.replace(options, method="")) if options.method else swarm
+    needs_plain = options.method and samples.task != "table"
+    plain = founded(whole, samples.task, dataclasses.replace(options, method="")) if needs_plain else swarm
+    if may_extend and swarm.task.params.get("embeds") and len(numbers) >= LARGE_TABLE:
+        options = dataclasses.replace(options, rounds=SHORT_ROUNDS)
     say(_task_line(swarm.task.params, samples.columns))
     labels = samples.labels(swarm.task.params)
     tested, shares = divide(numbers, labels, samples.groups, options)
@@ -162,7 +171,7 @@ def run_on_data(options: DataOptions, console: Console) -> None:
         if found.rounds < options.rounds and ending is None:
             say(f"This machine is slow, so the demo stopped after {found.rounds} of {options.rounds} rounds.")
         if found.rounds < options.rounds:
-            say("The models may still improve, especially those alone. A larger --rounds extends the time limit.")
+            say("The models may still improve. A larger --rounds extends the time limit.")
         say(f"Results: {options.out / 'results.json'}\n\n{verdict(found)}.\n{caveat(found)}")
         first = {category_key(labels[number]) for number in shares[0].numbers}
         say(real_commands(found, options, first) + _activation())
@@ -182,7 +191,8 @@ def _task_line(params: Mapping[str, Any], columns: Sequence[str]) -> str:
 
 
 def _method_lines(start: Comparison) -> str:
-    line = f"Together, the devices use the method {start.swarm.recipe}. Alone, each uses the default method."
+    line = f"Together, the devices use the method {start.swarm.recipe}."
+    line += "" if start.swarm.task.name == "table" else " Alone, each uses the default method."
     if start.attack is None:
         return line
     names = ", ".join(device.name for device in start.attackers)
@@ -317,13 +327,25 @@ def train_alone(scratch: Path, settings: Path, folders: Sequence[Path]) -> None:
         config = train_config(peer, swarm, Identity.load(peer.identity.key))
         trainers.append(Trainer(replace(config, folder=scratch / folder.name)))
         trainers[-1].open()
+    if swarm.task.name == "table":
+        gains = [trainer.compare_with_alone().found for trainer in trainers]
+        values = [gain and gain.alone for gain in gains]
+        kinds = [gain.alternative if gain else "" for gain in gains]
+        _print_round(round=0, next_round=swarm.rounds.total, alone=values, alternatives=kinds)
+        return
     for round in range(swarm.rounds.total):
         values = []
         for trainer in trainers:
-            values.append(trainer.train(round).accuracy)
+            trained = trainer.train(round)
+            ranked = None if trained.own_accuracy is None else trained.own_accuracy.ranked
+            values.append(trained.accuracy if ranked is None else ranked.auc.value)
             trainer.mix(round, round + 1, 0, ())
-        sys.stdout.write(msgspec.json.encode({"event": "round", "round": round, "alone": values}).decode() + "\n")
-        sys.stdout.flush()
+        _print_round(round=round, alone=values)
+
+
+def _print_round(**fields: Any) -> None:
+    sys.stdout.write(msgspec.json.encode({"event": "round", **fields}).decode() + "\n")
+    sys.stdout.flush()
 
 
 def compare(start: Comparison, daemon_logs: Sequence[Path], alone_log: Path, behind: int | None = None) -> Comparison:
@@ -340,11 +362,12 @@ def compare(start: Comparison, daemon_logs: Sequence[Path], alone_log: Path, beh
     together = [line for line in mixed if line is not None]
     if alone is None or len(together) < len(mixed):
         return start
+    kinds = alone.get("alternatives", [""] * len(together))
     devices = tuple(
-        replace(device, alone=value, together=_finite(line["accuracy_mixed"]))
-        for device, value, line in zip(start.devices, alone["alone"], together, strict=True)
+        replace(device, alone=value, together=_finite(line.get("auc", line["accuracy_mixed"])), alternative=kind)
+        for device, value, kind, line in zip(start.devices, alone["alone"], kinds, together, strict=True)
     )
-    return replace(start, devices=devices, rounds=rounds, metric=together[0]["metric"])
+    return replace(start, devices=devices, rounds=rounds, metric=AUC if "auc" in together[0] else together[0]["metric"])
 
 
 def _rounds_together(start: Comparison, daemon_logs: Sequence[Path]) -> list[list[dict[str, Any]]]:
@@ -353,7 +376,7 @@ def _rounds_together(start: Comparison, daemon_logs: Sequence[Path]) -> list[lis
         return [list(round_lines(path)) for path in daemon_logs[: len(start.devices)]]
     means = [line for path in daemon_logs for line in log_events(path, ("averaged",))]
     lines = [
-        {"round": line["round"] - 1, "accuracy_mixed": line["accuracy"], "metric": line["metric"]}
+        {**line, "round": line["round"] - 1, "accuracy_mixed": line["accuracy"]}
         for line in sorted(means, key=lambda line: line["round"])
     ]
     return [lines] * len(start.devices)
@@ -398,11 +421,19 @@ def caveat(found: Comparison) -> str:
     if not pairs:
         return ""
     lines = []
+    if any(one.alternative for one in found.devices):
+        lines.append("Alone is the better of scikit-learn's gradient boosting and linear model, on that device's rows.")
     if margin := uncertainty(found.metric, float(np.mean([together for _, together in pairs])), found.test_samples):
         lines.append(f"Each figure is uncertain by {margin}, because the test set has {found.test_samples:,} samples.")
     if (gaining := sum(together > alone for alone, together in pairs)) < len(pairs):
         cause = "" if found.attack else " A site with enough varied data may learn as well alone."
         lines.append(f"Devices that gained: {gaining} of {len(pairs)}.{cause}")
+    if better := [
+        one.name
+        for one in found.devices
+        if one.alone is not None and one.together is not None and one.alone > one.together
+    ]:
+        lines.append(f"Better alone: {shorten(', '.join(better), 200)}.")
     return "".join(f"{line}\n" for line in lines)
 
 

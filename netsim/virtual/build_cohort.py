@@ -311,7 +311,8 @@ class _CohortBuilder:
         def oracle_of(share: Tensor) -> GradientOracle:
             return LocalOracle(model, space, task, own.of(share), own.test, config, device, _ignore)
 
-        return OneByOne(model, space, oracle_of, shares, each_round, processes=self.threads)
+        lasting = cache(oracle_of) if task.evaluated_at_once else oracle_of  # those oracles keep batches and statistics
+        return OneByOne(model, space, lasting, shares, each_round, processes=self.threads)
 
     def own_first(self, task: Task | LocalTask, space: ParamSpace, common: Tensor, name: str) -> Tensor:
         """Return the `common` initial model [D] with its trained weights drawn again for the peer `name`."""

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from aggregation.method import Method
-from aggregation.neighbourhood import Ctx, Evaluator, Public
+from aggregation.neighbourhood import Ctx, Evaluator, HeldOutEvaluator, Public
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng, torch_seeded
 from aggregation.store import Store
@@ -170,6 +170,7 @@ class OneByOne(Cohort):
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
         with torch_seeded(ctx.rng(0, "training").initial_seed(), self._device):
             loss = float(method.train(st, oracle, torch.tensor([num_steps]), ctx)[0])
+        oracle.end_round()
         return _Trained(st if bool(finite_rows(st["x"])[0]) else None, loss, self._buffers.copied())
 
     def judge(self, peers: Sequence[int], rng: Rng) -> Evaluator:
@@ -229,6 +230,12 @@ class _RowEvaluators:
 
     def per_class_f1(self, models: Tensor) -> Tensor:
         return self._each(models, lambda judge, own: judge.per_class_f1(own))
+
+    def held_out_losses(self, models: Tensor) -> Tensor:
+        found = self._each(models, lambda judge, own: cast(HeldOutEvaluator, judge).held_out_losses(own))
+        return (
+            found if found.shape[1] > models.shape[1] else found.new_full((len(models), models.shape[1] + 1), torch.nan)
+        )
 
     def _each(self, models: Tensor, look: Callable[[Evaluator, Tensor], Tensor]) -> Tensor:
         found = {}

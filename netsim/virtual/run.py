@@ -55,7 +55,7 @@ from netsim.virtual.models.work import Evaluation
 from netsim.virtual.population import Population
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world import World
-from peer.config.checks import overlap_of
+from peer.config.checks import has_plain_rounds, overlap_of
 from peer.config.protocols import Pairs, protocols
 from peer.config.sites import counts_rows, site_rule
 from peer.core.messages import PeerId
@@ -331,7 +331,7 @@ def _new_learning(world: World, threads: int) -> Learning:
         outer=method.outer,
         step_count=method.step_count,
         gossip_steps=method.gossip_steps,
-    ).build(scenario.rounds.total)
+    ).build(scenario.rounds.total, may_keep_best=has_plain_rounds(scenario.protocol) and not scenario.privacy.is_on)
     composition = judging(composition, method.contribution, method.contribution_every)
     by_events = scenario.protocol.name in BY_EVENTS
     if scenario.world.backend != "torch":

@@ -39,7 +39,7 @@ from peer.control.status import (
 from peer.core.messages import HARMLESS_FAULTS
 from peer.core.reachability import ReachStatus
 from peer.node.diagnostics import why_alone
-from peer.train.results import ACCURACY, shown, uncertainty
+from peer.train.results import ACCURACY, AUC, shown, uncertainty
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -183,6 +183,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         ("not checked", _not_judged(status)),
         ("round", _round(status) if status.state != "relay" else ""),
         ("data", _data(status.data)),
+        (AUC, _ranked(status)),
         (status.metric, _newest_quality(status)),
         ("all members", "; ".join(filter(None, common_figure(status)))),
         ("neighbours", _neighbour_names(status, swarm)),
@@ -235,7 +236,13 @@ def _remark(row: NeighbourRow) -> str:
 def _newest_quality(status: Status) -> str:
     value = status.accuracy_local if status.accuracy_mixed is None else status.accuracy_mixed
     data = "the common test set" if status.has_common_test else "this device's held-out data"
-    return "" if value is None else f"{shown(status.metric, value)} on {data}"
+    ranked = None if status.has_common_test else status.ranked
+    constant = "" if ranked is None else f"; a constant answer has {shown(ACCURACY, ranked.constant_accuracy)}"
+    return "" if value is None else f"{shown(status.metric, value)} on {data}{constant}"
+
+
+def _ranked(status: Status) -> str:
+    return "" if status.ranked is None else f"{status.ranked.auc} on this device's held-out data; {status.ranked.rest}"
 
 
 def _gain(status: Status) -> list[Text]:
@@ -245,10 +252,13 @@ def _gain(status: Status) -> list[Text]:
     gain = status.gain
     if gain is None:
         return []
-    if status.metric == ACCURACY:
+    metric = gain.metric or status.metric
+    if metric == ACCURACY:
         line = f"Together {100 * gain.together:.0f} %, alone {100 * gain.alone:.0f} %"
     else:
-        line = f"Together {number(gain.together)}, alone {number(gain.alone)} ({visible(status.metric)})"
+        line = f"Together {number(gain.together)}, alone {number(gain.alone)} ({visible(metric)})"
+    if gain.alternative:
+        return [Text(), Text.assemble((line, "bold"), f", {gain.basis}", no_wrap=True, overflow="ignore")]
     basis = f", on {gain.rows:,} held-out samples of {gain.members} devices" if gain.rows else ""
     if margin := uncertainty(status.metric, gain.together, gain.rows):
         basis += f"; too few to measure a gain below {margin}"
@@ -318,6 +328,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("not checked", _not_judged(status)),
         ("round", _round(status)),
         ("data", _data(status.data)),
+        (AUC, _ranked(status)),
         (status.metric, _quality(status)),
         ("measured on", _measured_on(status)),
         ("all members", _common(status)),

@@ -13,7 +13,7 @@ import sys
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -38,7 +38,7 @@ from peer.errors import ConfigError, StoreError, need
 from peer.store.atomic import atomic_path, is_taken
 from peer.train.data_files import split_part
 from peer.train.protocol import as_trainer_error, describe_error
-from peer.train.results import EXPORT_MARK, FACTS_FILE, FORMS, ONNX, SUFFIXES, ClassRow, Measured, write_table
+from peer.train.results import EXPORT_MARK, FACTS_FILE, FORMS, ONNX, SUFFIXES, Cells, ClassRow, Measured, write_table
 
 if TYPE_CHECKING:
     from peer.train.export import Ready
@@ -231,10 +231,11 @@ def _class_cells(row: ClassRow) -> tuple[str, ...]:
     return row.name, str(row.samples), *shares
 
 
-def write_json(rows: Iterable[Mapping[str, str | float]], out: TextIO) -> None:
+def write_json(batches: Iterable[Cells], out: TextIO) -> None:
     """Write one JSON line for each row."""
-    for row in rows:
-        out.write(msgspec.json.encode(row).decode() + "\n")
+    for cells in batches:
+        rows = (dict(zip(cells, row, strict=True)) for row in zip(*cells.values(), strict=True))
+        out.write(msgspec.json.Encoder().encode_lines(rows).decode())
 
 
 @click.command()
@@ -263,7 +264,9 @@ def evaluate(folder: Path, data: str | None, cid: str | None, snapshot: Path | N
         if as_json:
             echo_json(one)
             continue
-        click.echo(visible(one.in_words()))
+        lines = [one.in_words(), *([] if one.ranked is None else [str(one.ranked)])]
+        for line in reversed(lines) if sys.stdout.isatty() else lines:  # programs read the first line
+            click.echo(visible(line))
         if one.classes:
             numbers = ("samples", "precision", "recall", "F1")
             print_wide(plain_table(("class", *numbers), map(_class_cells, one.classes), right=numbers))
@@ -276,24 +279,34 @@ def evaluate(folder: Path, data: str | None, cid: str | None, snapshot: Path | N
 @click.option(
     "--tokens", type=click.IntRange(min=1), default=50, show_default=True, help="Most tokens to generate for a row."
 )
+@click.option("--id", "id_column", metavar="COLUMN", help="Copy this column of DATA to the end of each answer.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON line for each row.")
-def predict(folder: Path, data: str | None, cid: str | None, snapshot: Path | None, tokens: int, as_json: bool) -> None:
+def predict(
+    folder: Path,
+    data: str | None,
+    cid: str | None,
+    snapshot: Path | None,
+    tokens: int,
+    id_column: str | None,
+    as_json: bool,
+) -> None:
     """Apply the newest model of the device in DIR (default: here) to each row of DATA.
 
     DATA has the same format as this device's training data, but needs no target column. Without DATA, standard input is
-    read. The output is CSV with one row for each input row: a label and its probability, a number, or generated text.
-    The daemon need not be running.
+    read. The output is CSV with one row for each input row: a number, a generated text, or a label with its
+    probability, followed by the probability of each class. The daemon need not be running.
     """
     device = device_in(folder, cid, snapshot)
     out = sys.stdout
     with _given(data, device.peer.data.path) as path, teams_code():
-        from peer.train.stored_model import answers_to
+        from peer.train.evaluation.predictions import answers_to, with_ids
 
         stored = device.load_fitted().moved_to(device.peer.train.device)
-        samples = stored.task.unlabelled(path)
         with counter("answered", is_shown=sys.stderr.isatty() and not out.isatty()) as count:
-            rows = answers_to(stored, samples, device.batch_size, max_tokens=tokens, on_batch=count)
-            (write_json if as_json else write_table)(rows, out)
+            answers = answers_to(stored, path, device.batch_size, max_tokens=tokens, on_batch=count)
+            if id_column is not None:
+                answers = with_ids(answers, path, id_column)
+            (write_json if as_json else write_table)(answers, out)
     out.flush()
     _show_origin(stored)
 
@@ -460,7 +473,9 @@ def _of_all_members(device: Device) -> Iterator[Measured]:
         status = status_of(device.peer)
         if (common := status.common) is not None and common.members > 1:
             data = f"the held-out data of {common.members} members, in a recent round"
-            yield Measured(data=data, samples=common.rows, metric=status.metric, value=common.value)
+            yield Measured(
+                data=data, samples=common.rows, metric=status.metric, value=common.value, ranked=common.ranked
+            )
 
 
 def _measured(device: Device, stored: StoredModel) -> tuple[Measured, ...]:

@@ -150,9 +150,10 @@ def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
     if not rounds.patience or rounds.total or rounds.rest_max_s <= round_s:
         return [busy]
     short_run = monthly(MONTH_S / SHORT_RUN)
-    resting = f"              {monthly(rounds.rest_max_s)} a month once the model stops improving"
+    at_rest = monthly(rounds.rest_max_s)
     if is_brief():  # a month at full speed would need a model that improves for a month
-        return [f"  traffic     {short_run} in {SHORT_RUN} rounds{each}, sent and received", resting]
+        return [f"  traffic     {short_run} in {SHORT_RUN} rounds{each}; at rest {at_rest} a month"]
+    resting = f"              {at_rest} a month once the model stops improving"
     return [busy, resting, f"              {short_run} if you stop after {SHORT_RUN} rounds"]
 
 

@@ -119,6 +119,11 @@ def overlap_of(protocol: Piece) -> float:
     return float(protocol.params.get("overlap", 0.0)) if protocol.name == "rounds" else 0.0
 
 
+def has_plain_rounds(protocol: Piece) -> bool:
+    """Return whether local steps and the mixing of visible models take turns."""
+    return protocol.name == "rounds" and not (overlap_of(protocol) or protocol.params.get("secret"))
+
+
 def check_overlap(task: Piece, protocol: Piece, method: MethodSettings, privacy: PrivacySettings) -> None:
     """Raise `BadParameterError` if local steps overlap the exchange, but need the result of its mix."""
     if overlap_of(protocol):

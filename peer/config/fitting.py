@@ -29,6 +29,8 @@ from topology.registry import Piece
 PATIENCE = 200  # `rounds.patience` of new swarms
 ROUND_S = 30.0  # target duration of the local steps, if the data are a stream or very large
 LONG_ROUND_S = 600.0
+SHORT_STEPS, SHORT_BATCH, SHORT_ROUND_S = 5, 192, 0.2  # for a table's network; longer rounds lose on unlike sites
+SHORT_REST_S = 3600.0  # its best model is kept, so rounds without news gain nothing
 LARGE_MODEL = 10_000_000
 """From this many trained parameters, models are by default sent in half precision and to one neighbour a round."""
 
@@ -82,7 +84,11 @@ def suited(swarm: SwarmFile, task: Piece) -> SwarmFile:
     if issubclass(kind, LocalTask) and method.step == plain.step and method.algorithm == plain.algorithm:
         step = kind.step_for(task.params)  # other algorithms assume plain SGD
         method = msgspec.structs.replace(method, step=step)
-    if issubclass(kind, LocalTask) and _takes_step_count(swarm):
+    if task.name == "table" and task.params.get("embeds") and _takes_step_count(swarm):
+        method = msgspec.structs.replace(method, local_steps=SHORT_STEPS, batch_size=SHORT_BATCH)
+        rounds = msgspec.structs.replace(swarm.rounds, interval_s=SHORT_ROUND_S, rest_max_s=SHORT_REST_S)
+        swarm = msgspec.structs.replace(swarm, rounds=rounds)
+    elif issubclass(kind, LocalTask) and _takes_step_count(swarm):
         method = msgspec.structs.replace(method, step_count=kind.step_count_for(task.params))
     if method.selector == plain.selector:
         method = msgspec.structs.replace(method, selector=Piece("trained"))

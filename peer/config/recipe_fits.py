@@ -11,13 +11,16 @@ from typing import Any, cast
 
 from peer.errors import ConfigError
 from peer.train.task import tasks
-from peer.train.tasks.table import ROUNDED, TableTask
+from peer.train.tasks.table_config import ROUNDED, TableConfig
 from topology.errors import PieceError
 from topology.registry import Piece
 
 Settings = Mapping[str, Any]
 
 RIDGE = 0.1
+
+WITH_NETWORK = ("d-psgd", "epidemic-learning", "fedau", "g-rank")
+"""Recipes that average, and leave the local steps open. A table's network needs Adam and short rounds."""
 
 _CONSTANT_SCALES: Settings = {"scales": ROUNDED, "sends_scales": False}
 _MEASURE_DISTANCES = ("balance", "clipped-gossip", "fixing-by-mixing", "ubar", "update-clustering")
@@ -67,6 +70,8 @@ def limits_of(recipe: str, task: Piece) -> Iterator[str]:
         yield "MoNNA withstands 1 attacker among 4 members, 2 among 7, and so on, if the honest ones have similar data."
     if recipe == "modest":
         yield "Training begins when a second device has joined."
+    if task.name == "table" and any(task.params.get("quantiles", {}).values()) and not task.params.get("start"):
+        yield "Members see rounded quantiles of numbers, unless --param embeds=false."
     if task.name == "table" and task.params.get("ridge"):
         yield "The model is linear. Its ridge draws predictions to the middle, so rare classes seem too likely."
         if recipe == "monna":
@@ -78,7 +83,8 @@ def needed_of_task(recipe: str, task: Piece, given: Settings) -> Settings:
     if task.name != "table" or task.params.get("start"):  # a model that exists already cannot change
         return {}
     settled = {*given, "ridge"} if given.get("hidden") or given.get("with_linear") else set(given)
-    return {name: value for name, value in TABLE_MODELS.get(recipe, {}).items() if name not in settled}
+    needed = {**({} if recipe in WITH_NETWORK else {"embeds": False}), **TABLE_MODELS.get(recipe, {})}
+    return {name: value for name, value in needed.items() if name not in settled}
 
 
 def fit(recipe: str, task: Piece) -> Settings:
@@ -104,7 +110,7 @@ def _dadao(task: Piece) -> Settings:
             "Use --method a2cid2, which trains any model in random pairs"
         )
     try:
-        config = cast(TableTask.Config, tasks.check(task.name, task.params))
+        config = cast(TableConfig, tasks.check(task.name, task.params))
     except PieceError as error:
         raise ConfigError(str(error)) from error
     constants = {"mu": config.ridge, "smoothness": float(f"{1.05 * config.smoothness:.2g}")}  # rounded up

@@ -20,6 +20,7 @@ import msgspec
 
 from peer.core.reachability import ReachStatus
 from peer.errors import MurmurationError
+from peer.train.evaluation.histograms import Ranked
 from peer.train.results import ACCURACY, likely, shown
 
 SCHEMA = 1
@@ -135,16 +136,36 @@ class CommonStatus(msgspec.Struct, frozen=True, kw_only=True):
     members: int
     rows: int  # for texts: tokens
     rounds_without_progress: int = 0  # 0: the metric improves, or there are too few rounds to judge
+    ranked: Ranked | None = None  # None: the classes are about equally common, or members share no histograms
+    effective_rows: int = 0  # as many rows of equal weight would be as certain; 0: all rows have the same weight
+    num_missing: int = 0  # online members that train, and are not in these figures
+    missing: tuple[str, ...] = ()  # the names of some of them
 
 
 class GainStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The benefit of the swarm for this device: two models, measured on the same held-out rows of several members."""
+    """The benefit of the swarm for this device: two models, measured on the same rows that neither was trained on.
+
+    For a table, the model alone is the best of scikit-learn's, and the rows are `data`. For other tasks, it is this
+    device's last model before it first mixed, and the rows are those that several members hold out.
+    """
 
     together: float  # the mixed model
-    alone: float  # this device's last model before it first mixed
+    alone: float
     rounds_alone: int = 0  # the rounds that trained that model
     members: int = 0  # that have measured both, this device included
     rows: int = 0  # for texts: tokens
+    alternative: str = ""  # the kind of scikit-learn's model; "": the task is not a table
+    metric: str = ""  # "": that of the status
+    data: str = ""
+    margin: float = 0.0  # with an `alternative`: a smaller difference may be chance (95 %)
+
+    @property
+    def basis(self) -> str:
+        """With an `alternative`: what was compared, and what follows from it."""
+        basis = f"on {self.rows:,} rows of {self.data}. Alone is {self.alternative} on this site's rows."
+        if abs(self.together - self.alone) <= self.margin:
+            return f"{basis} These rows show no clear difference."
+        return basis if self.together > self.alone else f"{basis} This site does better alone, so far."
 
 
 class Notice(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,6 +199,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     accuracy_mixed: float | None = None  # None: before the first exchange
     is_mixed: bool = True  # False: no model has been received since the daemon started
     accuracy_own: float | None = None  # of the mixed model on this device's held-out data; None: it has none
+    ranked: Ranked | None = None  # on the same rows as `accuracy_own`, if their classes are unequal
     has_common_test: bool = True  # False: members measure only on local data; the figures above are `accuracy_own`
     common: CommonStatus | None = None  # None: no member shares sums
     gain: GainStatus | None = None  # None: not measured
@@ -244,11 +266,14 @@ def common_figure(status: Status) -> tuple[str, str]:
         return "", ""
     members = "one member" if common.members == 1 else f"{common.members} members"
     flat = common.rounds_without_progress
-    between = likely(status.metric, common.value, common.rows)
-    return (
-        f"{shown(status.metric, common.value)} on {common.rows:,} held-out rows of {members}{between}",
-        f"no progress for {flat:,} rounds" if flat else "",
-    )
+    between = likely(status.metric, common.value, common.effective_rows or common.rows)
+    figure = f"{shown(status.metric, common.value)} on {common.rows:,} held-out rows of {members}{between}"
+    if common.ranked is not None:
+        figure = f"{common.ranked}; {status.metric} {figure}"
+    if common.num_missing:
+        more = common.num_missing - len(common.missing)
+        figure += f"; without {', '.join(common.missing)}{f' and {more} more' if more else ''}"
+    return figure, f"no progress for {flat:,} rounds" if flat else ""
 
 
 class NoAnswerError(MurmurationError):

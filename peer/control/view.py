@@ -175,7 +175,9 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     metric: str = ACCURACY  # the metric in `accuracy`
     accuracy: float | None = None
     explains: str = ""
+    auc: float | None = None  # replaces `accuracy` in the headline, if the classes are unequal
     gain: GainStatus | None = None
+    gain_basis: str = ""  # for a table
     is_paused: bool = False  # by the user
     round: int = 0
     total_rounds: int = 0  # 0: unlimited
@@ -200,6 +202,8 @@ def view_of(
     shown = [_fresh(row, known, status) for row in members[:MAX_MEMBERS_SHOWN]]
     accuracy = finite(status.accuracy_mixed)
     trend = _trend(status.metric, accuracy, history, now_s)
+    has_all = status.common is not None and status.common.members > 1
+    ranked = status.common.ranked if status.common is not None and has_all else status.ranked
     if shown and status.state != "relay":
         shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy)
     return View(
@@ -212,7 +216,9 @@ def view_of(
         metric=status.metric,
         accuracy=accuracy,
         explains=" ".join(filter(None, (_doing(status), trend, _common(status), _company(status)))),
+        auc=None if ranked is None else ranked.auc.value,
         gain=status.gain,
+        gain_basis=status.gain.basis if status.gain is not None and status.gain.alternative else "",
         is_paused=status.waiting_for.startswith(PAUSED),
         round=status.round,
         total_rounds=status.total_rounds,

@@ -162,6 +162,7 @@ class Solitude:
 
 
 PATIENCE_ALONE = 5  # rounds
+PATIENCE_SHORT = 30  # short rounds
 
 
 class EarlyStopping:
@@ -171,9 +172,14 @@ class EarlyStopping:
         self._best = -math.inf
         self._num_without = 0
 
-    def round_ended(self, figure: float | None) -> None:
-        """Record the metric after a round. None or NaN counts as no progress."""
-        if figure is not None and figure > self._best + LEAST_RISE:
+    def round_ended(self, figure: float | None, rounds_without: int | None = None) -> None:
+        """Record the metric after a round. None or NaN counts as no progress.
+
+        `rounds_without` progress are known if the trainer keeps the best model. Its rounds are short.
+        """
+        if rounds_without is not None:
+            self._num_without = 0 if rounds_without < PATIENCE_SHORT else self._num_without + 1
+        elif figure is not None and figure > self._best + LEAST_RISE:
             self._best, self._num_without = figure, 0
         else:
             self._num_without += 1
@@ -365,16 +371,22 @@ class Resting:
         self._interval_s, self._max_s = interval_s, max_s
         self._accuracies: deque[float] = deque(maxlen=patience)
         self._losses: deque[float] = deque(maxlen=patience)
+        self._patience = patience
+        self._num_rounds = 0  # since the last change
         self._scale = 0.0  # of the loss
         self.rest_s = 0.0  # from the start of one round to the next, or 0 for the normal interval
 
-    def round_ended(self, accuracy: float | None, loss: float | None) -> None:
-        """Record the metrics of a round. None or NaN means unknown."""
+    def round_ended(self, accuracy: float | None, loss: float | None, rounds_without: int | None = None) -> None:
+        """Record the metrics of a round. None or NaN means unknown.
+
+        If the trainer keeps the best model, its `rounds_without` progress decide. They already cover all sites.
+        """
+        self._num_rounds += 1
         _note(self._accuracies, accuracy)
         _note(self._losses, None if loss is None else -loss)
         if self._losses:  # for a classifier the scale is at least 1, even if all losses here were smaller
             self._scale = max(self._scale, -self._losses[-1], 1.0 if self._accuracies else 0.0)
-        if self._is_better():
+        if self._is_better() if rounds_without is None else min(rounds_without, self._num_rounds) < self._patience:
             self.rest_s = 0.0
         else:
             longer_s = GROWTH * max(self.rest_s, self._interval_s, LEAST_PAUSE_S)
@@ -385,8 +397,7 @@ class Resting:
         loss_falls = rises(self._losses, LEAST_LOSS * self._scale)
         if self._common is not None and self._common.is_measured:
             return not self._common.rounds_without or (loss_falls and self._common.is_early)
-        patience = self._accuracies.maxlen
-        is_known = patience in (len(self._accuracies), len(self._losses))
+        is_known = self._patience in (len(self._accuracies), len(self._losses))
         return not is_known or rises(self._accuracies, LEAST_RISE) or loss_falls
 
     def stir(self) -> None:
@@ -395,6 +406,7 @@ class Resting:
             self._common.begin_anew()
         self._accuracies.clear()
         self._losses.clear()
+        self._num_rounds = 0
         self.rest_s = 0.0
 
 

@@ -383,6 +383,7 @@ class EventLearning(ABC, Generic[E]):
             accuracy_local=round(finished.accuracy, 4),
             accuracy_mixed=round(finished.accuracy, 4),  # exchanges and local steps change the same model
             metric=progress.metric,
+            **progress.auc_field,
             num_mixed=num_exchanges - self._num_exchanges,
             duration_s=round(progress.round_s, 3),
             saved=self.supervisor.note_saved(finished.saved),

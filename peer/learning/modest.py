@@ -342,6 +342,7 @@ class ModestLearning:
             num_models=len(paths),
             accuracy=self.progress.accuracy,
             metric=self.progress.metric,
+            **self.progress.auc_field,
         )
         self._idle()
         self.exchange.aggregated(event.round, model)

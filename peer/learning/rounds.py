@@ -99,16 +99,16 @@ class Rest:
             self._supervisor.progress.rest_s = 0.0
             self._resting_scope.cancel()
 
-    def round_ended(self) -> None:
-        """Update the length of the pause from the accuracy and loss of the last round."""
+    def round_ended(self, rounds_without: int | None) -> None:
+        """Update the length of the pause from the figures of the last round. See `Resting.round_ended`."""
         progress = self._supervisor.progress
         if self._resting is None:
             return
-        accuracy, loss = progress.accuracy, progress.trained.loss if progress.trained is not None else None
+        accuracy, loss = progress.figure, progress.trained.loss if progress.trained is not None else None
         if self._resting.is_private:
             has_common_test = progress.opened is not None and progress.opened.has_common_test
             accuracy, loss = accuracy if has_common_test else None, None
-        self._resting.round_ended(accuracy, loss)
+        self._resting.round_ended(accuracy, loss, rounds_without)
         progress.rest_s = self._resting.rest_s
 
     async def _until_woken(self, exchange: RoundExchange) -> None:
@@ -356,8 +356,9 @@ class RoundLearning:
         is_saved |= self.supervisor.note_saved(mixed.saved)
         method_round, step = divmod(ready.round, self._gossip_steps)
         if ready.next_round // self._gossip_steps > method_round:
-            self._rest_before.round_ended()
-            self._stopping.round_ended(progress.accuracy)
+            has_end = bool(core.config.total_rounds)  # the founder then wants all rounds soon
+            self._rest_before.round_ended(None if has_end else mixed.rounds_without_progress)
+            self._stopping.round_ended(progress.figure, mixed.rounds_without_progress)
         if not mixed.heard_enough:
             log.warning(
                 "too_few_to_mix", round=method_round, num_heard=len(ready.slots), num_expected=ready.num_expected
@@ -371,6 +372,7 @@ class RoundLearning:
             accuracy_local=round(trained.accuracy, 4),
             accuracy_mixed=round(mixed.accuracy, 4),
             metric=progress.metric,
+            **progress.auc_field,
             disagreement=round(mixed.disagreement, 4),
             num_heard=len(ready.slots),
             num_mixed=mixed.num_mixed,

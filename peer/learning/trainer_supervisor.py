@@ -75,6 +75,18 @@ class Progress:
         return 0 if self.opened is None else self.opened.samples
 
     @property
+    def figure(self) -> float | None:
+        """The local figure by which progress is judged: from the held-out loss, unless there is a common test set."""
+        has_common_test = self.opened is not None and self.opened.has_common_test
+        return self.accuracy if has_common_test or self.own_accuracy is None else self.own_accuracy.progress
+
+    @property
+    def auc_field(self) -> dict[str, float]:
+        """The log's field for the AUC on local held-out rows, if their classes are unequal."""
+        ranked = None if self.own_accuracy is None else self.own_accuracy.ranked
+        return {} if ranked is None else {"auc": round(ranked.auc.value, 4)}
+
+    @property
     def metric(self) -> str:
         """The name of the metric in `accuracy`."""
         found = self.own_accuracy or self.opened

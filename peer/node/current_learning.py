@@ -36,7 +36,7 @@ from peer.net.links import Links
 from peer.net.transport import Transport
 from peer.node.content import SwarmContent
 from peer.node.discovery import membership_config
-from peer.node.metrics_history import HeldOutMetric
+from peer.node.held_out import HeldOutMetric
 from peer.node.node import Node
 from peer.node.pauses import TrainingPauses
 from peer.node.reporting import end_column_notices, note_graph

@@ -49,7 +49,9 @@ from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.transport import Transport
 from peer.node.discovery import Discovery
-from peer.node.metrics_history import LOOK_S, HeldOutMetric
+from peer.node.gain import SiteGain
+from peer.node.held_out import HeldOutMetric
+from peer.node.metrics_history import LOOK_S
 from peer.node.node import Node
 from peer.node.pauses import TrainingPauses
 from peer.node.weight_notices import how_sites_count, note_sizes, note_weights
@@ -262,6 +264,7 @@ class StatusReporter:
         executor: Executor | None,
         metrics: Metrics,
         common: HeldOutMetric,
+        site_gain: SiteGain | None = None,
         reach: Callable[[], ReachStatus] | None = None,
         discovery: Discovery | None = None,
         notices: Notices | None = None,
@@ -274,7 +277,7 @@ class StatusReporter:
         self._node, self._transport = node, transport
         self._learning, self._executor = learning, executor
         self._metrics = metrics
-        self._common = common
+        self._common, self._site_gain = common, site_gain
         self._relay = Progress(state="relay", waiting_for=consent_needed(peer, swarm))
         self._reach = reach
         self._discovery = discovery
@@ -323,6 +326,12 @@ class StatusReporter:
             for peer, one in self._recent().items()
         )
         return tuple(sorted(rows, key=lambda row: (-row.due, row.peer))[:MAX_WEIGHTS])
+
+    @property
+    def has_mixed(self) -> bool:
+        """Whether another member's model was mixed in since the daemon started."""
+        mixed = None if self._learning is None else self._learning.progress.mixed
+        return self._num_mixed > 0 or (mixed is not None and mixed.num_mixed > 0)
 
     @property
     def is_apart(self) -> bool:
@@ -377,11 +386,12 @@ class StatusReporter:
             metric=progress.metric,
             accuracy_local=progress.trained.accuracy if progress.trained is not None else None,
             accuracy_mixed=self._accuracy_mixed(progress),
-            is_mixed=self._num_mixed > 0 or (progress.mixed is not None and progress.mixed.num_mixed > 0),
+            is_mixed=self.has_mixed,
             accuracy_own=progress.own_accuracy.value if progress.own_accuracy is not None else None,
+            ranked=progress.own_accuracy.ranked if progress.own_accuracy is not None else None,
             has_common_test=progress.opened is None or progress.opened.has_common_test,
             common=None if members_apart else self._common.newest,
-            gain=None if members_apart else self._common.gain,
+            gain=None if members_apart else (self._site_gain and self._site_gain.newest) or self._common.gain,
             members_apart=int(members_apart),
             sites_count=how_sites_count(self._swarm),
             weights=self.weights(),

@@ -8,8 +8,9 @@ The facts include sums over held-out rows. Together they measure the model on a 
     each member   evaluates the mixed model on its held-out rows ─▶ sums (such as right answers, rows) ─▶ its document
     any device    adds up the sums in all documents ─▶ `common_figure`
 
-Only the sums leave a device. A member can lie only about its own rows, and they count at most `MOST_ROWS` times the
-median member's rows. A member that publishes no sums still takes part in the swarm.
+Only the sums leave a device. A member can lie only about its own rows. They count as its model does in the mix, or at
+most `MOST_ROWS` times the median member's rows if the swarm ignores sizes. A member that publishes no sums still takes
+part in the swarm.
 
 `gain_of` compares the mixed model with a model that one member trained alone, from sums over the same rows.
 """
@@ -20,7 +21,7 @@ import math
 import random
 import statistics
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import trio
@@ -44,6 +45,7 @@ from peer.state.schema import (
 )
 from peer.state.shared_state import SharedState
 from peer.store.dag import parse_root_cid
+from peer.train.evaluation.histograms import MAX_CLASSES, Histograms
 from peer.train.results import Sums, total
 
 LEAST_PAUSE_S = 60.0
@@ -56,10 +58,11 @@ KNOWS_SITES = "can:sites"  # a capability since 0.4.0: the member weighs sites, 
 CAPABILITIES = (KNOWS_SETTINGS, KNOWS_LIMIT, KNOWS_SITES)
 SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it is hidden
 APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
+LOG_LOSS = ("bench", "held-out-loss")
 MOST_SAMPLES = 2**53
 MAX_JUDGED = 24  # scores that a member publishes; each takes 100 bytes on every device
 MAX_ALONE = 4  # models that a member measures for the gain of their authors
-OTHER_FIGURES = 8  # accuracy, loss, samples, apart and the longest sums
+OTHER_FIGURES = 8  # accuracy, loss, samples, apart, and the longest sums or shorter ones with their loss
 HURRY = 16  # after news, the pause between two entries shrinks by this factor, and then doubles back
 
 NUM_TERMS = {"mean": 2, "loss": 2, "r2": 4, "parts": 2}  # by kind of sums; the last term counts rows or tokens
@@ -93,17 +96,59 @@ def _may_leave(sums: Sums) -> bool:
     return all(map(math.isfinite, sums.terms)) and (sums.kind != "r2" or sums.terms[-1] >= LEAST_TARGETS)
 
 
-def common_figure(published: Collection[Sums]) -> CommonStatus | None:
-    """Return the metric over the sums of all members, or None if there are none. Only the most common kind counts."""
+def common_figure(published: Collection[Sums], weights: Iterable[float] | None = None) -> CommonStatus | None:
+    """Return the metric over the sums of all members, or None if there are none. Only the most common kind counts.
+
+    `weights` are those of the members in the mix. Without them, each row counts the same.
+    """
     if not published:
         return None
     kinds = Counter(sums.kind for sums in published)
     kind = max(sorted(kinds), key=lambda kind: kinds[kind])
-    counted = _bounded([sums for sums in published if sums.kind == kind])
-    added = total(counted)
+    most_rows = MOST_ROWS * statistics.median_low([sums.terms[-1] for sums in published if sums.kind == kind])
+    given = (min(sums.terms[-1], most_rows) for sums in published) if weights is None else weights
+    members = _bounded([(sums, weight) for sums, weight in zip(published, given, strict=True) if sums.kind == kind])
+    rows = [sums.terms[-1] for sums, _ in members]
+    counted = [weight for _, weight in members]
+    factors = (
+        [weight / own for weight, own in zip(counted, rows, strict=True)]
+        if weights is None
+        else row_factors(rows, counted)
+    )
+    added = total(
+        Sums(kind, tuple(factor * term for term in sums.terms))
+        for (sums, _), factor in zip(members, factors, strict=True)
+    )
     if added is None or added.value is None:
         return None
-    return CommonStatus(value=added.value, members=len(counted), rows=round(added.terms[-1]))
+    if weights is None:
+        return CommonStatus(value=added.value, members=len(members), rows=round(added.terms[-1]))
+    return CommonStatus(
+        value=added.value, members=len(members), rows=round(sum(rows)), effective_rows=round(added.terms[-1])
+    )
+
+
+def row_factors(rows: Sequence[float], weights: Sequence[float]) -> list[float]:
+    """Return the factor of each member's rows that gives it its weight. All rows then make their effective number."""
+    pairs = list(zip(weights, rows, strict=True))
+    scale = sum(weights) / sum(weight**2 / own for weight, own in pairs)
+    return [scale * weight / own for weight, own in pairs]
+
+
+def loss_in(entries: Entries) -> Sums | None:
+    """Return a member's held-out cross-entropy as sums, if it publishes one."""
+    text, sums = entries.get(LOG_LOSS), sums_in(entries)
+    if text is None or sums is None:
+        return None
+    rows = sums.terms[-1]
+    return Sums("loss", (max(0.0, read(*LOG_LOSS, text).value) * rows, rows))
+
+
+def histograms_in(entries: Entries) -> Histograms:
+    """Return the histograms in a member's document, or nothing if one of them has no rows."""
+    texts = (entries.get(("scores", str(number))) for number in range(MAX_CLASSES))
+    histograms = tuple(read("scores", "*", text) for text in texts if text is not None)
+    return histograms if all(one.rows for one in histograms) else ()
 
 
 class AloneModel(NamedTuple):
@@ -171,17 +216,17 @@ def _is_possible(sums: Sums) -> bool:
     return sums.kind == "parts" or 0 <= first <= (rows if sums.kind == "mean" else math.inf)
 
 
-def _bounded(members: list[Sums]) -> list[Sums]:
-    """Cap the members' sums, so that a single member has limited influence."""
-    most_rows = MOST_ROWS * statistics.median_low([sums.terms[-1] for sums in members])
-    if members[0].kind == "r2":
-        usual = statistics.median_low([sums.terms[2] / sums.terms[3] for sums in members])
-        members = [sums for sums in members if not usual or sums.terms[2] / sums.terms[3] <= MOST_SPREAD * usual]
-    largest = MOST_VALUE * statistics.median_low([abs(sums.mean or 0.0) for sums in members])
-    return [_capped(sums, most_rows, max(1.0, largest)) for sums in members]
+def _bounded(members: list[tuple[Sums, float]]) -> list[tuple[Sums, float]]:
+    """Cap the sums of members with their weights, so that a single member has limited influence."""
+    if members[0][0].kind == "r2":
+        squares = [sums.terms[2] / sums.terms[3] for sums, _ in members]
+        most = MOST_SPREAD * statistics.median_low(squares) or math.inf
+        members = [member for member, square in zip(members, squares, strict=True) if square <= most]
+    largest = MOST_VALUE * statistics.median_low([abs(sums.mean or 0.0) for sums, _ in members])
+    return [(_capped(sums, max(1.0, largest)), weight) for sums, weight in members]
 
 
-def _capped(sums: Sums, most_rows: float, largest: float) -> Sums:
+def _capped(sums: Sums, largest: float) -> Sums:
     first, *rest, rows = sums.terms
     if sums.kind == "parts":  # a custom metric, which may have any range
         first = max(-largest * rows, min(largest * rows, first))
@@ -189,8 +234,7 @@ def _capped(sums: Sums, most_rows: float, largest: float) -> Sums:
         first = min(first, MOST_LOSS * rows)
     if sums.kind == "r2":  # a model whose errors exceed the targets' spread is useless, so larger errors add nothing
         first = min(first, 2 * rest[1])
-    share = min(1.0, most_rows / rows)
-    return Sums(sums.kind, tuple(share * term for term in (first, *rest, rows)))
+    return Sums(sums.kind, (first, *rest, rows))
 
 
 def _short(term: float) -> float:
@@ -210,6 +254,8 @@ class Facts(NamedTuple):
     alone: AloneModel | None = None  # of this device
     alone_here: Mapping[AloneModel, Sums] = {}  # of members' models on the same rows as `held_out`
     is_apart: bool = False  # see `APART`
+    log_loss: float | None = None  # on the same rows as `held_out`
+    histograms: Histograms = ()  # of the same rows
 
 
 async def publish_facts(
@@ -282,6 +328,7 @@ def _current_facts(state: SharedState, facts: Facts) -> Changes:
         room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_FIGURES - len(alone))
         changes.update(_opinions(state, facts.round, facts.standings, room))
         changes.update(shared_sums(facts.held_out, facts.round, state.own_entries))
+        changes.update(_shared_scores(facts, state.own_entries))
     if facts.device:
         changes["member", "capabilities"] = as_text([facts.device, *CAPABILITIES])
     if facts.snapshot is not None:
@@ -289,6 +336,16 @@ def _current_facts(state: SharedState, facts: Facts) -> Changes:
         changes.update(dict.fromkeys(key for key in state.own_entries if key[0] == "snapshots"))
         changes["snapshots", cid] = as_text(snapshot)
     return changes
+
+
+def _shared_scores(facts: Facts, own: Entries) -> Changes:
+    """Return the changes of the held-out loss and the histograms. Those of a few rows stay on this device."""
+    changes: dict[tuple[str, str], str | None] = {key: None for key in own if key[0] == "scores" or key == LOG_LOSS}
+    if facts.held_out is None or facts.held_out.terms[-1] < LEAST_TARGETS:
+        return changes
+    if facts.log_loss is not None:
+        changes[LOG_LOSS] = as_text(Figure(0, float(f"{facts.log_loss:.5g}")))
+    return changes | {("scores", str(number)): as_text(one) for number, one in enumerate(facts.histograms)}
 
 
 def _alone_figures(facts: Facts) -> dict[str, Figure]:

@@ -12,6 +12,8 @@ A document has these maps. Each value is a JSON text.
                "held-out/kind/place" -> a sum over rows that the author never trains on
                "alone/CID" -> the rounds that the author trained this model before it first mixed
                "alone-here/CID" -> the first of the sums "held-out", for that model of any member
+               "held-out-loss" -> the mean cross-entropy on the same rows as "held-out"
+    scores     number -> a histogram of the model's scores on those rows; only in swarms that need version 0.4.0
     kv         key -> [value, at]: the user's values; null marks a deletion
     bans       peer id -> the reason, and whether the devices that it invited are banned too
     admitted   "invitation/peer id" -> at, and other statements (`peer.admission.statements`)
@@ -31,6 +33,7 @@ import msgspec
 
 from peer.core.messages import Count, PublicKey, Word
 from peer.core.timing import unix_ms
+from peer.train.evaluation.histograms import MAX_CLASSES, Histogram
 
 SCHEMA = 1
 MAX_KEY_LENGTH = 128  # characters
@@ -84,6 +87,7 @@ TYPES: dict[str, dict[str, Any]] = {
     },
     "snapshots": {"": Snapshot},
     "bench": {"": Figure},
+    "scores": {"": Histogram},
     "kv": {"": Written},
     "bans": {"": Ban},
     "admitted": {"": Count | _Packed},
@@ -91,7 +95,11 @@ TYPES: dict[str, dict[str, Any]] = {
 }
 """Map -> key -> type. The key "" matches every key."""
 
-MAX_KEYS = {"snapshots": 8, "bench": 32}  # the other maps are limited only by the document's size
+MAX_KEYS = {
+    "snapshots": 8,
+    "bench": 32,
+    "scores": MAX_CLASSES,
+}  # the other maps are limited only by the document's size
 # Key prefixes in `bench`, for scores and for the sums in `peer.state.facts`. Older versions treat both as metrics.
 JUDGED = "contribution/"
 HELD_OUT = "held-out/"

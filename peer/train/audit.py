@@ -30,6 +30,7 @@ from peer.train.results import Attempt, Audited
 from peer.train.sets import is_indexable, split_data
 from peer.train.stored_model import as_local
 from peer.train.tasks.table_model import Blend, Columns
+from peer.train.tasks.table_network import NetworkBlend
 from peer.train.trainer import Trainer
 
 
@@ -208,6 +209,37 @@ class _Parts(nn.Module):
         self.forward = blend.parts_from
 
 
+class _NetworkParts(nn.Module):
+    """The same for a `NetworkBlend`. Its rows are encoded as for a perceptron, so that categories are continuous."""
+
+    def __init__(self, blend: NetworkBlend) -> None:
+        super().__init__()
+        self.blend = blend
+        self.columns = Columns(blend.num_numbers, blend.sizes).eval()
+        self.columns.norm = blend.columns.norm
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        blend, norm, count = self.blend, self.columns.norm, self.blend.num_numbers
+        numbers, *chosen = torch.split(inputs, [2 * count, *(size + 1 for size in blend.sizes)], dim=1)
+        values = numbers[:, :count]
+        if norm is not None:
+            assert norm.running_mean is not None, "it is tracked"
+            assert norm.running_var is not None, "it is tracked"
+            values = values * norm.running_var.sqrt() + norm.running_mean
+        values = torch.where(numbers[:, count:] > 0.5, torch.nan, values)
+        _, ranks, places = blend.encoded(torch.cat([values, values.new_zeros(len(values), len(chosen))], dim=1))
+        weights = blend.category_weights()
+        of_dates = places[:, len(chosen) :]
+        weights_NC, vectors = weights[of_dates].sum(dim=1), []
+        for start, shares in zip(blend.starts.tolist(), chosen, strict=False):
+            shares = torch.cat([1 - shares.sum(dim=1, keepdim=True), shares], dim=1)  # the first is the missing one
+            weights_NC = weights_NC + shares @ weights[start : start + shares.shape[1]]
+            vectors.append(shares @ blend.vectors[start : start + shares.shape[1]])
+        return blend.parts_of(
+            numbers, ranks, weights_NC, torch.cat([*vectors, blend.vectors[of_dates].flatten(1)], dim=1)
+        )
+
+
 class _View:
     """The part of the model whose inputs are continuous and can be searched. For a table, it starts after `Columns`."""
 
@@ -216,12 +248,17 @@ class _View:
         first = subject.model[0] if isinstance(subject.model, nn.Sequential) else None
         self.columns = first if isinstance(first, Columns) else None
         self.net = subject.model
+        self._prefix = ""  # of the model's tensors in `net`
         if self.columns is not None:
             assert isinstance(subject.model, nn.Sequential)
             self.net = nn.Sequential(nn.Identity(), *list(subject.model)[1:])
+        elif isinstance(subject.model, NetworkBlend):
+            self.net = _NetworkParts(subject.model)
+            self.columns, self._prefix = self.net.columns, "blend."
         elif isinstance(subject.model, Blend):
             self.columns, self.net = subject.model.columns, _Parts(subject.model)
-        self._names = {name for name, _ in (*self.net.named_parameters(), *self.net.named_buffers())}
+        named = (*self.net.named_parameters(), *self.net.named_buffers())
+        self._names = {name.removeprefix(self._prefix) for name, _ in named}
 
     @torch.no_grad()
     def seen(self, inputs: Tensor) -> Tensor:
@@ -234,7 +271,7 @@ class _View:
         tensors |= {
             s.name: tensors[s.name].detach() for s in space.segments if s.kind == "buffer" and s.name in tensors
         }
-        return _At(self.net, tensors)
+        return _At(self.net, {self._prefix + name: tensor for name, tensor in tensors.items()})
 
     def kind(self, inputs: Tensor) -> Any:
         """Return the value for `Audited.kind`."""
@@ -295,7 +332,7 @@ class _Attack:
         self._calls += 1
         self._on_step(self._name, min(1.0, self._calls / self._iterations))
         net: Any = self._view.at(x_D, self._subject.space)
-        if isinstance(self._view.net, _Parts):
+        if isinstance(self._view.net, _Parts | _NetworkParts):
             losses = [self._subject.task.loss(nn.Identity(), (outputs, labels)) for outputs in net(inputs)]
             return torch.stack(losses).sum()
         return self._subject.task.loss(net, (inputs, labels))

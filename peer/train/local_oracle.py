@@ -27,7 +27,7 @@ from peer.errors import TrainerError
 from peer.train import batch_norm
 from peer.train.hardware.memory import is_out_of_memory
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
-from peer.train.local_task import Answers, LocalTask, size_of
+from peer.train.local_task import Answers, LocalStatistics, LocalTask, size_of
 from peer.train.measuring import (
     Measuring,
     computing_in_pieces,
@@ -68,6 +68,11 @@ from peer.train.settings import UNLIKE, TrainConfig
 
 Found = TypeVar("Found")
 
+SHORT_ROUND = 10  # steps; a shorter round fits to a random part of the samples, and compares them only sometimes
+FITTED_IN_SHORT_ROUND = 256
+MAX_SUMMARISED = 10_000  # training samples for `LocalTask.statistics`
+MAX_COMPARED = 4096  # held-out samples for choosing the best model
+
 
 class LocalOracle(GradientOracle):
     """The oracle of one node. `sets` is its local data, and `common` is the common test set."""
@@ -101,10 +106,12 @@ class LocalOracle(GradientOracle):
         self._at_once = config.train.micro_batch or self.batch_size
         self._order = _Order()
         self._stream: Iterator[Any] | None = None
-        self._stream_heads: dict[tuple[int, int], CachedBatches] = {}
+        self._stream_heads: dict[tuple[int, int, int], CachedBatches] = {}
+        self._kept: dict[tuple[int, int, int], list[Any]] = {}  # batches of tiny samples
         self._sizes: dict[int, int] = {}
         self._has_reported_parts = False
         self._unlike: set[str] = set()
+        self._held_out_losses: list[tuple[Tensor, float]] = []  # of the last two models
         self._at, self._batch = -1, None
         if sets.is_stream and not config.local_steps:
             raise TrainerError("data() returns a stream, which has no end: set method.local_steps")
@@ -123,6 +130,7 @@ class LocalOracle(GradientOracle):
         if self.is_stream:
             usual = self._config.local_steps
             self._num_steps = usual if count is None else count(usual)
+            self._order.seed = permutation(0).initial_seed()
             return self._num_steps
         batches = Batches.of(self._config, self.num_samples, self.batch_size, permutation, count)
         self._order.begin(batches, permutation(0).initial_seed())
@@ -136,13 +144,18 @@ class LocalOracle(GradientOracle):
         if self._sets.unseen is None or not self.task.needs_unseen or self._config.hides_data:
             return
         self._load_for_eval(x)
-        self.task.fit(self._model, self._some(self._sets.unseen, self._config.data.measured))
+        unseen, count = self._sets.unseen, self._config.data.measured
+        if self._num_steps < SHORT_ROUND:
+            parts = list(self._some(unseen, count, FITTED_IN_SHORT_ROUND))
+            self.task.fit(self._model, [parts[self._order.seed % len(parts)]] if parts else [])
+        else:
+            self.task.fit(self._model, self._some(unseen, count))
         self._space.read_buffers_(self._model, x)
 
     @torch.no_grad()
     def _compare(self, x: Tensor) -> None:
         """Report, once each, how the local samples differ from those that trained the model `x` [D]."""
-        if not self.task.has_own("unlike"):
+        if not self.task.has_own("unlike") or (self._num_steps < SHORT_ROUND and self._order.seed % 4):
             return
         self._load_for_eval(x)
         for line in self.task.unlike(self._model, self._some(self._sets.train, self._config.data.measured)):
@@ -154,6 +167,8 @@ class LocalOracle(GradientOracle):
         if self._newest < 0:  # the first step of a round, so the model is the mixed one
             self._fit(x[0])
             self._compare(x[0])
+            if self._statistics is not None:
+                self._statistics.before_steps()
         self._on_progress("training", h, self._num_steps)
         while self._at < h:
             self._batch, self._at = self._next(), self._at + 1
@@ -167,7 +182,14 @@ class LocalOracle(GradientOracle):
                     layer.eval()
             return self._accumulate(self._batch, learns=learns)
 
-        return self._within_memory(passed, self._batch)
+        loss = self._within_memory(passed, self._batch)
+        if h == self._num_steps - 1 and self._statistics is not None:
+            self._statistics.after_steps()
+        return loss
+
+    @cached_property
+    def _statistics(self) -> LocalStatistics | None:
+        return self.task.statistics(self._model, self._some(self._sets.train, MAX_SUMMARISED))
 
     def _within_memory(self, compute: Callable[[], Found], batch: Any) -> Found:
         """Return `compute()`. If memory runs out, halve the micro-batch and try again."""
@@ -274,6 +296,11 @@ class LocalOracle(GradientOracle):
             self._on_notice("measured_in_parts", f"{name} is too large for {found.metric} at once: {found.parts} parts")
         return found
 
+    @property
+    def _evaluated_at_once(self) -> int:
+        is_short = self._at_once < self.batch_size
+        return self._at_once if is_short else self.task.evaluated_at_once or self.batch_size
+
     def _metric_size(self, samples: Any) -> int:
         """Return how many samples the task's custom metric gets at once."""
         if id(samples) not in self._sizes:
@@ -294,10 +321,10 @@ class LocalOracle(GradientOracle):
 
         `most` is the most samples that the batch can have, if that is not the batch size.
         """
-        has_samples_first = size_of(batch) <= (most or self.batch_size)  # unlike graphs with their nodes first
+        has_samples_first = size_of(batch) <= max(most or self.batch_size, self._evaluated_at_once)  # unlike graphs
 
         def in_pieces() -> Found:
-            with computing_in_pieces(self._model, self._at_once if has_samples_first else sys.maxsize):
+            with computing_in_pieces(self._model, self._evaluated_at_once if has_samples_first else sys.maxsize):
                 return self._computed(look, batch)
 
         return self._within_memory(in_pieces, batch)
@@ -307,13 +334,22 @@ class LocalOracle(GradientOracle):
 
         If `part` is set, each batch has at most `part` samples from across the set. Otherwise batches are in order.
         """
-        size = part or min(self.batch_size, self._at_once)
+        is_lasting = any(samples is one for one in (*self._sets, self._common))
+        if not (self.task.evaluated_at_once and is_lasting and is_indexable(samples)):
+            return self._loaded(samples, count, part)
+        key = id(samples), count, part
+        if key not in self._kept:
+            self._kept[key] = list(self._loaded(samples, count, part))
+        return iter(self._kept[key])
+
+    def _loaded(self, samples: Any, count: int, part: int) -> Iterator[Any]:
+        size = part or self._evaluated_at_once
         if is_indexable(samples):
             picks = (mixed_picks if part else even_picks)(len(samples), count, size)
             batches = batches_of(picked_loader(samples, picks, self._collate, is_stacked=self._is_stacked))
         else:
             batches = self._stream_heads.setdefault(
-                (id(samples), part), CachedBatches(samples, count, size, self._collate)
+                (id(samples), count, part), CachedBatches(samples, count, size, self._collate)
             ).batches()
         for done, batch in enumerate(batches):
             self._on_progress("evaluating", done, 0)
@@ -338,6 +374,33 @@ class LocalOracle(GradientOracle):
         chosen = torch.randperm(len(train), generator=rng)[:MAX_JUDGED_SAMPLES].tolist()
         return list(self._some(Subset(train, chosen), MAX_JUDGED_SAMPLES))
 
+    def training_batches(self, count: int) -> Iterator[Any]:
+        """Yield batches with up to `count` training samples."""
+        return self._loaded(self._sets.train, count, 0)
+
+    def test_batches(self, count: int) -> tuple[str, list[Any]]:
+        """Return the name of the common test set, or else of the held-out set, and up to `count` of its samples."""
+        name, samples = (HELD_OUT, self._sets.held_out) if self._common is None else (COMMON, self._common)
+        return name, [] if samples is None else list(self._some(samples, count))
+
+    def held_out_losses(self, models_MD: Tensor) -> list[float]:
+        """Return each model's loss on samples that this device never trains on, then the number of those."""
+        batches = [] if self._sets.unseen is None else list(self._some(self._sets.unseen, MAX_COMPARED))
+        found = []
+        for x_D in models_MD:  # one of them is usually known from the last call
+            known = next((loss for model, loss in self._held_out_losses if model.equal(x_D)), None)
+            found.append((x_D.clone(), self.mean_loss(x_D, batches) if known is None else known))
+        self._held_out_losses = found
+        return [*(loss for _, loss in found), sum(map(size_of, batches))]
+
+    def mean_loss(self, x: Tensor, batches: list[Any]) -> float:
+        """Return the task's loss of the model `x` [D], or NaN without batches."""
+        if not batches:
+            return torch.nan
+        weight_P = torch.tensor([size_of(batch) for batch in batches], dtype=torch.float64)
+        loss_P = torch.tensor([float(loss) for loss in self.at(x, self.task.loss, batches)], dtype=torch.float64)
+        return float((loss_P * weight_P).sum() / weight_P.sum())
+
     @torch.no_grad()
     def at(self, x: Tensor, look: Callable[[nn.Module, Any], Found], batches: list[Any]) -> list[Found]:
         """Return `look(model, batch)` for each batch, with the model at `x` [D]."""
@@ -358,15 +421,11 @@ class LocalJudge:
 
     def loss(self, models: Tensor) -> Tensor:
         """Return the task's loss of each model: [1, M, D] -> [1, M]; NaN on a device without data."""
-        if not self._batches:
-            return torch.full(models.shape[:2], torch.nan, dtype=torch.float64)
-        weight_P = torch.tensor([size_of(batch) for batch in self._batches], dtype=torch.float64)
-        losses = []
-        for x_D in models[0]:
-            found = self._oracle.at(x_D, self._oracle.task.loss, self._batches)
-            loss_P = torch.tensor([float(loss) for loss in found], dtype=torch.float64)
-            losses.append((loss_P * weight_P).sum() / weight_P.sum())
-        return torch.stack(losses).unsqueeze(0)
+        return torch.tensor([[self._oracle.mean_loss(x_D, self._batches) for x_D in models[0]]], dtype=torch.float64)
+
+    def held_out_losses(self, models: Tensor) -> Tensor:
+        """Return the loss of each model on held-out samples, then their number: [1, M, D] -> [1, M + 1]."""
+        return torch.tensor([self._oracle.held_out_losses(models[0])], dtype=torch.float64)
 
     def per_class_f1(self, models: Tensor) -> Tensor:
         """Return the F1 scores, [1, M, D] -> [1, M, C]. A class without local samples gets 0. Without data, C is 0."""
@@ -388,13 +447,13 @@ class _Order:
     """A sampler that yields the batches of the current round."""
 
     _batches: Batches | None = None
-    _seed = 0
+    seed = 0
 
     def begin(self, batches: Batches, seed: int) -> None:
         """Set the batches of the next round. `seed` seeds the augmentation of samples."""
-        self._batches, self._seed = batches, seed
+        self._batches, self.seed = batches, seed
 
     def __iter__(self) -> Iterator[Pick]:
         assert self._batches is not None, "a round has begun"
         for h in range(len(self._batches)):
-            yield Pick(self._batches[h].tolist(), seed=(self._seed + 1 + h) % 2**63)
+            yield Pick(self._batches[h].tolist(), seed=(self.seed + 1 + h) % 2**63)

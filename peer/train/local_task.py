@@ -110,6 +110,16 @@ class RunningMetric(Protocol):
         """Forget all batches."""
 
 
+class LocalStatistics(Protocol):
+    """Statistics of a device's training samples, which a task applies to its model in each round."""
+
+    def before_steps(self) -> None:
+        """Prepare the model for this device's local steps."""
+
+    def after_steps(self) -> None:
+        """Move buffers of the model towards the statistics. Mixing then averages them."""
+
+
 class LocalTask(ABC):
     """A model, and a way to load each device's data. Draw all random numbers from torch's default generator."""
 
@@ -201,6 +211,10 @@ class LocalTask(ABC):
         """Return samples for prediction. Unlike in `data`, the targets may be missing."""
         return self.data(path)
 
+    def unlabelled_batches(self, path: str) -> Iterable[Tensor] | None:  # noqa: ARG002  the interface
+        """Return the samples of `unlabelled` as batches in order, if that is faster and needs no growing memory."""
+        return None
+
     def unlike(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[str]:  # noqa: ARG002  the interface
         """Return a line "name: detail" for each way that the local data differs from the data that trained `model`."""
         return ()
@@ -265,6 +279,15 @@ class LocalTask(ABC):
 
     def fit(self, model: nn.Module, batches: Iterable[Any]) -> None:  # noqa: B027  optional
         """Fit buffers of the mixed model to held-out samples. This runs before the local steps of each round."""
+
+    def statistics(self, model: nn.Module, batches: Iterable[Any]) -> LocalStatistics | None:  # noqa: ARG002
+        """Return the statistics of some training samples, if the model uses any. This runs once for each data set."""
+        return None
+
+    @property
+    def evaluated_at_once(self) -> int:
+        """The batch size without gradients, for tiny samples whose batches may stay in memory. 0: as in training."""
+        return 0
 
     def sorted_places(self, written: Mapping[str, Any], space: ParamSpace) -> Tensor | None:  # noqa: ARG002
         """Return the permutation, int64 [D], that converts a model from before version 0.3.0. None: it needs none.

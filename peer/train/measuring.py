@@ -19,6 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import TrainerError
+from peer.train.evaluation.histograms import ranked
+from peer.train.evaluation.scores import Scores
 from peer.train.hardware.memory import is_out_of_memory
 from peer.train.local_task import LABELS, Answers, LocalTask, accuracy_of, has_labels, size_of, sums_of, targets_of
 from peer.train.protocol import describe_error
@@ -261,7 +263,7 @@ class Measuring:
         self._given = ""
         self._samples = self._batches = 0
         self._sums: list[Sums] = []
-        self._ranking, self._table = Ranking(), ClassTable()
+        self._ranking, self._table, self._scores = Ranking(), ClassTable(), Scores()
 
     def look(self, model: nn.Module, batch: Any) -> Seen:
         """Evaluate `model` on a batch. This changes no state, so it can be retried. Pass the result to `add`."""
@@ -295,7 +297,9 @@ class Measuring:
         if seen.sums is not None:
             self._sums.append(seen.sums)
         if seen.answers is not None and seen.answers.scores.ndim == 2:
+            assert seen.answers.labels is not None
             self._ranking.add(seen.answers)
+            self._scores.add(seen.answers.scores, seen.answers.labels)
             if self._by_class:
                 self._table.add(seen.answers)
 
@@ -318,6 +322,7 @@ class Measuring:
         is_unnamed = task.metric_name == ACCURACY
         has_loss = sums.kind == "loss" or (sums.kind == "r2" and is_unnamed)  # a table's errors are rescaled
         is_in_parts = self._running is None and sums.kind == "parts"
+        histograms = self._scores.histograms
         return Measured(
             data=data,
             samples=self._samples,
@@ -328,6 +333,9 @@ class Measuring:
             auc=self._ranking.auc(),
             sums=sums,
             parts=max(self._ranking.parts, self._batches if is_in_parts else 1),
+            log_loss=self._scores.log_loss,
+            ranked=ranked([(histograms, 1.0)]),
+            histograms=() if self._by_class else histograms,  # only training shares them
         )
 
 

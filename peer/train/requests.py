@@ -6,6 +6,7 @@
     push-sum         Split ─▶ (the daemon records the transfer) ─▶ HandOver
     public copies    Follow                                       in rounds that send differences
     gain             Measure                                      a model that a member trained alone
+                     CompareWithAlone                             for tables
     new data         Reload                                       between any two requests
     secret merge     Mask ─▶ (all members get all masked models) ─▶ Unmask
 
@@ -32,7 +33,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, TypeVar, Un
 import msgspec
 
 from aggregation.sites import Weighting
-from peer.control.status import DataStatus, PrivacyStatus
+from peer.control.status import DataStatus, GainStatus, PrivacyStatus
 from peer.core.influence import Weighed
 from peer.core.layouts import Layout
 from peer.core.messages import Digest, Manifest, PeerId
@@ -131,6 +132,7 @@ class Mixed(msgspec.Struct, frozen=True):
     standings: dict[PeerId, float] = {}  # scores of the mixed neighbours, 0..1 (`contribution.ledger`)
     label_doubts: LabelDoubts = LabelDoubts()
     weights: dict[PeerId, Weighed] = {}  # of the models that the mixing rule has seen
+    rounds_without_progress: int | None = None  # by the held-out loss of all sites; None: no best model is kept
 
 
 class Train(Request[Trained], frozen=True, tag=True):
@@ -201,6 +203,16 @@ class Measure(Request[Score], frozen=True, tag=True):
     path: Path
 
 
+class Gain(msgspec.Struct, frozen=True):
+    """The result of `CompareWithAlone`. `found` is None if there are no rows to test on."""
+
+    found: GainStatus | None = None
+
+
+class CompareWithAlone(Request[Gain], frozen=True, tag=True):
+    """Compare the mixed model of a table with scikit-learn's. The first request for a data set trains those."""
+
+
 class LabelCounts(msgspec.Struct, frozen=True):
     """The result of `CountLabels`: the training samples of each class. It is empty if samples have no labels."""
 
@@ -216,6 +228,7 @@ class Reloaded(msgspec.Struct, frozen=True):
 
     data: DataStatus | None = None
     error: str = ""  # why the files are unusable; "" if they have only changed again
+    changes: tuple[str, ...] = ()  # sharp differences from the earlier samples
 
 
 class Reload(Request[Reloaded], frozen=True, tag=True):

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import csv
+import io
 import math
 import re
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Literal, TextIO
+from typing import Any, Literal, TextIO
 
 import msgspec
 
+from peer.train.evaluation.histograms import Histograms, Ranked, wilson_interval
+
 ACCURACY = "accuracy"  # the default metric of classification tasks
+AUC, R2 = "AUC", "R²"
 COMMON = "the common test set"
 HELD_OUT = "the data held out here"
 
@@ -29,7 +33,6 @@ def shown(metric: str, value: float | None) -> str:
     return f"{100 * value:.1f} %" if metric == ACCURACY else f"{value:.3g}"
 
 
-Z_95 = 1.96
 LEAST_MARGIN = 0.01  # a smaller one is not shown
 
 
@@ -37,10 +40,8 @@ def interval(metric: str, value: float | None, samples: int) -> tuple[float, flo
     """Return the 95 % Wilson interval of an accuracy. None for other metrics, and if the interval is very narrow."""
     if metric != ACCURACY or value is None or not 0 <= value <= 1 or samples < 1:
         return None
-    added = Z_95**2 / samples
-    middle = (value + added / 2) / (1 + added)
-    margin = math.sqrt(added * value * (1 - value) + added**2 / 4) / (1 + added)
-    return (max(0.0, middle - margin), min(1.0, middle + margin)) if margin >= LEAST_MARGIN else None
+    low, high = wilson_interval(value, samples)
+    return (low, high) if high - low >= 2 * LEAST_MARGIN else None
 
 
 def likely(metric: str, value: float | None, samples: int) -> str:
@@ -119,6 +120,14 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     auc: float | None = None  # one-vs-rest, averaged over the classes in the set
     sums: Sums | None = None  # determine `value`, and can be added to the sums of other devices
     parts: int = 1  # above 1: the set was too large for the metric, and `value` is the mean over parts
+    log_loss: float | None = None  # of a classifier
+    ranked: Ranked | None = None  # None: the classes are about equally common, or there are none or many
+    histograms: Histograms = ()  # determine `ranked`, and can be added to those of other devices
+
+    @property
+    def progress(self) -> float | None:
+        """The figure by which progress is judged; higher is better. Accuracy may stand still while a model learns."""
+        return self.value if self.log_loss is None else math.exp(-self.log_loss)
 
     def in_words(self) -> str:
         """Return a line such as "accuracy 0.953 on the common test set (497 samples), likely 93 to 97 %"."""
@@ -141,15 +150,36 @@ _BEGINS_FORMULA = ("=", "+", "-", "@", "\t", "\r", "\n", "\uff1d", "\uff0b", "\u
 _SIGNED_NUMBER = re.compile(r"[+-]?\d+([.,]\d+)?([eE][+-]?\d+)?")
 
 
-def write_table(rows: Iterable[Mapping[str, str | float]], out: TextIO) -> None:
+Cells = dict[str, list[Any]]
+"""Some rows of predictions, by column: `label`, `share` and those of `share_column`, or `value`, or `text`."""
+
+
+def share_column(name: str) -> str:
+    """Return the heading of the probability of a class."""
+    return f"share {name}"
+
+
+def by_column(rows: Iterable[Mapping[str, str | float]]) -> Cells:
+    """Return rows with the same keys as columns."""
+    listed = list(rows)
+    return {name: [row[name] for row in listed] for row in listed[:1] for name in row}
+
+
+def write_table(batches: Iterable[Cells], out: TextIO) -> None:
     """Write CSV with a heading. An apostrophe escapes text that a spreadsheet would run as a formula."""
-    writer = csv.writer(out, lineterminator="\n")
     heading = None
-    for row in rows:
+    for cells in filter(None, batches):
+        text = io.StringIO()  # `out` may flush each line
+        writer = csv.writer(text, lineterminator="\n")
         if heading is None:
-            heading = list(row)
+            heading = list(cells)
             writer.writerow(map(_escaped, heading))
-        writer.writerow([_escaped(row[name]) for name in heading])
+        writer.writerows(zip(*(_escaped_column(cells[name]) for name in heading), strict=True))
+        out.write(text.getvalue())
+
+
+def _escaped_column(cells: list[Any]) -> Iterable[Any]:
+    return cells if set(map(type, cells)) == {float} else map(_escaped, cells)
 
 
 def _escaped(value: str | float) -> str | float:

@@ -71,6 +71,11 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     attacker: AttackerSettings = AttackerSettings()
     plugins: tuple[Path, ...] = ()  # Python files that register further components; they run first
 
+    @property
+    def may_keep_best(self) -> bool:
+        """Whether local steps and mixing take turns, and held-out losses may leave the device."""
+        return self.protocol == "rounds" and not (self.overlap or self.hides_data or self.privacy.is_on)
+
 
 def can_take_on(before: TrainConfig, after: TrainConfig) -> bool:
     """Return whether an open trainer can switch from the settings `before` to `after` without reopening."""

@@ -8,7 +8,7 @@ to reorder the inputs of a table model from before version 0.3.0.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -38,7 +38,7 @@ from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
 from peer.train.optimizer_state import moments_of
 from peer.train.oracle import MAX_JUDGED_SAMPLES
-from peer.train.results import ACCURACY, COMMON, HELD_OUT, Measured, short
+from peer.train.results import ACCURACY, COMMON, HELD_OUT, Measured
 from peer.train.sets import (
     batches_of,
     even_picks,
@@ -339,88 +339,3 @@ def measured(
     if found is None:
         raise TrainerError(f"{name}: no samples")
     return found
-
-
-Row = dict[str, str | float]  # the columns of a prediction: `label` and `share`, or `value`, or `text`
-
-
-@torch.no_grad()
-def answers_to(
-    stored: StoredModel,
-    samples: Any,
-    batch_size: int,
-    *,
-    max_tokens: int,
-    on_batch: Callable[[int], None] = lambda _: None,
-) -> Iterator[Row]:
-    """Yield a prediction for each sample, in order. A language model adds at most `max_tokens` to each text.
-
-    If each sample is a file, the first column is its name.
-    """
-    task, model = stored.task, stored.model
-
-    def answers() -> Iterator[Row]:
-        for batch in in_order(stored, samples, batch_size, on_batch):
-            if (rows := task.predictions(model, batch)) is not None:
-                yield from rows
-            elif _writes(model):
-                yield from _continued(model, batch, task.processor, max_tokens)
-            else:
-                yield from _rows(task.answers(model, batch), task.classes)
-
-    names: Sequence[str] | None = getattr(samples, "names", None)
-    if names is None:
-        yield from answers()
-    else:
-        yield from ({"file": name, **row} for name, row in zip(names, answers(), strict=True))
-
-
-def _writes(model: Any) -> bool:
-    """Return whether this is a generative model of transformers."""
-    return hasattr(model, "can_generate") and bool(model.can_generate())
-
-
-def _continued(model: Any, batch: Mapping[str, Tensor], tokenizer: Any | None, max_tokens: int) -> Iterator[Row]:
-    """Continue each text with greedy decoding. The model reads only the end of a long text.
-
-    Texts are processed one by one, because in a batch the shorter ones would continue after their padding.
-    """
-    if tokenizer is None:
-        raise TrainerError("the model writes text, but its task has no tokenizer to read it: name it `tokenizer`")
-    masks = batch.get("attention_mask", torch.ones_like(batch["input_ids"]))
-    room = max(1, getattr(model.config, "max_position_embeddings", sys.maxsize) - max_tokens)
-    for ids, mask in zip(batch["input_ids"], masks, strict=True):
-        known = ids[mask.bool()]
-        read = known[-room:].unsqueeze(0)
-        (written,) = model.generate(
-            input_ids=read,
-            attention_mask=torch.ones_like(read),
-            max_new_tokens=max_tokens,
-            do_sample=False,
-            pad_token_id=tokenizer.eos_token_id,
-        )
-        if not model.config.is_encoder_decoder:  # an encoder-decoder model does not repeat its input
-            written = torch.cat([known, written[read.shape[1] :]])
-        yield {"text": tokenizer.decode(written, skip_special_tokens=True)}
-
-
-def _rows(answers: Answers, names: tuple[str, ...]) -> Iterator[Row]:
-    """Yield the predicted class or amounts of each sample."""
-    scores, targets = answers.scores.cpu(), answers.labels
-    if scores.ndim > 2:
-        raise TrainerError(
-            f"the model gives {' x '.join(map(str, scores.shape[1:]))} numbers for each sample, neither a class nor an"
-            " amount; define predict(model, batch) in the task's file, or use `murmuration export`"
-        )
-    has_classes = scores.ndim == 2 and scores.shape[1] > 1 and (targets is None or not targets.is_floating_point())
-    if not has_classes:
-        for amounts in scores.reshape(len(scores), -1).tolist():
-            yield dict(zip(_columns(len(amounts)), map(short, amounts), strict=True))
-        return
-    shares, numbers = scores.float().softmax(-1).max(-1)
-    for share, number in zip(shares.tolist(), numbers.tolist(), strict=True):
-        yield {"label": names[number] if number < len(names) else str(number), "share": short(share)}
-
-
-def _columns(count: int) -> list[str]:
-    return ["value"] if count == 1 else [f"value {number}" for number in range(1, count + 1)]

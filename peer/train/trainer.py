@@ -25,7 +25,7 @@ import weakref
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 import torch
@@ -33,6 +33,7 @@ from torch import Tensor, nn
 
 from aggregation.algorithms import Algorithm
 from aggregation.algorithms import registry as algorithms
+from aggregation.best_model import rounds_without_progress
 from aggregation.contribution import standings
 from aggregation.neighbourhood import Ctx, Inbox, Meta, block
 from aggregation.seeding import derived_seed, peer_number, rows_rng
@@ -62,6 +63,9 @@ from peer.train.settings import TrainConfig
 from peer.train.snapshot_form import PublicCopy, Received
 from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
 
+if TYPE_CHECKING:
+    from peer.train.evaluation.gain import TableGain
+
 VIEW = "trainer.view"  # store key: a hash of the neighbours in the previous exchange, int64 [1]
 STEP_S = "trainer.step_s"
 """Store key: seconds per local step in the previous round, float64 [1]. Only timed step counts use it."""
@@ -89,6 +93,7 @@ class Trainer(Learner):
     _spare: State | None = None  # an outdated copy whose memory can be reused
     _rate: float | None = None  # the learning rate of the last local steps
     _unmixed: tuple[int, float] | None = None  # the round and the accuracy of the last evaluation before mixing
+    _table_gain: TableGain | None = None
     _is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
 
     def open(self) -> Opened:
@@ -112,6 +117,7 @@ class Trainer(Learner):
         answer = self._reload(version)
         if self._data is not before:
             self._labels = self._label_check()
+            self._table_gain = None
             gc.collect()  # frees the earlier samples, and ends their loader processes
         return answer
 
@@ -195,7 +201,7 @@ class Trainer(Learner):
             chunks=snapshot.chunks,
             own_accuracy=self._own_accuracy,
             privacy=None if self._privacy is None else self._privacy.status(),
-            is_alone=self._state.is_alone and self._can_measure_others,
+            is_alone=self._state.is_alone and self._can_measure_others and self._config.task.name != "table",
             learning_rate=self._rate,
         )
 
@@ -205,6 +211,17 @@ class Trainer(Learner):
             return requests.Score()
         own = self._oracle.accuracy(self._mean([path])).own
         return requests.Score(None if own is None else own.sums)
+
+    def compare_with_alone(self) -> requests.Gain:
+        """Compare the table model of the last mix with the best one that this site could train alone."""
+        from peer.train.evaluation.gain import TableGain
+
+        assert isinstance(self._oracle, LocalOracle), "the task is a table"
+        if self._table_gain is None:
+            with heartbeats(self._heartbeat, "training the model alone"):
+                self._table_gain = TableGain.of(self._oracle)
+        mixed = self._x if self._state.mixed is None else self._state.mixed[0]
+        return requests.Gain(None if self._table_gain is None else self._table_gain.gain(mixed))
 
     @property
     def _can_measure_others(self) -> bool:
@@ -304,6 +321,7 @@ class Trainer(Learner):
             own_accuracy=self._own_accuracy,
             standings=self._standings(slots),
             label_doubts=requests.LabelDoubts() if self._labels is None else self._labels.doubts,
+            rounds_without_progress=rounds_without_progress(self._state.store),
         )
 
     def adopt(self, path: Path, round: int) -> Mixed:
@@ -348,6 +366,7 @@ class Trainer(Learner):
             requests.Average: self.average,
             requests.Snapshot: self.snapshot,
             requests.Measure: self.measure,
+            requests.CompareWithAlone: self.compare_with_alone,
             requests.CountLabels: lambda: requests.LabelCounts(self._oracle.label_counts()),
             requests.Mask: self.mask,
             requests.Unmask: self.unmask,

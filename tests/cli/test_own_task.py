@@ -464,5 +464,7 @@ def test_parameters_answer_the_questions_of_a_task(clinic: Says) -> None:
             "spares": 8,
             "with_linear": True,
             "hidden": [4],
+            "embeds": True,
+            "quantiles": {"size": [2, 4, 7, 9, 14, 19, 24, 29, 34, 39, 45]},
         },
     )

@@ -24,6 +24,7 @@ from topology.registry import Piece
 __all__ = ["says"]
 
 CLASSES = ["=1+1", 'a "b",\nc', "-2.5"]
+HEADING = ["label", "share", *(f"share {name}" for name in CLASSES)]
 CODE = f"""
 import csv
 import torch
@@ -75,7 +76,9 @@ def test_each_row_has_its_answer_in_its_place(device: tuple[Path, Trainer], says
     new.write_text("\ufeffb,a\n" + "".join(f"{b},{a}\n" for a, b in cells), encoding="utf-8")
     shares = output_of(trainer, torch.tensor(cells)).softmax(1)
     heading, *answers = rows_of(says("predict", folder, new))
-    assert heading == ["label", "share"]
+    assert heading == HEADING
+    assert torch.allclose(torch.tensor([list(map(float, row[2:])) for row in answers]), shares, rtol=1e-6)
+    answers = [row[:2] for row in answers]
     shown = ["'=1+1", 'a "b",\nc', "-2.5"]  # a formula is text, a number is none
     assert [label for label, _ in answers] == [shown[place] for place in shares.argmax(1)]
     assert [float(share) for _, share in answers] == pytest.approx(shares.amax(1).tolist(), rel=1e-6)
@@ -89,7 +92,7 @@ def test_from_standard_input_to_a_program_that_stops_listening(device: tuple[Pat
     many = "a,b\n" + "1,2\n" * 20_000
     command = [sys.executable, "-m", "peer.cli.main", "predict", str(folder)]
     done = subprocess.run(["sh", "-c", '"$@" | head -n 2', "sh", *command], input=many, capture_output=True, text=True)
-    assert done.stdout.startswith("label,share\n")
+    assert done.stdout.startswith("label,share,share =1+1,")
     assert done.stderr == "what a team's code prints is no answer\n"
 
 
@@ -105,7 +108,7 @@ def test_the_round_is_reported_beside_the_output(
 
 def test_rows_without_what_is_to_be_predicted(says: Says, tmp_path: Path) -> None:
     folder, _ = made(tmp_path, CODE)
-    assert rows_of(says("predict", folder, tmp_path / "own.csv"))[0] == ["label", "share"]
+    assert rows_of(says("predict", folder, tmp_path / "own.csv"))[0] == HEADING
     (tmp_path / "new.csv").write_text("a,b\n1,2\n")
     line = CODE.splitlines().index(next(line for line in CODE.splitlines() if '"kind"' in line)) + 1
     assert says("predict", folder, tmp_path / "new.csv", code=EXIT_FAILED) == (
@@ -191,10 +194,29 @@ def test_a_table_as_people_save_it(says: Says, tmp_path: Path, monkeypatch: pyte
     expected = rows_of(says("predict", tmp_path / "shop", clean))
     assert rows_of(says("predict", tmp_path / "shop", odd)) == expected
     assert len(expected) == 5
-    assert {label for label, _ in expected[1:]} == {"'=A", "b"}
+    assert {label for label, *_ in expected[1:]} == {"'=A", "b"}
 
     first, *rows = clean.read_text().splitlines(keepends=True)
     for number, part in enumerate([rows[:1], rows[1:]]):
         (tmp_path / f"part{number}.csv").write_text("".join([first, *part]))
     monkeypatch.setattr(spill, "TABLE_SHARE", 0.0)  # too much for the memory
     assert rows_of(says("predict", tmp_path / "shop", tmp_path / "part*.csv")) == expected
+
+
+def test_a_table_gives_each_probability_and_copies_ids_as_they_are(says: Says, tmp_path: Path) -> None:
+    own = tmp_path / "own.csv"
+    own.write_text("size,kind\n" + "".join(f"{n},{'abc'[n % 3]}\n" for n in range(20)))
+    params = {"target": "kind", "classes": ["a", "b", "c"], "numbers": ["size"]}
+    trained(make_device(tmp_path / "shop", Piece("table", params), data=own), rounds=1)
+    ids = ["007", "", "=1+1", "a,b", *map(str, range(3000))]  # more than one batch
+    new = tmp_path / "new.csv"
+    new.write_text("Case,size\n" + "".join(f'"{name}",{place % 20}\n' for place, name in enumerate(ids)))
+    heading, *answers = rows_of(says("predict", tmp_path / "shop", new, "--id", "case"))
+    assert heading == ["label", "share", "share a", "share b", "share c", "case"]
+    assert [row[-1] for row in answers] == ["007", "", "'=1+1", *ids[3:]]
+    assert [row[:-1] for row in answers[:20]] == [row[:-1] for row in answers[2980:3000]]
+    assert sum(map(float, answers[0][2:5])) == pytest.approx(1, abs=1e-6)
+    assert all(float(f"{float(cell):.7g}") == float(cell) for row in answers[:20] for cell in row[1:5])
+    last = json.loads(says("predict", tmp_path / "shop", new, "--id", "case", "--json").splitlines()[-1])
+    assert (list(last), last["case"]) == (heading, "2999")
+    assert "'patient'" in says("predict", tmp_path / "shop", new, "--id", "patient", code=EXIT_CONFIG)

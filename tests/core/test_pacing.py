@@ -10,7 +10,16 @@ from collections.abc import Callable
 import pytest
 
 from peer.core.messages import PeerId
-from peer.core.pacing import EARLY, GROWTH, LEAST_FIGURES, USUAL_PATIENCE, CommonProgress, KeepingPace, Resting
+from peer.core.pacing import (
+    EARLY,
+    GROWTH,
+    LEAST_FIGURES,
+    USUAL_PATIENCE,
+    CommonProgress,
+    EarlyStopping,
+    KeepingPace,
+    Resting,
+)
 from peer.core.timing import UnitTime
 from topology.families import registry as families
 
@@ -333,3 +342,14 @@ def test_a_peer_that_falls_behind_begins_exchanges_itself() -> None:
     assert sum(map(len, met)) == pytest.approx(0.9 * 40, abs=2)
     assert {peer for several in met for peer in several} == set(neighbours)
     assert pace.besides([]) == []
+
+
+def test_a_trainer_that_keeps_the_best_model_decides_on_rest_and_on_hurry() -> None:
+    resting, stopping = Resting(patience=20, interval_s=0.2, max_s=60.0), EarlyStopping()
+    for rounds_without in range(60):
+        resting.round_ended(0.5, 0.5, rounds_without)
+        stopping.round_ended(0.5, rounds_without)
+        assert (resting.rest_s > 0, stopping.improves) == (rounds_without >= 20, rounds_without < 34)
+    resting.stir()
+    resting.round_ended(0.5, 0.5, 61)
+    assert resting.rest_s == 0, "new data gets the whole patience"

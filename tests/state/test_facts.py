@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Iterable
 from functools import partial
@@ -13,14 +14,15 @@ import trio
 from trio.testing import MockClock
 
 from peer.config.components import why_hidden
-from peer.config.swarm_file import PrivacySettings, example_swarm
-from peer.control.status import CommonStatus, GainStatus
-from peer.node.metrics_history import HeldOutMetric, _jump
+from peer.config.swarm_file import MethodSettings, PrivacySettings, example_swarm
+from peer.control.status import CommonStatus, GainStatus, short
+from peer.node.held_out import HeldOutMetric, _jump
 from peer.node.reporting import people
 from peer.state.facts import (
     CAPABILITIES,
     LEAST_PAUSE_S,
     MAX_JUDGED,
+    SAMPLES,
     AloneModel,
     Facts,
     common_figure,
@@ -30,6 +32,7 @@ from peer.state.facts import (
     sums_in,
 )
 from peer.state.schema import JUDGED, MAX_KEYS, Entries, Figure, Snapshot, as_text
+from peer.train.evaluation.histograms import Histogram
 from peer.train.results import Sums, total
 from tests.state.swarm import state_swarm, until
 from topology.registry import Piece
@@ -103,7 +106,8 @@ async def test_held_out_sums_are_told_with_the_other_figures(tmp_path: Path, aut
         await trio.sleep(2 * LEAST_PAUSE_S)
         curve = HeldOutMetric(example_swarm(), b.state, b.membership)
         curve.look(1)
-        assert curve.newest == CommonStatus(value=0.9, members=1, rows=20)
+        missing = (short(b.identity.peer_id),)
+        assert curve.newest == CommonStatus(value=0.9, members=1, rows=20, num_missing=1, missing=missing)
         now = Facts(2, 0.5)  # the founder has switched noise on
         await trio.sleep(2 * LEAST_PAUSE_S)
         curve.look(2)
@@ -265,3 +269,36 @@ def test_one_member_cannot_spoil_losses_or_errors_without_bound() -> None:
     errors = [Sums("r2", (10.0, 0.0, 100.0, 50))] * 3
     assert value_of([*errors, Sums("r2", (1e300, 0.0, 100.0, 50))]) == 1 - 230 / 400
     assert value_of([*errors, Sums("r2", (0.0, 0.0, 1e300, 50))]) == 0.9
+
+
+@pytest.mark.parametrize(
+    ("choice", "large_share"), [({}, 100_000 / 100_200), ({"max_share": 0.6}, 0.6), ({"site_weights": "equal"}, 0.5)]
+)
+async def test_the_figure_weighs_online_sites_as_the_mix_does_and_names_the_missing_ones(
+    tmp_path: Path, autojump_clock: MockClock, choice: dict, large_share: float
+) -> None:
+    settings = msgspec.structs.replace(example_swarm(), method=MethodSettings(**{"site_weights": "rows", **choice}))
+    right, wrong = Histogram(100, (0, 100), (900, 0)), Histogram(100, (2, 0), (0, 18))
+    facts = {
+        "large": (100_000, Facts(1, held_out=Sums("mean", (900.0, 1000.0)), log_loss=0.2, histograms=(right,))),
+        "small": (200, Facts(1, held_out=Sums("mean", (10.0, 20.0)), log_loss=0.7, histograms=(wrong,))),
+        "starting": (0, Facts()),
+    }
+    async with state_swarm(tmp_path, probe_s=10.0) as swarm:
+        devices = {name: await swarm.start(name) for name in facts}
+        for name, device in devices.items():
+            rows, known = facts[name]
+            device.state.put({SAMPLES: as_text(Figure(0, rows))} if rows else {})
+            publish = partial(publish_facts, device.state, name=name, num_members=lambda: 3, rng=random.Random(1))
+            swarm.nursery.start_soon(partial(publish, facts=lambda known=known: known))
+        await trio.sleep(2 * LEAST_PAUSE_S)
+        metric = HeldOutMetric(settings, devices["starting"].state, devices["starting"].membership)
+        metric.look(1)
+        found = metric.newest
+        assert found.value == pytest.approx(0.9 * large_share + 0.5 * (1 - large_share))
+        assert (found.members, found.rows, found.missing) == (2, 1020, ("starting",))
+        assert found.effective_rows == round(1 / (large_share**2 / 1000 + (1 - large_share) ** 2 / 20))
+        assert found.ranked.auc.value == pytest.approx(large_share, abs=1e-4)
+        loss = 0.2 * large_share + 0.7 * (1 - large_share)
+        assert list(metric.progress._figures) == [(1, pytest.approx(math.exp(-loss)))]
+        swarm.nursery.cancel_scope.cancel()

@@ -174,10 +174,11 @@ def test_a_founder_is_proposed_the_columns_and_sees_what_members_will_see(tmp_pa
         "spares": 8,
         "person": "patient_id",
         "with_linear": True,
+        "embeds": True,
     }
     assert "town: Bonn, Oslo, Rome" in ask.asked[-1]
     assert "Ville" not in "".join(ask.asked)
-    tasks.check("table", proposed)
+    tasks.check("table", TableTask.completed(proposed, patients(tmp_path)))
 
 
 def test_a_founder_sees_why_columns_are_left_out(tmp_path: Path) -> None:
@@ -185,7 +186,13 @@ def test_a_founder_sees_why_columns_are_left_out(tmp_path: Path) -> None:
     path = in_file(tmp_path, f"row,age,note,state,seen,kind\n{rows}")
     ask = answers()
     proposed = tasks.piece("table").propose(path, ask)  # type: ignore[union-attr]
-    assert proposed == {"target": "kind", "classes": ["a", "b"], "numbers": ["age"], "with_linear": True}
+    assert proposed == {
+        "target": "kind",
+        "classes": ["a", "b"],
+        "numbers": ["age"],
+        "with_linear": True,
+        "embeds": True,
+    }
     assert ask.asked[-1].splitlines()[2:] == [
         "Not used:",
         "  row: only numbers the rows",
@@ -225,6 +232,7 @@ def test_a_founder_may_say_otherwise(tmp_path: Path) -> None:
         "person": "patient_id",
         "dates": ["seen"],
         "with_linear": True,
+        "embeds": True,
     }
     assert propose(path, answers("town", "Rome, Oslo, Bonn, Paris", "-"))["classes"] == [
         "Rome",
@@ -319,7 +327,7 @@ def test_amounts_are_learned_in_their_own_unit(tmp_path: Path) -> None:
         Path(in_file(tmp_path, "\n".join([header, *lines[part::4]]), f"part{part}.csv")) for part in range(4)
     )
     proposed = tasks.piece("table").propose(str(files[0]), answers("progress", "amount"))  # type: ignore[union-attr]
-    learned = Piece("table", {**proposed, "test": str(test)})
+    learned = Piece("table", {**TableTask.completed(proposed, str(files[0])), "test": str(test)})
     first, *_, last = accuracies([site(learned, file, tmp_path / file.stem) for file in files], rounds=5)
     assert max(first) < 0.1
     assert min(last) > 0.4  # a linear model of all data: 0.46

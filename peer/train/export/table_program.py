@@ -9,6 +9,7 @@ import os
 import pprint
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,8 +20,9 @@ from peer.errors import ConfigError
 from peer.train.export.bundle import bundle
 from peer.train.readers.column_map import ColumnMap
 from peer.train.readers.plain import Inputs, encoded_rows
-from peer.train.results import FILES, ONNX, short, write_table
+from peer.train.results import FILES, ONNX, by_column, share_column, short, write_table
 from peer.train.tasks.table_model import table_model
+from peer.train.tasks.table_network import NetworkBlend
 
 if TYPE_CHECKING:
     from peer.train.tasks.table import TableTask
@@ -61,6 +63,7 @@ def program_for(task: TableTask, form: str, batch_size: int) -> str:
         name: f"{name} = {pprint.pformat(value, width=110, sort_dicts=False)}" for name, value in constants.items()
     }
     given["outputs"] = f"outputs = {'_by_onnxruntime' if is_onnx else '_by_torch'}"
+    given["new_model"] = f"new_model = {(NetworkBlend if config.embeds else table_model).__name__}"
     about = ABOUT.format(package="onnxruntime" if is_onnx else "torch")
     return bundle(__name__, [*constants, "main"], given, about) + '\n\nif __name__ == "__main__":\n    main()\n'
 
@@ -71,7 +74,7 @@ def encode(data: Any) -> list[list[float]]:
 
 
 def predict(data: Any) -> list[dict[str, str | float]]:
-    """Return `label` and its probability `share`, or the amount `value`, for each row.
+    """Return `label`, its probability `share` and that of each class, or else the amount `value`, for each row.
 
     `data` is a path, a data frame, or a list of rows as dictionaries. Raises `ConfigError` for an invalid cell.
     """
@@ -79,14 +82,19 @@ def predict(data: Any) -> list[dict[str, str | float]]:
     found = [one for begin in range(0, len(rows), BATCH_SIZE) for one in outputs(rows[begin : begin + BATCH_SIZE])]
     if not CLASSES:
         return [{"value": short(amount)} for amount in found]
-    return [{"label": CLASSES[shares.index(max(shares))], "share": short(max(shares))} for shares in found]
+    return list(map(_answer, found))
+
+
+def _answer(shares: list[float]) -> dict[str, str | float]:
+    of_each = {share_column(name): short(share) for name, share in zip(CLASSES, shares, strict=True)}
+    return {"label": CLASSES[shares.index(max(shares))], "share": short(max(shares)), **of_each}
 
 
 @functools.cache
 def load_model() -> nn.Module:
     """Return the model. It takes the result of `encode` as a tensor, and returns scores [rows, classes] or amounts."""
     file = Path(__file__).with_name(WEIGHTS)
-    model = table_model(**ARCHITECTURE)
+    model = new_model(**ARCHITECTURE)
     model.load_state_dict(torch.load(file, weights_only=True) if file.suffix == ".pt" else _tensors_in(file))
     return model.eval()
 
@@ -101,7 +109,8 @@ def _tensors_in(file: Path) -> dict[str, Tensor]:
     for name, entry in header.items():
         begin, end = (start + offset for offset in entry["data_offsets"])
         dtype = {"F32": torch.float32, "I64": torch.int64}[entry["dtype"]]
-        tensors[name] = torch.frombuffer(bytearray(content[begin:end]), dtype=dtype).reshape(entry["shape"])
+        values = torch.frombuffer(bytearray(content[begin:end]), dtype=dtype) if end > begin else torch.empty(0)
+        tensors[name] = values.reshape(entry["shape"])
     return tensors
 
 
@@ -131,6 +140,7 @@ def _by_onnxruntime(rows: list[list[float]]) -> list[Any]:
 
 
 outputs = _by_torch
+new_model: Callable[..., nn.Module] = table_model
 
 
 def main() -> None:
@@ -143,7 +153,7 @@ def main() -> None:
     if data is None and sys.stdin.isatty():
         parser.error("name a file, or send one to standard input")
     try:
-        write_table(_predict_piped() if data is None else predict(data), sys.stdout)
+        write_table([by_column(_predict_piped() if data is None else predict(data))], sys.stdout)
         sys.stdout.flush()
     except BrokenPipeError:  # the reader of the output has closed it
         os._exit(1)

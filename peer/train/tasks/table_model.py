@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from peer.train.tasks.table_rows import Rows
 
 FARTHEST = 10.0  # normalised numbers are clipped at this number of standard deviations
+MIN_RATIO, MAX_RATIO = 1 / 4, 16.0  # of the swarm's variance to a site's; beyond them, the site corrects it
+SETTLING_BATCHES = 20  # before that, the cumulative average still moves quickly
+ADAPTATION = 0.3  # the part of the way towards a site's statistics that the model's go in one round
 SPEED = 2.0  # in each round, the share of the worse part is multiplied by exp(-SPEED * difference of the losses)
 MISSING_RIDGE = 0.01  # the penalty on the squared weights of missing numbers
 LEAST_SHARE = 1e-3  # the minimum share of a part, so that it can recover when there are more rows
@@ -50,9 +53,11 @@ class Columns(nn.Module):
         self.width = 2 * num_numbers + len(pairs)
         self.missing = slice(num_numbers, 2 * num_numbers)  # the features that indicate missing numbers
         self._is_fixed = False
+        self.register_buffer("_usual", torch.tensor([[-torch.inf], [torch.inf]]), persistent=False)
 
     _places: Tensor
     _codes: Tensor
+    _usual: Tensor  # the lowest and the highest numbers that count in the running statistics, [2, K]
 
     def fix(self, scales: Sequence[tuple[float, float]]) -> None:
         """Set the mean and the standard deviation of each number. Training no longer changes them."""
@@ -68,11 +73,34 @@ class Columns(nn.Module):
             return chosen
         is_missing = numbers.isnan()
         if self.training and not self._is_fixed:
-            self.norm(self._filled_by_batch(numbers, is_missing))  # updates the running statistics
+            is_unusual = (numbers < self._usual[0]) | (numbers > self._usual[1])
+            self.norm(self._filled_by_batch(numbers, is_missing | is_unusual))  # updates the running statistics
         mean, variance = self.norm.running_mean, self.norm.running_var
         assert mean is not None, "it is tracked"
         normal = functional.batch_norm(torch.where(is_missing, mean, numbers), mean, variance, eps=self.norm.eps)
         return torch.cat([normal.clamp(-FARTHEST, FARTHEST), is_missing.to(rows.dtype), chosen], dim=1)
+
+    def count_only(self, low_K: Tensor, high_K: Tensor) -> None:
+        """Leave numbers beyond these bounds out of the running statistics, because they are probably wrong cells."""
+        self._usual = torch.stack([low_K, high_K])
+
+    @torch.no_grad()
+    def correct(self, mean_K: Tensor, variance_K: Tensor) -> None:
+        """Move the running statistics towards the local ones where the variances are far apart.
+
+        A cumulative average would never forget wrong cells or units. A variance that no site has now falls. If the
+        sites really differ, those with a large variance raise it again.
+        """
+        if self.norm is None or self._is_fixed:
+            return
+        assert self.norm.running_mean is not None, "it is tracked"
+        assert self.norm.running_var is not None, "it is tracked"
+        ratio_K = self.norm.running_var / variance_K
+        assert self.norm.num_batches_tracked is not None, "it is tracked"
+        is_settled = self.norm.num_batches_tracked > SETTLING_BATCHES
+        is_off_K = is_settled & (variance_K > 0) & ((ratio_K > MAX_RATIO) | (ratio_K < MIN_RATIO))
+        for running_K, local_K in ((self.norm.running_mean, mean_K), (self.norm.running_var, variance_K)):
+            running_K.copy_(torch.where(is_off_K, running_K.lerp(local_K, ADAPTATION), running_K))
 
     def _filled_by_batch(self, numbers: Tensor, is_missing: Tensor) -> Tensor:
         """Replace missing numbers with the batch mean, so that they do not shift the running mean."""
@@ -117,18 +145,18 @@ class Amount(nn.Module):
 
 
 class Blend(nn.Module):
-    """A linear model and a perceptron on the same normalised columns, each with a separate loss.
+    """A linear model and a perceptron on the same columns, each with a separate loss.
 
     The output is the weighted mean of their probabilities or amounts. Small tables suit the linear model, and large
     ones the perceptron. The weights, `shares`, are fitted on held-out rows. They are a buffer, so members average them
     with the rest of the model. `amount` is the last layer for regression, and None for classification.
     """
 
-    def __init__(self, columns: Columns, hidden: Sequence[int], num_outputs: int, amount: Amount | None) -> None:
+    def __init__(self, columns: Columns, linear: nn.Linear, perceptron: nn.Sequential, amount: Amount | None) -> None:
         super().__init__()
         self.columns = columns
-        self.linear = nn.Linear(columns.width, num_outputs)
-        self.perceptron = nn.Sequential(*_layers(columns.width, hidden, num_outputs))
+        self.linear = linear
+        self.perceptron = perceptron
         self._amount = amount
         for last in (self.linear, self.perceptron[-1]):  # both parts start with a neutral output
             for parameter in last.parameters():
@@ -143,7 +171,10 @@ class Blend(nn.Module):
 
     def parts_from(self, columns: Tensor) -> Tensor:
         """Return `parts` for rows that `self.columns` has encoded."""
-        outputs = torch.stack([self.linear(columns), self.perceptron(columns)])
+        return self._outputs(self.linear(columns), self.perceptron(columns))
+
+    def _outputs(self, linear_NC: Tensor, perceptron_NC: Tensor) -> Tensor:
+        outputs = torch.stack([linear_NC, perceptron_NC])
         return outputs if self._amount is None else self._amount(outputs)
 
     def forward(self, rows: Tensor) -> Tensor:
@@ -192,7 +223,10 @@ def table_model(
     )
     amount = None if num_classes else Amount(*scale)
     if with_linear:
-        return Blend(columns, hidden, num_classes or 1, amount)
+        linear = nn.Linear(columns.width, num_classes or 1)
+        return Blend(
+            columns, linear, nn.Sequential(*perceptron_layers(columns.width, hidden, num_classes or 1)), amount
+        )
     model = perceptron(columns, hidden, num_classes or 1)
     if radius:  # a convex loss needs no random start
         for parameter in model.parameters():
@@ -202,13 +236,16 @@ def table_model(
 
 def perceptron(columns: Columns, hidden: Sequence[int], num_outputs: int) -> nn.Sequential:
     """Return `columns`, then a layer with ReLU for each of `hidden`, then a linear one."""
-    return nn.Sequential(columns, *_layers(columns.width, hidden, num_outputs))
+    return nn.Sequential(columns, *perceptron_layers(columns.width, hidden, num_outputs))
 
 
-def _layers(width: int, hidden: Sequence[int], num_outputs: int) -> list[nn.Module]:
+def perceptron_layers(
+    width: int, hidden: Sequence[int], num_outputs: int, activation: type[nn.Module] = nn.ReLU
+) -> list[nn.Module]:
+    """Return a linear layer and an `activation` for each of `hidden`, then a linear layer."""
     layers: list[nn.Module] = []
     for units in hidden:
-        layers += [nn.Linear(width, units), nn.ReLU()]
+        layers += [nn.Linear(width, units), activation()]
         width = units
     return [*layers, nn.Linear(width, num_outputs)]
 
@@ -262,4 +299,4 @@ class RowSet(Dataset[Any]):
         return chosen if len(chosen) > 1 else chosen[0]
 
     def __getitems__(self, places: Sequence[int]) -> Any:
-        return self[places]
+        return self[torch.from_numpy(np.asarray(places, dtype=np.int64))]  # torch converts a list more slowly

@@ -5,23 +5,15 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
-
-import numpy as np
+from typing import Any
 
 from peer.errors import ConfigError
 from peer.train.local_task import Ask, note
-from peer.train.readers.column_map import SAME, category_key, code_of, key, numbered, on_one_line
+from peer.train.readers.column_map import category_key, code_of, key, numbered, on_one_line
 from peer.train.readers.files import MOSTLY
 from peer.train.readers.identifiers import MIN_ROWS
 from peer.train.readers.profile import COMMON, Profile, counts_in, profiles
 from peer.train.tasks.file import TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
-from peer.train.tasks.table_rows import TableRows
-
-if TYPE_CHECKING:
-    from peer.train.tasks.table import TableTask
-
-MIN_SCALED = 10  # values that a column needs for its rounded statistics to be published
 
 MAX_CATEGORIES = 254
 """The most named categories of a column. The others are hashed."""
@@ -255,26 +247,6 @@ def _named(column: Profile) -> list[str]:
     counts = column.counts()
     common = sorted((name for name in counts if counts[name] >= COMMON), key=lambda name: (-counts[name], name))
     return ordered(common[:MAX_CATEGORIES])
-
-
-def rounded_scales(schema: TableTask.Config, path: str) -> dict[str, list[float]]:
-    """Return the mean and the spread of each column with numbers or dates, rounded to the spread's first digit.
-
-    A column that is constant or has few values gets 0 and 1, because its mean could be one person's value.
-    """
-    names = (*schema.numbers, *schema.dates)
-    first_K, sums_3K = np.full(len(names), np.nan), np.zeros((3, len(names)))
-    for piece in TableRows(schema, path, SAME, with_targets=True):
-        values_NK = piece.inputs[:, : len(names)].astype(np.float64)
-        first_K = np.where(np.isnan(first_K), np.fmax.reduce(values_NK, axis=0, initial=np.nan), first_K)
-        values_NK -= first_K  # so that a constant column has a spread of exactly 0
-        sums_3K += [np.isfinite(values_NK).sum(axis=0), np.nansum(values_NK, axis=0), np.nansum(values_NK**2, axis=0)]
-    scales: dict[str, list[float]] = {name: [0, 1] for name in names}
-    for name, first, (count, total, squares) in zip(names, first_K.tolist(), sums_3K.T.tolist(), strict=True):
-        if count >= MIN_SCALED and (variance := squares / count - (total / count) ** 2) > 0:
-            rounded = [float(f"{value:.12g}") for value in _scale(first + total / count, variance**0.5).values()]
-            scales[name] = [int(value) if value.is_integer() else value for value in rounded]
-    return scales
 
 
 def _scale(mean: float, spread: float) -> dict[str, float]:

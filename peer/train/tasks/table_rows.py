@@ -35,7 +35,7 @@ from peer.train.readers.tables import Piece, read_table
 
 if TYPE_CHECKING:
     from peer.train.tasks.pretrained import TextTask
-    from peer.train.tasks.table import TableTask
+    from peer.train.tasks.table_config import TableConfig
 
 MAX_SHOWN = 5
 MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
@@ -93,9 +93,7 @@ class TableRows:
     Raises `ConfigError`, with file and column, for invalid cells. Skipped rows and unknown categories are counted.
     """
 
-    def __init__(
-        self, schema: TableTask.Config, path: str, columns: ColumnMap = SAME, *, with_targets: bool = True
-    ) -> None:
+    def __init__(self, schema: TableConfig, path: str, columns: ColumnMap = SAME, *, with_targets: bool = True) -> None:
         self._schema, self._path, self._with_targets = schema, path, with_targets
         self._numbers, self._dates, self._categories = (
             [columns.own(name, schema.missing.get(name, ())) for name in names]

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 import torch
 
+from peer.train.evaluation.predictions import answers_to
 from peer.train.export import prepared
-from peer.train.stored_model import answers_to, measured
+from peer.train.stored_model import measured
 from tests.cli.trained_device import make_device, trained
 from tests.train.test_stored_model import DIGITS, load, vector
 
@@ -20,9 +21,12 @@ def test_a_stored_model(gpu: str, tmp_path: Path) -> None:
     samples = here.task.common_test()
     one, other = (measured(stored, samples, "", 64) for stored in (there, here))
     assert one.auc == pytest.approx(other.auc, abs=1e-4), "scores that are nearly equal may change places"
-    assert msgspec.structs.replace(one, auc=None) == msgspec.structs.replace(other, auc=None)
-    answers = [list(answers_to(stored, samples, 64, max_tokens=1)) for stored in (here, there)]
-    assert [row["label"] for row in answers[0]] == [row["label"] for row in answers[1]]
+    assert one.log_loss == pytest.approx(other.log_loss, rel=1e-4)
+    assert msgspec.structs.replace(one, auc=other.auc, log_loss=other.log_loss) == other
+    for stored in (here, there):
+        stored.task.unlabelled = lambda _: samples
+    answers = [list(answers_to(stored, "", 64, max_tokens=1)) for stored in (here, there)]
+    assert [cells["label"] for cells in answers[0]] == [cells["label"] for cells in answers[1]]
     ready = prepared(there, None, merge=False)
     assert {tensor.device.type for tensor in ready.model.state_dict().values()} == {"cpu"}
     assert torch.equal(here.space.flatten(ready.model), vector(here))

@@ -1,0 +1,120 @@
+"""Keeps the best model so far: a running mean of the mixed models, chosen by the held-out loss of all sites.
+
+Short rounds give noisy models, and many rounds overfit. So between two rounds the model x is the *kept* one. Local
+steps continue from the iterate z, which is the result of the last mix. After each mix:
+
+    m ← m + max(r, 2/(k + 2))·(z − m)            the running mean of the last k mixes
+
+and in every `EVERY`-th round:
+
+    Δ ← the vote of the last check               now a mean over sites, because it was mixed with the model
+    best ← candidate    if excess + Δ ≤ τ        `excess` is the loss of `best` above the lowest one so far
+    z, m ← best         after `PATIENCE` rounds without a new best, so that z never overfits far
+    candidate ← m
+    vote ← loss(candidate) − loss(best)          on the site's held-out rows
+
+The kept model is m while candidates win, and otherwise `best`. Both losses are measured on the current rows, so new
+data or members need no reset. The tolerance τ is the sites' mean of ½ / held-out rows. It prefers the later model where
+few rows cannot tell the two apart. On a complete graph all sites decide alike. The votes travel in the model's buffer
+`VOTES`, and a model without that buffer is left alone.
+
+Source: the running mean of [Polyak & Juditsky 1992, Acceleration of Stochastic Approximation by Averaging], and early
+stopping as in [Prechelt 1998, Early Stopping - But When?]. The votes are ours.
+"""
+
+from __future__ import annotations
+
+from aggregation.lazy_torch import Tensor, torch
+from aggregation.neighbourhood import Ctx, HeldOutEvaluator
+from aggregation.param_space import ParamSpace
+from aggregation.store import Store
+
+# B nodes, D entries of the model
+
+VOTES = "held_out_votes"
+EVERY = 5  # rounds
+PATIENCE = 50  # rounds
+LEAST_RATE = 0.08  # r
+TOLERANCE = 0.5  # of the summed loss of one site's held-out rows
+LEAST_GAIN = 1e-5  # a smaller fall of the loss is no progress
+
+ITERATE, MEAN, CANDIDATE, BEST = "best.iterate", "best.mean", "best.candidate", "best.model"
+MIXES = "best.mixes"  # k, int64 [B]
+EXCESS = "best.excess"  # float32 [B]
+LOSING = "best.losing"  # rounds since a candidate has won, int64 [B]
+HAS_WON = "best.has-won"  # whether any candidate has won here, bool [B]
+FLAT = "best.flat"  # rounds since the lowest loss, int64 [B]
+
+
+def begin(st: Store, space: ParamSpace) -> None:
+    """Forget all earlier models, and start from x."""
+    if _votes_in(space) is None:
+        return
+    x_BD = st["x"]
+    for name in (ITERATE, MEAN, CANDIDATE, BEST):
+        st[name] = x_BD.clone()
+    for name in (MIXES, LOSING, FLAT):
+        st[name] = x_BD.new_zeros(len(x_BD), dtype=torch.int64)
+    st[EXCESS] = x_BD.new_zeros(len(x_BD))
+    st[HAS_WON] = x_BD.new_zeros(len(x_BD), dtype=torch.bool)
+
+
+def resume(st: Store) -> None:
+    """Replace the kept model with the iterate, before local steps."""
+    if ITERATE in st:
+        st["x"].copy_(st[ITERATE])
+
+
+def keep(st: Store, ctx: Ctx) -> None:
+    """Record the mixed model x as the iterate, and replace it with the kept model."""
+    votes = _votes_in(ctx.space)
+    if votes is None:
+        return
+    st[ITERATE].copy_(st["x"])
+    rate_B = (2 / (st[MIXES] + 2)).clamp_min(LEAST_RATE)
+    st[MEAN].lerp_(st[ITERATE], rate_B[:, None])
+    st[MIXES] += 1
+    is_due_B = (ctx.t + 1) % EVERY == 0
+    if is_due_B.any():
+        ids = is_due_B.nonzero()[:, 0]
+        due = st.take(ids)
+        _decide(due, votes)
+        st.put(ids, due)
+        st[ITERATE][ids, votes] = _votes(st, ctx)[ids].to(st["x"])
+    has_stopped_B = st[HAS_WON] & (st[LOSING] > 0)
+    st["x"] = torch.where(has_stopped_B[:, None], st[BEST], st[MEAN])
+
+
+def rounds_without_progress(st: Store) -> int | None:
+    """Return the rounds since the lowest held-out loss of the first node, or None if no best model is kept."""
+    return int(st[FLAT][0]) if FLAT in st else None
+
+
+def _decide(st: Store, votes: slice) -> None:
+    """Count the votes on the last candidate, and name the next one."""
+    change_B, tolerance_B = st[ITERATE][:, votes].T
+    excess_B = st[EXCESS] + change_B
+    wins_B = excess_B <= tolerance_B
+    st[BEST] = torch.where(wins_B[:, None], st[CANDIDATE], st[BEST])
+    st[EXCESS] = torch.where(wins_B, excess_B.clamp_min(0.0), st[EXCESS])
+    st[HAS_WON] |= wins_B
+    st[LOSING] = (st[LOSING] + EVERY) * ~wins_B
+    st[FLAT] = (st[FLAT] + EVERY) * (excess_B > -LEAST_GAIN)
+    returns_B1 = ((st[LOSING] % PATIENCE == 0) & ~wins_B)[:, None]
+    st[ITERATE] = torch.where(returns_B1, st[BEST], st[ITERATE])
+    st[MEAN] = torch.where(returns_B1, st[BEST], st[MEAN])
+    st[CANDIDATE] = st[MEAN].clone()
+
+
+def _votes(st: Store, ctx: Ctx) -> Tensor:
+    """Return Δ and τ of each node, [B, 2]. A node without held-out rows abstains."""
+    assert isinstance(ctx.eval, HeldOutEvaluator), "a method that keeps the best model may read local data"
+    candidate_B, best_B, rows_B = ctx.eval.held_out_losses(torch.stack([st[CANDIDATE], st[BEST]], dim=1)).T
+    votes_B2 = torch.stack([candidate_B - best_B, TOLERANCE / rows_B], dim=1).nan_to_num(0.0, 0.0, 0.0)
+    if ctx.sites:  # where the mix ignores sizes, a vote counts as much as the site's progress
+        votes_B2 *= votes_B2.new_tensor([[site.progress] for site in ctx.sites])
+    return votes_B2
+
+
+def _votes_in(space: ParamSpace) -> slice | None:
+    return next((segment.span for segment in space.segments if segment.name == VOTES), None)

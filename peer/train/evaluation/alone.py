@@ -1,0 +1,160 @@
+"""What a site would reach with its table alone: the better of scikit-learn's histogram boosting and linear model.
+
+Both learn from the site's training rows, in the swarm's columns. They are compared with the swarm's model on the same
+test rows, and never leave the device.
+
+Shapes: N rows, K columns, C classes.
+"""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy.stats import rankdata
+from sklearn import compose, ensemble, impute, linear_model, pipeline, preprocessing
+from threadpoolctl import threadpool_limits
+
+from peer.control.status import GainStatus
+from peer.train.evaluation.histograms import MAX_CLASSES, UNEQUAL, Z_95
+from peer.train.results import ACCURACY, AUC, R2
+from peer.train.tasks.table_statistics import summary_of
+
+Array = NDArray[Any]
+
+BOOSTING, LINEAR = "gradient boosting", "a linear model"
+MAX_CELLS = 5_000_000  # of the training rows, because the neighbours wait meanwhile
+MAX_TESTED = 10_000
+MAX_BOOSTED = 2000  # columns times classes; boosting takes minutes beyond that
+MAX_CATEGORIES = 250  # of a column; boosting allows no more
+LEAST_STOPPING = 10  # rows of each class that early stopping needs
+
+
+class Table(NamedTuple):
+    """Rows as `table_rows.Rows` has them."""
+
+    inputs: Array
+    targets: Array
+
+
+class Alternatives:
+    """The answers of a site's own models to the rows `test`. With `num_classes` 0, the target is an amount.
+
+    The first `num_numbers` columns have numbers, and the others have the codes of categories.
+    """
+
+    def __init__(self, train: Table, test: Table, num_numbers: int, num_classes: int) -> None:
+        self._targets = test.targets
+        self.metric = _metric_for(test.targets) if num_classes else R2
+        if not num_classes:
+            train = _without_far_targets(train)
+        models = {LINEAR: _linear(train.inputs, num_numbers, num_classes)}
+        if train.inputs.shape[1] * max(1, num_classes - 1) <= MAX_BOOSTED:
+            models[BOOSTING] = _boosting(train, num_numbers, num_classes)
+        with warnings.catch_warnings(action="ignore"), threadpool_limits(1):
+            answers = {name: _answers(model, train, test.inputs, num_classes) for name, model in models.items()}
+        terms = {name: self._terms(found) for name, found in answers.items()}
+        self.best = max(terms, key=lambda name: terms[name].mean())
+        self._best_terms = terms[self.best]
+
+    @property
+    def value(self) -> float:
+        """The metric of the best model."""
+        return float(self._best_terms.mean())
+
+    def gain(self, answers: Array, data: str) -> GainStatus | None:
+        """Compare with the swarm's `answers`: probabilities [N, C] or amounts [N]. None if the rows cannot tell."""
+        terms_N = self._terms(answers)
+        if not np.isfinite(terms_N + self._best_terms).all():
+            return None
+        return GainStatus(
+            together=float(terms_N.mean()),
+            alone=self.value,
+            members=1,
+            rows=len(terms_N),
+            alternative=self.best,
+            metric=self.metric,
+            data=data,
+            margin=Z_95 * float(np.std(terms_N - self._best_terms)) / len(terms_N) ** 0.5,
+        )
+
+    def _terms(self, answers: Array) -> Array:
+        """Return a term for each row, [N]. Their mean is the metric, and has about the same variance."""
+        targets_N = self._targets
+        if self.metric == R2:
+            with np.errstate(all="ignore"):
+                return np.asarray(1 - np.square(answers - targets_N.astype(np.float64)) / np.var(targets_N))
+        if self.metric == ACCURACY:
+            return np.asarray(answers.argmax(axis=1) == targets_N, dtype=np.float64)
+        counts_C = np.bincount(targets_N)
+        rare = np.setdiff1d(np.flatnonzero(counts_C), counts_C.argmax())
+        return np.asarray(np.mean([_auc_terms(answers[:, one], targets_N == one) for one in rare], axis=0))
+
+
+def _metric_for(labels_N: Array) -> str:
+    counts_C = np.bincount(labels_N)
+    is_unequal = UNEQUAL * len(labels_N) <= counts_C.max() < len(labels_N) and len(counts_C) <= MAX_CLASSES
+    return AUC if is_unequal else ACCURACY
+
+
+def _auc_terms(scores_N: Array, is_inside_N: Array) -> Array:
+    """Return AUC plus each row's influence on it, from DeLong's placements."""
+    ranks_N, share = rankdata(scores_N), is_inside_N.mean()
+    inside = (ranks_N[is_inside_N] - rankdata(scores_N[is_inside_N])) / (~is_inside_N).sum()
+    outside = 1 - (ranks_N[~is_inside_N] - rankdata(scores_N[~is_inside_N])) / is_inside_N.sum()
+    terms_N = np.full(len(scores_N), inside.mean())
+    terms_N[is_inside_N] += (inside - inside.mean()) / share
+    terms_N[~is_inside_N] += (outside - inside.mean()) / (1 - share)
+    return terms_N
+
+
+def _without_far_targets(train: Table) -> Table:
+    summary = summary_of(train.targets[:, None])
+    is_near_N = (train.targets >= summary.low[0]) & (train.targets <= summary.high[0])
+    return Table(train.inputs[is_near_N], train.targets[is_near_N])
+
+
+def _linear(inputs_NK: Array, num_numbers: int, num_classes: int) -> Any:
+    summary = summary_of(inputs_NK[:, :num_numbers])
+    numbers = pipeline.make_pipeline(
+        preprocessing.FunctionTransformer(lambda x: np.where((x < summary.low) | (x > summary.high), np.nan, x)),
+        impute.SimpleImputer(add_indicator=True, keep_empty_features=True),
+        preprocessing.StandardScaler(),
+    )
+    columns = _by_type(numbers, preprocessing.OneHotEncoder(handle_unknown="ignore"), num_numbers, inputs_NK.shape[1])
+    return pipeline.make_pipeline(columns, linear_model.LogisticRegression() if num_classes else linear_model.Ridge())
+
+
+def _boosting(train: Table, num_numbers: int, num_classes: int) -> Any:
+    width = train.inputs.shape[1]
+    codes = preprocessing.OrdinalEncoder(
+        handle_unknown="use_encoded_value", unknown_value=np.nan, max_categories=MAX_CATEGORIES
+    )
+    numbers = preprocessing.FunctionTransformer(
+        lambda x: np.where(np.isnan(train.inputs[:, :num_numbers]).all(axis=0), 0.0, x)  # it rejects empty columns
+    )
+    smallest = np.unique(train.targets, return_counts=True)[1].min() if num_classes else len(train.targets)
+    stops = bool(smallest >= LEAST_STOPPING)
+    kind = ensemble.HistGradientBoostingClassifier if num_classes else ensemble.HistGradientBoostingRegressor
+    is_category_K = np.arange(width) >= num_numbers
+    model = kind(
+        max_iter=300 if stops else 100, early_stopping=stops, categorical_features=is_category_K, random_state=0
+    )
+    return pipeline.make_pipeline(_by_type(numbers, codes, num_numbers, width), model)
+
+
+def _by_type(numbers: Any, categories: Any, num_numbers: int, width: int) -> Any:
+    places = list(range(width))
+    return compose.make_column_transformer((numbers, places[:num_numbers]), (categories, places[num_numbers:]))
+
+
+def _answers(model: Any, train: Table, inputs_NK: Array, num_classes: int) -> Array:
+    """Train `model`, and return its amounts [N] or its probabilities [N, C]."""
+    if not num_classes:
+        return np.asarray(model.fit(*train).predict(inputs_NK))
+    known = np.unique(train.targets)
+    chances_NC = np.zeros((len(inputs_NK), num_classes))
+    chances_NC[:, known] = model.fit(*train).predict_proba(inputs_NK) if len(known) > 1 else 1.0
+    return chances_NC
