@@ -99,7 +99,7 @@ class Rest:
             self._supervisor.progress.rest_s = 0.0
             self._resting_scope.cancel()
 
-    def round_ended(self, rounds_without: int | None) -> None:
+    def round_ended(self, rounds_without: int | None = None) -> None:
         """Update the length of the pause from the figures of the last round. See `Resting.round_ended`."""
         progress = self._supervisor.progress
         if self._resting is None:

@@ -17,7 +17,8 @@ from peer.identity import Identity
 from peer.learning.trainer_setup import SNAPSHOTS, train_config
 from peer.logs import Notices
 from peer.net.memory import MemoryNetwork
-from peer.node import metrics_history
+from peer.node import gain as node_gain
+from peer.node import held_out, metrics_history
 from peer.node.reporting import note_damage, note_labels, why_labels_are_unchecked
 from peer.state import facts, journal
 from peer.store.atomic import Sink
@@ -93,10 +94,15 @@ async def test_a_device_that_trained_alone_shows_its_gain_also_after_a_restart(
     """Each device has one class, so a model that was trained alone is right only on its own device."""
     for module, name in ((journal, "ALONE_S"), (journal, "PATIENCE_S")):
         monkeypatch.setattr(module, name, 0.0)
-    for module, name in ((metrics_history, "LOOK_S"), (facts, "LOOK_S"), (facts, "LEAST_PAUSE_S")):
+    for module, name in (
+        (metrics_history, "LOOK_S"),
+        (node_gain, "LOOK_S"),
+        (facts, "LOOK_S"),
+        (facts, "LEAST_PAUSE_S"),
+    ):
         monkeypatch.setattr(module, name, 0.1)
     monkeypatch.setattr(facts, "ENTRIES_PER_S", 100.0)
-    monkeypatch.setattr(metrics_history, "LEAST_PAUSE_S", 0.1)
+    monkeypatch.setattr(held_out, "LEAST_PAUSE_S", 0.1)
     network = MemoryNetwork()
     swarm = msgspec.structs.replace(
         SWARM, method=MethodSettings(batch_size=64), rounds=RoundSettings(interval_s=0.1, deadline_s=0.2)

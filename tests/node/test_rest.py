@@ -73,7 +73,7 @@ class NotingResting(Resting):
         super().__init__(patience=6, interval_s=1.0, max_s=600.0, is_private=is_private)
         self.told: list[tuple[float | None, float | None]] = []
 
-    def round_ended(self, accuracy: float | None, loss: float | None) -> None:
+    def round_ended(self, accuracy: float | None, loss: float | None, rounds_without: int | None = None) -> None:
         self.told.append((accuracy, loss))
 
 

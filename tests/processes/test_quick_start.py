@@ -32,7 +32,7 @@ def finish(devices):
         changed = devices.does("swarm", "set", *setting, "cleveland")
         assert changed.returncode == 0, changed.stderr
     devices.until(lambda: [one.state for one in statuses()] == ["done"] * len(NAMES))
-    devices.until(lambda: devices.status("cleveland").gain)
+    devices.until(lambda: all(one.gain for one in statuses()))
 
 
 def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices):
@@ -49,7 +49,7 @@ def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices
                 assert made.returncode == 0, made.stderr
             case ["run", name]:
                 devices.starts(name, *words)
-                devices.until(lambda name=name: (one := devices.status(name)) and one.round >= 2)  # the model "alone"
+                devices.until(lambda name=name: (one := devices.status(name)) and one.round >= 2)
             case ["join", "TICKET", name, *others]:
                 devices.starts(name, "join", printed["swarm"].strip(), name, *others, *LISTEN)
             case [command, *_]:
@@ -60,8 +60,7 @@ def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices
                 printed[command] = done.stdout
 
     assert (devices.folder / "heart-model" / "README.md").exists()
-    together, alone = re.search(r"Together ([\d.]+) %, alone ([\d.]+) %", printed["status"].splitlines()[-1]).groups()
-    assert float(together) > float(alone)
+    assert re.search(r"Together \d+ %, alone \d+ %, on \d+ rows .* Alone is ", printed["status"].splitlines()[-1])
     right = [line.rsplit(",", 1)[1] for line in (ROOT / "examples/heart/test.csv").read_text().splitlines()[1:]]
     for name in NAMES:
         answers = (
