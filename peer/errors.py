@@ -140,6 +140,7 @@ PACKAGES = {
     "transformers": "transformers",
     "pandas": "pandas",
     "peft": "peft",
+    "bitsandbytes": "bitsandbytes",
     "datasets": "datasets",
     "PIL": "pillow",
     "cvxpy": "cvxpy",

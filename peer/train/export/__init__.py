@@ -47,6 +47,9 @@ def prepared(stored: StoredModel, form: str | None, *, merge: bool, data: DataSe
     needs a few samples from `data`.
     """
     model: Any = stored.model.cpu()  # the evaluation may have moved it to a GPU
+    if isinstance(stored.task, PretrainedTask) and stored.task.config.base != "float32":
+        model = stored.task.in_float32(model)
+        stored = stored._replace(model=model)
     if merge and not has_adapters(model):
         raise TrainerError("the model has no adapters to merge; leave --merge out")
     is_pretrained = hasattr(model, "save_pretrained") or is_sentence_classifier(stored.task)

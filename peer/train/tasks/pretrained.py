@@ -36,10 +36,34 @@ Train = Annotated[Part, msgspec.Meta(description=TRAIN)]
 Rank = Annotated[
     int, msgspec.Meta(ge=1, le=1024, description="Rank of the LoRA adapters. More: they learn more, and are larger.")
 ]
+Base = Literal["float32", "bfloat16", "4bit"]
+
+
+class PretrainedConfig(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Parameters that make a large model fit into memory."""
+
+    base: Annotated[
+        Base,
+        msgspec.Meta(
+            description="Format of the frozen weights. bfloat16: half of the memory. 4bit: an eighth for linear layers;"
+            " needs bitsandbytes. Trained weights stay float32."
+        ),
+    ] = "float32"
+    checkpointing: Annotated[
+        bool,
+        msgspec.Meta(description="Compute activations again in the backward pass. Less memory, slower steps."),
+    ] = False
+
+    def __post_init__(self) -> None:
+        if self.base != "float32" and getattr(self, "train", "") == "all":
+            raise ValueError(f'base = "{self.base}" is for frozen weights, and train = "all" has none; use "lora"')
 
 
 class PretrainedTask(LocalTask):
-    """A task whose model starts from pretrained weights. Its `Config` has `model`, `revision`, `train` and `rank`."""
+    """A task whose model starts from pretrained weights.
+
+    Its `Config` is a `PretrainedConfig` with `model`, `revision`, `train` and `rank`.
+    """
 
     kind: ClassVar[str]
     """The transformers class that loads the model."""
@@ -92,8 +116,14 @@ class PretrainedTask(LocalTask):
         """Load the pretrained model, with new last layers or adapters."""
         from peer.train.tasks.pretrained_model import load_pretrained
 
-        config = self.config
-        return load_pretrained(self.kind, config.model, config.revision, config.train, config.rank, self.classes)
+        return load_pretrained(self.kind, self.config, self.classes)
+
+    def in_float32(self, model: nn.Module) -> nn.Module:
+        """Return `model` on a base in float32, for an export. Quantized layers get their original weights."""
+        wide = type(self)(msgspec.structs.replace(self.config, base="float32")).load()
+        floats = {name: tensor for name, tensor in model.state_dict().items() if tensor.is_floating_point()}
+        wide.load_state_dict(floats, strict=False)
+        return wide.eval()
 
     def with_features(self, samples: Any) -> Any:
         """Wrap an indexable set so that it caches its features, if only the last layer is trained."""
@@ -156,7 +186,7 @@ class ImageTask(PretrainedTask):
     takes nearly all of the time. The metric is accuracy.
     """
 
-    class Config(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    class Config(PretrainedConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """The classes on which members agree, and the model."""
 
         classes: Annotated[
@@ -256,7 +286,7 @@ class LanguageTask(PretrainedTask):
     metric is exp(-loss), the typical probability of the correct token. Its inverse is the perplexity.
     """
 
-    class Config(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    class Config(PretrainedConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """The model, and how texts are cut."""
 
         model: ModelName = LANGUAGE_MODEL
@@ -342,7 +372,7 @@ class TextTask(PretrainedTask):
     268. Each row of a device's files has a text and a label. Rows without a label are skipped. The metric is accuracy.
     """
 
-    class Config(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    class Config(PretrainedConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """The classes on which members agree, and the model."""
 
         classes: Annotated[tuple[str, ...], msgspec.Meta(min_length=2, description="The classes of the texts.")]
@@ -420,7 +450,7 @@ class TextTask(PretrainedTask):
             return super().load()
         from peer.train.tasks.pretrained_model import load_sentence_classifier
 
-        return load_sentence_classifier(self.config.model, self.config.revision, len(self.classes))
+        return load_sentence_classifier(self.config, len(self.classes))
 
     def columns(self) -> Mapping[str, Column]:
         return {self.config.text: Column(), self.config.label: Column(self.classes, takes_others=False)}

@@ -58,6 +58,8 @@ def _check(op, name, args, named, written):
             counts["bytes up" if _is_on_card(args[0]) else "bytes down"] += args[0].nbytes
             if args[0].numel() and not (args[2:] and args[2]):  # a blocking copy waits, in both directions
                 _wait()
+        elif args[0].data_ptr() != args[1].data_ptr():
+            counts["bytes within"] += args[0].nbytes
         return
     if name in _WAITING:
         _wait()
@@ -126,6 +128,18 @@ with warnings.catch_warnings(action="ignore"):
             _library.impl(_op, functools.partial(_kernel, _op, _name), KIND.upper())
 
 
+def _attention(query, key, value, attn_mask=None, *args, **named):
+    """A CPU build chooses a kernel for attention only on `cuda`."""
+    if attn_mask is not None and attn_mask.dtype == torch.bool:
+        attn_mask = query.new_zeros(attn_mask.shape).masked_fill(~attn_mask, -torch.inf)
+    return torch.ops.aten._scaled_dot_product_attention_math(query, key, value, attn_mask, *args, **named)[0]
+
+
+if KIND != "cuda":
+    for _key in (KIND.upper(), f"Autograd{KIND.upper()}"):
+        _library.impl("scaled_dot_product_attention", _attention, _key)
+
+
 def _has_bfloat16(*_, **__):
     _use()
     return os.environ.get("PRETEND_GPU_BF16") != "0"
@@ -175,7 +189,7 @@ _ANSWERS = {
 }
 _FUNCTIONS = {
     "is_bf16_supported": _has_bfloat16,
-    "current_device": _native.card_current,
+    "current_device": lambda: _native.card_current(),
     "set_device": _set_current,
     "_exchange_device": _exchange_current,
     "_maybe_exchange_device": _exchange_current,
@@ -188,5 +202,6 @@ for _name, _answer in _ANSWERS.items():
 for _name, _function in _FUNCTIONS.items():
     setattr(getattr(torch, KIND), _name, _function)
 torch.accelerator.set_device_index = _set_current
+torch._C._cuda_getCurrentRawStream = lambda _: 0  # bitsandbytes looks it up when it is imported
 torch.Tensor.pin_memory = _pinned
 torch.UntypedStorage.clone = _cloned

@@ -21,7 +21,6 @@ from peer.errors import ConfigError, TrainerError
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
 from peer.train.tasks import pretrained
-from peer.train.tasks.pretrained_model import load_pretrained
 from peer.train.trainer import Trainer
 from tests.train.pretrained import KINDS, image_model, language_model, text_model, write_digits, write_sentences
 from tests.train.sites import accuracies, site
@@ -419,11 +418,11 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_a_pickle_is_not_read(folder: Path) -> None:
-    state = load_pretrained(CAUSAL, str(folder), "", "all", 8).state_dict()
+    state = task("language", folder, train="all").model().state_dict()
     torch.save(state, folder / "pytorch_model.bin")
     (folder / "model.safetensors").unlink()
     with pytest.raises(TrainerError, match="cannot be loaded"):
-        load_pretrained(CAUSAL, str(folder), "", "all", 8)
+        task("language", folder, train="all").model()
 
 
 def test_code_of_a_model_does_not_run(folder: Path) -> None:
@@ -432,4 +431,4 @@ def test_code_of_a_model_does_not_run(folder: Path) -> None:
     (folder / "config.json").write_text(json.dumps(settings))
     (folder / "code.py").write_text("raise SystemExit('this code ran')")
     with pytest.raises(TrainerError, match="cannot be loaded"):
-        load_pretrained(CAUSAL, str(folder), "", "all", 8)
+        task("language", folder, train="all").model()
