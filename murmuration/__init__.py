@@ -78,7 +78,8 @@ def join(
 
     Several processes can form one member: `murmuration run DIR -- torchrun --nproc-per-node 2 train.py`. Each process
     calls `join` after `torch.distributed.init_process_group`. It passes its model, wrapped in `DistributedDataParallel`
-    or sharded by `fully_shard`, and the total number of samples of all processes.
+    or sharded by `fully_shard`, and the total number of samples of all processes. With several machines, only
+    the one with `--node-rank 0` uses `murmuration run`.
 
     Without a daemon (`python train.py`) the script trains alone and prints a warning.
     """

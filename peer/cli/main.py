@@ -71,7 +71,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     },
     "Train": {
         "run": ("peer.cli.run:run", "Run the daemon of a device."),
-        "service": ("peer.cli.run:service", "Run a device as a service of this machine."),
+        "service": ("peer.cli.service:service", "Run a device as a service of this machine."),
         "pause": ("peer.cli.run:pause", "Pause training on a device."),
         "resume": ("peer.cli.run:resume", "Resume training after a pause."),
         "open": ("peer.cli.status:open_", "Watch a swarm in the browser."),

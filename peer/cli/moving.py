@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from peer.cli.init import folder_named, make_file, near
 from peer.cli.join import join, run_here
-from peer.cli.run import warn_of_service
+from peer.cli.service import warn_of_service
 from peer.cli.status_view import status_of
 from peer.cli.swarm_access import display_name, names_of, ticket_in
 from peer.cli.terminal import (

@@ -1,4 +1,4 @@
-"""The commands that start and stop training: `run`, `pause`, `resume` and `service`."""
+"""The commands that start and stop training: `run`, `pause` and `resume`."""
 
 from __future__ import annotations
 
@@ -7,15 +7,13 @@ import datetime
 import os
 import re
 import shlex
-import subprocess
-import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -38,7 +36,7 @@ from peer.cli.terminal import (
 )
 from peer.control.shared import PAUSE, PauseRequest
 from peer.control.status import NoAnswerError, NoDaemonError, RefusedError, Status, visible
-from peer.errors import ConfigError, LockedError, MurmurationError, UnavailableError, first_error, need
+from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need
 from peer.imports import import_structlog, lasting_objects
 from peer.train.spare import Spare, is_worth_starting
 
@@ -298,182 +296,3 @@ def _until(text: str) -> float | None:
         at = today.replace(hour=hour, minute=minute, second=0, microsecond=0)
         return (at if at > today else at + datetime.timedelta(days=1)).timestamp()
     return None
-
-
-UNIT = """\
-# Made by `murmuration service install`.
-[Unit]
-Description=Murmuration: the device in {folder}
-Wants=network-online.target
-After=network-online.target
-
-[Service]
-Type=exec
-{user}ExecStart={command}
-WorkingDirectory={folder}
-# SIGTERM asks the daemon alone, which saves and ends its trainer, however long a large model takes.
-KillMode=mixed
-TimeoutStopSec=15min
-Restart=on-failure
-RestartSec=5
-# Exit code 2: a person must change a setting or file.
-RestartPreventExitStatus=2
-NoNewPrivileges=yes
-
-[Install]
-WantedBy={target}
-"""
-
-_NOT_LOADED = (3, 5, 36, 113)
-"""Exit codes of `launchctl bootout` for a service that is not loaded, or that is still ending."""
-
-_LOAD = """\
-while launchctl print "$0/$1" >/dev/null 2>&1; do sleep 1; done
-until launchctl bootstrap "$0" "$2" 2>/dev/null; do
-    [ $((tries += 1)) -lt 10 ] || exec launchctl bootstrap "$0" "$2"
-    sleep 2
-done"""
-"""Loads a launchd service after the old daemon has ended. It retries, because launchd fails for some seconds then."""
-
-
-class Service(NamedTuple):
-    """A device's service under systemd or launchd: its file, and the commands that control it."""
-
-    file: Path
-    content: bytes
-    folder: str  # the device's folder as it appears in `content`
-    start: Sequence[Sequence[str]]
-    stop: Sequence[Sequence[str]]
-    log: str
-
-    @property
-    def is_installed(self) -> bool:
-        """Whether the file exists and belongs to this device."""
-        return self.file.exists() and self.folder in self.file.read_text()
-
-
-@click.group()
-def service() -> None:
-    """Run a device as a service of this machine."""
-
-
-@service.command()
-@folder_argument
-@click.option("--print", "only_prints", is_flag=True, help="Only print the service's file.")
-def install(folder: Path, only_prints: bool) -> None:
-    """Start the device in DIR (default: here) now, after each crash, and at each boot.
-
-    This uses systemd, or launchd on macOS. As root, it installs a system service that runs as the owner of DIR.
-    Otherwise it installs a user service.
-    """
-    from peer.identity import read_key_file
-
-    if read_key_file(peer_file_in(folder).identity.key).is_encrypted:
-        raise ConfigError("the key has a passphrase; deploy/murmuration.service reads one from a file")
-    unit = _service_for(folder)
-    if only_prints:
-        click.echo(unit.content.decode(), nl=False)
-        return
-    if unit.file.exists() and not unit.is_installed:
-        raise ConfigError(f"{unit.file} is the service of another folder; give {folder.resolve()} another name")
-    unit.file.parent.mkdir(parents=True, exist_ok=True)
-    unit.file.write_bytes(unit.content)
-    _execute(unit.start)
-    click.echo(f"started {unit.file}\n  log     {unit.log}\n  remove  {command_for('service remove', folder)}")
-
-
-@service.command()
-@folder_argument
-def remove(folder: Path) -> None:
-    """Stop and remove the service of the device in DIR (default: here). The device's files are kept."""
-    unit = _service_for(folder)
-    if not unit.is_installed:
-        install_it = command_for("service install", folder)
-        raise ConfigError(f"{folder.resolve()} is not installed as a service; `{install_it}` does that")
-    _execute(unit.stop)
-    unit.file.unlink()
-    click.echo(f"removed {unit.file}")
-
-
-def warn_of_service(folder: Path) -> None:
-    """Warn if a service would still start a device that has left its swarm."""
-    if _service_for(folder).is_installed:
-        click.echo(f"This machine still starts the device: `{command_for('service remove', folder)}` ends that.")
-
-
-def _service_for(folder: Path) -> Service:
-    folder = folder.resolve()
-    name = f"murmuration-{re.sub(r'[^A-Za-z0-9_-]+', '-', folder.name).strip('-') or 'device'}"
-    command = (sys.executable, "-P", "-m", "peer.cli.main", "run", str(folder))
-    return _launchd(name, folder, command) if sys.platform == "darwin" else _systemd(name, folder, command)
-
-
-def _systemd(name: str, folder: Path, command: Sequence[str]) -> Service:
-    is_root = os.geteuid() == 0
-    place = Path("/etc/systemd/system") if is_root else Path.home() / ".config" / "systemd" / "user"
-    control = ("systemctl",) if is_root else ("systemctl", "--user")
-    escaped = str(folder).replace("%", "%%")
-    unit = UNIT.format(
-        folder=escaped,
-        command=" ".join(map(_quoted, command)),
-        user=f"User={folder.stat().st_uid}\n" if is_root else "",
-        target="multi-user.target" if is_root else "default.target",
-    )
-    stays = () if is_root else (("loginctl", "enable-linger"),)  # otherwise it ends when the user logs out
-    return Service(
-        file=place / f"{name}.service",
-        content=unit.encode(),
-        folder=f"WorkingDirectory={escaped}\n",
-        start=((*control, "daemon-reload"), (*control, "enable", name), (*control, "restart", name), *stays),
-        stop=((*control, "disable", "--now", name),),
-        log=f"journalctl {'' if is_root else '--user '}--unit {name} --follow",
-    )
-
-
-def _quoted(word: str) -> str:
-    """Quote a word of a command line for systemd."""
-    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
-    return f'"{escaped}"'
-
-
-def _launchd(name: str, folder: Path, command: Sequence[str]) -> Service:
-    import plistlib
-    from html import escape
-
-    is_root = os.geteuid() == 0
-    place = Path("/Library/LaunchDaemons") if is_root else Path.home() / "Library" / "LaunchAgents"
-    log = folder / "daemon.log"
-    file = place / f"{name}.plist"
-    content = {
-        "Label": name,
-        "ProgramArguments": list(command),
-        "WorkingDirectory": str(folder),
-        "RunAtLoad": True,
-        "KeepAlive": {"SuccessfulExit": False},
-        "ExitTimeOut": 900,
-        "StandardErrorPath": str(log),
-        **({"UserName": folder.owner()} if is_root else {}),
-    }
-    domain = "system" if is_root else f"gui/{os.getuid()}"
-    unload = ("launchctl", "bootout", f"{domain}/{name}")
-    return Service(
-        file=file,
-        content=plistlib.dumps(content),
-        folder=f"<string>{escape(str(folder), quote=False)}</string>",
-        start=(unload, ("sh", "-c", _LOAD, domain, name, str(file))),
-        stop=(unload,),
-        log=f"tail -f {shlex.quote(str(log))}",
-    )
-
-
-def _execute(commands: Sequence[Sequence[str]]) -> None:
-    """Run system commands. Raises `MurmurationError` with the output of the first one that fails."""
-    for command in commands:
-        try:
-            done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603  # our own commands
-        except FileNotFoundError:
-            raise ConfigError(
-                f"`{command[0]}` is not here; start `murmuration run` with your service manager"
-            ) from None
-        if done.returncode != 0 and not ("bootout" in command and done.returncode in _NOT_LOADED):
-            raise MurmurationError(f"{' '.join(command)}: {' '.join((done.stderr or done.stdout).split())}")

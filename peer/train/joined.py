@@ -9,7 +9,7 @@ So the script needs only one thread, and the daemon sees the same protocol as fr
 the script's standard input, because launchers such as `torchrun` pass that on.
 
 With several processes, DDP or `fully_shard` runs the steps. Only rank 0 talks to the daemon. The other ranks wait for a
-command from rank 0 in `join` and after each step.
+command from rank 0 in `join` and after each step. They may run on other machines, which have no daemon.
 """
 
 from __future__ import annotations
@@ -532,9 +532,12 @@ def join_swarm(
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
     state = LoopState(keep)
-    if SOCKET_VARIABLE not in os.environ:
+    has_daemon = SOCKET_VARIABLE in os.environ
+    if not (_has_leader_daemon(has_daemon) if is_shared() else has_daemon):
         warnings.warn(f"training alone; in a swarm: murmuration run DIR -- python {sys.argv[0]}", stacklevel=3)
         return Joined(state)
+    if not has_daemon:  # a rank on another machine; it ends when its connection to rank 0 does
+        return Companion(Follower(model, evaluate, state, unfreezes))
     connection = _take_socket()
     end_with_daemon(connection)
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_shared():
@@ -548,6 +551,24 @@ def join_swarm(
     original = model if is_shared() else None
     script = Script(site.model, samples, judged, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
     return Member(script, site, connection)
+
+
+def _has_leader_daemon(has_daemon: bool) -> bool:
+    """Return whether a daemon has started rank 0. All ranks call this together.
+
+    Raises `TrainerError` on all ranks if a daemon runs on another machine than rank 0, because it would wait forever.
+    """
+    is_elsewhere = os.environ.get("GROUP_RANK", "0") != "0"  # torchrun's number of this machine
+    daemons = torch.tensor([has_daemon and dist.get_rank() == 0, has_daemon and is_elsewhere], dtype=torch.int64)
+    group = dist.new_group(backend="gloo")
+    dist.all_reduce(daemons, group=group)
+    dist.destroy_process_group(group)
+    with_leader, elsewhere = daemons.tolist()
+    if elsewhere:
+        raise TrainerError(
+            "only the machine with --node-rank 0 uses `murmuration run`; start torchrun alone on the others"
+        )
+    return bool(with_leader)
 
 
 def _flush_files() -> None:

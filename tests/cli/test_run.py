@@ -25,7 +25,7 @@ import trio
 from rich.console import Console
 
 from peer.cli.main import exit_code_of
-from peer.cli.run import _service_for, warn_of_service
+from peer.cli.service import _service_for, warn_of_service
 from peer.errors import ConfigError, UnavailableError
 from peer.logs import configure_logs
 from peer.store.state_files import Pause, PauseFile, only_one_daemon
@@ -392,6 +392,21 @@ def test_a_service_is_started_told_apart_and_removed(
     (service_device / "identity.key").unlink()  # as `murmuration leave --delete` does
     assert exit_code_of(["service", "remove", str(service_device)]) == 0
     assert not unit.exists()
+
+
+def test_a_service_runs_the_script_where_the_command_was_typed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "platform", "linux")
+    assert exit_code_of(["swarm", "new", "d", "--task", "script", "--listen", "/ip4/127.0.0.1/tcp/0", "-y"]) == 0
+    install = ["service", "install", "d", "--print"]
+    assert exit_code_of(install) == exit_code_of([*install, "--", "train.py"]) == 2
+    assert mentions(capsys.readouterr().err, "service install d -- python train.py … not a program")
+    assert exit_code_of([*install, "--", "python", "train.py", "--note", "50%\nUser=0"]) == 0
+    unit = capsys.readouterr().out
+    assert f'"--" "python" "train.py" "--note" "50%%\\nUser=0"\nWorkingDirectory={tmp_path}\n' in unit
+    assert _service_for(tmp_path / "d").folder in unit, "`service remove` needs no script"
 
 
 def test_launchd_gets_the_same_command(service_device: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 """A site of two processes that train one model with torch's own means, started by `torchrun`, or as it does it.
 
 `SHARDING`: ddp or fsdp. `FAULT`: a rank that is killed after the fourth step. `STEPS`: the length of the loop.
+`WRAPPERS`: one block has activation checkpointing, and one is compiled.
 """
 
 import os
@@ -10,6 +11,7 @@ import signal
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
@@ -21,6 +23,9 @@ def train(rank):
     torch.manual_seed(3)
     model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
     model[0].requires_grad_(False)
+    if os.environ.get("WRAPPERS"):
+        model[1] = checkpoint_wrapper(model[1])
+        model[3] = torch.compile(model[3], backend="eager")
     if os.environ["SHARDING"] == "fsdp":
         fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
     else:
