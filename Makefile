@@ -34,7 +34,7 @@ $(VENV)/.demo: pyproject.toml constraints.txt deploy/install.py
 
 $(VENV)/.installed: $(VENV)/.demo
 	@echo "Installing the optional packages and the tools for tests"
-	@$(BIN)/python deploy/install.py optimal,hpc,formats,pretrained,onnx,datasets,privacy --group dev
+	@$(BIN)/python deploy/install.py optimal,hpc,formats,pretrained,quantized,onnx,datasets,privacy --group dev
 	@# libp2p brings trio-typing: stubs of the trio of 2022, which hide trio's own types from mypy.
 	@rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	@touch $@
@@ -119,6 +119,7 @@ experiments: setup ## The simulated experiments again (many minutes; MNIST=folde
 bench: setup     ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.daemon
 	$(BIN)/python -m benchmarks.large
+	$(BIN)/python -m tests.gpu cuda $(BIN)/python -m benchmarks.gpu
 	$(BIN)/python -m benchmarks.disk_written
 	$(BIN)/python -m benchmarks.transfer
 	$(BIN)/python -m benchmarks.mixing --repeats 2 --file-width 25000000

@@ -3,6 +3,7 @@
 #   docker compose up --scale peer=8                      # in this folder; the first time it builds the images
 #   docker compose exec --index 3 peer murmuration status
 #   docker compose --profile watch up --scale peer=8      # with Prometheus and Grafana, http://localhost:3000
+#   docker compose --profile gpu up --scale peer=7        # and one peer on an NVIDIA GPU
 #   docker compose down                                   # removes the containers; `up` continues
 #   docker compose down --volumes                         # also deletes keys and models
 #
@@ -48,7 +49,7 @@ services:
         ) &
         exec murmuration run
 
-  peer:
+  peer: &peer
     <<: *device
     image: murmuration
     build: {context: ..}
@@ -76,6 +77,18 @@ services:
           ln -sfn $$device/$${file##*/} .
         done
         exec murmuration run $$device
+
+  gpu-peer:
+    <<: *peer
+    profiles: [gpu]
+    networks: {swarm: {aliases: [peer]}} # so that Prometheus finds it
+    image: murmuration:gpu
+    build: {context: .., args: {TORCH: "${TORCH:-cu130}"}}
+    shm_size: 2gb # data loaders pass batches through shared memory, of which Docker gives 64 MB
+    deploy:
+      resources:
+        reservations:
+          devices: [{driver: nvidia, count: 1, capabilities: [gpu]}]
 
   prometheus:
     profiles: [watch]

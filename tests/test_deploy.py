@@ -105,6 +105,13 @@ def test_the_founder_of_the_compose_file_is_found_by_its_name(tmp_path: Path) ->
     assert read_peer_file(tmp_path / "peer.toml").reach.announce == ("/dns4/founder/tcp/4001",)
 
 
+def test_the_gpu_profile_is_a_peer_with_a_gpu_and_shared_memory() -> None:
+    service = SERVICES["gpu-peer"]
+    assert (service["profiles"], service["command"]) == (["gpu"], SERVICES["peer"]["command"])
+    assert service["deploy"]["resources"]["reservations"]["devices"][0]["capabilities"] == ["gpu"]
+    assert service["shm_size"]
+
+
 def test_the_image_gets_all_that_is_installed() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     wheel = project["tool"]["hatch"]["build"]["targets"]["wheel"]

@@ -48,6 +48,8 @@ TORCH_ALLOWED = (
     "peer.train.event_trainers",
     "peer.train.export",
     "peer.train.joined",
+    "peer.train.hardware.check",
+    "peer.train.hardware.check_task",
     "peer.train.hardware.devices",
     "peer.train.hardware.precision",
     "peer.train.hardware.steps",

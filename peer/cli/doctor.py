@@ -14,6 +14,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from peer.cli.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.cli.status_view import status_of, wrapped
 from peer.cli.terminal import PEER_FILE, echo_json, folder_argument, json_option, peer_file_in, with_commands
 from peer.config.checks import check_attacker, check_pieces
@@ -144,12 +145,28 @@ def lines(findings: Sequence[Finding]) -> Iterator[str]:
 
 @click.command()
 @folder_argument
+@click.option("--gpu", is_flag=True, help="Only check the GPU: train a few steps there, and compare with the CPU.")
 @json_option
-def doctor(folder: Path, as_json: bool) -> int:
+def doctor(folder: Path, gpu: bool, as_json: bool) -> int:
     """Find out what is wrong with the device in DIR (default: here).
 
-    Checks network, disk, trainer, membership, files and version. The exit code is 1 if there is a problem.
+    Checks network, disk, trainer, GPU, membership, files and version. The exit code is 1 if there is a problem.
+    --gpu also works without a device.
     """
+    if gpu:
+        is_device = (folder / PEER_FILE).exists() or folder != Path()
+        found = list(compared_with_cpu(peer_file_in(folder).train.device if is_device else "auto"))
+    else:
+        found = _findings_in(folder)
+    is_well = all(finding.level != "problem" for finding in found)
+    if as_json:
+        echo_json({"ok": is_well, "findings": found})
+    else:
+        click.echo("\n".join(lines(found)))
+    return 0 if is_well else 1
+
+
+def _findings_in(folder: Path) -> list[Finding]:
     from peer.net.transport import own_ips
     from peer.store.state_files import backup_age_s
 
@@ -178,10 +195,5 @@ def doctor(folder: Path, as_json: bool) -> int:
             does_not_answer=does_not_answer,
         )
     )
-    found = [msgspec.structs.replace(one, do=with_commands(one.do, folder, peer)) for one in found]
-    is_well = all(finding.level != "problem" for finding in found)
-    if as_json:
-        echo_json({"ok": is_well, "findings": found})
-    else:
-        click.echo("\n".join(lines(found)))
-    return 0 if is_well else 1
+    found += gpu_findings(peer.train, status)
+    return [msgspec.structs.replace(one, do=with_commands(one.do, folder, peer)) for one in found]

@@ -40,7 +40,7 @@ from peer.cli.terminal import (
     trust_option,
     with_consent,
 )
-from peer.cli.trial import prepare_trial, try_here
+from peer.cli.trial import device_option, prepare_trial, try_here
 from peer.config.components import needs_script, run_command
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, LogSettings, PeerFile, SwarmSettings, TrainSettings
@@ -221,6 +221,7 @@ def _report(fitting: ColumnMap, given: ColumnMap) -> None:
 @public_network_option
 @click.option("--passphrase", is_flag=True, help="Encrypt the key with a passphrase.")
 @click.option("--new-key", is_flag=True, help="Give a copied folder a new key. Keeps data and settings.")
+@device_option
 @click.option("--no-train", is_flag=True, help="Only connect and relay: needs no torch.")
 @click.option("--no-run", is_flag=True, help="Only set up; `murmuration run` starts it later.")
 @click.option("-y", "--yes", is_flag=True, help="Accept the proposed name of this device.")
@@ -235,6 +236,7 @@ def join(
     public_network: bool | None,
     passphrase: bool,
     new_key: bool,
+    torch_device: str | None,
     no_train: bool,
     no_run: bool,
     yes: bool,
@@ -303,6 +305,8 @@ def join(
         make_file(folder / SWARM_FILE, swarm_toml(swarm))  # last, because it marks the folder as complete
         click.echo(f"joined  {visible(swarm.name)}, as {identity.peer_id}")
     _settle_discovery(folder, discovery)
+    if torch_device is not None:
+        change_setting(folder / PEER_FILE, "train", "device", torch_device)
     if own is not None:
         _settle_data(folder, own)
     peer, swarm = peer_file_in(folder), read_swarm_file(folder / SWARM_FILE)
@@ -510,7 +514,7 @@ def _try_data(peer: PeerFile, swarm: SwarmFile, folder: Path, spare: Spare | Non
     """Test that the swarm's task can train on this device's data. Raises `ConfigError` with the cause.
 
     `spare` runs the trial. Returns the process that becomes the trainer. That is a new one if the trial may leave
-    traces: the team's code may change anything, and a GPU that the device does not use would stay occupied.
+    traces, because the team's code may change anything.
     """
     from peer.train.trial import dismiss
 
@@ -522,7 +526,7 @@ def _try_data(peer: PeerFile, swarm: SwarmFile, folder: Path, spare: Spare | Non
         return spare
     check_local_data(peer, swarm, folder / PEER_FILE)
     is_our_code = tasks.is_builtin(swarm.task.name) and not any(file.is_code for file in task_files(swarm.task))
-    if spare is None or (is_our_code and peer.train.device == TrainSettings().device):
+    if spare is None or is_our_code:
         try_here(swarm, peer)
         return spare
     fresh = click.get_current_context().with_resource(Spare.start(peer.train.threads))

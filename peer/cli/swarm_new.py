@@ -44,7 +44,7 @@ from peer.cli.init import (
 from peer.cli.swarm_access import agrees_to_public_network, public_network_option
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, passphrase_for, peer_file_in
 from peer.cli.trained_model import device_in
-from peer.cli.trial import after_trial, prepare_trial, wants_trial
+from peer.cli.trial import after_trial, device_option, prepare_trial, wants_trial
 from peer.config.checks import check_pieces, least_members
 from peer.config.components import run_command
 from peer.config.fitting import drafted, fitted, with_classes_of, with_method
@@ -117,6 +117,7 @@ ADMISSIONS = {
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
 @public_network_option
 @click.option("--passphrase", is_flag=True, help="Encrypt the key with a passphrase.")
+@device_option
 @click.option("--no-train", is_flag=True, help="This device only connects and relays: needs no torch.")
 @click.option("-y", "--yes", is_flag=True, help="Accept all defaults.")
 def new(
@@ -139,6 +140,7 @@ def new(
     listen: tuple[str, ...],
     public_network: bool | None,
     passphrase: bool,
+    torch_device: str | None,
     no_train: bool,
     yes: bool,
 ) -> None:
@@ -192,8 +194,10 @@ def new(
     agree_to_copies(chosen, asks=is_terminal() and not yes)
     identity = _identity(folder, origin, takes_default=yes)
     discovery = _discovery(folder, origin, public_network, takes_default=yes)
+    present = peer_file_in(folder) if (folder / PEER_FILE).exists() else PeerFile()
+    train = TrainSettings(enabled=not no_train, device=torch_device or present.train.device)
     if wants_trial(chosen) and not no_train:
-        follows = after_trial(follows, chosen, is_settled=origin is not None)
+        follows = after_trial(follows, chosen, is_settled=origin is not None, device=train.device)
     elif origin is None:
         follows = fitted(follows, None)
 
@@ -201,11 +205,13 @@ def new(
         key = key_in(folder)
         founder = Identity.load(key, make_key(key, passphrase=passphrase) or passphrase_for(key))
         swarm = _swarm(name, follows, admission, members_invite, founder)
-        net, train = NetSettings(listen=listen or everywhere()), TrainSettings(enabled=not no_train)
+        net = NetSettings(listen=listen or everywhere())
         device = PeerFile(identity=identity, net=net, discovery=discovery, train=train, store=store_for(swarm))
         make_file(folder / PEER_FILE, peer_toml(device))
         if peer_file_in(folder).discovery.public_network != discovery.public_network:
             change_setting(folder / PEER_FILE, "discovery", "public_network", discovery.public_network)
+        if peer_file_in(folder).train.device != train.device:
+            change_setting(folder / PEER_FILE, "train", "device", train.device)
         _settle(folder, chosen)
         _make_card(folder, swarm)
         make_file(folder / SWARM_FILE, swarm_toml(swarm))

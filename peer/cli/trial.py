@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +16,7 @@ from peer.cli.chosen_task import ChosenTask
 from peer.cli.init import near
 from peer.cli.status_view import bytes_, seconds
 from peer.config.fitting import ONE_NEIGHBOUR, fitted, may_fit_batches, only_looks, steps_in, with_room
-from peer.config.peer_file import DataSettings, PeerFile
+from peer.config.peer_file import DEVICES, DataSettings, PeerFile, TrainSettings
 from peer.config.swarm_file import SwarmFile
 from peer.config.task_files import check_packages, located
 from peer.imports import lasting_objects
@@ -31,7 +32,22 @@ SHORT_RUN = 100  # rounds
 MONTH_S = 30 * 86_400
 
 
-def after_trial(swarm: SwarmFile, chosen: ChosenTask, *, is_settled: bool = False) -> SwarmFile:
+def _checked_device(_context: click.Context, _option: click.Parameter, name: str | None) -> str | None:
+    if name is not None and not re.fullmatch(DEVICES, name):
+        raise click.BadParameter(f"{name!r} is not auto, cpu, mps, cuda, xpu, cuda:NUMBER or xpu:NUMBER")
+    return name
+
+
+device_option = click.option(
+    "--device",
+    "torch_device",
+    metavar="NAME",
+    callback=_checked_device,
+    help="Where to train, such as cpu or cuda:1; default: a GPU if one works.",
+)
+
+
+def after_trial(swarm: SwarmFile, chosen: ChosenTask, *, is_settled: bool = False, device: str = "auto") -> SwarmFile:
     """Try the task on the founder's data, print the results, and return the adapted settings.
 
     With `is_settled`, the settings are those of an old swarm and stay as they are. Raises `ConfigError` with the cause
@@ -40,7 +56,9 @@ def after_trial(swarm: SwarmFile, chosen: ChosenTask, *, is_settled: bool = Fals
     if "file" in chosen.files:
         check_packages(chosen.in_place, Path())
     fits_batches = not is_settled and may_fit_batches(swarm)
-    trial = _tried(swarm, chosen.in_place, DataSettings(path=chosen.data), fits_batches=fits_batches)
+    trial = _tried(
+        swarm, chosen.in_place, DataSettings(path=chosen.data), TrainSettings(device=device), fits_batches=fits_batches
+    )
     found = swarm if is_settled else fitted(swarm, trial)
     if trial.model_bytes > found.limits.model_max_bytes:  # further classes have enlarged an old swarm's model
         found = with_room(found, trial)
@@ -64,7 +82,8 @@ def prepare_trial(threads: int = 1) -> Spare | None:
 def try_here(swarm: SwarmFile, peer: PeerFile) -> None:
     """Try the swarm's task on the data of a device that has joined. Raises `ConfigError` with the cause."""
     assert peer.data.path is not None, "it was asked for"
-    trial = _tried(swarm, located(swarm.task, peer.swarm.file.parent), peer.data)
+    train = TrainSettings(device=peer.train.device, precision=peer.train.precision, micro_batch=peer.train.micro_batch)
+    trial = _tried(swarm, located(swarm.task, peer.swarm.file.parent), peer.data, train)
     click.echo("\n".join(_facts(swarm, trial)))
 
 
@@ -73,7 +92,9 @@ def wants_trial(chosen: ChosenTask) -> bool:
     return chosen.data is not None or not tasks.is_builtin(chosen.piece.name) or bool(chosen.piece.params)
 
 
-def _tried(swarm: SwarmFile, task: Piece, data: DataSettings, *, fits_batches: bool = False) -> Trial:
+def _tried(
+    swarm: SwarmFile, task: Piece, data: DataSettings, train: TrainSettings, *, fits_batches: bool = False
+) -> Trial:
     from peer.train.trial import STEPS, tried
 
     path = near(data.path) if data.path and is_brief() else data.path
@@ -92,10 +113,14 @@ def _tried(swarm: SwarmFile, task: Piece, data: DataSettings, *, fits_batches: b
             batch_size=swarm.method.batch_size,
             local_steps=STEPS,
             data=msgspec.structs.replace(data, measured=swarm.method.batch_size),
+            train=train,
             folder=Path(folder),
             max_bytes=2**60,
         )
-        return tried(config, fits_batches=fits_batches)
+        trial = tried(config, fits_batches=fits_batches)
+    for reason in trial.skipped_gpus:
+        click.echo(f"note    training uses {trial.device}, because {reason}", err=True)
+    return trial
 
 
 def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:

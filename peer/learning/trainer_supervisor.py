@@ -2,7 +2,7 @@
 
 Callers take turns in the order of their calls. After a crash, the next call waits and then opens a new trainer. The
 wait grows with each crash since `went_well`. A trainer that cannot use the device's data restarts when its files
-change.
+change. One that keeps running out of memory restarts only once an hour.
 """
 
 from __future__ import annotations
@@ -24,9 +24,11 @@ from peer.core.timing import Backoff, Uniform
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.train import requests
 from peer.train.data_files import stamps_of
+from peer.train.hardware.memory import reports_shortage
 from peer.train.requests import Executor, Mixed, Opened, Request, Saved, Trained
 from peer.train.results import Measured
 
+MEMORY_RETRY_S = 3600.0  # after two shortages of memory in a row; another program may free some by then
 LOOK_S = 5.0  # between two checks of data files that need a correction
 MAX_TRIES = 2  # of a request that crashes the trainer
 DISK_RETRY = Backoff(base_s=1.0, cap_s=60.0)
@@ -107,6 +109,7 @@ class TrainerSupervisor:
         self._rng = rng
         self._is_open = False
         self._unfit: UnfitDataError | None = None
+        self._num_shortages = 0  # the last crashes in a row that lacked memory
         self._turn = trio.Lock()
         self._makes_way = False  # of the running call
         self._calling = trio.CancelScope()
@@ -204,7 +207,7 @@ class TrainerSupervisor:
 
     def went_well(self) -> None:
         """Reset the restart delay."""
-        self.progress.num_failures = 0
+        self.progress.num_failures = self._num_shortages = 0
 
     def wait_state(self, waiting_for: str) -> None:
         self.progress.state, self.progress.waiting_for = "waiting", waiting_for
@@ -259,7 +262,10 @@ class TrainerSupervisor:
                 await corrected(self._unfit.files)
                 log.info("data_changed")
                 self._unfit, self.progress.num_failures = None, 0
-            if num_failures := self.progress.num_failures:
+            if self._num_shortages >= MAX_TRIES:
+                self.wait_state(f"memory, for an hour or until a restart: {self.progress.last_error}")
+                await trio.sleep(MEMORY_RETRY_S)
+            elif num_failures := self.progress.num_failures:
                 delay_s = self._restart.delay(num_failures - 1, self._rng)
                 self.wait_state(f"the trainer, which starts again in {delay_s:.1f} s")
                 await trio.sleep(delay_s)
@@ -293,6 +299,7 @@ class TrainerSupervisor:
         self.progress.num_failures += 1
         self.progress.num_crashes += 1
         self.progress.last_error = str(error)
+        self._num_shortages = self._num_shortages + 1 if reports_shortage(str(error)) else 0
         self._unfit = error if isinstance(error, UnfitDataError) else None
         log.warning("trainer_failed", error=str(error), num_crashes=self.progress.num_crashes)
 

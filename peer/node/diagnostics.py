@@ -21,6 +21,7 @@ from peer.core.admission import TOLD_TWO_STORIES, explain_rejection
 from peer.core.messages import PeerId
 from peer.core.reachability import ReachStatus
 from peer.errors import PACKAGES, pip_install
+from peer.train.hardware.memory import SMALLER, reports_shortage
 from peer.version import VERSION, numbers, version_in
 
 SOURCE_NAMES = {
@@ -404,6 +405,10 @@ def trainer(case: Evidence) -> Finding | None:
 
 
 def _help_for_trainer(error: str) -> str:
+    if "out of memory?" in error:  # the system has killed it
+        return f"If the machine lacks memory, end other programs, or {SMALLER}."
+    if reports_shortage(error):
+        return "Then start the device again."
     missing = re.search(r"No module named '(\w+)", error)
     if missing is None:
         return "The daemon's log has the lines that the trainer printed."

@@ -52,6 +52,7 @@ class Trial(msgspec.Struct, frozen=True):
     step_s: float
     device: str
     mean_bytes: tuple[tuple[int, int], ...] = ()  # (first exchange, mean message) of each stage; empty: `model_bytes`
+    skipped_gpus: tuple[str, ...] = ()  # the reason for each
 
     def bytes_in(self, exchanges: float) -> float:
         """Return the bytes of the messages in the first `exchanges`."""

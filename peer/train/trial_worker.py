@@ -32,9 +32,16 @@ class TrialTrainer(Trainer):
     def __init__(self, config: TrainConfig, *, fits_batches: bool = False) -> None:
         self._algorithm = config.algorithm
         self._fits_batches, self._has_own_batches = fits_batches, False
-        super().__init__(msgspec.structs.replace(config, algorithm=Piece("gossip")), on_progress=self._note)
+        super().__init__(
+            msgspec.structs.replace(config, algorithm=Piece("gossip")), on_progress=self._note, on_notice=self._notice
+        )
         self.stage = ""
         self._step_times: list[float] = []
+        self._skipped_gpus: list[str] = []
+
+    def _notice(self, event: str, detail: str) -> None:
+        if event == "gpu_not_used":
+            self._skipped_gpus.append(detail)
 
     def _note(self, stage: str, _done: int, _total: int) -> None:
         self.stage = stage
@@ -72,6 +79,7 @@ class TrialTrainer(Trainer):
             step_s=self._step_times[-1] - self._step_times[-2],
             device=opened.device,
             mean_bytes=self._mean_bytes(),
+            skipped_gpus=tuple(self._skipped_gpus),
         )
 
     def _mean_bytes(self) -> tuple[tuple[int, int], ...]:

@@ -17,6 +17,7 @@ from peer.core.timing import Backoff
 from peer.errors import StoreError, TrainerError, UnfitDataError
 from peer.learning import trainer_supervisor
 from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.train.hardware.memory import describe_shortage
 from peer.train.requests import Opened, Saved, Standing, Train
 from tests.node.harness import ScriptedExecutor
 from tests.waiting import until
@@ -113,6 +114,20 @@ async def test_data_that_do_not_fit_are_read_again_when_they_change(
         (data / "a.csv").write_text("age\n70\n")
     assert executor.calls[-2:] == ["open", "train"]
     assert (supervisor.progress.num_crashes, supervisor.progress.waiting_for) == (1, "")
+
+
+async def test_a_trainer_that_keeps_lacking_memory_waits_and_names_the_remedy(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    shortage = TrainerError(describe_shortage("OutOfMemoryError", "CUDA out of memory."))
+    executor = ScriptedExecutor(tmp_path, fail={"train": [shortage] * 2})
+    supervisor = supervisor_of(executor)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(supervisor.retry_until_done, Train(0))
+        await trio.sleep(3000)
+        assert executor.calls.count("train") == 2
+        assert "train.device" in supervisor.progress.waiting_for
+    assert executor.calls.count("train") == 3
 
 
 def test_every_kind_of_change_is_seen(tmp_path: Path) -> None:

@@ -22,9 +22,9 @@ def choose_device(name: str, on_notice: Callable[[str, str], None] = lambda _eve
     if name != "auto":
         return _tried(name)
     for kind in GPU_NAMES:
-        if num_gpus(kind):
+        for index in range(num_gpus(kind)):
             try:
-                return _tried(kind)
+                return _tried(f"{kind}:{index}")
             except TrainerError as error:
                 on_notice("gpu_not_used", str(error))
     return CPU

@@ -6,6 +6,7 @@ import re
 
 GPU_IS_FULL = "the GPU is out of memory"
 MEMORY_IS_FULL = "the machine is out of memory"
+ON_CPU = "choose the CPU (train.device or --device)"
 SMALLER = 'use smaller batches or a smaller model (for a pretrained one: base = "4bit" and checkpointing = true)'
 
 _OF_GPU = re.compile(r"(CUDA|HIP|XPU|MPS backend)( error:)? out of memory|_STATUS_ALLOC_FAILED|OUT_OF_DEVICE_MEMORY")
@@ -18,7 +19,7 @@ def describe_shortage(kind: str, message: str) -> str:
     wanted = _WANTED.search(message)
     detail = f" ({wanted[1]} more were needed)" if wanted else ""
     if kind.endswith("OutOfMemoryError") or _OF_GPU.search(message):
-        return f'{GPU_IS_FULL}{detail}; end other programs on it, set train.device = "cpu", or {SMALLER}'
+        return f"{GPU_IS_FULL}{detail}; end other programs on it, {ON_CPU}, or {SMALLER}"
     if _OF_MACHINE.search(f"{kind}: {message}"):
         return f"{MEMORY_IS_FULL}{detail}; end other programs, or {SMALLER}"
     return ""

@@ -1,0 +1,110 @@
+"""Memory, waits, the choice of a GPU, and `doctor`."""
+
+import json
+import math
+
+import pytest
+import torch
+
+from benchmarks.gpu import config_in, our_cost, plain_cost
+from peer.cli.doctor_gpu import compared_with_cpu, gpu_findings
+from peer.config.peer_file import TrainSettings
+from peer.train.hardware.devices import choose_device
+from peer.train.protocol import describe_error
+from peer.train.requests import Begin, Finish, GoOn
+from peer.train.trainer import Trainer
+from peer.train.trainers import new_trainer
+from tests.train.team import team
+from tests.wording import mentions
+from topology.registry import Piece
+
+
+def limit_memory(monkeypatch, size_bytes):
+    import gc
+
+    import pretend_gpu
+
+    gc.collect()
+    monkeypatch.setattr(pretend_gpu.limit, "value", pretend_gpu.used.value + size_bytes)
+
+
+def test_memory_waits_and_copies_are_those_of_a_plain_loop(gpu, tmp_path):
+    plain = plain_cost(config_in(tmp_path / "plain"))
+    ours = our_cost(config_in(tmp_path / "ours", outer=Piece("diloco")))
+    assert 0.8 * plain.peak_bytes < ours.peak_bytes <= 1.3 * plain.peak_bytes
+    assert ours.waits <= plain.waits
+    assert ours.copied_bytes <= 1.1 * plain.copied_bytes  # the batch
+
+
+WIDE = """
+    def model(): return nn.Sequential(nn.Linear(4, 2000), nn.ReLU(), nn.Linear(2000, 2))
+    def data(path): return TensorDataset(*pairs(512))
+"""
+WIDE_BYTES = 4 * 14_002
+
+
+@pytest.mark.parametrize("work", ["training", "judging"])
+@pytest.mark.parametrize("gpu", ["cuda"])
+def test_a_large_batch_is_cut(work, gpu, tmp_path, monkeypatch):
+    trainer = Trainer(team(tmp_path, WIDE, device=gpu, batch_size=256))
+    trainer.open()
+    limit_memory(monkeypatch, 10 * WIDE_BYTES)  # a batch needs 36 times the model
+    if work == "training":
+        trainer.train(0)
+    else:
+        trainer._oracle.judge(torch.Generator()).loss(trainer._x[None, None])
+    assert trainer._oracle._at_once < 64
+
+
+@pytest.mark.parametrize("models", [0.5, 1.5, 3.5], ids=["model", "steps", "optimizer"])
+@pytest.mark.parametrize("gpu", ["cuda"])
+def test_a_lack_of_memory_names_remedies(models, gpu, tmp_path, monkeypatch):
+    limit_memory(monkeypatch, int(models * WIDE_BYTES))
+    trainer = Trainer(team(tmp_path, WIDE, device=gpu, step=Piece("adam")))
+    with pytest.raises(torch.OutOfMemoryError) as caught:
+        (trainer.open(), trainer.train(0))
+    assert mentions(describe_error(caught.value), "GPU is out of memory … train.device … smaller")
+
+
+@pytest.mark.parametrize("gpu", ["cuda"])
+def test_auto_skips_a_full_gpu_and_doctor_says_so(gpu, monkeypatch):
+    assert choose_device("auto").type == gpu
+    limit_memory(monkeypatch, 1)
+    notices = []
+    assert choose_device("auto", lambda *notice: notices.append(notice)).type == "cpu"
+    assert [event for event, _ in notices] == ["gpu_not_used"]
+    for name, level in (("auto", "note"), ("cuda", "problem")):
+        (finding,) = gpu_findings(TrainSettings(device=name), None)
+        assert finding.level == level
+        assert "out of memory" in finding.says
+
+
+@pytest.mark.parametrize("gpu", ["cuda:1"])
+def test_nothing_uses_the_first_gpu(gpu, tmp_path):
+    """The steps of `pairs` and the pinning of batches have their own threads."""
+    source = "def data(path): return TensorDataset(*pairs())"
+    settings = {"protocol": "pairs", "algorithm": Piece("ad-psgd"), "precision": "bfloat16"}
+    trainer = new_trainer(team(tmp_path, source, device=gpu, **settings))
+    assert trainer.open().device == gpu
+    for request in (Begin(0, 0.0), GoOn(math.inf)):
+        trainer.do(request)
+    assert trainer.do(Finish(0.5)).steps > 0
+    trainer.close()
+    assert {finding.level for finding in compared_with_cpu(gpu)} == {"fine"}
+
+
+def test_the_comparison_with_the_cpu_finds_a_wrong_kernel(gpu, monkeypatch):
+    assert {finding.level for finding in compared_with_cpu("auto")} == {"fine"}
+    right = torch.nn.functional.gelu
+    monkeypatch.setattr(torch.nn.functional, "gelu", lambda x, **how: right(x if x.is_cpu else 1.2 * x, **how))
+    _, in_float32, *_ = compared_with_cpu("auto")
+    assert in_float32.level == "problem"
+
+
+@pytest.mark.processes
+def test_doctor_compares_an_intel_gpu_without_a_device(add_gpu, devices):
+    add_gpu("xpu")
+    report = json.loads(devices.does("doctor", "--gpu", "--json").stdout)
+    assert report["ok"], report
+    assert report["findings"][0]["says"] == "xpu:0 works."
+    assert len(report["findings"]) == 3
