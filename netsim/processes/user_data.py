@@ -53,6 +53,7 @@ from peer.config.swarm_file import MembershipSettings, SwarmFile
 from peer.config.template import swarm_toml
 from peer.control.status import CORRECTION, Status, visible
 from peer.errors import ConfigError
+from peer.quoting import without_controls
 from peer.store.atomic import atomic_write
 from peer.train.readers.column_map import category_key, key
 from peer.train.results import ACCURACY, AUC, shown, uncertainty
@@ -123,7 +124,7 @@ def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = Fa
     """
 
     def say(line: str) -> None:
-        console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)
+        console.print(without_controls(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
 
     samples, folder = read_samples(options), options.out / "data"
     folder.mkdir()

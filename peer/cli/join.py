@@ -63,6 +63,7 @@ from peer.core.admission import Ticket, Welcome, fault_in_own_chain
 from peer.errors import ConfigError, MurmurationError, NetError
 from peer.identity import Identity, peer_id_of, verify
 from peer.imports import import_structlog
+from peer.quoting import excerpt
 from peer.train.local_task import LocalTask, note
 from peer.train.protocol import describe_error
 from peer.train.readers.column_map import Column, ColumnMap, command_to_add
@@ -78,6 +79,7 @@ if TYPE_CHECKING:
 
 
 USABLE = re.compile(r"/[!-~]{1,255}")
+MAX_CLASS = 200  # characters of an unknown class that messages and options quote whole
 """An address that is safe to write into the settings. Addresses come from members, which may send anything."""
 
 
@@ -163,6 +165,8 @@ def _own_column(name: str, likely: list[str], found: Match, data: Path) -> str:
 
 def _own_classes(name: str, unknown: Sequence[str], classes: Sequence[str], data: Path) -> dict[str, str]:
     """Ask which of the swarm's `classes` each `unknown` class in column `name` means. With "", its rows are skipped."""
+    if len(longest := max(unknown, key=len)) > MAX_CLASS:
+        raise ConfigError(f"{data}: column {name!r} has {excerpt(longest)}, which is too long for a class; correct it")
     named, known = unknown[:MAX_NAMED], visible(", ".join(classes))
     lines = [
         f"Your data have classes that the swarm lacks: {', '.join(named)}.",

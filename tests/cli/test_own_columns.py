@@ -42,6 +42,7 @@ def test_what_is_clear_is_taken_and_reported(tmp_path: Path, capsys: pytest.Capt
             "maybe",
             r"'ill' has 'maybe'.* no, yes; .* `--value ill:maybe=`; .* `--value ill:maybe=no`",
         ),
+        pytest.param("age,weight,ill", "x" * 9999, r"'ill' has 'x{60}'…, which is too long", id="long cell"),
         ("age,weight,ill", "yes\nold,70,no", "b.csv:4: column 'age': 'old'"),
     ],
 )
