@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
@@ -17,6 +18,7 @@ import click
 from peer.cli.run import WithScript
 from peer.cli.terminal import command_for, folder_argument, peer_file_in
 from peer.errors import ConfigError, MurmurationError
+from peer.quoting import excerpt, without_controls
 
 UNIT = """\
 # Made by `murmuration service install`.
@@ -118,8 +120,9 @@ def remove(folder: Path) -> None:
 
 def warn_of_service(folder: Path) -> None:
     """Warn if a service would still start a device that has left its swarm."""
-    if _service_for(folder).is_installed:
-        click.echo(f"This machine still starts the device: `{command_for('service remove', folder)}` ends that.")
+    with contextlib.suppress(ConfigError):  # such a folder has no service
+        if _service_for(folder).is_installed:
+            click.echo(f"This machine still starts the device: `{command_for('service remove', folder)}` ends that.")
 
 
 def _checked(script: Sequence[str], folder: Path) -> Sequence[str]:
@@ -147,6 +150,11 @@ def _service_for(folder: Path, script: Sequence[str] = ()) -> Service:
     command = [sys.executable, "-P", "-m", "peer.cli.main", "run", str(folder)]
     if script:
         command += ["--", *script]
+    for place in map(str, (folder, working)):
+        if "\n" in place or without_controls(place) != place:
+            raise ConfigError(f"{place!r}: a service cannot use this name; rename the folder")
+    if odd := [word for word in script if without_controls(word) != word]:
+        raise ConfigError(f"{excerpt(odd[0])}: a service cannot pass on the control characters in this argument")
     describe = _launchd if sys.platform == "darwin" else _systemd
     return describe(name, folder, command, working)
 
@@ -174,8 +182,8 @@ def _systemd(name: str, folder: Path, command: Sequence[str], working: Path) -> 
 
 
 def _escaped(folder: Path) -> str:
-    """Return a folder as the value of a setting of systemd. Raises `ConfigError` if it would not stay on one line."""
-    if re.search(r"[\n\r]|\\$", str(folder)):
+    """Return a folder as the value of a setting of systemd. Raises `ConfigError` if its end would be misread."""
+    if str(folder).endswith(("\\", " ")):
         raise ConfigError(f"{str(folder)!r}: systemd cannot use this name; rename the folder")
     return str(folder).replace("%", "%%")
 
@@ -183,7 +191,7 @@ def _escaped(folder: Path) -> str:
 def _quoted(word: str) -> str:
     """Quote a word of a command line for systemd."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
-    return '"' + escaped.replace("\n", "\\n").replace("\r", "\\r") + '"'
+    return '"' + escaped.replace("\n", "\\n") + '"'
 
 
 def _launchd(name: str, folder: Path, command: Sequence[str], working: Path) -> Service:

@@ -35,3 +35,12 @@ def test_names_from_a_table_are_shown_escaped(clinic: Says, monkeypatch: pytest.
     assert not set(card) & {"\x1b", "<"}
     monkeypatch.setattr(sys.stdout, "isatty", lambda: False)
     assert MARK in clinic("predict", "<script>", "rows.csv"), "a pipe gets the classes as they are"
+
+
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
+@pytest.mark.parametrize("name", ["site\nNice=7", "site\rx", "site\x1b", "site\udcff"])
+def test_a_service_rejects_a_folder_that_its_file_cannot_name(says: Says, monkeypatch, platform, name: str) -> None:
+    says("swarm", "new", "site", "--no-train", "-y", *LISTEN)
+    Path("site").rename(name)
+    monkeypatch.setattr(sys, "platform", platform)
+    assert "rename" in says("service", "install", "--print", name, code=EXIT_CONFIG)
