@@ -31,6 +31,7 @@ from peer.config.peer_file import (
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
 from peer.control.http import ControlAddress
 from peer.core.exchange import ExchangeCore
+from peer.core.layouts import Layout, TensorForm
 from peer.core.messages import Hello, Manifest, Model, Offer, PeerRecord, Records, Want
 from peer.daemon import Daemon
 from peer.identity import Identity, signed
@@ -41,6 +42,7 @@ from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import MessageReader, encode_frame
 from peer.net.links import LinkDown, Links, LinkUp
 from peer.net.transport import Stream
+from peer.node.layouts import LAYOUT_PROTOCOL
 from peer.store.content import ContentStore
 from peer.store.dag import Root, encode_root, root_digest
 from peer.train.trainers import InlineExecutor
@@ -181,7 +183,6 @@ ATTACKS: list[tuple[str, Content, dict[str, object], str]] = [
     ("a header of 8 GB", lambda width: (8 << 30).to_bytes(8, "little") + bytes(4 * width), {}, "bad_file"),
     ("other bytes than the hash says", vector, {"sha256": b"h" * 32}, "wrong_hash"),
     ("from another swarm file", vector, {"swarm": b"o" * 32}, "wrong_swarm"),
-    ("of another layout of parameters", vector, {"space": b"o" * 32}, "wrong_space"),
     ("said to be larger than allowed", vector, {"size_bytes": 2**40}, "model_too_large"),
     ("in another's name", vector, {"author": b"o" * 32, "signature": b"x" * 64}, "not_authentic"),
     ("with a signature that does not hold", vector, {"signature": b"x" * 64}, "not_authentic"),
@@ -208,6 +209,30 @@ async def test_bad_snapshot_costs_its_sender_the_connection_and_nothing_else(
     assert [line["kind"] for line in logs if line["event"] == "peer_misbehaved"] == [kind]
     left = [stored.root for stored in opened_again(daemon).objects()]
     assert all(root.author == Identity(b"v" * 32).public_key for root in left), "nothing of it is left"
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        (None, "cannot name the tensor"),
+        (Layout(b"o" * 32, (TensorForm("\x1b[2J", (1,), "bias"),)), r"\x1b[2J [1] exists"),
+    ],
+    ids=["an older version", "a hostile name"],
+)
+async def test_another_layout_is_not_mixed_and_costs_no_link(tmp_path: Path, answer: Layout | None, said: str) -> None:
+    async def reply(stream: Stream) -> None:
+        await MessageReader[Layout](stream, Layout).receive()
+        await stream.send_all(encode_frame(answer))
+        await stream.aclose()
+
+    async with stage(tmp_path) as (daemon, member):
+        if answer is not None:
+            member.transport.set_handler(LAYOUT_PROTOCOL, reply)
+        member.offer(vector(width(daemon)), space=b"o" * 32)
+        await until(lambda: any(said in notice.says for notice in daemon.notices.all()))
+        await two_more_rounds(daemon)
+        assert daemon.node.links.is_linked(ATTACKER.peer_id)
+        assert (daemon.reporting.status().faults, counter(daemon, "models_mixed")) == ({}, 0)
 
 
 def opened_again(daemon: Daemon) -> ContentStore:
