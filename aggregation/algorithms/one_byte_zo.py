@@ -250,7 +250,7 @@ class OneByteZO(Algorithm):
             worth_BD[rows[which == number]] += self._worth(entry_E, x_BD.shape[1])
         moved = torch.tensor(sorted(set(rows.tolist())))
         for span in ctx.space.trained:
-            before = x_BD[moved.to(x_BD.device), span].double().cpu()
+            before = x_BD[moved.to(x_BD.device), span].cpu().double()
             after = ((before / self._unit).round() - worth_BD[moved, span]) * self._unit
             x_BD[moved.to(x_BD.device), span] = after.to(x_BD)
 

@@ -332,7 +332,7 @@ def choose(cost_LR: Tensor, size_LR: Tensor, uniform: int, buckets: int = BUCKET
     L, R = cost_LR.shape
     if size_LR.shape != cost_LR.shape or not 0 <= uniform < R or buckets < 1:
         raise ShapeError(f"cost {tuple(cost_LR.shape)}, size {tuple(size_LR.shape)}, uniform {uniform}, {buckets}")
-    cost_LR, size_LR = cost_LR.double().cpu(), size_LR.double().cpu()
+    cost_LR, size_LR = cost_LR.cpu().double(), size_LR.cpu().double()
     units_LR = _buckets(size_LR, float(size_LR[:, uniform].sum()), buckets)
     least_B = torch.zeros(buckets + 1, dtype=torch.float64)  # least_B[b]: least cost of the tensors so far, size <= b
     taken_LB = torch.zeros(L, buckets + 1, dtype=torch.int64)

@@ -31,7 +31,7 @@ from peer.config.task_files import located
 from peer.errors import IntegrityError, TrainerError
 from peer.store.snapshots import Snapshot, committed, verify_file
 from peer.train.checkpoint import LOCAL, MIXED, SORTED, STORE
-from peer.train.hardware.devices import choose_device
+from peer.train.hardware.devices import choose_device, device_for
 from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, size_of
 from peer.train.measuring import Measuring, computing_in_pieces, mixed_picks, samples_at_once, sees_whole_set
 from peer.train.models.layout import space_of
@@ -111,7 +111,7 @@ class StoredModel(NamedTuple):
 
     def moved_to(self, name: str) -> StoredModel:
         """Move the model, in place, to the torch device `name` (as in `train.device`)."""
-        device = choose_device(name)
+        device = device_for(self.model, choose_device(name), name)
         return self._replace(model=self.model.to(device), device=device)
 
 

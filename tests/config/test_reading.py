@@ -127,7 +127,7 @@ def test_a_settings_file_that_is_a_link_is_changed_where_it_is(tmp_path: Path) -
         ),
         (
             '[train]\ndevice = "gpu"',
-            ': train.device = "gpu": … auto, cpu, mps, cuda or cuda:<number>',
+            ': train.device = "gpu": … auto, cpu, cuda … xpu … mps',
         ),
         ("[net]\ndial_backoff_s = 500", ": net.dial_backoff_s: 500 is larger than dial_backoff_max_s (30)"),
         ("[train]\nrestart_backoff_s = 90", ": train.restart_backoff_s: 90 is larger than restart_backoff_max_s (60)"),

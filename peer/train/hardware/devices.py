@@ -14,7 +14,11 @@ GPU_NAMES = {"cuda": "CUDA", "xpu": "Intel", "mps": "Apple"}
 """The kinds of GPU, in the order in which "auto" tries them. torch calls AMD's GPUs "cuda" too."""
 
 
-def choose_device(name: str, on_notice: Callable[[str, str], None] = lambda _event, _detail: None) -> torch.device:
+def _ignore(_event: str, _detail: str) -> None:
+    pass
+
+
+def choose_device(name: str, on_notice: Callable[[str, str], None] = _ignore) -> torch.device:
     """Return the torch device `name`, and make it this thread's current one. Raises `TrainerError` if it fails.
 
     "auto" is the first GPU that works, or else the CPU. `on_notice` gets the reason for each GPU that it skips.
@@ -53,6 +57,22 @@ def _tried(name: str) -> torch.device:
     except (RuntimeError, AssertionError) as error:  # torch raises both for a broken installation
         raise TrainerError(f"{device} cannot compute: {describe_error(error)}") from error
     return device
+
+
+def device_for(
+    model: torch.nn.Module, device: torch.device, name: str, on_notice: Callable[[str, str], None] = _ignore
+) -> torch.device:
+    """Return `device`, which `choose_device(name)` gave, unless `model` needs float64 and the device lacks it.
+
+    Then "auto" means the CPU, and any other name raises `TrainerError`.
+    """
+    if has_float64(device) or all(tensor.dtype != torch.float64 for tensor in (*model.parameters(), *model.buffers())):
+        return device
+    reason = f"the model has tensors in float64, which {device} lacks"
+    if name != "auto":
+        raise TrainerError(f'{reason}; set train.device = "cpu"')
+    on_notice("gpu_not_used", reason)
+    return CPU
 
 
 def make_current(device: torch.device) -> None:

@@ -141,7 +141,7 @@ class Amount(nn.Module):
         self._mean, self._spread = mean, spread
 
     def forward(self, output: Tensor) -> Tensor:
-        return output.squeeze(-1) * self._spread + self._mean
+        return output.squeeze(-1).float() * self._spread + self._mean  # bfloat16 has too few digits
 
 
 class Blend(nn.Module):
@@ -183,7 +183,7 @@ class Blend(nn.Module):
         shares = self.shares.clamp_min(1e-12)  # mixing rules and codecs may change their sum
         shares = shares / shares.sum()
         if self._amount is not None:
-            return shares @ outputs
+            return (shares[:, None] * outputs).sum(dim=0)  # autocast would round a matrix product
         return (outputs.log_softmax(-1) + shares.log()[:, None, None]).logsumexp(dim=0)
 
     def penalty(self) -> Tensor:

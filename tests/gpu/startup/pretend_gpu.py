@@ -135,8 +135,18 @@ def _attention(query, key, value, attn_mask=None, *args, **named):
     return torch.ops.aten._scaled_dot_product_attention_math(query, key, value, attn_mask, *args, **named)[0]
 
 
-if KIND != "cuda":
-    for _key in (KIND.upper(), f"Autograd{KIND.upper()}"):
+def _lstm_cell(input_gates, hidden_gates, cell, *biases):
+    """A CPU build lacks this kernel."""
+    gates = sum((bias for bias in biases if bias is not None), input_gates + hidden_gates)
+    entering, kept, new, leaving = gates.chunk(4, dim=1)
+    cell = kept.sigmoid() * cell + entering.sigmoid() * new.tanh()
+    return leaving.sigmoid() * cell.tanh(), cell, gates
+
+
+for _key in (KIND.upper(), f"Autograd{KIND.upper()}"):
+    with warnings.catch_warnings(action="ignore"):
+        _library.impl("_thnn_fused_lstm_cell", _lstm_cell, _key)
+    if KIND != "cuda":
         _library.impl("scaled_dot_product_attention", _attention, _key)
 
 

@@ -9,6 +9,7 @@ import torch
 from benchmarks.gpu import config_in, our_cost, plain_cost
 from peer.cli.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.config.peer_file import TrainSettings
+from peer.errors import TrainerError
 from peer.train.hardware.devices import choose_device
 from peer.train.protocol import describe_error
 from peer.train.requests import Begin, Finish, GoOn
@@ -77,6 +78,20 @@ def test_auto_skips_a_full_gpu_and_doctor_says_so(gpu, monkeypatch):
         (finding,) = gpu_findings(TrainSettings(device=name), None)
         assert finding.level == level
         assert "out of memory" in finding.says
+
+
+@pytest.mark.parametrize("gpu", ["mps"])
+def test_a_model_in_float64_leaves_a_gpu_that_lacks_it(gpu, tmp_path):
+    source = """
+        def model(): return nn.Linear(4, 2).double()
+        def data(path): return TensorDataset(pairs()[0].double(), pairs()[1])
+    """
+    notices = []
+    trainer = Trainer(team(tmp_path / "auto", source, device="auto"), on_notice=lambda *notice: notices.append(notice))
+    assert trainer.open().device == "cpu"
+    assert "float64" in dict(notices)["gpu_not_used"]
+    with pytest.raises(TrainerError, match=r"float64.*train\.device"):
+        Trainer(team(tmp_path / "chosen", source, device=gpu)).open()
 
 
 @pytest.mark.parametrize("gpu", ["cuda:1"])

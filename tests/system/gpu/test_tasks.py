@@ -1,16 +1,21 @@
 """Every built-in task on a GPU, and large pretrained models."""
 
+import random
+import warnings
 from pathlib import Path
 
 import pytest
 import torch
 
+from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
 from peer.train.export import prepared
 from peer.train.stored_model import StoredModel
 from peer.train.task import tasks
 from peer.train.trainer import Trainer
+from tests.train import known_sets
 from tests.train.pretrained import KINDS, image_model, language_model, text_model, write_digits, write_sentences
+from tests.train.samples import digits
 from tests.train.sites import site
 from topology.errors import PieceError
 from topology.registry import Piece
@@ -18,11 +23,17 @@ from topology.registry import Piece
 HOSPITAL = Path(__file__).parents[3] / "examples" / "heart" / "test.csv"
 
 
+def table_of(data, **given):
+    """Return the task that `swarm new` proposes for a table."""
+    kind = tasks.piece("table")
+    proposed = kind.propose(str(data), lambda _question, usual, name="": given.get(name, usual))
+    return Piece("table", kind.completed({**proposed, **given}, str(data)))
+
+
 def task_in(folder, name, **params):
     """Return a task with a tiny model, and its data."""
     if name == "table":
-        proposed = tasks.piece(name).propose(str(HOSPITAL), lambda _question, proposed, _parameter="": proposed)
-        return Piece(name, proposed), HOSPITAL
+        return table_of(HOSPITAL), HOSPITAL
     if name == "images":
         classes, data = {"classes": ["0", "1"]}, write_digits(folder / "data", range(60), only=(0, 1))
     else:
@@ -77,6 +88,55 @@ def test_a_task_learns_as_on_the_cpu(name, params, gpu, tmp_path):
     assert {parameter.device.type for parameter in whole._model.parameters()} == {gpu}
     assert losses == pytest.approx(expected, rel=1e-3)
     assert_resumed(resumed, whole)
+
+
+def write_pressures(path):
+    """Write amounts near 1024, where bfloat16 has steps of 4 to 8. The columns explain 96 % of their variance."""
+    rng, rows = random.Random(1), ["day,kind,a,pressure"]
+    for number in range(600):
+        a, kind = rng.gauss(0, 1), rng.choice((-1, 1))
+        pressure = 1024 + 4 * (0.8 * a + 0.56 * kind + rng.gauss(0, 0.2))
+        rows.append(
+            f"2020-{1 + number % 12:02}-{1 + number % 27:02},{'low' if kind < 0 else 'high'},{a:.3f},{pressure:.2f}"
+        )
+    path.write_text("\n".join(rows))
+    return path
+
+
+@pytest.mark.parametrize(("gpu", "precision"), [("cuda", "auto"), ("cuda", "bfloat16"), ("mps", "auto")])
+def test_a_table_keeps_the_digits_of_its_amounts(gpu, precision, tmp_path):
+    data = write_pressures(tmp_path / "pressures.csv")
+    settings = {"device": gpu, "precision": precision, "local_steps": 5, "batch_size": 192}
+    task = table_of(data, target="pressure", test=str(data))
+    trainer, _ = trained(task, data, tmp_path / "state", restarts=True, rounds=12, **settings)
+    assert trainer.snapshot().accuracy > 0.92
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["gn-lenet", "char-lstm", "mnist-mlp"])
+def test_a_public_set(name, gpu, tmp_path):
+    pixels, labels = known_sets.images(40, size=28, colours=1)
+    for part in ("train", "t10k"):
+        known_sets.write_idx(tmp_path, part, pixels, labels)
+    task = (
+        Piece(name, {"path": str(tmp_path)})
+        if name == "mnist-mlp"
+        else Piece("dataset", {"path": str(tmp_path), "model": name})
+    )
+    if name == "char-lstm":
+        known_sets.write_leaf(tmp_path / "s.json", {"u": (["abc", "bca", "cab"] * 8, ["a", "b", "c"] * 8)})
+        task = Piece("dataset", {"path": str(tmp_path / "s.json"), "model": name})
+    warnings.filterwarnings("ignore", "PyTorch was compiled without cuDNN")
+    losses = {}
+    for device in ("cpu", gpu):
+        config = digits(tmp_path / device, task=task, data=DataSettings(), device=device, local_steps=2)
+        for number in range(2):
+            trainer = Trainer(config)
+            trainer.open()
+            losses[device] = trainer.train(number).loss
+            trainer.mix(number, number + 1, 0, [])
+            trainer.close()
+    assert losses[gpu] == pytest.approx(losses["cpu"], rel=1e-3)
 
 
 @pytest.mark.parametrize("gpu", ["cuda"])

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from aggregation.steps import registry as steps_registry
 from peer.train.requests import Apply, Begin, Change, Compare, Finish, Freeze, Frozen, GoOn, HandOver, Handover, Split
 from peer.train.trainer import Trainer
 from peer.train.trainers import new_trainer
@@ -110,7 +111,22 @@ def test_a_restart(method: tuple[str, str], gpu: str, tmp_path: Path) -> None:
             trainer = Trainer(config)
             state = trainer.open()
             trainer.mix(number, number + 1, 1, [slot_of(state, trainer.train(number), number)])
+            trainer.close()
         finals.append(trainer._x.cpu())
+    torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
+
+
+@pytest.mark.parametrize("step", steps_registry.names())
+def test_every_local_step(step: str, gpu: str, tmp_path: Path) -> None:
+    finals = []
+    for where in ("cpu", gpu):
+        config = digits(tmp_path / where, device=where, local_steps=2, step=Piece(step))
+        for number in range(2):
+            trainer = opened(config)
+            trainer.train(number)
+            trainer.mix(number, number + 1, 0, [])
+            trainer.close()
+        finals.append(trainer._x)
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
 
