@@ -40,6 +40,7 @@ from peer.config.reading import IN_SWARM, settings_of
 from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile
 from peer.control.status import Status, short
 from peer.errors import ConfigError, MurmurationError, need
+from peer.train.data_files import split_part
 from topology.errors import PieceError
 from topology.registry import Piece
 
@@ -280,13 +281,26 @@ class MissedTargetError(MurmurationError):
     """The demo ran, but missed its accuracy target."""
 
 
+def _existing(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> Path | None:
+    """Check a path, which may name a sheet."""
+    if path is not None and not split_part(path)[0].exists():
+        raise click.BadParameter(f"Path {str(path)!r} does not exist.")
+    return path
+
+
 @click.command()
 @click.option(
-    "--data", type=click.Path(path_type=Path, exists=True), help="Your table, table of texts, or folder of images."
+    "--data",
+    type=click.Path(path_type=Path),
+    callback=_existing,
+    help="Your table, table of texts, or folder of images.",
 )
 @click.option("--by", default="", metavar="COLUMN", help="Split --data by this column; default: at random.")
 @click.option(
-    "--test", type=click.Path(path_type=Path, exists=True), help="A test set for --data; default: a fifth of --data."
+    "--test",
+    type=click.Path(path_type=Path),
+    callback=_existing,
+    help="A test set for --data; default: a fifth of --data.",
 )
 @click.option("--task", type=click.Choice(["table", "text", "images"]), help="The kind of --data; default: guessed.")
 @click.option("--param", multiple=True, metavar="KEY=VALUE", help="Parameter of the task, e.g. target=price.")

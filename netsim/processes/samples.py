@@ -17,7 +17,8 @@ from peer.errors import ConfigError, need
 from peer.train.partition import Indices
 from peer.train.readers.class_folders import below_common_parent, placed
 from peer.train.readers.column_map import category_key, key
-from peer.train.readers.files import TABLE_SUFFIXES, files_of
+from peer.train.readers.files import files_of, suffix_of
+from peer.train.readers.formats.detection import ALL_SUFFIXES
 from peer.train.readers.media import image_files
 from topology.registry import Piece
 
@@ -72,11 +73,15 @@ def read_samples(options: DataOptions) -> Samples:
 
 
 def _has_images(data: Path) -> bool:
-    """Return whether `data` is a ZIP archive, or a folder with more images than tables."""
+    """Return whether `data` is a ZIP archive or a folder with more images than tables."""
+    images = {".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp"}
+    if data.suffix.lower() == ".zip" and zipfile.is_zipfile(data):
+        with zipfile.ZipFile(data) as archive:
+            endings = [suffix_of(Path(name)) for name in archive.namelist()]
+        return sum(ending in images for ending in endings) >= sum(ending in ALL_SUFFIXES for ending in endings)
     if not data.is_dir():
         return data.suffix.lower() == ".zip"
-    images = {".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp"}
-    files = files_of(str(data), {*images, *TABLE_SUFFIXES}, "has no tables and no images")
+    files = files_of(str(data), {*images, *ALL_SUFFIXES}, "has no tables and no images")
     return 2 * sum(file.suffix.lower() in images for file in files) > len(files)
 
 

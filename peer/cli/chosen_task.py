@@ -50,7 +50,6 @@ INSTEAD = {
 OPTIONS = {"test": "--test", "public": "--param public"}
 """The task's files that contain data, and the option that names each."""
 
-TABLES = (".csv", ".tsv", ".tab", ".parquet", ".jsonl", ".ndjson")
 MAX_COLUMNS = 30  # listed by name
 SHOWN_ROWS, SHOWN_CHARS = 3, 110  # of a table that all members get
 START_FILE = "start.safetensors"
@@ -262,8 +261,11 @@ def _read(path: Path, parameter: str) -> Source:
     return Source(path, content)
 
 
-def show_data(chosen: ChosenTask) -> None:
-    """Show what a pretrained task reads from the founder's data. Raises `ConfigError` if its model cannot read them."""
+def show_data(chosen: ChosenTask, *, is_successor: bool) -> None:
+    """Show what a task reads from the founder's data. Raises `ConfigError` if it cannot read them.
+
+    The table of a successor is not shown, because the old device's settings may rename its columns.
+    """
     from peer.train.tasks.pretrained import PretrainedTask
 
     piece = chosen.in_place
@@ -271,6 +273,9 @@ def show_data(chosen: ChosenTask) -> None:
         task: Any = tasks.build(piece.name, piece.params)
         for line in task.described(str(chosen.data), is_new=True):
             note(line)
+    elif chosen.data is not None and piece.name == "table" and not is_successor:
+        task = tasks.build(piece.name, piece.params)
+        note(task.described(str(chosen.data)))
 
 
 def agree_to_copies(chosen: ChosenTask, *, asks: bool) -> None:
@@ -286,9 +291,12 @@ def agree_to_copies(chosen: ChosenTask, *, asks: bool) -> None:
 def _extent(source: Source) -> str:
     """Describe a table by its columns, first rows and free text. Describe any other file by its size."""
     size = f"{len(source.content)} bytes"
-    if not source.path.name.lower().removesuffix(".gz").endswith(TABLES):
-        return size
     try:
+        from peer.train.readers.files import suffix_of
+        from peer.train.readers.formats.detection import ALL_SUFFIXES
+
+        if suffix_of(source.path) not in set(ALL_SUFFIXES) - {".txt"}:
+            return size
         from peer.train.readers.profile import profiles
         from peer.train.readers.tables import read_table
 

@@ -71,6 +71,7 @@ from peer.train.spare import Spare
 from peer.train.task import tasks
 from peer.train.tasks.file import MAX_NAMED
 from peer.train.tasks.pretrained import PretrainedTask
+from peer.train.tasks.table import TableTask
 from topology.registry import Piece
 
 if TYPE_CHECKING:
@@ -128,6 +129,8 @@ def fitted(task: Piece, data: Path, given: ColumnMap) -> ColumnMap:
                 note(line)
         else:
             built.data(str(data))
+        if isinstance(built, TableTask):
+            note(built.described(str(data)))
     except ModuleNotFoundError as error:
         click.echo(f"note    {data} is not checked: {describe_error(error)}", err=True)
     return built.own_columns

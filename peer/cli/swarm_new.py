@@ -190,7 +190,7 @@ def new(
     admission = admission or _asked("Who may join", "invite", yes, list(ADMISSIONS))
     _check_size(follows)
     check_pieces(follows, folder / SWARM_FILE)
-    show_data(chosen)
+    show_data(chosen, is_successor=origin is not None)
     agree_to_copies(chosen, asks=is_terminal() and not yes)
     identity = _identity(folder, origin, takes_default=yes)
     discovery = _discovery(folder, origin, public_network, takes_default=yes)
@@ -275,7 +275,8 @@ def _asked(question: str, default: str, takes_default: bool, choices: list[str] 
 
 def _asked_of_data(question: str, proposed: str, *, takes_default: bool) -> str:
     """Ask a question that the data leave open, or print the default that is used."""
-    if takes_default and proposed:
+    is_shown_later = is_brief() and question == "Column to predict"  # with what was read
+    if takes_default and proposed and not is_shown_later:
         click.echo("\n".join(answered(question, proposed)) if is_brief() else f"{question}: {proposed}")
     return _asked(question, proposed, takes_default)
 

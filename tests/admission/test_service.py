@@ -26,6 +26,7 @@ from peer.net.link import MessageReader, encode_frame, send_message
 from peer.net.memory import MemoryNetwork, MemoryTransport
 from peer.net.transport import FaultLog
 from peer.state.documents import MAX_DOCUMENT_BYTES, document_bytes
+from topology.registry import Piece
 
 from .house import DOOR_KEY, FOUNDER, House, person, swarm_file
 
@@ -102,6 +103,14 @@ async def test_the_files_of_the_task_come_with_the_admission(nursery: trio.Nurse
     assert files == FILES
     assert welcome.grants
     assert await street.refusal(EVE, Ticket(street.ticket().swarm, "", street.ticket().places)) == "not_invited"
+
+
+async def test_a_newcomer_gets_the_swarm_file_of_a_wide_table(nursery: trio.Nursery) -> None:
+    street = Street(nursery)
+    task = Piece("table", {"target": "ill", "numbers": [f"gene {number}" for number in range(20_000)]})
+    street.swarm = msgspec.structs.replace(street.swarm, task=task)
+    await street.opens(FOUNDER)
+    assert (await street.joins(ANN, street.ticket())).swarm_file == canonical(street.swarm)
 
 
 async def test_a_newcomer_of_an_older_version_reads_past_the_files(nursery: trio.Nursery) -> None:

@@ -416,6 +416,7 @@ def test_a_terminal_gets_a_short_screen_without_alarms(
     screen = "".join(capsys.readouterr())
     assert sum(max(1, math.ceil(len(line) / 80)) for line in screen.splitlines()) <= 20
     assert all(word in screen for word in ("disease", "st_depression", "reversible", "--add-class", "swarm.toml"))
+    assert "199 rows in 200 lines; target disease, 2 classes: no (108), yes (91)" in screen
     assert not any(word in screen for word in ("GB", "warning", "unlisted"))
 
 

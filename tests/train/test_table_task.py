@@ -198,7 +198,7 @@ def test_a_founder_sees_why_columns_are_left_out(tmp_path: Path) -> None:
         "  row: only numbers the rows",
         "  note: empty",
         "  state: the same in all rows",
-        "  seen: most cells differ, and are not numbers or dates: '12/1/10'",
+        "  seen: has dates whose year has only two digits: '12/1/10'",
         "Columns to ignore (- for none)",
     ]
 

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from pyarrow import Array, RecordBatch
 
 from peer.errors import ConfigError
+from peer.quoting import excerpt
 from peer.train.readers.column_map import UNKNOWN, code_of, command_to_add, numbered
 from peer.train.readers.numbers import (
     Mark,
@@ -30,7 +31,9 @@ from peer.train.readers.numbers import (
 )
 from peer.train.readers.tables import DELIMITER, place_of
 
-MAX_QUOTED = 100  # characters of a cell in a message
+MAX_NUMBER = 1e38
+"""A larger number is missing, because it overflows single precision. Stata marks missing values so."""
+
 _US_PER_DAY = 86_400_000_000
 
 
@@ -99,9 +102,9 @@ class Cells:
             strange = next(iter(unknown))
             where = place_of(self.file, name, strange)
             raise ConfigError(
-                f"{where}: column {name!r}: {strange[:MAX_QUOTED]!r} is not a class of the swarm, which has "
+                f"{where}: column {excerpt(name)}: {excerpt(strange)} is not a class of the swarm, which has "
                 f"{', '.join(classes)[:200]}; correct the cell, or ask the founder to add the class: "
-                f"{command_to_add([strange[:MAX_QUOTED]])}"
+                f"{command_to_add([strange[:200]])}"
             )
         return found
 
@@ -126,12 +129,15 @@ class Cells:
 def unclear_number(file: Path, name: str, cell: str) -> str:
     """Return the message for a number whose decimal mark is ambiguous."""
     digits, point = re.sub("[.,]", "", cell), cell.replace(",", ".")
-    return f"{place_of(file, name, cell)}: column {name!r}: is {cell} {digits} or {point}? Write {digits} or {point}0"
+    where = place_of(file, name, cell)
+    return f"{where}: column {excerpt(name)}: is {cell} {digits} or {point}? Write {digits} or {point}0"
 
 
 def unclear_date(file: Path, name: str, cell: str) -> str:
     """Return the message for a date whose order is ambiguous."""
-    return f"{place_of(file, name, cell)}: column {name!r}: is {cell} day or month first? Write dates as 2024-01-31"
+    return (
+        f"{place_of(file, name, cell)}: column {excerpt(name)}: is {cell} day or month first? Write dates as 2024-01-31"
+    )
 
 
 def no_number(file: Path, name: str, cell: str, unit: str) -> str:
@@ -146,7 +152,7 @@ def no_date(file: Path, name: str, cell: str) -> str:
 
 def _invalid(file: Path, name: str, cell: str, what: str) -> str:
     where = place_of(file, name, cell)
-    return f"{where}: column {name!r}: {cell[:MAX_QUOTED]!r} is not a {what}; correct it, or empty the cell"
+    return f"{where}: column {excerpt(name)}: {excerpt(cell)} is not a {what}; correct it, or empty the cell"
 
 
 def categories(column: Array) -> tuple[list[str], NDArray[np.int64]]:
@@ -175,7 +181,7 @@ def _parsed(text: Array, numbers: Array) -> Parsed:
 
 def _floats(column: Array) -> NDArray[np.float64]:
     values: NDArray[np.float64] = column.cast(pyarrow.float64(), safe=False).to_numpy(zero_copy_only=False)
-    return np.where(np.isfinite(values), values, np.nan)
+    return np.where(np.abs(values) <= MAX_NUMBER, values, np.nan)
 
 
 def is_text(column: Array) -> bool:

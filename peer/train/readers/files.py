@@ -96,6 +96,12 @@ def suffix_of(file: PurePath, packings: Collection[str] = (".gz", ".bz2", ".xz")
 DAMAGED = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, NotImplementedError, UnicodeError)
 """The errors of a file or archive that cannot be read."""
 
+
+def cause_of(error: BaseException) -> str:
+    """Return the start of a library's message, which may quote a damaged file at length."""
+    return str(getattr(error, "strerror", None) or error).partition("\n")[0][:200]
+
+
 _PACKINGS: dict[bytes, Callable[[Any], Any]] = {
     rb"\x1f\x8b": gzip.open,
     rb"BZh\d(1AY|\x17rE)": bz2.open,
@@ -118,7 +124,7 @@ def unpacked(path: Path) -> Iterator[io.BufferedReader]:
                     opened = io.BufferedReader(stack.enter_context(unpack(opened)))
             yield opened
     except DAMAGED as error:
-        raise ConfigError(f"{path}: cannot be read: {getattr(error, 'strerror', None) or error}") from None
+        raise ConfigError(f"{path}: cannot be read: {cause_of(error)}") from None
 
 
 def _member(archive: zipfile.ZipFile, file: Path, name: str) -> Any:

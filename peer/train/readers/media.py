@@ -17,7 +17,10 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from peer.errors import ConfigError
-from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, is_hidden, text_pieces
+from peer.train.data_files import split_part
+from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, is_hidden, suffix_of, text_pieces
+from peer.train.readers.formats.columnar import usable
+from peer.train.readers.formats.detection import ALL_SUFFIXES
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -30,13 +33,13 @@ SUFFIXES = tuple({*PLAIN, *TABLE_SUFFIXES})
 
 def document_files(path: str) -> list[Path]:
     """Return the files with texts. Raises `ConfigError` when there is none."""
-    return files_of(path, SUFFIXES)
+    return [Path(path)] if split_part(Path(path))[1] else files_of(path, SUFFIXES)
 
 
 def is_table(file: Path) -> bool:
     """Return whether a file's name marks it as a table."""
-    suffix = Path(file.name.lower().removesuffix(".gz")).suffix
-    return suffix in TABLE_SUFFIXES and suffix not in PLAIN
+    suffix = suffix_of(split_part(file)[0])
+    return suffix in ALL_SUFFIXES and suffix not in PLAIN
 
 
 def has_words(file: Path) -> bool:
@@ -60,7 +63,9 @@ def documents(path: str, column: str) -> Iterator[Iterator[str]]:
             from peer.train.readers.tables import read_table  # imports pyarrow
 
             for _, rows in read_table(str(file), [column]):
-                yield from (iter([text]) for text in rows.column(0).drop_null().to_pylist())
+                yield from (
+                    iter([text]) for text in usable(rows.column(0), column, file).cast("string").drop_null().to_pylist()
+                )
         else:
             yield _between_words(text_pieces(file))
 

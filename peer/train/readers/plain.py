@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from peer.errors import ConfigError
-from peer.train.readers.cells import no_date, no_number, unclear_date, unclear_number
+from peer.train.readers.cells import MAX_NUMBER, no_date, no_number, unclear_date, unclear_number
 from peer.train.readers.column_map import (
     UNKNOWN,
     ColumnMap,
@@ -232,7 +232,7 @@ def _votes(cells: Sequence[str | None]) -> Votes:
 
 def _numbers(cells: Sequence[Any], mark: Mark | None, file: Path, name: str) -> list[float]:
     if not _is_text(cells) and all(cell is None or hasattr(cell, "__float__") for cell in cells):
-        return [math.nan if cell is None or not math.isfinite(cell) else float(cell) for cell in cells]
+        return [math.nan if cell is None else _bounded(float(cell)) for cell in cells]
     cells = [None if cell is None else str(cell) for cell in cells]
     texts = _amounts(cells)
     if mark is None and (unclear := _matching(UNCLEAR, texts)):
@@ -240,7 +240,11 @@ def _numbers(cells: Sequence[Any], mark: Mark | None, file: Path, name: str) -> 
     numbers = [_number(text or "", mark or ".") for text in texts]
     if wrong := _first_wrong(cells, numbers):
         raise ConfigError(no_number(file, name, wrong, _unit(cells)))
-    return [math.nan if number is None else number for number in numbers]
+    return [math.nan if number is None else _bounded(number) for number in numbers]
+
+
+def _bounded(number: float) -> float:
+    return number if abs(number) <= MAX_NUMBER else math.nan
 
 
 def _number(text: str, mark: Mark) -> float | None:

@@ -9,7 +9,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import pyarrow
@@ -20,7 +20,7 @@ from pyarrow import Array
 from peer.errors import ConfigError
 from peer.train.readers.cells import Cells, as_text
 from peer.train.readers.column_map import category_key, key
-from peer.train.readers.files import MOSTLY
+from peer.train.readers.files import MOSTLY, note_once
 from peer.train.readers.formats.columnar import fault_of
 from peer.train.readers.identifiers import MIN_ROWS, Numbering, are_serial_numbers, hint_of
 from peer.train.readers.numbers import (
@@ -34,7 +34,6 @@ MAX_DIFFERENT = 50_000
 
 MAX_RARE = 1000  # a column with more distinct values is categorical only if most rows have common ones
 MAX_COUNTED_BYTES = 1 << 23
-MAX_NUMBER = 1e38  # in single precision
 MAX_MISSING_WORDS = 5
 
 MAX_DECIMALS = 20
@@ -62,7 +61,7 @@ class Tally:
     def __init__(self) -> None:
         self.is_whole = True
         self._cells = [pyarrow.array([], pyarrow.string())]
-        self._counts = [np.zeros(0)]
+        self._counts: list[NDArray[Any]] = [np.zeros(0)]
 
     def add(self, text: Array, most: int) -> None:
         if not self.is_whole:
@@ -131,7 +130,7 @@ class Profile:
             self._num_filled += len(column) - column.null_count
             return
         parsed = cells.parsed_numbers(column, self.name)
-        numbers = parsed.values[~np.isnan(parsed.values)].clip(-MAX_NUMBER, MAX_NUMBER)
+        numbers = parsed.values[~np.isnan(parsed.values)]
         if len(parsed.wrong) and self._num_dates == self._num_filled:  # only while all cells so far were dates
             self._num_dates += int(np.isfinite(cells.parsed_days(self.name, column).values).sum())
         if len(parsed.wrong):
@@ -178,6 +177,11 @@ class Profile:
     def _has_ranges(self) -> bool:
         """Whether cells such as >2 are among few values. They are categories then, and no detection limits."""
         return self.num_different <= FEW and any(re.match(r"\s*[<>≤≥]", cell) for cell in self.counts())
+
+    @property
+    def share_of_numbers(self) -> float:
+        """The share of the filled cells that are numbers."""
+        return self._num_numbers / max(1, self._num_filled)
 
     @property
     def _has_codes(self) -> bool:
@@ -346,7 +350,9 @@ def profiles(path: str, max_pieces: int | None = None) -> list[Profile]:
     for file, rows in itertools.islice(read_table(path), max_pieces):
         reader = cells.setdefault(file, Cells(file))
         reader.look(rows, range(rows.num_columns))
-        for name, column in zip(rows.schema.names, rows.columns, strict=True):
+        for place, (name, column) in enumerate(zip(rows.schema.names, rows.columns, strict=True)):
+            if not name and place and column.null_count < len(column):  # the first one numbers the rows
+                note_once(f"{file}: column {place + 1} has no name, and is left out")
             if name and len(column):
                 if key(name) not in found:
                     found[key(name)] = Profile(name)

@@ -275,7 +275,7 @@ class RowSet(Dataset[Any]):
     """Rows [N, K], with targets [N] or without, in memory or mapped into it."""
 
     def __init__(self, pieces: Iterable[Rows]) -> None:
-        inputs, targets, self._persons = joined(pieces) or (None, None, None)
+        inputs, targets, self._persons = joined(pieces) or [None] * 3
         self._parts = [torch.from_numpy(part) for part in (inputs, targets) if part is not None]
 
     def __len__(self) -> int:

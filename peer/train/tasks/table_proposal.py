@@ -12,7 +12,7 @@ from peer.train.local_task import Ask, note
 from peer.train.readers.column_map import category_key, code_of, key, numbered, on_one_line
 from peer.train.readers.files import MOSTLY
 from peer.train.readers.identifiers import MIN_ROWS
-from peer.train.readers.profile import COMMON, Profile, counts_in, profiles
+from peer.train.readers.profile import COMMON, FEW, Profile, counts_in, profiles
 from peer.train.tasks.file import TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
 
 MAX_CATEGORIES = 254
@@ -36,7 +36,7 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
     names = [column.name for column in columns]
     if len(names) < 2 <= len(found):
         unused = next(column for column in found if column.content == "nothing")
-        raise ConfigError(f"{path}: needs two usable columns, but {unused.name!r} {unused.fault or 'is empty'}")
+        raise ConfigError(f"{path}: expected two columns at least, but {unused.name!r} {unused.fault or 'is empty'}")
     if len(names) < 2:
         raise ConfigError(
             f"{path}: expected two columns at least, separated by comma, semicolon, tab or |;"
@@ -229,9 +229,13 @@ def _unfit(column: Profile) -> str:
         return "the same in all rows"
     if column.identifies:
         return "identifies rows or persons"
+    example = on_one_line(column.example)[:MAX_EXAMPLE]
+    if re.fullmatch(r"\d\d?([-/.])(\d\d?|[A-Za-z]{3})\1\d\d( .*)?", example) and column.num_different > FEW:
+        return f"has dates whose year has only two digits: {example!r}"
     if column.is_common:
         return ""
-    example = on_one_line(column.example)[:MAX_EXAMPLE]
+    if column.share_of_numbers > 1 / 2:
+        return f"{1 - column.share_of_numbers:.0%} of the cells are not numbers, such as {example!r}"
     if column.repeats:
         return f"most values are in fewer than {COMMON} rows, and are not numbers or dates: {example!r}"
     return f"most cells differ, and are not numbers or dates: {example!r}"

@@ -18,7 +18,8 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 from pyarrow import Array, RecordBatch
 
-from peer.train.readers.cells import MAX_QUOTED, Cells, categories
+from peer.quoting import MAX_EXCERPT
+from peer.train.readers.cells import Cells, categories
 from peer.train.readers.column_map import (
     ABSENT,
     SAME,
@@ -142,7 +143,7 @@ class TableRows:
             yield f"{self._path}: has no values in {self._person!r}, so a person's rows are not held out together"
         for name, others in self._others.items():
             if others and (self._unseen[name] or not sys.stderr.isatty()):
-                shown = ", ".join(text[:MAX_QUOTED] for text, _ in others.most_common(MAX_SHOWN) if text)
+                shown = ", ".join(text[:MAX_EXCERPT] for text, _ in others.most_common(MAX_SHOWN) if text)
                 unlisted = f"{others.total()} rows have unlisted categories, which is fine because they are learned too"
                 yield f"{self._path}: column {name!r}: {unlisted}: {shown}"
 
@@ -174,9 +175,8 @@ class TableRows:
             found = found_D[places]
             columns.append(found)
         inputs = np.empty((rows.num_rows, len(columns)), dtype=np.float32)
-        with np.errstate(over="ignore"):  # a number beyond single precision is infinite
-            for place, column in enumerate(columns):
-                inputs[:, place] = column
+        for place, column in enumerate(columns):
+            inputs[:, place] = column
         return inputs
 
 

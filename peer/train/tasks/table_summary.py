@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -16,8 +16,8 @@ MAX_SHOWN = 10  # classes
 MAX_NAME = 40  # characters
 
 
-def summary(path: str, target: OwnColumn, classes: Sequence[str]) -> Iterator[str]:
-    """Yield a line with rows and lines, and one with the target. Without `classes`, the target is an amount."""
+def summary(path: str, target: OwnColumn, classes: Sequence[str]) -> str:
+    """Return a line with rows, lines and the target. Without `classes`, the target is an amount."""
     num_rows, num_amounts, least, most = 0, 0, np.inf, -np.inf
     counts, known = np.zeros(len(classes), dtype=np.int64), numbered(classes)
     lines: dict[Path, int] = {}
@@ -35,10 +35,10 @@ def summary(path: str, target: OwnColumn, classes: Sequence[str]) -> Iterator[st
         num_amounts += int(np.isfinite(amounts).sum())
         least, most = np.fmin.reduce(amounts, initial=least), np.fmax.reduce(amounts, initial=most)
     in_lines = f" in {sum(lines.values()):,} lines" if lines and all(lines.values()) else ""
-    yield f"read    {num_rows:,} rows{in_lines}{f' of {len(lines)} files' if len(lines) > 1 else ''}"
+    read = f"read    {num_rows:,} rows{in_lines}{f' of {len(lines)} files' if len(lines) > 1 else ''}"
     kind = _classes(classes, counts.tolist()) if classes else f"an amount from {least:g} to {most:g}"
     num_without = num_rows - num_amounts - int(counts.sum())
-    yield f"target  {target.name}, {kind}{f'; {num_without:,} rows without' if num_without else ''}"
+    return f"{read}; target {target.name}, {kind}{f'; {num_without:,} rows without' if num_without else ''}"
 
 
 def _classes(classes: Sequence[str], counts: Sequence[int]) -> str:

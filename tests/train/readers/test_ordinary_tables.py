@@ -88,7 +88,11 @@ def test_a_row_beyond_the_limit_is_an_error(write: Write, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize(
     ("mark", "value"),
-    [(">90", "90.0"), ("< 0.5", "0.5"), *((mark, "nan") for mark in (".A", "#NULL!", "n.d.", "Inf", "refused"))],
+    [
+        (">90", "90.0"),
+        ("< 0.5", "0.5"),
+        *((mark, "nan") for mark in (".A", "#NULL!", "n.d.", "Inf", "8.99e307", "refused")),
+    ],
 )
 def test_marks_leave_a_column_numeric(mark: str, value: str, write: Write) -> None:
     path = write(["egfr,ill", *(f"{mark if n % 2 else 15 + n},{n % 3 == 0}" for n in ROWS)])
@@ -176,8 +180,7 @@ def test_many_classes_are_learned_up_to_a_limit(write: Write, monkeypatch: pytes
 
 def test_the_summary_has_rows_lines_and_targets(write: Write) -> None:
     path = str(write(["Costs", "city,age,cost", *COSTS[10:], ",20,"]))
-    assert list(summary(path, OwnColumn("city"), ["Paris", "Rome", "Oslo"])) == [
-        "read    51 rows in 53 lines",
-        "target  city, 3 classes: Rome (30), Paris (20), Oslo (0); 1 rows without",
-    ]
-    assert list(summary(path, OwnColumn("cost"), []))[1] == "target  cost, an amount from 110 to 159; 1 rows without"
+    assert summary(path, OwnColumn("city"), ["Paris", "Rome", "Oslo"]) == (
+        "read    51 rows in 53 lines; target city, 3 classes: Rome (30), Paris (20), Oslo (0); 1 rows without"
+    )
+    assert "target cost, an amount from 110 to 159;" in summary(path, OwnColumn("cost"), [])

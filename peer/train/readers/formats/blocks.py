@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from peer.errors import ConfigError
+from peer.quoting import excerpt
 from peer.train.readers.formats.layout import Layout
 from peer.train.readers.formats.other_rows import only_samples
 
@@ -50,9 +51,9 @@ def blocks(text: str, layout: Layout, pieces: Iterator[str], path: Path) -> Iter
             if end == len(head):
                 raise ConfigError(f"{where}: a row has more than {MAX_ROW_CHARS:,} characters, which is the limit")
             within = "" if is_last else f" within the limit of {MAX_ROW_CHARS:,} characters"
-            row = text[end : end + 60]
+            row = excerpt(text[end:])
             raise ConfigError(
-                f"{where}: a quote begins in {row!r} and does not end{within}; remove it, or write it twice"
+                f"{where}: a quote begins in {row} and does not end{within}; remove it, or write it twice"
             )
         if end:
             yield Block(only_samples(text[:end], layout, path, line, is_first=is_first, is_last=is_last), line)
@@ -87,7 +88,7 @@ def _end_of_rows(text: str, layout: Layout, path: Path, line: int) -> int:
         if _swallows_rows(row := text[start : end - 1], layout):
             first = line + text.count("\n", 0, start)
             raise ConfigError(
-                f"{path}:{first}: a quote begins in {row[:60]!r}, and takes all rows up to line"
+                f"{path}:{first}: a quote begins in {excerpt(row)}, and takes all rows up to line"
                 f" {first + row.count(chr(10))} as one cell; remove it, or write it twice"
             )
 
@@ -135,4 +136,4 @@ def without_indents(text: str, delimiter: str) -> str:
 
 def other_width(where: str, row: str, num_cells: int, width: int) -> str:
     """Return the message for a row that has more or fewer cells than the table."""
-    return f"{where}: a row has {num_cells} cells, but the header has {width}: {row[:60]!r}; correct or remove it"
+    return f"{where}: a row has {num_cells} cells, but the header has {width}: {excerpt(row)}; correct or remove it"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from peer.errors import ConfigError, need
 from peer.train.readers.column_map import key
-from peer.train.readers.files import seekable
+from peer.train.readers.files import cause_of, seekable
 
 if TYPE_CHECKING:
     from pyarrow import Array, RecordBatch
@@ -40,8 +40,7 @@ def columnar_pieces(file: Path, form: str, is_wanted: Callable[[str], bool]) -> 
             columns = [_simple(next(read)) if is_wanted(name) else pyarrow.nulls(len(rows)) for name in names]
             yield pyarrow.RecordBatch.from_arrays(columns, names=names)
     except (pyarrow.ArrowException, OSError, UnicodeDecodeError) as error:
-        cause = str(error).partition("\n")[0][:200]
-        raise ConfigError(f"{file}: cannot be read as {form}: {cause}") from None
+        raise ConfigError(f"{file}: cannot be read as {form}: {cause_of(error)}") from None
 
 
 def _piece_rows(num_columns: int) -> int:

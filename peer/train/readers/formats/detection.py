@@ -14,6 +14,7 @@ from peer.train.data_files import split_part
 from peer.train.readers.files import (
     DAMAGED,
     TABLE_SUFFIXES,
+    cause_of,
     files_of,
     is_hidden,
     note_once,
@@ -92,7 +93,7 @@ def _members(file: Path) -> list[Path]:
                 return [file]
             names = zipfile.ZipFile(opened).namelist()
     except DAMAGED as error:
-        raise ConfigError(f"{file}: cannot be read: {getattr(error, 'strerror', None) or error}") from None
+        raise ConfigError(f"{file}: cannot be read: {cause_of(error)}") from None
     if "[Content_Types].xml" in names or "mimetype" in names:
         return [file]
     tables = sorted(name for name in names if suffix_of(PurePath(name)) in ALL_SUFFIXES and not is_hidden(name))

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from peer.errors import ConfigError
+from peer.quoting import excerpt
 from peer.train.readers.files import lines_of, text_pieces
 from peer.train.readers.formats.blocks import MAX_ROW_CHARS
 
@@ -78,7 +79,7 @@ def _decoded(text: str, file: Path, line: int) -> Any:
         return json.loads(text)
     except ValueError as error:
         where = line + getattr(error, "lineno", 1) - 1
-        raise ConfigError(f"{file}: line {where} is not valid JSON: {text.strip()[:60]!r}") from None
+        raise ConfigError(f"{file}: line {where} is not valid JSON: {excerpt(text.strip())}") from None
     except RecursionError:
         raise ConfigError(f"{file}: line {line} is nested beyond the limit of some hundred levels") from None
 
@@ -86,8 +87,7 @@ def _decoded(text: str, file: Path, line: int) -> Any:
 def _record(entry: Any, file: Path, line: int) -> Record:
     try:
         if not isinstance(entry, dict):
-            shown = str(entry)[:60]
-            raise ConfigError(f'{file}: line {line}: expected an object such as {{"text": ...}}, got {shown!r}')
+            raise ConfigError(f'{file}: line {line}: expected an object such as {{"text": ...}}, got {excerpt(entry)}')
         return {_encodable(name): _json_cell(value) for name, value in entry.items()}
     except RecursionError:
         raise ConfigError(f"{file}: line {line} is nested beyond the limit of some hundred levels") from None

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from peer.quoting import excerpt
 from peer.train.readers.files import note_once
 from peer.train.readers.formats.layout import Layout
 
@@ -47,7 +48,7 @@ def only_samples(text: str, layout: Layout, path: Path, line: int, *, is_first: 
     for why in dict.fromkeys(found.values()):
         first, *others = (place for place in found if found[place] == why)
         more = f", as are {len(others)} more" if others else ""
-        note_once(f"{path}:{line + first}: the row {lines[first][:40]!r} {why}, and is left out{more}")
+        note_once(f"{path}:{line + first}: the row {excerpt(lines[first])} {why}, and is left out{more}")
     return "\n".join("" if place in found else row for place, row in enumerate(lines)) if found else text
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from peer.errors import ConfigError, need
 from peer.train.data_files import split_part
-from peer.train.readers.files import DAMAGED, note_once, seekable
+from peer.train.readers.files import DAMAGED, cause_of, note_once, seekable
 
 MAX_SHEET_CELLS = 50_000_000  # from A1 to the last filled row and column; each takes 32 bytes or more
 MAX_UNPACKED_BYTES = 1 << 31
@@ -64,8 +64,9 @@ def sheet_pieces(path: Path) -> Iterator[str]:
         is_panic = type(error).__name__ == "PanicException"  # of the library's Rust code, which exports no such class
         if not (is_panic or isinstance(error, (CalamineError, ValueError, OverflowError, *DAMAGED))):
             raise
-        cause = str(error).partition("\n")[0][:200]
-        raise ConfigError(f"{file}: cannot be read as a spreadsheet: {cause}; save the table as CSV") from None
+        raise ConfigError(
+            f"{file}: has a password, or is a damaged spreadsheet ({cause_of(error)}); save the table as CSV"
+        ) from None
 
 
 def _named_sheet(book: Any, file: Path, name: str) -> Any:

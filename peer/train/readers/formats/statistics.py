@@ -11,7 +11,7 @@ from typing import Any
 
 from peer.errors import ConfigError, need
 from peer.train.readers.column_map import key
-from peer.train.readers.files import seekable
+from peer.train.readers.files import cause_of, seekable
 from peer.train.readers.formats.spreadsheets import csv_pieces
 
 READERS = {"SPSS": "sav", "SPSS portable": "por", "Stata": "dta", "SAS": "sas7bdat", "SAS transport": "xport"}
@@ -57,7 +57,7 @@ def _read(source: Any, file: Path, form: str, **options: Any) -> tuple[dict[str,
             with warnings.catch_warnings(action="ignore"):
                 columns, about = read(source, output_format="dict", **options, **encoding)
         except Exception as error:  # the library raises this class itself for some damaged files
-            cause = cause or str(error).partition("\n")[0][:200]
+            cause = cause or cause_of(error)
         else:
             return columns, about
     raise ConfigError(f"{file}: cannot be read as a file of {form}: {cause}; save the table as CSV")
@@ -75,8 +75,14 @@ def _value_labels(about: Any, file: Path, form: str) -> Mapping[str, Mapping[Any
         _, catalogue = pyreadstat.read_sas7bcat(str(catalogues[0]), output_format="dict")
     except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError) as error:
         raise ConfigError(f"{catalogues[0]}: cannot be read: {error}; move it away, and the codes are used") from None
-    formats = {name: used.rstrip("0123456789.") for name, used in about.variable_to_label.items()}
-    return {name: catalogue.value_labels[used] for name, used in formats.items() if used in catalogue.value_labels}
+    known = {_format_name(used): words for used, words in catalogue.value_labels.items()}
+    formats = {name: _format_name(used) for name, used in about.variable_to_label.items()}
+    return {name: known[used] for name, used in formats.items() if used in known}
+
+
+def _format_name(written: str) -> str:
+    """Return the name of a format of SAS without its width: `$SEX8.` is `$SEX`."""
+    return written.rstrip("0123456789.").upper()
 
 
 def _words_for(labels: Mapping[Any, str], cells: Sequence[Any], *, is_amount: bool) -> Mapping[Any, str]:
