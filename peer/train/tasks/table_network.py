@@ -78,7 +78,7 @@ class Ranks(nn.Module):
         return ranks_KN.T.masked_fill(is_missing, 0.0)
 
     def _num_below(self, values_KN: Tensor) -> Tensor:
-        if torch.onnx.is_in_onnx_export():  # ONNX has no binary search
+        if torch.compiler.is_compiling():  # an export to ONNX, which has no binary search
             return (self.knots[:, None, :] < values_KN[:, :, None]).sum(dim=2)
         return torch.searchsorted(self.knots, values_KN)
 
