@@ -4,8 +4,8 @@
     python -m benchmarks.boosting [NAME ...] [--seeds 3] [--rounds 300]
 
 Sites are simulated, with the settings that `swarm new` writes at the largest one. The score is AUC, R² or accuracy on a
-fifth of the rows of all sites. Boosting is scikit-learn's, with early stopping. The last table has one large site beside
-three of 200 rows. Its line also has the score of the large site if it trains our model alone.
+fifth of the rows of all sites. Boosting is scikit-learn's, with early stopping. The last table has one large site
+beside three of 200 rows. Its line also has the score of the large site if it trains our model alone.
 """
 
 from __future__ import annotations

@@ -189,7 +189,7 @@ class LocalOracle(GradientOracle):
 
     @cached_property
     def _statistics(self) -> LocalStatistics | None:
-        return self.task.statistics(self._model, self._some(self._sets.train, MAX_SUMMARISED))
+        return self.task.statistics(self._model, self._some(self._sets.train, MAX_SUMMARISED), self.num_samples)
 
     def _within_memory(self, compute: Callable[[], Found], batch: Any) -> Found:
         """Return `compute()`. If memory runs out, halve the micro-batch and try again."""

@@ -280,8 +280,8 @@ class LocalTask(ABC):
     def fit(self, model: nn.Module, batches: Iterable[Any]) -> None:  # noqa: B027  optional
         """Fit buffers of the mixed model to held-out samples. This runs before the local steps of each round."""
 
-    def statistics(self, model: nn.Module, batches: Iterable[Any]) -> LocalStatistics | None:  # noqa: ARG002
-        """Return the statistics of some training samples, if the model uses any. This runs once for each data set."""
+    def statistics(self, model: nn.Module, batches: Iterable[Any], num_samples: int) -> LocalStatistics | None:  # noqa: ARG002
+        """Return the statistics of the training set, if the model uses any. `batches` has some of its samples."""
         return None
 
     @property

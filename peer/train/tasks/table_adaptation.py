@@ -12,14 +12,15 @@ import torch
 from torch import nn
 
 from peer.train.tasks.table_model import ADAPTATION, Columns
-from peer.train.tasks.table_network import Ranks
+from peer.train.tasks.table_network import NetworkBlend, Ranks
 from peer.train.tasks.table_statistics import masses_at, summary_of
 
 
 class ColumnStatistics:
-    """`LocalStatistics` of the rows in `batches`. `model` must have columns with numbers."""
+    """`LocalStatistics` of a site with `num_rows`, of which `batches` has some."""
 
-    def __init__(self, model: nn.Module, batches: Iterable[Any]) -> None:
+    def __init__(self, model: nn.Module, batches: Iterable[Any], num_rows: int) -> None:
+        self._model, self._num_rows = model, num_rows
         layers = list(model.modules())
         self._columns = next(layer for layer in layers if isinstance(layer, Columns))
         self._ranks = next((layer for layer in layers if isinstance(layer, Ranks)), None)
@@ -34,6 +35,8 @@ class ColumnStatistics:
 
     def before_steps(self) -> None:
         self._columns.count_only(*self._bounds)
+        if isinstance(self._model, NetworkBlend):
+            self._model.num_rows = self._num_rows
 
     def after_steps(self) -> None:
         self._columns.correct(self._mean, self._variance)

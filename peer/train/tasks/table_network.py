@@ -28,6 +28,7 @@ VECTOR = 12  # E
 FREQUENCIES = 16  # F
 HIGHEST_FREQUENCY = 16.0  # standard deviation of the initial values
 PERIODIC_SPREAD, PLAIN_SPREAD = 0.02, 0.25  # of the initial weights, so that the network learns smooth trends first
+LINEAR_PRIOR, PERIODIC_PRIOR = 0.5, 0.5  # of the squared weights, beside the summed loss of a site's rows
 DROPOUT = 0.1
 LINEAR_GAIN = 3.0  # the linear part has far to go, and shares the network's learning rate
 TAIL_KNOTS = 8  # beyond the founder's quantiles at each end; each is three times as far as the last
@@ -139,6 +140,7 @@ class NetworkBlend(Blend):
         super().__init__(columns, linear, nn.Sequential(*layers), None if num_classes else Amount(*scale))
         self.num_numbers, self.sizes = len(quantiles), tuple(sizes)
         self._num_dates = num_dates
+        self.num_rows = math.inf  # of the site that trains
         self.ranks = Ranks(quantiles) if quantiles else None
         self.calendar = Calendar() if num_dates else None
         spreads_F = HIGHEST_FREQUENCY * torch.logspace(-1, 0, FREQUENCIES)
@@ -190,4 +192,8 @@ class NetworkBlend(Blend):
         return vectors_KEN.flatten(0, 1).T
 
     def penalty(self) -> Tensor:
-        return LINEAR_GAIN**2 * super().penalty()
+        """Add priors on the linear and the periodic weights. They matter for small tables, and fade with more rows."""
+        linear = LINEAR_GAIN**2 * self.linear.weight.square().sum()
+        periodic = self.slopes[:, :, : 2 * FREQUENCIES].square().sum()
+        priors = LINEAR_PRIOR * linear + PERIODIC_PRIOR * periodic
+        return LINEAR_GAIN**2 * super().penalty() + priors / self.num_rows
