@@ -445,7 +445,7 @@ def _write_folder(device: Device, stored: StoredModel, path: Path, form: str | N
     task, swarm = stored.task, device.swarm
     measured = _measured(device, stored)  # first, because merging destroys the model
     ready = prepared(stored, form, merge=merge, data=device.peer.data)
-    write_folder(ready, path, task, device.batch_size)
+    write_folder(ready, path, task)
     sources = [code for code, _ in code_of(device.peer, swarm)]
     for code in sources:
         copy = path / code.relative_to(sources[0].parent)

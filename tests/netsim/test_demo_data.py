@@ -202,7 +202,8 @@ def test_devices_alone_use_the_settings_of_swarm_new_and_one_test_set(
     local = LocalSwarm(tmp_path, replace(swarm, rounds=replace(swarm.rounds, total=5)), 2, data=data)
     train_alone(tmp_path / "alone", local.daemons[0].folder / "swarm.toml", [daemon.folder for daemon in local.daemons])
     *_, last = map(json.loads, capsys.readouterr().out.splitlines())
-    assert last["round"] == 4
+    assert last["next_round"] == 5
+    assert set(last["alternatives"]) <= {"gradient boosting", "a linear model"}
     assert last["alone"][0] < 0.85 < last["alone"][1], "north lacks a class, and no model is mixed"
 
 
@@ -210,9 +211,10 @@ def test_the_demo_tells_how_much_the_comparison_proves() -> None:
     def on(samples, *pairs):
         return caveat(msgspec.structs.replace(comparison(*pairs), test_samples=samples)).splitlines()
 
-    rough, mixed = on(112, (0.79, 0.82), (0.85, 0.82))
+    rough, mixed, better = on(112, (0.79, 0.82), (0.85, 0.82))
     assert rough == "Each figure is uncertain by about 7 points, because the test set has 112 samples."
     assert mixed.startswith("Devices that gained: 1 of 2.")
+    assert better == f"Better alone: {comparison((0, 0), (0, 0)).devices[1].name}."
     assert on(20_000, (0.79, 0.82), (0.8, 0.82)) == []
 
 

@@ -47,7 +47,7 @@ WEIGHTS = ""
 BATCH_SIZE = 1
 
 
-def program_for(task: TableTask, form: str, batch_size: int) -> str:
+def program_for(task: TableTask, form: str) -> str:
     """Return the program for a model in the format `form`. It reads tables as this device does."""
     config, is_onnx = task.config, form == ONNX
     constants = {
@@ -57,7 +57,7 @@ def program_for(task: TableTask, form: str, batch_size: int) -> str:
         "CLASSES": config.classes,
         **({} if is_onnx else {"ARCHITECTURE": task.architecture}),
         "WEIGHTS": FILES[form],
-        "BATCH_SIZE": batch_size,
+        "BATCH_SIZE": task.evaluated_at_once,
     }
     given = {
         name: f"{name} = {pprint.pformat(value, width=110, sort_dicts=False)}" for name, value in constants.items()

@@ -94,7 +94,10 @@ def predicted(says: Says, *words: object) -> list[dict[str, Any]]:
 
 
 def close_to(rows: list[dict[str, Any]]) -> list[Any]:
-    return [{**row, "share": pytest.approx(row["share"], rel=1e-4)} for row in rows]
+    def close(cell: Any) -> Any:
+        return cell if isinstance(cell, str) else pytest.approx(cell, rel=1e-4, abs=1e-6)
+
+    return [{name: close(cell) for name, cell in row.items()} for row in rows]
 
 
 def hospital(tmp_path: Path, **given: object) -> Path:
@@ -153,6 +156,22 @@ def test_a_table_model_answers_with_onnxruntime_alone(says: Says, tmp_path: Path
     found = by_readme(RUNTIME, out, f"predict({str(HEART / 'test.csv')!r})")
     assert found == close_to(predicted(says, folder, HEART / "test.csv"))
     assert str(ROOT).encode() not in (out / "model.onnx").read_bytes()
+
+
+@pytest.mark.parametrize("form", ["safetensors", pytest.param("onnx", marks=slow)])
+def test_a_network_with_dates_and_missing_cells_answers_alike(form: str, says: Says, tmp_path: Path) -> None:
+    own, folder, out = tmp_path / "own.csv", tmp_path / "shop", tmp_path / "out"
+    rows = [
+        f"2024-{1 + n % 12:02}-{1 + n % 28:02} {n % 24:02}:00,{n % 9 or ''},{n % 12 + n / 7:.2f}" for n in range(90)
+    ]
+    own.write_text("\n".join(["seen,size,price", *rows, ",1,2.5"]))
+    task = chosen_task("table", own, "", {}, lambda _question, proposed, _parameter="": proposed).piece
+    assert (task.params["embeds"], task.params["dates"]) == (True, ["seen"])
+    trained(make_device(folder, task, data=own, method=METHOD), rounds=2)
+    export_apart(folder, "-o", out, "--as", form)
+    found = by_readme(RUNTIME if form == "onnx" else TORCH, out, f"predict({str(own)!r})")
+    assert found == close_to(predicted(says, folder, own))
+    assert len({row["value"] for row in found}) > 80
 
 
 def test_onnx_names_the_missing_packages(says: Says, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
