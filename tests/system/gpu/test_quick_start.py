@@ -2,24 +2,62 @@
 
 import pytest
 
+from peer.config.template import change_setting
 from tests.processes import test_quick_start as quick_start
 from tests.processes.devices import LISTEN
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
+ROUNDS = 10
+HOSPITAL = quick_start.ROOT / "examples" / "heart" / "test.csv"
+
+
+def shorten(folder):
+    """Let the swarm wait for all four devices, and end after a few rounds."""
+    for key, value in {"total": ROUNDS, "start_members": 4, "interval_s": 0.0}.items():
+        change_setting(folder / "swarm.toml", "rounds", key, value)
+
+
+def finish_with_a_restart(devices):
+    devices.until(lambda: (one := devices.status("zurich")) and one.round)
+    devices.processes["zurich"].terminate()
+    devices.processes["zurich"].wait()
+    devices.starts("zurich", "run", "zurich")
+    devices.until(lambda: all((one := devices.status(name)) and one.state == "done" for name in quick_start.NAMES))
+
+
 @pytest.mark.parametrize("kind", ["cuda", "mps"])
 def test_the_quick_start(kind, add_gpu, devices):
     add_gpu(kind)
-    quick_start.test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices)
-    assert {devices.status(name).trainer.device for name in quick_start.NAMES} == {f"{kind}:0"}
-    assert {devices.status(name).trainer.restarts for name in quick_start.NAMES} == {0}
+    (devices.folder / "examples").symlink_to(quick_start.ROOT / "examples")
+    printed = {}
+    for words in quick_start.quick_start():
+        match words:
+            case ["run", name]:
+                shorten(devices.folder / name)
+                devices.starts(name, *words)
+                devices.until(lambda name=name: devices.status(name))
+            case ["join", "TICKET", name, *others]:
+                devices.starts(name, "join", printed["swarm"].strip(), name, *others, *LISTEN)
+            case [command, *others]:
+                if command == "status":
+                    finish_with_a_restart(devices)
+                done = devices.does(*words, *(LISTEN if others[0] == "new" else ()))
+                assert done.returncode == 0, done.stderr
+                printed[command] = done.stdout
+    trainers = [devices.status(name).trainer for name in quick_start.NAMES]
+    assert {(trainer.device, trainer.restarts) for trainer in trainers} == {(f"{kind}:0", 0)}
+    assert not [name for name in quick_start.NAMES if "gain_not_measured" in devices.log(name)]
+    right = [line.rsplit(",", 1)[1] for line in HOSPITAL.read_text().splitlines()[1:]]
+    given = [line.split(",")[0] for line in printed["predict"].splitlines()[1:]]
+    assert sum(map(str.__eq__, given, right)) > 0.75 * len(right)
+    assert (devices.folder / "heart-model" / "README.md").exists()
 
 
 def test_the_chosen_gpu_is_tried_and_kept(add_gpu, devices):
     add_gpu("cuda:1")
-    data = str(quick_start.ROOT / "examples" / "heart" / "test.csv")
-    made = devices.does("swarm", "new", "d", "--data", data, "--device", "cuda:1", "-y", *LISTEN)
+    made = devices.does("swarm", "new", "d", "--data", str(HOSPITAL), "--device", "cuda:1", "-y", *LISTEN)
     assert "on cuda:1" in made.stdout
     assert "cuda:0" not in made.stderr
     assert 'device = "cuda:1"' in (devices.folder / "d" / "peer.toml").read_text()
