@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import math
 import re
 from collections.abc import Iterable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Literal, TextIO
 
 import msgspec
@@ -148,6 +146,7 @@ _BEGINS_FORMULA = ("=", "+", "-", "@", "\t", "\r", "\n", "\uff1d", "\uff0b", "\u
 """Characters that start a formula in a spreadsheet. The last four are their full-width forms."""
 
 _SIGNED_NUMBER = re.compile(r"[+-]?\d+([.,]\d+)?([eE][+-]?\d+)?")
+_NEEDS_QUOTES = re.compile(r'[",\r\n]')
 
 
 Cells = dict[str, list[Any]]
@@ -169,22 +168,23 @@ def write_table(batches: Iterable[Cells], out: TextIO) -> None:
     """Write CSV with a heading. An apostrophe escapes text that a spreadsheet would run as a formula."""
     heading = None
     for cells in filter(None, batches):
-        text = io.StringIO()  # `out` may flush each line
-        writer = csv.writer(text, lineterminator="\n")
         if heading is None:
             heading = list(cells)
-            writer.writerow(map(_escaped, heading))
-        writer.writerows(zip(*(_escaped_column(cells[name]) for name in heading), strict=True))
-        out.write(text.getvalue())
+            out.write(",".join(map(_field, heading)) + "\n")
+        rows = zip(*(_fields(cells[name]) for name in heading), strict=True)
+        out.write("".join([(",".join(row) or '""') + "\n" for row in rows]))  # faster than the csv module
 
 
-def _escaped_column(cells: list[Any]) -> Iterable[Any]:
-    return cells if set(map(type, cells)) == {float} else map(_escaped, cells)
+def _fields(cells: list[Any]) -> Iterable[str]:
+    return map(repr if set(map(type, cells)) == {float} else _field, cells)
 
 
-def _escaped(value: str | float) -> str | float:
-    is_formula = isinstance(value, str) and value.startswith(_BEGINS_FORMULA) and not _SIGNED_NUMBER.fullmatch(value)
-    return f"'{value}" if is_formula else value
+@lru_cache(maxsize=4096, typed=True)
+def _field(value: str | float) -> str:
+    text = str(value)
+    if isinstance(value, str) and text.startswith(_BEGINS_FORMULA) and not _SIGNED_NUMBER.fullmatch(text):
+        text = f"'{text}"
+    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
