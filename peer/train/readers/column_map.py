@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 NO_CATEGORY = frozenset({"", "na", "n/a", "#n/a", "<na>", "nan", "null"})
 UNKNOWN, ABSENT = -1, -2  # the codes of an unknown category and of an empty cell
 _LINE_BREAK = re.compile(r"(?<!\s)\s*[\r\n]\s*")
-_NUMBER = re.compile(r"[+-]?\d+(\.\d+|,(?!000$)0+)?")  # 1,0 is 1, but 1,000 may be a thousand
+_NUMBER = re.compile(r"[+-]?\d+((\.\d+)?(e[+-]\d\d)?|,(?!000$)0+)")  # 1,0 is 1, but 1,000 may be a thousand
 
 
 def on_one_line(name: str) -> str:

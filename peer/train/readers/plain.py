@@ -118,7 +118,10 @@ def _typed_table(file: Path, form: str, wanted: Sequence[str]) -> Table:
         names = rows.schema.names
         columns = columns or [[] for _ in names]
         for name, cells, column in zip(names, columns, rows.columns, strict=True):
-            cells.extend(python_cells(usable(column, name, file)))
+            try:
+                cells.extend(python_cells(usable(column, name, file)))
+            except OverflowError:
+                raise ConfigError(f"{file}: column {name!r} has a date outside the years 1 to 9999") from None
     return Table(file, names, columns)
 
 

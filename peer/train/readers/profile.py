@@ -96,6 +96,8 @@ def _differ(spellings: Mapping[str, int]) -> bool:
 
 def _plain_name(text: str) -> str:
     """Return a category's name. pandas writes 1 as 1.0 if the column has a gap."""
+    if re.fullmatch(r"-?\d(\.\d+)?[eE][+-]\d\d", text):  # as NumPy writes it
+        return category_key(text)
     return re.sub(r"^(-?\d+)(\.|,(?!000$))0+$", r"\1", text) if text.endswith("0") else text
 
 

@@ -12,6 +12,7 @@ from peer.train.local_task import Ask, note
 from peer.train.readers.column_map import category_key, code_of, key, numbered, on_one_line
 from peer.train.readers.files import MOSTLY
 from peer.train.readers.identifiers import MIN_ROWS
+from peer.train.readers.numbers import MISSING
 from peer.train.readers.profile import COMMON, FEW, Profile, counts_in, profiles
 from peer.train.tasks.file import TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
 
@@ -55,8 +56,10 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
     inputs = _inputs(others, ask, shown)
     amounts = {*inputs.get("numbers", ()), *([] if "classes" in what_it_is else [target])}
     missing = {column.name: column.missing_words for column in found if column.name in amounts and column.missing_words}
+    if marks := [name for name in _marks(chosen) if "classes" in what_it_is and name not in what_it_is["classes"]]:
+        missing[target] = marks
     for name, words in missing.items():
-        note(f"missing {listed(words)} in {name}; the other cells are numbers")
+        note(f"missing in {name}: {listed(words)}")
     for column in found:
         if column.name in inputs.get("categories", ()) or (column is chosen and "classes" in what_it_is):
             _note_spellings(column)
@@ -98,10 +101,23 @@ def _is_amount(column: Profile) -> bool:
     """Return whether a target's numbers look like amounts. Two values, or a few whole ones that repeat, are classes."""
     if column.content != "numbers" or column.num_different > 10 * MAX_GUESSED_CLASSES:
         return column.content == "numbers" and not column.is_coded
-    classes = column.counts()
+    classes = [name for name in column.counts() if re.fullmatch(r"[+-]?[\d.,]*\d", name)] or list(column.counts())
     are_few = len(classes) <= MAX_GUESSED_CLASSES and all(name.lstrip("+-").isdigit() for name in classes)
     are_distinct = len(classes) >= MIN_ROWS and not column.repeats
     return not (len(classes) == 2 or (are_few and not are_distinct) or column.is_coded)
+
+
+def _marks(column: Profile) -> list[str]:
+    """Return the values of a target that mean no class. Beside words, "-" and "unknown" may be classes."""
+    marks = [name for name in column.counts() if name.lower() in MISSING]
+    return [name for name in marks if column.content == "numbers" or name.startswith(("?", ".", "#", "\\"))]
+
+
+def _classes_in(column: Profile) -> list[str]:
+    """Return the values of a target without marks. A rare word among numbers is a slip, which reading reports."""
+    counts, marks = column.counts(), _marks(column)
+    slips = {name for name in counts if counts[name] < COMMON and any(map(str.isalpha, name))}
+    return [name for name in counts if name not in marks and not (column.content == "numbers" and name in slips)]
 
 
 def usual_target(columns: Iterable[Profile]) -> str | None:
@@ -109,10 +125,13 @@ def usual_target(columns: Iterable[Profile]) -> str | None:
     return named((column.name for column in columns if not column.has_rare_texts), TARGETS)
 
 
-def ask_classes_of(column: Profile, ask: Ask, more: Iterable[str]) -> list[str]:
-    """Prompt for the classes in a column, and propose `more` too. Free text is never proposed. Raises `ConfigError`."""
+def ask_classes_of(column: Profile, ask: Ask, more: Iterable[str], values: Sequence[str] = ()) -> list[str]:
+    """Prompt for the classes in a column, or for its `values`, and propose `more` too.
+
+    Free text is never proposed. Raises `ConfigError`.
+    """
     own = numbered(list(column.counts()))
-    found = dict.fromkeys([*column.counts(), *(name for name in more if code_of(name, own) < 0)])
+    found = dict.fromkeys([*(values or column.counts()), *(name for name in more if code_of(name, own) < 0)])
     if column.has_rare_texts:
         question = f"{column.name} has free text. Classes that members may see, or * for all {len(found)} values"
         names = ask_names(ask, question, [], "classes")
@@ -129,9 +148,8 @@ def ask_classes_of(column: Profile, ask: Ask, more: Iterable[str]) -> list[str]:
 def _target(column: Profile, ask: Ask, more: dict[str, int]) -> dict[str, Any]:
     """Return the target's classes, or the rounded mean and spread of an amount."""
     if column.content == "numbers":
-        if not ask(
-            f"Is {column.name} a class or an amount", "amount" if _is_amount(column) else "class", KIND
-        ).startswith("c"):
+        kind = ask(f"Is {column.name} a class or an amount", "amount" if _is_amount(column) else "class", KIND)
+        if not kind.startswith("c"):
             _require_clear(column)
             return _scale(column.mean, column.spread)
     elif column.content == "dates":
@@ -140,7 +158,7 @@ def _target(column: Profile, ask: Ask, more: dict[str, int]) -> dict[str, Any]:
         raise ConfigError(f"{column.name} has too many different values to be classes; {CHOOSE}")
     if column.is_numerous or len(column.counts()) > MAX_CLASSES or not column.counts():
         raise ConfigError(f"{column.name} has more than {MAX_CLASSES:,} classes, which is the limit; {CHOOSE}")
-    return {"classes": ask_classes_of(column, ask, more)}
+    return {"classes": ask_classes_of(column, ask, more, _classes_in(column))}
 
 
 def _inputs(columns: list[Profile], ask: Ask, shown: Sequence[str]) -> dict[str, Any]:

@@ -144,10 +144,21 @@ def test_repeated_and_unusual_names_are_columns(write: Write) -> None:
 
 @pytest.mark.parametrize(
     ("values", "classes"),
-    [(["0.0", "1.0", ""], ["0", "1"]), (["0.5", "1.5"], ["0.5", "1.5"]), (["1.00", "2.00", "3.00"], ["1", "2", "3"])],
+    [
+        (["0.0", "1.0", ""], ["0", "1"]),
+        (["0", "1", "."], ["0", "1"]),
+        (["0", "1", "#DIV/0!", "-"], ["0", "1"]),
+        (["0.5", "1.5"], ["0.5", "1.5"]),
+        (["1.00", "2.00", "3.00"], ["1", "2", "3"]),
+        (["1.000e+00", "2.000e+00", "3.000e+00"], ["1", "2", "3"]),
+        (["+", "-", "?"], ["+", "-"]),
+    ],
 )
-def test_few_numbers_are_classes(values: list[str], classes: list[str], write: Write) -> None:
-    assert proposed(write(["age,ill", *(f"{n % 7},{values[n % len(values)]}" for n in ROWS)]))["classes"] == classes
+def test_few_values_are_classes_however_they_are_stored(values: list[str], classes: list[str], write: Write) -> None:
+    path = write(["age,ill", *(f"{n % 7},{values[n % len(values)]}" for n in ROWS)])
+    task = proposed(path)
+    assert task["classes"] == classes
+    assert read(task, path)[1] == str(list(range(len(classes))) * (len(ROWS) // len(values)))
 
 
 @pytest.mark.parametrize(
