@@ -75,7 +75,7 @@ from peer.node.discovery import (
     relays_in,
     transport_limits,
 )
-from peer.node.gain import AloneModels, SiteGain, has_site_gain
+from peer.node.gain import AloneModels
 from peer.node.layouts import Layouts
 from peer.node.member_search import MemberSearch
 from peer.node.metrics_history import LOOK_S, MetricsHistory
@@ -218,7 +218,6 @@ class Daemon:
             on_unlike=self.node.leave_out,
         )
         self._alone = AloneModels(self.content, self.current.common, self.current.supervisor)
-        self._site_gain = SiteGain(self.current.supervisor, lambda: self.reporting.has_mixed)
 
         # Output for users
         self.metrics = Metrics()
@@ -322,8 +321,6 @@ class Daemon:
         if self.breaks is not None:
             nursery.start_soon(self.breaks.run, self.node, self.current.supervisor)
             nursery.start_soon(self._alone.run)
-            if has_site_gain(self.current.swarm):
-                nursery.start_soon(self._site_gain.run)
         await nursery.start(self.page.run)
         nursery.start_soon(self._addresses.follow_relays)
 
@@ -465,7 +462,7 @@ class Daemon:
             executor=executor,
             metrics=self.metrics,
             common=self.current.common,
-            site_gain=self._site_gain,
+            site_gain=self.current.gain,
             reach=self._search.status if self._search is not None else None,
             discovery=self.discovery,
             notices=self.notices,
@@ -539,7 +536,13 @@ class Daemon:
         def urgent() -> object:
             progress = self.current.supervisor().progress
             final = progress.state == "done" and progress.accuracy
-            return final, self._alone.own, self._alone.measured, self.reporting.is_apart, self._site_gain.newest is None
+            return (
+                final,
+                self._alone.own,
+                self._alone.measured,
+                self.reporting.is_apart,
+                self.current.gain.newest is None,
+            )
 
         if self.current.learning is None:
             await trio.sleep_forever()

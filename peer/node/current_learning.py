@@ -36,6 +36,7 @@ from peer.net.links import Links
 from peer.net.transport import Transport
 from peer.node.content import SwarmContent
 from peer.node.discovery import membership_config
+from peer.node.gain import SiteGain
 from peer.node.held_out import HeldOutMetric
 from peer.node.node import Node
 from peer.node.pauses import TrainingPauses
@@ -88,6 +89,7 @@ class CurrentLearning:
         self._on_round, self._on_change = on_round, on_change
         self._scope = trio.CancelScope()  # around the current loop
         self.common = HeldOutMetric(swarm, state, node.membership)
+        self.gain = SiteGain(swarm, node.membership)
         self._round_s, self._round_ended_at = 0.0, trio.current_time()  # the last round's duration includes its pause
         self._new_data = NewData(peer.data, peer.store.folder, notices, node.offload, self._note_new_data)
         self._saved_round = saved_round(peer, swarm) if executor is not None else 0
@@ -139,6 +141,7 @@ class CurrentLearning:
                             await self._breaks.settle(self.learning.supervisor)
                         async with trio.open_nursery() as nursery:
                             nursery.start_soon(self._new_data.run, self.learning.supervisor)
+                            nursery.start_soon(self.gain.run, self.learning)
                             await self.learning.run()
                     else:
                         await trio.sleep_forever()

@@ -20,7 +20,9 @@ import trio
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.control.status import GainStatus
+from peer.core.membership import MembershipCore
 from peer.errors import NetError, StoreError, TrainerError
+from peer.learning.shell import Learning
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import SwarmContent
 from peer.node.held_out import HeldOutMetric
@@ -39,36 +41,36 @@ RETRY_S = 60.0  # after the first failure to measure a model; the time doubles
 log = structlog.get_logger()
 
 
-def has_site_gain(swarm: SwarmFile) -> bool:
-    """Return whether the task is a table, and each trainer has the swarm's model. MoDeST's trainers have local ones."""
-    return swarm.task.name == "table" and swarm.protocol.name != "modest" and not is_secret(swarm.protocol)
-
-
 class SiteGain:
-    """Keeps the gain of a table up to date, from the first mix on. `has_mixed()` tells whether that has happened."""
+    """Keeps the gain of a table up to date, once this device has trained with others."""
 
-    def __init__(self, supervisor: Callable[[], TrainerSupervisor], has_mixed: Callable[[], bool]) -> None:
-        self._supervisor, self._has_mixed = supervisor, has_mixed
+    def __init__(self, swarm: SwarmFile, membership: MembershipCore) -> None:
+        has_swarms_model = swarm.protocol.name != "modest" and not is_secret(swarm.protocol)  # in each trainer
+        self._is_on = swarm.task.name == "table" and has_swarms_model
+        self._membership = membership
         self.newest: GainStatus | None = None
 
-    async def run(self) -> None:
-        """Have the trainer compare each new model, until cancelled."""
-        compared, due_at = None, -math.inf
-        while True:
+    async def run(self, learning: Learning) -> None:
+        """Have the trainer compare each new model, until cancelled. It continues with the next learning loop."""
+        compared, due_at, progress = None, -math.inf, learning.progress
+        while self._is_on:
             await trio.sleep(LOOK_S / 4)
-            supervisor = self._supervisor()
-            progress = supervisor.progress
             model = progress.mixed, progress.own_accuracy, progress.opened
             is_due = progress.state == "done" or trio.current_time() >= due_at
-            if model == compared or not (is_due and self._has_mixed()):
+            if model == compared or not (is_due and self._has_company(learning)):
                 continue
             try:
-                with trio.move_on_after(MEASURE_S):  # a supervisor that new settings have replaced never answers
-                    self.newest = (await supervisor.call(CompareWithAlone())).found
+                self.newest = (await learning.supervisor.call(CompareWithAlone())).found
                 compared, due_at = model, trio.current_time() + COMPARE_S
             except (StoreError, TrainerError) as error:
                 log.info("gain_not_measured", error=str(error))
                 await trio.sleep(MEASURE_S)  # the comparison may be what exhausts the trainer's memory
+
+    def _has_company(self, learning: Learning) -> bool:
+        mixed = learning.progress.mixed
+        if self.newest is not None or (mixed is not None and mixed.num_mixed):
+            return True
+        return mixed is None and learning.round > 0 and len(self._membership.learners()) > 1
 
 
 class AloneModels:

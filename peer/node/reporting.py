@@ -328,12 +328,6 @@ class StatusReporter:
         return tuple(sorted(rows, key=lambda row: (-row.due, row.peer))[:MAX_WEIGHTS])
 
     @property
-    def has_mixed(self) -> bool:
-        """Whether another member's model was mixed in since the daemon started."""
-        mixed = None if self._learning is None else self._learning.progress.mixed
-        return self._num_mixed > 0 or (mixed is not None and mixed.num_mixed > 0)
-
-    @property
     def is_apart(self) -> bool:
         """Whether the local model is unlike those of the online members."""
         learning, learners = self._learning, self._node.membership.learners()
@@ -386,7 +380,7 @@ class StatusReporter:
             metric=progress.metric,
             accuracy_local=progress.trained.accuracy if progress.trained is not None else None,
             accuracy_mixed=self._accuracy_mixed(progress),
-            is_mixed=self.has_mixed,
+            is_mixed=self._num_mixed > 0 or (progress.mixed is not None and progress.mixed.num_mixed > 0),
             accuracy_own=progress.own_accuracy.value if progress.own_accuracy is not None else None,
             ranked=progress.own_accuracy.ranked if progress.own_accuracy is not None else None,
             has_common_test=progress.opened is None or progress.opened.has_common_test,
