@@ -49,7 +49,6 @@ def large_and_small(rng: np.random.Generator) -> Table:
 TABLES: dict[str, Callable[[np.random.Generator], Table]] = {
     "diamonds": by_column("ggplot2", "diamonds", "price", "color"),
     "loans": by_column("modeldata", "lending_club", "Class", "addr_state"),
-    "churn": by_column("modeldata", "mlc_churn", "churn", "area_code"),
     "large-and-small": large_and_small,
 }
 

@@ -100,7 +100,8 @@ class LocalOracle(GradientOracle):
         self.num_held_out = len(held_out) if is_indexable(held_out) else None
         self._still = [layer for _, layer in frozen_layers(model)]
         team = sets.loader
-        self.batch_size = (team.batch_size if team is not None else None) or config.batch_size
+        usual = config.batch_size if sets.is_stream else task.batch_size_for(config.batch_size, len(sets.train))
+        self.batch_size = (team.batch_size if team is not None else None) or usual
         self._collate: Collate = task.collate if team is None else team.collate_fn
         self._is_stacked = not task.has_own("collate") if team is None else team.collate_fn is default_collate
         self._at_once = config.train.micro_batch or self.batch_size

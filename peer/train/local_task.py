@@ -284,6 +284,10 @@ class LocalTask(ABC):
         """Return the statistics of the training set, if the model uses any. `batches` has some of its samples."""
         return None
 
+    def batch_size_for(self, usual: int, num_samples: int) -> int:  # noqa: ARG002  the interface
+        """Return the batch size of a site with `num_samples`. `usual` is `method.batch_size`."""
+        return usual
+
     @property
     def evaluated_at_once(self) -> int:
         """The batch size without gradients, for tiny samples whose batches may stay in memory. 0: as in training."""
