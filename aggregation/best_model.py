@@ -24,6 +24,8 @@ stopping as in [Prechelt 1998, Early Stopping - But When?]. The votes are ours.
 
 from __future__ import annotations
 
+from typing import cast
+
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, HeldOutEvaluator
 from aggregation.param_space import ParamSpace
@@ -108,8 +110,8 @@ def _decide(st: Store, votes: slice) -> None:
 
 def _votes(st: Store, ctx: Ctx) -> Tensor:
     """Return Δ and τ of each node, [B, 2]. A node without held-out rows abstains."""
-    assert isinstance(ctx.eval, HeldOutEvaluator), "a method that keeps the best model may read local data"
-    candidate_B, best_B, rows_B = ctx.eval.held_out_losses(torch.stack([st[CANDIDATE], st[BEST]], dim=1)).T
+    evaluator = cast(HeldOutEvaluator, ctx.eval)  # only models of local data have votes
+    candidate_B, best_B, rows_B = evaluator.held_out_losses(torch.stack([st[CANDIDATE], st[BEST]], dim=1)).T
     votes_B2 = torch.stack([candidate_B - best_B, TOLERANCE / rows_B], dim=1).nan_to_num(0.0, 0.0, 0.0)
     if ctx.sites:  # where the mix ignores sizes, a vote counts as much as the site's progress
         votes_B2 *= votes_B2.new_tensor([[site.progress] for site in ctx.sites])

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 from aggregation.errors import NotFiniteError, ShapeError
 from aggregation.lazy_torch import Tensor, torch
@@ -302,7 +302,6 @@ class Evaluator(Protocol):
         """Return the F1 score of each model and class: [B, M, W] -> [B, M, classes]."""
 
 
-@runtime_checkable
 class HeldOutEvaluator(Protocol):
     """An `Evaluator` of nodes that have samples which they never train on."""
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.stats import rankdata
+from scipy.stats import rankdata  # type: ignore[import-untyped]  # it has no stubs
 from sklearn import compose, ensemble, impute, linear_model, pipeline, preprocessing
 from threadpoolctl import threadpool_limits
 

@@ -29,7 +29,9 @@ class ColumnStatistics:
         summary = summary_of(values_NK)
         self._bounds = rows_NK.new_tensor(summary.low), rows_NK.new_tensor(summary.high)
         self._mean = rows_NK.new_tensor(summary.mean)
-        self._variance = rows_NK.new_tensor(summary.variance * summary.count / len(rows_NK))  # as if filled by the mean
+        self._variance = rows_NK.new_tensor(
+            summary.variance * summary.num_cells / len(rows_NK)
+        )  # as if filled by the mean
         knots_KJ = None if self._ranks is None else self._ranks.knots.cpu().numpy()
         self._masses = None if knots_KJ is None else rows_NK.new_tensor(masses_at(knots_KJ, values_NK))
 

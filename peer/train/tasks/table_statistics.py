@@ -32,7 +32,7 @@ class Summary(NamedTuple):
     high: Floats
     mean: Floats
     variance: Floats
-    count: Floats
+    num_cells: Floats
 
 
 def summary_of(values_NK: NDArray[np.floating]) -> Summary:
@@ -100,7 +100,7 @@ def rounded_scales(values_NK: Floats) -> list[list[float]]:
     summary = summary_of(values_NK)
     return [
         [_rounded(mean, spread), _rounded(spread, spread)] if count >= MIN_SCALED and spread > 0 else [0, 1]
-        for mean, spread, count in zip(summary.mean, np.sqrt(summary.variance), summary.count, strict=True)
+        for mean, spread, count in zip(summary.mean, np.sqrt(summary.variance), summary.num_cells, strict=True)
     ]
 
 
