@@ -23,6 +23,7 @@ from typing import Any
 
 import torch
 
+from peer.config.fitting import drafted
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.core.messages import Manifest
 from peer.identity import peer_id_of
@@ -109,7 +110,8 @@ def played(header: list[str], sites: list[Rows], seed: int) -> list[set[int]]:
         for path, rows in zip([*paths, Path(folder) / "all.csv"], [*sites, list(chain(*sites))], strict=True):
             with path.open("w", newline="") as file:
                 csv.writer(file).writerows([header, *rows])
-        params = {**TableTask.propose(str(Path(folder) / "all.csv"), _accept), "embeds": False}
+        whole = str(Path(folder) / "all.csv")
+        params = dict(TableTask.completed(TableTask.propose(whole, _accept), whole))
         trainers = [Trainer(config(path, params, seed)) for path in paths]
         authors = [bytes([site + 1]) * 32 for site in range(len(sites))]
         number = {peer_id_of(author): site for site, author in enumerate(authors)}
@@ -125,16 +127,17 @@ def _accept(question: str, proposed: str, parameter: str = "") -> str:  # noqa: 
 
 def config(path: Path, params: dict[str, Any], seed: int) -> TrainConfig:
     """Return the settings of a device with the data in `path`."""
+    method = drafted("d-psgd", Piece("table", params)).method
     return TrainConfig(
         swarm=bytes(32),
         seed=seed,
         node=path.stem,
         task=Piece("table", params),
-        step=TableTask.step_for(params),
+        step=method.step,
         selector=Piece("trained"),
         data=DataSettings(path=path),
-        batch_size=32,
-        step_count=Piece("between", {"least": 10, "most": 200}),
+        batch_size=method.batch_size,
+        local_steps=method.local_steps,
         train=TrainSettings(device="cpu", checkpoint_every_s=0.0),
         folder=path.with_suffix(""),
     )
