@@ -102,7 +102,8 @@ def page(folder: Path) -> None:
             sets_up(name, "join", "--no-run", ticket)
         for name in others:
             starts(name)
-        waits_for(rf'"gain": ?{{[^}}]*"members": ?{len(HOSPITALS)}')
+        waits_for(rf'"common": ?{{[^}}]*"members": ?{len(HOSPITALS)}')
+        waits_for(r'"round": ?(2[5-9]|[3-9]\d)\d')  # the figures have settled
         with running_browser(folder / "profile") as browser:
             for scheme in SCHEMES:
                 browser.open(re.search(r"http://\S+", does("open", founder, "--no-open"))[0], width=1200, scheme=scheme)

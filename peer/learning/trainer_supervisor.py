@@ -40,10 +40,11 @@ Work = Request[T] | Callable[[], Awaitable[T]]
 log = structlog.get_logger()
 
 
-async def corrected(paths: Sequence[Path]) -> None:
-    """Return when a file has changed, appeared or disappeared. `paths` are files, folders or patterns."""
+async def corrected(paths: Sequence[Path], ask: Callable[[], None]) -> None:
+    """Call `ask`, then return when a file changes, appears or disappears. `paths` are files, folders or patterns."""
     look = partial(trio.to_thread.run_sync, stamps_of, paths, abandon_on_cancel=True)
     before = await look()
+    ask()  # only now, because a quick correction would otherwise be missed
     while await look() == before:  # noqa: ASYNC110  # files raise no event
         await trio.sleep(LOOK_S)
 
@@ -258,8 +259,7 @@ class TrainerSupervisor:
         before = (self.progress.state, self.progress.waiting_for)
         while True:
             if self._unfit is not None:
-                self.wait_state(f"{CORRECTION}{self._unfit}")
-                await corrected(self._unfit.files)
+                await corrected(self._unfit.files, partial(self.wait_state, f"{CORRECTION}{self._unfit}"))
                 log.info("data_changed")
                 self._unfit, self.progress.num_failures = None, 0
             if self._num_shortages >= MAX_TRIES:
