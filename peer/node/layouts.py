@@ -21,6 +21,7 @@ from peer.net.transport import NOT_SPOKEN, Stream, Transport
 
 LAYOUT_PROTOCOL: Final = "/murmuration/layout/1"
 ANSWER_S = 10.0
+MAX_TRIES, RETRY_S = 30, 1.0
 MAX_BYTES = 4 * 1024**2  # `MAX_TENSORS` with the longest names
 TOPIC = "other model"
 REMEDY = (
@@ -111,8 +112,13 @@ class Layouts:
                 await stream.aclose()
         finally:
             self._serving.discard(peer)
-        if asked is not None and asked.space != own.space:
+        if asked is None or asked.space == own.space:
+            return
+        for _ in range(MAX_TRIES):  # the member stops its offers, so nothing else repeats a failed question
             await self.explain(peer)
+            if peer in self.unlike or not self._is_linked(peer):
+                return
+            await trio.sleep(RETRY_S)
 
     def _note(self, peer: PeerId, found: str) -> None:
         if not self._is_linked(peer):

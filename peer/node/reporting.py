@@ -385,7 +385,7 @@ class StatusReporter:
             ranked=progress.own_accuracy.ranked if progress.own_accuracy is not None else None,
             has_common_test=progress.opened is None or progress.opened.has_common_test,
             common=None if members_apart else self._common.newest,
-            gain=None if members_apart else (self._site_gain and self._site_gain.newest) or self._common.gain,
+            gain=None if members_apart else self._common.gain or (self._site_gain and self._site_gain.newest),
             members_apart=int(members_apart),
             sites_count=how_sites_count(self._swarm),
             weights=self.weights(),

@@ -412,7 +412,8 @@ def size_of(batch: Any) -> int:
 
 
 def _has_length(value: Any) -> bool:
-    return hasattr(value, "__len__") and not isinstance(value, str) and getattr(value, "ndim", 1) > 0
+    is_scalar = hasattr(type(value), "ndim") and not value.ndim
+    return hasattr(value, "__len__") and not isinstance(value, str) and not is_scalar
 
 
 def _output_of(model: nn.Module, batch: Any) -> Tensor:

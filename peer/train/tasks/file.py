@@ -217,6 +217,8 @@ class FileTask(LocalTask):
         own = getattr(self._module, "loss", None)
         if own is None:
             return super().loss(model, batch)
+        if "training" not in vars(model):  # the simulator's stand-in for a model, which has no modes
+            return cast("Tensor", own(model, batch))
         if not model.training and not self._needs_training_mode:
             with _Attempt():
                 return cast("Tensor", own(model, batch))

@@ -28,6 +28,7 @@ from peer.config.peer_file import (
 from peer.config.swarm_file import swarm_id
 from peer.core.admission import Knock, Refused
 from peer.core.kademlia_records import swarm_topic
+from peer.core.layouts import Layout
 from peer.core.messages import Goodbye, Grant, Hello, PeerRecord, Records, Want
 from peer.core.secret_merge_member import Attempt, Question, Start
 from peer.core.swim import Ping
@@ -45,6 +46,7 @@ from peer.net.probes import PROBE_PROTOCOL, QUESTION_PROTOCOL
 from peer.net.reachability import Reachability, ReachConfig
 from peer.net.rendezvous import namespace_of
 from peer.net.transport import Stream, encode_protobuf
+from peer.node.layouts import LAYOUT_PROTOCOL
 from tests.admission.house import FOUNDER, person, swarm_file
 
 GUARD_S = 60  # only reached when something hangs
@@ -109,6 +111,7 @@ OURS = {
     PROBE_PROTOCOL: (ping, b""),
     CONTENT_PROTOCOL: (encode_frame(Want(1, MODEL_DIGEST)), b""),
     DHT_PROTOCOL: (dht_question(), b""),
+    LAYOUT_PROTOCOL: (encode_frame(Layout(bytes(32))), b""),
     QUESTION_PROTOCOL: (encode_frame(Question(0, Attempt(1, FRIEND.peer_id), Start(()))), b""),
 }
 OF_LIBP2P = {

@@ -411,7 +411,7 @@ WRONG: list[tuple[dict[str, object], str]] = [
     ({"task": Piece("digits-mlp", {"hiden": 3})}, "has no parameter 'hiden'"),
     ({"step": Piece("sgd", {"lr": "fast"})}, "lr"),
     ({"mixer": Piece("median-of-none")}, "unknown mixer"),
-    ({"device": "cuda:99"}, "CUDA devices"),
+    ({"device": "cuda:99"}, "torch finds"),
     ({"plugins": (Path("/absent/task.py"),)}, "no such Python file"),
 ]
 
