@@ -112,6 +112,11 @@ class Device(NamedTuple):
         return stored
 
     @property
+    def gives_each_class(self) -> bool:
+        """Whether predictions have the probability of each class. Programs may rely on the columns of older swarms."""
+        return self.swarm.method.site_weights != "off"  # as `swarm new` writes it since version 0.4.0
+
+    @property
     def batch_size(self) -> int:
         """Samples that are computed at once, as in training."""
         return min(self.swarm.method.batch_size, self.peer.train.micro_batch or self.swarm.method.batch_size)
@@ -279,6 +284,11 @@ def evaluate(folder: Path, data: str | None, cid: str | None, snapshot: Path | N
 @click.option(
     "--tokens", type=click.IntRange(min=1), default=50, show_default=True, help="Most tokens to generate for a row."
 )
+@click.option(
+    "--each-class/--no-each-class",
+    default=None,
+    help="Add the probability of each class. Default: yes, except in a swarm from before version 0.4.0.",
+)
 @click.option("--id", "id_column", metavar="COLUMN", help="Copy this column of DATA to the end of each answer.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON line for each row.")
 def predict(
@@ -287,6 +297,7 @@ def predict(
     cid: str | None,
     snapshot: Path | None,
     tokens: int,
+    each_class: bool | None,
     id_column: str | None,
     as_json: bool,
 ) -> None:
@@ -303,7 +314,10 @@ def predict(
 
         stored = device.load_fitted().moved_to(device.peer.train.device)
         with counter("answered", is_shown=sys.stderr.isatty() and not out.isatty()) as count:
-            answers = answers_to(stored, path, device.batch_size, max_tokens=tokens, on_batch=count)
+            each_class = device.gives_each_class if each_class is None else each_class
+            answers = answers_to(
+                stored, path, device.batch_size, max_tokens=tokens, each_class=each_class, on_batch=count
+            )
             if id_column is not None:
                 answers = with_ids(answers, path, id_column)
             (write_json if as_json else write_table)(answers, out)
@@ -445,7 +459,7 @@ def _write_folder(device: Device, stored: StoredModel, path: Path, form: str | N
     task, swarm = stored.task, device.swarm
     measured = _measured(device, stored)  # first, because merging destroys the model
     ready = prepared(stored, form, merge=merge, data=device.peer.data)
-    write_folder(ready, path, task)
+    write_folder(ready, path, task, each_class=device.gives_each_class)
     sources = [code for code, _ in code_of(device.peer, swarm)]
     for code in sources:
         copy = path / code.relative_to(sources[0].parent)

@@ -362,6 +362,7 @@ class StatusReporter:
         neighbours = self._neighbours(now, progress)
         saved_round = progress.saved_round // self._gossip_steps if progress.saved_round is not None else None
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
+        site_gain = None if self._site_gain is None else self._site_gain.newest
         members_apart = max(self._common.num_apart, self.is_apart)
         return Status(
             peer=self._peer_id,
@@ -385,7 +386,7 @@ class StatusReporter:
             ranked=progress.own_accuracy.ranked if progress.own_accuracy is not None else None,
             has_common_test=progress.opened is None or progress.opened.has_common_test,
             common=None if members_apart else self._common.newest,
-            gain=None if members_apart else self._common.gain or (self._site_gain and self._site_gain.newest),
+            gain=None if members_apart else self._common.gain or site_gain,
             members_apart=int(members_apart),
             sites_count=how_sites_count(self._swarm),
             weights=self.weights(),

@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
+from peer.config.swarm_file import MethodSettings
 from peer.train.readers import spill
 from peer.train.trainer import Trainer
 from tests.cli.test_content import Says, says
@@ -75,7 +76,7 @@ def test_each_row_has_its_answer_in_its_place(device: tuple[Path, Trainer], says
     cells = [(n / 10, 0.5 - n / 10) for n in range(6)] + [(-1.0, -1.0)]
     new.write_text("\ufeffb,a\n" + "".join(f"{b},{a}\n" for a, b in cells), encoding="utf-8")
     shares = output_of(trainer, torch.tensor(cells)).softmax(1)
-    heading, *answers = rows_of(says("predict", folder, new))
+    heading, *answers = rows_of(says("predict", folder, new, "--each-class"))
     assert heading == HEADING
     assert torch.allclose(torch.tensor([list(map(float, row[2:])) for row in answers]), shares, rtol=1e-6)
     answers = [row[:2] for row in answers]
@@ -92,7 +93,7 @@ def test_from_standard_input_to_a_program_that_stops_listening(device: tuple[Pat
     many = "a,b\n" + "1,2\n" * 20_000
     command = [sys.executable, "-m", "peer.cli.main", "predict", str(folder)]
     done = subprocess.run(["sh", "-c", '"$@" | head -n 2', "sh", *command], input=many, capture_output=True, text=True)
-    assert done.stdout.startswith("label,share,share =1+1,")
+    assert done.stdout.startswith("label,share\n")
     assert done.stderr == "what a team's code prints is no answer\n"
 
 
@@ -108,7 +109,7 @@ def test_the_round_is_reported_beside_the_output(
 
 def test_rows_without_what_is_to_be_predicted(says: Says, tmp_path: Path) -> None:
     folder, _ = made(tmp_path, CODE)
-    assert rows_of(says("predict", folder, tmp_path / "own.csv"))[0] == HEADING
+    assert rows_of(says("predict", folder, tmp_path / "own.csv"))[0] == ["label", "share"]
     (tmp_path / "new.csv").write_text("a,b\n1,2\n")
     line = CODE.splitlines().index(next(line for line in CODE.splitlines() if '"kind"' in line)) + 1
     assert says("predict", folder, tmp_path / "new.csv", code=EXIT_FAILED) == (
@@ -207,7 +208,10 @@ def test_a_table_gives_each_probability_and_copies_ids_as_they_are(says: Says, t
     own = tmp_path / "own.csv"
     own.write_text("size,kind\n" + "".join(f"{n},{'abc'[n % 3]}\n" for n in range(20)))
     params = {"target": "kind", "classes": ["a", "b", "c"], "numbers": ["size"]}
-    trained(make_device(tmp_path / "shop", Piece("table", params), data=own), rounds=1)
+    trained(
+        make_device(tmp_path / "shop", Piece("table", params), data=own, method=MethodSettings(site_weights="rows")),
+        rounds=1,
+    )
     ids = ["007", "", "=1+1", "a,b", *map(str, range(3000))]  # more than one batch
     new = tmp_path / "new.csv"
     new.write_text("Case,size\n" + "".join(f'"{name}",{place % 20}\n' for place, name in enumerate(ids)))

@@ -31,11 +31,12 @@ def answers_to(
     batch_size: int,
     *,
     max_tokens: int,
+    each_class: bool = False,
     on_batch: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Cells]:
     """Yield the predictions for the samples in `path`, in order. A language model adds at most `max_tokens` to a text.
 
-    If each sample is a file, the first column is its name.
+    If each sample is a file, the first column is its name. `each_class` adds the probability of each class.
     """
     task, model = stored.task, stored.model
     names: Iterator[str] | None = None
@@ -51,7 +52,7 @@ def answers_to(
         elif _writes(model):
             cells = by_column(_continued(model, batch, task.processor, max_tokens))
         else:
-            cells = _cells(task.answers(model, batch), task.classes)
+            cells = _cells(task.answers(model, batch), task.classes, each_class=each_class)
         yield cells if names is None else {"file": list(islice(names, _length(cells))), **cells}
         on_batch(_length(cells))
 
@@ -106,8 +107,8 @@ def _continued(model: Any, batch: Mapping[str, Tensor], tokenizer: Any | None, m
         yield {"text": tokenizer.decode(written, skip_special_tokens=True)}
 
 
-def _cells(answers: Answers, classes: Sequence[str]) -> Cells:
-    """Return the most likely class with its probability, then the probability of each class. Or return the amounts."""
+def _cells(answers: Answers, classes: Sequence[str], *, each_class: bool) -> Cells:
+    """Return the most likely class with its probability, and with `each_class` those of all. Or return the amounts."""
     scores, targets = answers.scores.cpu(), answers.labels
     if scores.ndim > 2:
         raise TrainerError(
@@ -122,7 +123,9 @@ def _cells(answers: Answers, classes: Sequence[str]) -> Cells:
     largest_N, numbers_N = shares_NC.max(-1)
     names = [*classes, *map(str, range(len(classes), shares_NC.shape[1]))]
     cells: Cells = {"label": [names[number] for number in numbers_N.tolist()], "share": _short(largest_N)}
-    return cells | dict(zip(map(share_column, names), _short(shares_NC.T), strict=False))
+    if each_class:
+        cells |= dict(zip(map(share_column, names), _short(shares_NC.T), strict=False))
+    return cells
 
 
 def _short(values: Tensor) -> list[Any]:

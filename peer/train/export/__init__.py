@@ -97,7 +97,7 @@ def write_file(ready: Ready, path: Path, classes: Sequence[str]) -> None:
     safetensors.torch.save_model(ready.model, str(path), metadata={"format": "pt", EXPORT_MARK: "1"})
 
 
-def write_folder(ready: Ready, folder: Path, task: LocalTask) -> None:
+def write_folder(ready: Ready, folder: Path, task: LocalTask, *, each_class: bool) -> None:
     """Write the model into the existing `folder`, with all that turns data into its inputs."""
     model: Any = ready.model
     _name_classes(model, task.classes)
@@ -115,7 +115,7 @@ def write_folder(ready: Ready, folder: Path, task: LocalTask) -> None:
             if has_adapters(model):
                 model.active_peft_config.save_pretrained(folder / ADAPTERS)
     if isinstance(task, TableTask):
-        (folder / PROGRAM).write_text(program_for(task, ready.form), encoding="utf-8")
+        (folder / PROGRAM).write_text(program_for(task, ready.form, each_class=each_class), encoding="utf-8")
     if isinstance(task, TextTask):
         task.processor.model_max_length = task.config.max_tokens  # `truncation=True` then cuts as in training
     if task.processor is not None:

@@ -179,8 +179,7 @@ def _table_usage(task: TableTask, form: str) -> list[str]:
     text = TABLE_USAGE.format(
         program=PROGRAM,
         package="onnxruntime" if form == ONNX else "torch",
-        answer=f"the predicted {target}"
-        + (" (`label`), its probability (`share`) and that of each class" if config.classes else ""),
+        answer=f"the predicted {target}" + (" (`label`) and its probability (`share`)" if config.classes else ""),
         row="\n".join(
             f"    {_code(own.own(name).name)}: {_code(cell)}," for name, cell in cells.items() if own.own(name).name
         ),

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -103,7 +104,10 @@ def close_to(rows: list[dict[str, Any]]) -> list[Any]:
 def hospital(tmp_path: Path, **given: object) -> Path:
     own = HEART / "cleveland.csv"
     task = chosen_task("table", own, "", given, lambda _question, proposed, _parameter="": proposed).piece
-    trained(make_device(tmp_path / "clinic", task, data=own, method=METHOD), rounds=2)
+    trained(
+        make_device(tmp_path / "clinic", task, data=own, method=msgspec.structs.replace(METHOD, site_weights="rows")),
+        rounds=2,
+    )
     return tmp_path / "clinic"
 
 
