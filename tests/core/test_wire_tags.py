@@ -1,0 +1,26 @@
+"""The tags and fields of all messages. A class's name is its tag, so a renamed class needs `tag="OldName"`.
+
+Most messages are arrays on the wire, so the order of their fields counts too. Add a new message or field to
+`wire_tags.txt`, and never change what stands there.
+"""
+
+import importlib
+import pkgutil
+from pathlib import Path
+
+import msgspec
+
+import peer.core
+
+
+def tagged_structs():
+    for found in pkgutil.walk_packages(peer.core.__path__, "peer.core."):
+        for thing in vars(importlib.import_module(found.name)).values():
+            is_struct = isinstance(thing, type) and issubclass(thing, msgspec.Struct)
+            if is_struct and thing.__module__ == found.name and thing.__struct_config__.tag is not None:
+                yield thing
+
+
+def test_tags_and_fields_are_those_that_other_versions_expect():
+    today = [" ".join([kind.__struct_config__.tag, *kind.__struct_encode_fields__]) for kind in tagged_structs()]
+    assert sorted(today) == sorted(Path(__file__).with_name("wire_tags.txt").read_text().splitlines())
