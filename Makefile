@@ -29,7 +29,7 @@ $(VENV)/.demo: pyproject.toml constraints.txt deploy/install.py
 	@! $(BIN)/pip show --quiet murmuration 2>/dev/null || $(BIN)/pip uninstall --quiet --yes murmuration
 	@echo "Installing torch, libp2p and the other packages (a few minutes)"
 	@$(BIN)/python deploy/install.py demo,sim
-	@$(BIN)/python -c 'import peer.daemon, peer.train.trainer'
+	@$(BIN)/python -c 'import peer.daemon, peer.train.trainer.rounds'
 	@touch $@
 
 $(VENV)/.installed: $(VENV)/.demo
@@ -95,7 +95,7 @@ $(VENV)-lowest/.installed: pyproject.toml
 
 lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions that pyproject.toml admits
 	$(VENV)-lowest/bin/python -m pytest -p no:cacheprovider tests/system/swarms/test_admission.py tests/cli/test_main.py \
-		tests/control/test_http.py tests/net/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py
+		tests/control/test_http.py tests/net/stack/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py
 
 pretrained: setup ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
 	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images

@@ -28,8 +28,8 @@ from aggregation.audits import registry as audits
 from aggregation.codecs import registry as codecs
 from aggregation.contribution import registry as contribution
 from aggregation.mixers import registry as mixers
+from aggregation.mixers.premix import registry as premixes
 from aggregation.outer import registry as outer
-from aggregation.premix import registry as premixes
 from aggregation.recipes import RECIPES, Recipe
 from aggregation.selectors import registry as selectors
 from aggregation.step_counts import registry as step_counts

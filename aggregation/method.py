@@ -34,7 +34,7 @@ from aggregation.step_counts.base import StepCount
 from aggregation.steps import registry as steps
 from aggregation.steps import scheduled
 from aggregation.steps.gradient_step import LocalStep, Oracle
-from aggregation.store import Channel, Delivery, Store
+from aggregation.store import ANCHOR, Channel, Delivery, Store
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, weigh
 from topology.errors import BadParameterError
@@ -189,8 +189,6 @@ class ChannelCodec:
 
 
 # B nodes, K slots, D entries of the model
-
-ANCHOR = "outer.phi"
 
 
 class SlotWeights(NamedTuple):

@@ -25,10 +25,10 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from netsim.local_swarm import LocalDaemon, round_lines
 from netsim.namespaces.daemons import LabSwarm
 from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import HostPlan, LinkPlan, Plan
-from netsim.processes.local_swarm import LocalDaemon, round_lines
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from topology.registry import Piece
 

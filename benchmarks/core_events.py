@@ -30,9 +30,9 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from peer.core.exchange import ExchangeCore, Phase
 from peer.core.messages import Manifest, Message, PeerId
-from peer.core.snapshots import CheckModel, ExchangeConfig, RoundReady
+from peer.core.rounds.exchange import ExchangeCore, Phase
+from peer.core.rounds.snapshots import CheckModel, ExchangeConfig, RoundReady
 from topology.families import registry as families
 
 TARGET_EVENTS_PER_S = 200_000

@@ -34,11 +34,11 @@ import psutil
 from rich.console import Console
 from rich.table import Column, Table
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm
+from netsim.local_swarm import LocalDaemon, LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import SwarmFile
-from peer.control.status import Status
-from peer.train.process import work_of
+from peer.status.device import Status
+from peer.train.client.liveness import work_of
 from topology.registry import Piece
 
 NUM_DAEMONS = 8

@@ -19,11 +19,11 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm
+from netsim.local_swarm import LocalDaemon, LocalSwarm
 from peer.config.peer_file import DataSettings, LogSettings
 from peer.config.swarm_file import RoundSettings, SwarmFile
-from peer.control.status import Status
-from peer.store.state_files import counts_of
+from peer.status.device import Status
+from peer.store.daily_totals import counts_of
 from topology.registry import Piece
 
 SETTLE_ROUNDS = 40  # the cache of received models is full by then

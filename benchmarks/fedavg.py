@@ -37,9 +37,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from netsim.processes.local_swarm import die_with_parent, round_lines
+from netsim.local_swarm import die_with_parent, round_lines
 from peer.config.template import change_setting
-from peer.train.process import work_of
+from peer.train.client.liveness import work_of
 
 TASK = Path(__file__).with_name("fedavg_task.py")
 FLOWER = Path(__file__).with_name("fedavg_flower.py")

@@ -22,11 +22,11 @@ from torch.utils.data import DataLoader
 
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.core.messages import Manifest
+from peer.train.client.requests import Slot
+from peer.train.client.settings import TrainConfig
 from peer.train.local_task import LocalTask
-from peer.train.requests import Slot
-from peer.train.settings import TrainConfig
 from peer.train.task import tasks
-from peer.train.trainer import Trainer
+from peer.train.trainer.rounds import Trainer
 from topology.registry import Piece
 
 BATCH = 16

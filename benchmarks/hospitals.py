@@ -36,8 +36,8 @@ from netsim.virtual.run import run_scenario
 from peer.cli.main import exit_code_of
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
-from peer.config.task_files import located
 from peer.errors import ConfigError
+from peer.train.team.task_files import located
 
 HEART = Path(__file__).parents[1] / "examples" / "heart"
 SITES = ("budapest", "cleveland", "long-beach", "zurich")

@@ -46,7 +46,7 @@ from rich.table import Table
 
 from benchmarks import large_task
 from benchmarks.large_hivemind import measure_hivemind
-from netsim.processes.local_swarm import LocalDaemon
+from netsim.local_swarm import LocalDaemon
 from peer.config.net_settings import DiscoverySettings, NetSettings, ReachSettings
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.template import peer_toml, swarm_toml
@@ -190,7 +190,7 @@ def _fill(connection: socket.socket, buffer: memoryview) -> None:
 
 
 MURMURATION = [sys.executable, "-P", "-m", "peer.cli.main"]
-IDLE_TRAINER = "import peer.train.trainers, psutil; print(psutil.Process().memory_info().rss)"
+IDLE_TRAINER = "import peer.train.trainer.kinds, psutil; print(psutil.Process().memory_info().rss)"
 MB = 1e6
 
 

@@ -19,8 +19,8 @@ from rich.table import Table
 
 from benchmarks.measuring import forget_peak, peak_bytes, resident_bytes
 from peer.config.peer_file import DataSettings, TrainSettings
-from peer.train.settings import TrainConfig
-from peer.train.trainer import Trainer
+from peer.train.client.settings import TrainConfig
+from peer.train.trainer.rounds import Trainer
 from topology.registry import Piece
 
 ROWS = 64

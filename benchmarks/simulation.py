@@ -70,9 +70,9 @@ def measure(nodes: int, rounds: int, backend: str, is_calm: bool, recipe: str = 
     """Run it once; returns what was measured."""
     import torch
 
-    from netsim.virtual.exchanges import play_fast, why_slow
-    from netsim.virtual.models.native_models import NativeModels
     from netsim.virtual.models.work import Evaluation
+    from netsim.virtual.native.models import NativeModels
+    from netsim.virtual.protocols import play_fast, why_slow
     from netsim.virtual.run import learning_of
     from netsim.virtual.world import World
 

@@ -1,8 +1,8 @@
 """A week of one replica of the shared state, entry by entry. `benchmarks.swarm_state` measures its size and growth.
 
 Real: signatures, Yjs documents, the replica's core, the journal in sqlite, and what is kept of whom. Members write as
-daemons do (`peer.state.facts`): figures of the last round and at times another model, at the pause that a swarm of
-`SWARM_SIZE` has; a user's key now and then. They leave and come at `churn` per hour: half of those who come are new.
+daemons do (`peer.state.member_report`): figures of the last round and at times another model, at the pause that a swarm
+of `SWARM_SIZE` has; a user's key now and then. They leave and come at `churn` per hour: half of those who come are new.
 
 Chains are independent of each other, so a sample of members represents all of them.
 """
@@ -16,15 +16,16 @@ from pathlib import Path
 
 import msgspec
 
-from peer.core.chains import Accepted, Chain, Entries, Envelope, Header, ReplicaConfig, Superseded
+from peer.core.hybrid_clock import LOGICAL_BITS, HybridClock
 from peer.core.messages import PeerId
-from peer.core.replica import ReplicaCore
-from peer.core.timing import LOGICAL_BITS, HybridClock
+from peer.core.replication.chains import Accepted, Chain, Entries, Envelope, Header, ReplicaConfig, Superseded
+from peer.core.replication.replica import ReplicaCore
 from peer.identity import Identity, peer_id_of, verify
 from peer.state.documents import Changes, Documents
-from peer.state.facts import pause_s
 from peer.state.journal import Change, Forgotten, Journal
-from peer.state.schema import SCHEMA, Dates, Figure, KeyValues, Snapshot, Written, as_text, read
+from peer.state.key_values import KeyValues
+from peer.state.member_report import pause_s
+from peer.state.schema import SCHEMA, Dates, Figure, Snapshot, Written, as_text, read
 from peer.state.shared_state import Retention
 
 SWARM = b"s" * 32

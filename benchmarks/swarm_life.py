@@ -26,12 +26,12 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from netsim.local_swarm import LocalDaemon, log_events
 from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import HostPlan, Plan
-from netsim.processes.local_swarm import LocalDaemon, log_events
 from peer.config.reading import read_swarm_file
-from peer.control.status import Status
 from peer.identity import peer_id_of, public_key_in
+from peer.status.device import Status
 
 GUARD_S = 600.0
 POLL_S = 0.05

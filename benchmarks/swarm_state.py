@@ -37,16 +37,16 @@ from rich.table import Table
 from benchmarks import state_week
 from benchmarks.state_week import Size, Week
 from netsim.virtual.event_queue import EventQueue
-from peer.core.chains import OVERHEAD_BYTES, START, Accepted, Envelope, Forked, Header, ReplicaConfig
-from peer.core.live_members import LiveMembers
+from peer.core.hybrid_clock import HybridClock
+from peer.core.interface import Misbehaved
+from peer.core.membership.live_members import LiveMembers
 from peer.core.messages import Message, PeerId, PeerRecord
-from peer.core.replica import ReplicaCore
-from peer.core.snapshots import Misbehaved
-from peer.core.timing import HybridClock
+from peer.core.replication.chains import OVERHEAD_BYTES, START, Accepted, Envelope, Forked, Header, ReplicaConfig
+from peer.core.replication.replica import ReplicaCore
 from peer.core.wire import LinkMessage
 from peer.identity import peer_id_of
 from peer.state.documents import Documents
-from peer.state.facts import pause_s
+from peer.state.member_report import pause_s
 from topology.families import registry as families
 
 # Changes spread in virtual time. Every replica is the daemon's core, with the links that daemons keep: a regular graph

@@ -43,9 +43,9 @@ from rich.table import Table
 from benchmarks.measuring import PeerProcess, client_context, server_context
 from peer.core.messages import PeerId
 from peer.errors import NetError
-from peer.net.libp2p_fixes.tcp import TcpConnection
-from peer.net.libp2p_fixes.yamux import Secured, Yamux
 from peer.net.libp2p_host import Libp2pTransport
+from peer.net.stack.tcp import TcpConnection
+from peer.net.stack.yamux import Secured, Yamux
 from peer.net.transport import Limits, Stream
 
 WAYS = ("trio TCP", "trio TLS", "noise + yamux", "tls + yamux", "quic")

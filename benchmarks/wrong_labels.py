@@ -23,15 +23,15 @@ from typing import Any
 
 import torch
 
-from peer.config.fitting import drafted
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.core.messages import Manifest
 from peer.identity import peer_id_of
-from peer.train.checks import LATE
-from peer.train.requests import LabelDoubts, Slot
-from peer.train.settings import TrainConfig
-from peer.train.tasks.table import TableTask
-from peer.train.trainer import Trainer
+from peer.planning.fitting import drafted
+from peer.train.client.requests import LabelDoubts, Slot
+from peer.train.client.settings import TrainConfig
+from peer.train.tasks.table.task import TableTask
+from peer.train.trainer.label_check import LATE
+from peer.train.trainer.rounds import Trainer
 from topology.registry import Piece
 
 ROUNDS = LATE

@@ -29,8 +29,8 @@ from matplotlib.figure import Figure
 
 import murmuration
 from docs.recording import screens_of, write_gif
-from netsim.experiments.histories import State, changes_of, states_at
-from netsim.experiments.run_folder import read_run
+from netsim.results.histories import State, changes_of, states_at
+from netsim.results.run_folder import read_run
 from peer.config.template import change_setting
 from tests.manual import ROOT, blocks, text_of
 from tests.page.browser import PROGRAM, running_browser

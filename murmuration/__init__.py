@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from torch import nn
 
     from netsim.experiments.running import Runs
-    from peer.train.joined import Joined
-    from peer.train.script_trainer import Stateful
+    from peer.train.script.session import Joined
+    from peer.train.script.trainers import Stateful
 
 __all__ = ["callback", "join", "lightning_callback", "results", "simulate"]
 
@@ -84,7 +84,7 @@ def join(
     Without a daemon (`python train.py`) the script trains alone and prints a warning.
     """
     check_packages(FOR_TRAINING)
-    from peer.train.joined import join_swarm
+    from peer.train.script.session import join_swarm
 
     return join_swarm(model, samples, evaluate, keep, by_epochs=by_epochs, unfreezes=unfreezes)
 

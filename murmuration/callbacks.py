@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from peer.errors import TrainerError
-from peer.train.joined import Joined, RoundsOver, join_swarm
-from peer.train.script_trainer import Evaluate, Stateful
+from peer.train.script.session import Joined, RoundsOver, join_swarm
+from peer.train.script.trainers import Evaluate, Stateful
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

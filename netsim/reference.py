@@ -16,41 +16,14 @@ import msgspec
 from aggregation.catalogue import Parameter, entry_of
 from netsim.churn import registry as churns
 from netsim.distributions import registry as distributions
-from netsim.experiments.run_folder import PEERS_COLUMN_DOCS, TOTALS_COLUMN_DOCS
-from netsim.happenings import registry as happenings
+from netsim.events import registry as happenings
+from netsim.results.run_folder import PEERS_COLUMN_DOCS, TOTALS_COLUMN_DOCS
 from netsim.scenario.scenario_file import Scenario
-from peer.config.knobs import knobs_of
+from peer.config.declarations import knobs_of
 from peer.config.swarm_file import SwarmFile
-from peer.errors import ConfigError
 from peer.reference import CONVENTIONS, HEAD, file_tables, parameter_list, summary, table_head, table_row, write_pages
 from topology.disruption import registry as targets
 from topology.registry import Registry
-
-
-def markers(command: str) -> tuple[str, str]:
-    """Return the lines before and after the part that `command` writes."""
-    return f"<!-- begin: {command} -->", f"<!-- end: {command} -->"
-
-
-def write_part(page: Path, command: str, part: str) -> None:
-    """Replace the part of a page between the markers of `command`. Raises `ConfigError` if they are missing."""
-    begin, end = markers(command)
-    before, _, after = _cut(page, begin, end)
-    page.write_text(f"{before}{begin}\n{part.strip()}\n{end}{after}", encoding="utf-8")
-
-
-def read_part(page: Path, command: str) -> str:
-    """Return the part of a page that `command` wrote. Raises `ConfigError` as `write_part`."""
-    return _cut(page, *markers(command))[1].strip()
-
-
-def _cut(page: Path, begin: str, end: str) -> tuple[str, str, str]:
-    before, has_begin, rest = page.read_text(encoding="utf-8").partition(begin)
-    part, has_end, after = rest.partition(end)
-    if not has_begin or not has_end:
-        raise ConfigError(f"{page}: has no lines {begin!r} and {end!r} to write between")
-    return before, part, after
-
 
 KINDS: tuple[Registry[Any], ...] = (happenings, targets, churns, distributions)
 

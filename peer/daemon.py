@@ -2,7 +2,7 @@
 
     part                module                         job
     Transport           peer.net.transport             encrypted streams to other peers (libp2p)
-    Reachability        peer.net.reachability          NAT detection, port mapping, relays, hole punching
+    Reachability        peer.net.nat.reachability          NAT detection, port mapping, relays, hole punching
     Links               peer.net.links                 one open connection to each member that we need
     Node                peer.node.node                 membership, the graph of neighbours, routing of messages
     SharedState         peer.state.shared_state        the replicated database of the swarm
@@ -10,9 +10,9 @@
     Discovery           peer.node.discovery            finds members by mDNS, rendezvous and DHT
     MemberSearch        peer.node.member_search        finds members through the public network, if that is allowed
     SwarmContent        peer.node.content              announces and fetches the files of the `ContentStore`
-    CurrentLearning     peer.node.current_learning     the loop of local steps, exchange and mix
-    Executor            peer.train.process             the trainer process, which alone imports torch
-    StatusReporter      peer.node.reporting            the status document and the metrics
+    CurrentLearning     peer.runner     the loop of local steps, exchange and mix
+    Executor            peer.train.client.process             the trainer process, which alone imports torch
+    StatusReporter      peer.monitoring.reporting            the status document and the metrics
     control             peer.control                   HTTP for the command line, Prometheus and the status page
 
     Transport ─ Links ─ Node ─ CurrentLearning ─ Executor
@@ -40,66 +40,64 @@ from pathlib import Path
 import msgspec
 import structlog
 import trio
+from starlette.routing import Route
 
-from peer.admission.access_control import AccessControl, leave
 from peer.admission.settings import check_unchanged, note_file
+from peer.atomic import free_files
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.config.task_files import consent_needed
-from peer.control.http import ControlAddress, Page, serve_control
-from peer.control.metrics import Metrics
-from peer.control.routes import owner_routes, page_actions
-from peer.control.shared import PeerList
-from peer.control.status import Status
-from peer.core.membership import KeyUse
+from peer.control.handlers import (
+    admission_routes,
+    content_routes,
+    page_actions,
+    settings_routes,
+    state_routes,
+    training_routes,
+)
+from peer.control.page import Page
+from peer.control.server import ControlAddress, serve_control
+from peer.core.membership.duplicate_key import KeyUse
 from peer.core.messages import PeerId
 from peer.identity import Identity, peer_id_of, verify
+from peer.learning.gain import AloneModels
+from peer.learning.pauses import TrainingPauses
 from peer.learning.trainer_setup import train_config
-from peer.logs import Notices
+from peer.monitoring.diagnostics import Evidence, findings
+from peer.monitoring.metrics_history import LOOK_S, MetricsHistory
+from peer.monitoring.notices import note_damage, note_key_in_use, note_move, note_refusals, note_report
+from peer.monitoring.reporting import StatusReporter, people
 from peer.net.content.protocol import Pace, Uplink
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.links import Links
-from peer.net.reachability import Reachability
+from peer.net.nat.reachability import Reachability
 from peer.net.transport import Transport, own_ips
+from peer.node.access_control import AccessControl, leave
+from peer.node.addresses import AddressExchange, relays_in
 from peer.node.content import SwarmContent
-from peer.node.current_learning import CurrentLearning, until_key_is_free
-from peer.node.diagnostics import Evidence, Finding, findings
-from peer.node.discovery import (
-    AddressExchange,
-    Discovery,
-    link_settings,
-    membership_config,
-    reach_config,
-    relay_limits,
-    relays_in,
-    transport_limits,
-)
-from peer.node.gain import AloneModels
+from peer.node.discovery import Discovery
+from peer.node.duplicate_key import until_key_is_free
 from peer.node.layouts import Layouts
 from peer.node.member_search import MemberSearch
-from peer.node.metrics_history import LOOK_S, MetricsHistory
+from peer.node.net_options import link_settings, membership_config, reach_config, relay_limits, transport_limits
 from peer.node.node import Node, new_membership
-from peer.node.pauses import TrainingPauses
-from peer.node.reporting import (
-    StatusReporter,
-    note_damage,
-    note_key_in_use,
-    note_move,
-    note_refusals,
-    note_report,
-    people,
-)
-from peer.state.facts import Facts, publish_facts, published_models
+from peer.notices import Notices
+from peer.runner import CurrentLearning
+from peer.state.member_report import Facts, publish_facts, published_models
 from peer.state.schema import Snapshot
 from peer.state.shared_state import SharedState
-from peer.store.atomic import free_files
+from peer.status.device import Finding, Status
+from peer.status.members import PeerList
+from peer.status.prometheus import Metrics
+from peer.store.address_book import ADDRESS_BOOK_FILE, AddressBook
 from peer.store.content import ContentStore
 from peer.store.content_folder import memory_folder
-from peer.store.state_files import ADDRESS_BOOK_FILE, AddressBook, Incarnation, Owner, claim, only_one_daemon
-from peer.train.process import ProcessExecutor
-from peer.train.requests import Executor
-from peer.train.spare import Spare
+from peer.store.incarnation import Incarnation
+from peer.store.ownership import Owner, claim, only_one_daemon
+from peer.train.client.prewarming import Spare
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import Executor
+from peer.train.team.task_files import consent_needed
 from peer.version import AGENT
 from topology.families import registry as families
 
@@ -573,6 +571,18 @@ class Daemon:
             None if held_out is None else held_out.log_loss,
             held_out.histograms if held_out is not None and common.shares_histograms else (),
         )
+
+
+def owner_routes(daemon: Daemon) -> list[Route]:
+    """Return all routes that only the device's owner may call."""
+    return [
+        *training_routes(daemon.breaks, daemon.current.save),
+        *admission_routes(daemon.admission, daemon.leave),
+        *settings_routes(daemon.settings, daemon.current.pace, daemon.members),
+        *state_routes(daemon.state, daemon.members),
+        *content_routes(daemon.content, daemon.store),
+        *daemon.page.routes(),
+    ]
 
 
 def _key_use(identity: Identity, *, gives_way: bool = False) -> KeyUse:

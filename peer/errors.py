@@ -97,7 +97,7 @@ class FetchError(NetError):
 
 
 class RefusedEntryError(MurmurationError):
-    """The members of a swarm reject this device. `kind` is a fault from `peer.core.admission`."""
+    """The members of a swarm reject this device. `kind` is a fault from `peer.core.admission.grants`."""
 
     def __init__(self, kind: str, why: str) -> None:
         super().__init__(why)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import io
 import re
+from collections.abc import Sequence
 from typing import TextIO
 
 MAX_EXCERPT = 60  # characters
@@ -50,3 +51,21 @@ def in_markdown(text: str) -> str:
     """Return `text` on one line, so that it is shown as it is in a paragraph, heading or table cell."""
     line = without_controls(re.sub(r"\s*[\r\n]\s*", " ", text.strip()))
     return html.escape(re.sub(r"([\\`*_\[\]|~$])", r"\\\1", line), quote=False)
+
+
+def short(peer: str) -> str:
+    """Return the end of a peer id, which is enough to identify a member. All ids have the same beginning."""
+    return peer[-8:]
+
+
+def listed(names: Sequence[str], most: int = 5) -> str:
+    """Return the first names, and the number of the others."""
+    more = len(names) - most
+    return ", ".join(names[:most]) + (f" and {more} more" if more > 0 else "")
+
+
+def visible(text: str) -> str:
+    r"""Escape the unprintable characters of `text` (`\x1b`), so that a remote's text cannot control a terminal."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode("ascii") for char in text)

@@ -16,14 +16,15 @@ from prometheus_client.metrics_core import Metric
 
 from aggregation.catalogue import Entry, Parameter, entry_of
 from peer.cli.methods import KINDS
-from peer.config.knobs import Knob, Section, knobs_of, toml_value
+from peer.config.declarations import Knob, Section, knobs_of
 from peer.config.net_settings import PROFILES, Timing
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import protocols
 from peer.config.reading import expected_values
 from peer.config.swarm_file import SwarmFile
-from peer.control.metrics import Metrics
-from peer.control.status import Status
+from peer.config.toml_text import toml_value
+from peer.status.device import Status
+from peer.status.prometheus import Metrics
 
 HEAD = "<!-- Made by `make docs` from the code: change it there. -->\n"
 

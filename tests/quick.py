@@ -1,7 +1,7 @@
 """`make quick`: run the tests of what has changed since the branch `main`, for a minute at most.
 
-Tests named like a changed file run first, then those of its folder: `peer/state/facts.py` -> `tests/**/test_facts.py`,
-`tests/state`.
+Tests named like a changed file run first, then those of its folder: `peer/state/member_report.py` ->
+`tests/**/test_facts.py`, `tests/state`.
 """
 
 import subprocess

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
-from netsim.processes.local_swarm import LocalDaemon
+from netsim.local_swarm import LocalDaemon
 from peer.cli import main
 from tests.forked_commands import OWN
 

@@ -16,7 +16,7 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("aggregation", "murmuration", "netsim", "peer", "topology")
 
-BELOW_SHELLS = ("peer.core", "peer.errors", "peer.identity")
+BELOW_SHELLS = ("peer.atomic", "peer.core", "peer.errors", "peer.identity")
 # Layer -> our packages that it may import. The longest prefix decides to which layer a module belongs.
 ARROWS = {
     "topology": ("topology",),
@@ -29,46 +29,28 @@ ARROWS = {
     "murmuration": ("murmuration", "netsim", "peer"),
     "netsim": ("netsim", "peer", "aggregation", "topology"),
 }
+MAX_FILES = 20
 DECIDES_WITHOUT_IO = ("topology", "aggregation", "peer.core")
 IO_AND_CHANCE = {"trio", "libp2p", "time", "random", "socket", "asyncio", "threading", "subprocess"}
 TORCH_ALLOWED = (
     "aggregation",
     "netsim.emulation",  # judges what daemons have stored
     "netsim.virtual",  # computes models; no part of a daemon
-    "peer.cli.templates",  # files for teams to begin with
+    "peer.cli.swarm.templates",  # files for teams to begin with
     # The trainer process, and the commands that use a trained model.
-    "peer.train.audit",
-    "peer.train.batch_norm",
-    "peer.train.checkpoint",
-    "peer.train.checks",
-    "peer.train.evaluation.data_changes",
-    "peer.train.evaluation.gain",
-    "peer.train.evaluation.predictions",
-    "peer.train.evaluation.scores",
-    "peer.train.event_trainers",
+    "peer.train.data",
+    "peer.train.doctor",
+    "peer.train.evaluation",
     "peer.train.export",
-    "peer.train.joined",
-    "peer.train.hardware.check",
-    "peer.train.hardware.check_task",
-    "peer.train.hardware.devices",
-    "peer.train.hardware.precision",
-    "peer.train.hardware.steps",
-    "peer.train.learner",
-    "peer.train.local_oracle",
+    "peer.train.hardware",
     "peer.train.local_task",
-    "peer.train.measuring",
     "peer.train.models",
-    "peer.train.oracle",
-    "peer.train.partition",
-    "peer.train.script_trainer",
-    "peer.train.sets",
-    "peer.train.snapshot_form",
-    "peer.train.stored_model",
+    "peer.train.oracles",
+    "peer.train.script",
+    "peer.train.stored",
     "peer.train.tasks",
     "peer.train.tensors",
     "peer.train.trainer",
-    "peer.train.trainers",
-    "peer.train.worker",
 )
 
 
@@ -142,6 +124,33 @@ def test_there_is_no_cycle() -> None:
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names the cycle
 
 
+def parts_that_differ(module: str, imported: str) -> tuple[str, str] | None:
+    """The two parts of the smallest package that contains both: `peer.cli` and `peer.net`, for example."""
+    here, there = module.split("."), imported.split(".")
+    for depth, (one, other) in enumerate(zip(here, there, strict=False), start=1):
+        if one != other:
+            return ".".join(here[:depth]), ".".join(there[:depth])
+    return None
+
+
+def test_no_two_packages_import_each_other() -> None:
+    """This counts imports for type checkers too. Only two files of one folder may need each other's types."""
+    graph: dict[str, set[str]] = {}
+    for module, path in modules().items():
+        of_packages = re.findall(r"^\s+from ([\w.]+) import", path.read_text(encoding="utf-8"), re.MULTILINE)
+        for imported in {*imports_of(module), *of_packages} & modules().keys():
+            parts = parts_that_differ(module, imported)
+            if parts and (imported in imports_of(module) or parts != (module, imported)):
+                graph.setdefault(parts[0], set()).add(parts[1])
+    graphlib.TopologicalSorter(graph).prepare()
+
+
+def test_folders_are_small_and_say_what_they_are_for() -> None:
+    inits = [path for path in modules().values() if path.name == "__init__.py"]
+    assert [path.parent for path in inits if len(list(path.parent.glob("*.py"))) > MAX_FILES] == []
+    assert [path for path in inits if not ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))] == []
+
+
 def io_and_chance_in(module: str) -> set[str]:
     return {top(name) for name in imports_of(module)} & IO_AND_CHANCE
 
@@ -167,10 +176,10 @@ def test_torch_stays_out_of_the_daemon() -> None:
     ("imported", "unwanted"),
     [
         ("peer.daemon", {"torch", "sklearn", "scipy", "matplotlib"}),
-        ("peer.config.checks", {"torch", "libp2p", "trio", "numpy", "networkx"}),
-        ("peer.net.links, peer.net.content.download, peer.net.memory", {"torch", "libp2p"}),
+        ("peer.planning.checks", {"torch", "libp2p", "trio", "numpy", "networkx"}),
+        ("peer.net.links, peer.net.content.download", {"torch", "libp2p"}),
         ("topology, topology.registry, topology.families", {"torch", "numpy", "networkx"}),
-        ("peer.cli.status, peer.cli.run, peer.control.view", {"torch", "libp2p", "trio", "numpy"}),
+        ("peer.cli.status, peer.cli.run, peer.status.view", {"torch", "libp2p", "trio", "numpy"}),
         ("aggregation", {"torch", "numpy"}),
     ],
 )
@@ -192,7 +201,7 @@ def test_the_rules_would_be_noticed_when_broken(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setitem(modules(), "peer.core.made_up", path)
     assert imports_of("peer.core.made_up") == {"typing", "time", "random", "libp2p.host"}
     assert io_and_chance_in("peer.core.made_up") == {"time", "random", "libp2p"}
-    path.write_text("import netsim.virtual, peer.core.snapshots\nfrom peer.node.node import Node\n")
+    path.write_text("import netsim.virtual, peer.core.rounds.snapshots\nfrom peer.node.node import Node\n")
     imports_of.cache_clear()
     assert sorted(against_the_arrows("peer.core.made_up")) == ["netsim.virtual", "peer.node.node"]
     imports_of.cache_clear()

@@ -13,12 +13,13 @@ from pathlib import Path
 import pytest
 import structlog
 
+from peer.atomic import set_aside
 from peer.config.peer_file import LogSettings, PeerFile
-from peer.control.status import visible
 from peer.errors import ConfigError
-from peer.logs import MAX_NOTICES, Notices, RotatingFile, SeldomRounds, configure_logs
-from peer.node.diagnostics import Evidence, findings
-from peer.store.atomic import set_aside
+from peer.logs import RotatingFile, SeldomRounds, configure_logs
+from peer.monitoring.diagnostics import Evidence, findings
+from peer.notices import MAX_NOTICES, Notices
+from peer.quoting import visible
 from tests.control.a_status import a_status
 
 

@@ -18,17 +18,18 @@ from netsim.scenario.reading import read_scenario
 from netsim.scenario.scenario_file import Scenario
 from peer.cli import main
 from peer.cli.init import PORTS
-from peer.config.checks import check_pieces
-from peer.config.fitting import PATIENCE
-from peer.config.knobs import knobs_of
+from peer.config.changes import IN_PLACE
+from peer.config.declarations import knobs_of
 from peer.config.peer_file import DataSettings, PeerFile, TrainSettings
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, example_swarm
-from peer.config.template import IN_PLACE, swarm_toml
-from peer.state.facts import LEAST_TARGETS
+from peer.config.template import swarm_toml
+from peer.planning.checks import check_pieces
+from peer.planning.fitting import PATIENCE
+from peer.state.held_out import LEAST_TARGETS
+from peer.train.client.settings import TrainConfig
 from peer.train.readers.profile import COMMON
-from peer.train.settings import TrainConfig
-from peer.train.trainer import Trainer
+from peer.train.trainer.rounds import Trainer
 from peer.version import VERSION
 from tests.manual import ROOT, USER_PAGES, blocks, lines_of, spans, text_of
 from topology.registry import Piece

@@ -7,9 +7,9 @@ import pytest
 from aggregation.mixers import kernels
 from peer import native
 from peer.native import Library
-from peer.train.trainer import Trainer
+from peer.train.trainer.rounds import Trainer
 from tests.train.samples import digits
-from tests.train.test_script_trainer import Loop
+from tests.train.script.test_script_trainer import Loop
 from tests.wording import mentions
 
 needs_compiler = pytest.mark.skipif(shutil.which("cc") is None, reason="there is no C compiler")

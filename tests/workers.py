@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from _pytest.runner import runtestprotocol
 
-from netsim.processes.local_swarm import die_with_parent
+from netsim.local_swarm import die_with_parent
 
 FORK = get_context("fork")
 CLEAN_UP_S = 60.0

@@ -11,8 +11,8 @@ from typing import Annotated, Protocol
 import msgspec
 
 from topology.errors import BadParameterError, GraphError
-from topology.families import ordered
 from topology.graph import Graph, Node
+from topology.hashing import ordered
 from topology.registry import Registry
 
 EXACT_UP_TO = 1000  # nodes; exact betweenness takes seconds there, and its cost is quadratic

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol
 
 import msgspec
 
-from topology.families import ordered, position
 from topology.families.regular import Regular
 from topology.graph import Digraph, Graph, Node
+from topology.hashing import ordered, position
 from topology.registry import Registry
 
 if TYPE_CHECKING:

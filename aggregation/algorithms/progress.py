@@ -19,12 +19,11 @@ from aggregation.codecs.low_rank import PowerSGD
 from aggregation.codecs.quantizers import BlockQuant
 from aggregation.errors import PacketError
 from aggregation.lazy_torch import Tensor, torch
-from aggregation.method import ANCHOR
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, Neighbourhood, Values
 from aggregation.outer.base import row_norms
 from aggregation.param_space import ParamSpace
-from aggregation.store import Channel, Delivery, Store
+from aggregation.store import ANCHOR, Channel, Delivery, Store
 
 # B nodes, K slots, D entries of the model, N bytes of a packet
 

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from aggregation import Component
-from aggregation.attacks import Attack, AttackView
+from aggregation.attacks.base import Attack, AttackView
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from aggregation import Component
-from aggregation.attacks import Attack, AttackView
+from aggregation.attacks.base import Attack, AttackView
 from aggregation.errors import NeedsError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx

@@ -12,11 +12,11 @@ from aggregation.errors import ShapeError, build_nested, check_nested
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import registry as mixers
 from aggregation.mixers.base import CoefMixer, CoordMixer, Mixer
+from aggregation.mixers.premix import Shortening
+from aggregation.mixers.premix import registry as premixes
 from aggregation.mixers.stats import Stats, require_finite
 from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood
 from aggregation.param_space import ParamSpace, Segment
-from aggregation.premix import Shortening
-from aggregation.premix import registry as premixes
 from aggregation.seeding import rows_rng
 from topology.errors import BadParameterError
 

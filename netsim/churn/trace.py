@@ -19,10 +19,11 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
-from netsim.churn import Session
+from netsim.churn.base import Session
 from netsim.distributions import uniform_of
-from topology.errors import BadParameterError, NotTextError, text_of
+from topology.errors import BadParameterError
 from topology.nesting import parse_json
+from topology.text import NotTextError, text_of
 
 Unit = Literal["ms", "s", "min", "h", "d"]
 Order = Literal["told", "day first", "month first"]

@@ -21,8 +21,8 @@ from pathlib import Path
 
 from netsim.containers import compose_file
 from netsim.containers.compose_file import NETWORKS, ROUTER, Program, home_of
+from netsim.local_swarm import LocalDaemon
 from netsim.namespaces.spaces import LabError, call
-from netsim.processes.local_swarm import LocalDaemon
 
 MAKING_S = 300.0
 CARETAKER = """

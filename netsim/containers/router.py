@@ -3,7 +3,7 @@
 `netsim.containers.wires` changes the network while this program runs.
 
 The container is the gateway in the network of each device. The kernel routes every packet into a TUN device. This
-program passes it through the sender's line and the receiver's line (`netsim.namespaces.spaces.Direction`) and writes it
+program passes it through the sender's line and the receiver's line (`netsim.namespaces.cables.Direction`) and writes it
 back. The kernel then delivers it.
 """
 
@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from netsim.namespaces.spaces import TUN, Direction, Qualities, open_device, read_packets, wait_for_work
+from netsim.namespaces.cables import TUN, Direction, Qualities, open_device, read_packets, wait_for_work
 
 FOLDER = Path("/internet")
 """Contains the router's initial settings and its socket."""

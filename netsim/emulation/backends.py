@@ -28,10 +28,11 @@ from netsim.containers.home_router import READY
 from netsim.containers.router import SETUP_FILE, RouterSetup, Wires, send_change
 from netsim.distributions import draw
 from netsim.emulation.population import LivePopulation
+from netsim.local_swarm import LocalDaemon
+from netsim.namespaces.cables import qualities_of
 from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import PUBLIC, LinkPlan, Plan, placed
-from netsim.namespaces.spaces import LabError, call, new_run, qualities_of, why_not
-from netsim.processes.local_swarm import LocalDaemon
+from netsim.namespaces.spaces import LabError, call, new_run, why_not
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.population import distribution
 from peer.config.net_settings import NetSettings

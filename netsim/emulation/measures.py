@@ -15,9 +15,9 @@ from torch import Tensor
 
 from netsim.emulation.population import LivePopulation
 from netsim.emulation.stage import Device
-from netsim.experiments.histories import GraphHistory
-from netsim.experiments.run_folder import RunWriter, TotalsRow
-from netsim.processes.local_swarm import log_events
+from netsim.local_swarm import log_events
+from netsim.results.histories import GraphHistory
+from netsim.results.run_folder import RunWriter, TotalsRow
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.cohort import Cohort
 from netsim.virtual.curve import Columns, Curve, Instant
@@ -26,7 +26,7 @@ from netsim.virtual.models.work import Evaluation
 from netsim.virtual.run import drawn
 from peer.core.messages import PeerId
 from peer.store.snapshots import Header
-from peer.train.checkpoint import LOCAL, MIXED
+from peer.train.trainer.checkpoint import LOCAL, MIXED
 from topology.graph import Graph
 from topology.spectra import connectivity
 

@@ -24,11 +24,11 @@ from netsim.emulation.run import emulate_all
 from netsim.experiments.campaign import Task
 from netsim.experiments.findings.experiment import Claim, Runs, Variation, accuracy, band, final, mean_shown
 from netsim.experiments.report.curves import Estimate, estimate
-from netsim.experiments.run_folder import read_run
 from netsim.experiments.running import run_shown
+from netsim.local_swarm import SwarmError
 from netsim.namespaces.spaces import why_not
-from netsim.processes.local_swarm import SwarmError
-from netsim.reference import read_part, write_part
+from netsim.page_parts import read_part, write_part
+from netsim.results.run_folder import read_run
 from peer.errors import ConfigError, MurmurationError
 
 D_PSGD = "D-PSGD"

@@ -14,9 +14,10 @@ from pathlib import Path
 import msgspec
 
 from netsim.scenario.mixing_matrix import filled_weights
+from netsim.scenario.peers import names_of
 from netsim.scenario.reading import content_hash, graph_file
 from netsim.scenario.scenario_file import Scenario
-from netsim.virtual.population import Population, distribution, names_of, population_of
+from netsim.virtual.population import Population, distribution, population_of
 from peer.config.net_settings import NetSettings
 from peer.config.peer_file import (
     AttackerSettings,
@@ -28,12 +29,12 @@ from peer.config.peer_file import (
     TrainSettings,
 )
 from peer.config.swarm_file import SwarmFile
-from peer.config.task_files import HASHES, MODULES, code_of_task, task_files
 from peer.core.messages import PeerId
 from peer.identity import Identity
 from peer.train.team.modules import hashes_of, modules_beside
-from topology.families import Placed, scatter
+from peer.train.team.task_files import HASHES, MODULES, code_of_task, task_files
 from topology.families import registry as families
+from topology.families.base import Placed, scatter
 from topology.graph import Graph
 from topology.registry import Piece
 

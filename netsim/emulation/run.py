@@ -25,6 +25,7 @@ import torch
 from rich.console import Console
 
 from netsim.containers.compose_file import NETWORKS, ROUTER, Program, Service, compose_file
+from netsim.demo.results import Display
 from netsim.emulation.backends import (
     LIVE_WORLDS,
     Backend,
@@ -40,7 +41,10 @@ from netsim.emulation.measures import LiveMeasures, StoredModels
 from netsim.emulation.population import SAMPLES, LivePopulation, copy_task_files
 from netsim.emulation.stage import NUM_BOOTSTRAP, Device, LiveStage
 from netsim.experiments.campaign import Task, load_scenario, tasks_of
-from netsim.experiments.run_folder import (
+from netsim.experiments.running import parse_setting, print_line
+from netsim.local_swarm import SwarmError, ends_all_on_second_interrupt
+from netsim.namespaces.plan import PUBLIC
+from netsim.results.run_folder import (
     AFTER_MIXING,
     PART,
     LiveRecord,
@@ -50,23 +54,19 @@ from netsim.experiments.run_folder import (
     Timing,
     Versions,
 )
-from netsim.experiments.running import parse_setting, print_line
-from netsim.happenings.schedule import EventSchedule
-from netsim.namespaces.plan import PUBLIC
-from netsim.processes.local_swarm import SwarmError, ends_all_on_second_interrupt
-from netsim.processes.results import Display
 from netsim.scenario.reading import recorded, scenario_hash
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.build_cohort import cohort_of
 from netsim.virtual.cohort import Cohort
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.run import peer_records
-from peer.config.checks import check_pieces
-from peer.config.knobs import toml_value
+from netsim.virtual.schedule import EventSchedule
 from peer.config.swarm_file import swarm_id
 from peer.config.template import peer_toml, swarm_toml
+from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
 from peer.identity import create_key_file, seal
+from peer.planning.checks import check_pieces
 from peer.version import VERSION
 
 

@@ -12,13 +12,13 @@ from pathlib import Path
 
 from netsim.emulation.backends import Backend
 from netsim.emulation.population import SAMPLES, LivePopulation
-from netsim.experiments.run_folder import EventRecord
+from netsim.local_swarm import LocalDaemon, SwarmError
 from netsim.namespaces.plan import PUBLIC
-from netsim.processes.local_swarm import LocalDaemon, SwarmError
+from netsim.results.run_folder import EventRecord
 from netsim.virtual.event_queue import EventQueue
 from peer.config.template import peer_toml
-from peer.control.status import Status
 from peer.core.messages import PeerId
+from peer.status.device import Status
 from topology.graph import Graph
 from topology.registry import Piece
 
@@ -167,7 +167,7 @@ FIRST_S = 120.0
 
 
 class LiveStage:
-    """The `netsim.happenings.World` of real daemons. `queue` runs in real time, from the beginning of training."""
+    """The `netsim.events.base.World` of real daemons. `queue` runs in real time, from the beginning of training."""
 
     def __init__(
         self, population: LivePopulation, devices: Sequence[Device], backend: Backend, queue: EventQueue

@@ -27,15 +27,15 @@ from typing import Any
 
 import msgspec
 
-from netsim.experiments.run_folder import PART, TOTALS, Files, note_settings, packed, unpack
 from netsim.experiments.workers import import_simulator
+from netsim.results.run_folder import PART, TOTALS, Files, note_settings, packed, unpack
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import ADVICE, read_scenario, scenario_hash, with_settings
 from netsim.scenario.scenario_file import Scenario
-from peer.config.knobs import shown, toml_value
+from peer.atomic import plain_reason
 from peer.config.reading import read_text
+from peer.config.toml_text import shown, toml_value
 from peer.errors import ConfigError, MurmurationError, StoreError
-from peer.store.atomic import plain_reason
 
 FOLDER = Path(str(files("netsim"))) / "scenarios"
 

@@ -16,9 +16,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from netsim.experiments import influence
 from netsim.experiments.campaign import POLL_S, Result, Shard, Task, load_scenario, remove_parts, run_campaign, tasks_of
-from netsim.experiments.histories import metric_rows
 from netsim.experiments.report.curves import (
     Estimate,
     Pool,
@@ -33,15 +31,16 @@ from netsim.experiments.report.page import conclusion, read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import COLUMN, PAGE, Look, drawn_with, load_for_command, look_of, pdf, png, svg
-from netsim.experiments.run_folder import Run, read_record, remarks
 from netsim.experiments.workers import end_workers, environment, local_workers
-from netsim.virtual.native import why_none
+from netsim.results import influence
+from netsim.results.histories import metric_rows
+from netsim.results.run_folder import Run, read_record, remarks
+from netsim.virtual.native.plans import why_none
+from peer.cli.formatting import plain_table, print_wide, ratio
 from peer.cli.status import has_desktop
-from peer.cli.status_view import plain_table, print_wide, ratio
-from peer.control.status import visible
 from peer.errors import ConfigError, MurmurationError, need
 from peer.imports import lasting_objects
-from peer.quoting import excerpt
+from peer.quoting import excerpt, visible
 from topology.nesting import TooDeepError, parse_toml
 
 if TYPE_CHECKING:

@@ -2,7 +2,8 @@
 
     plan.py      the description of a network (`plans/*.toml`), and the kinds of NAT     (no I/O)
     nat.py       the addresses of interfaces, and the nftables rules                     (no I/O)
-    spaces.py    namespaces, and emulated lines with delay, jitter, loss and rate
+    spaces.py    namespaces
+    cables.py    emulated lines with delay, jitter, loss and rate
     lab.py       `with lab(plan) as network:`, and its faults: cuts, partitions, new leases, router restarts
     daemons.py   `murmuration run` inside a namespace, and pairs of daemons with relays
     matrix.py    `python -m netsim.namespaces.matrix`: all pairs of NAT kinds, as a table

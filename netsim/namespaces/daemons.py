@@ -16,15 +16,15 @@ from typing import Any
 
 import msgspec
 
+from netsim.local_swarm import LocalDaemon, SwarmError, log_events
 from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import LinkPlan, pair_plan, relay_name
-from netsim.processes.local_swarm import LocalDaemon, SwarmError, log_events
 from peer.config.net_settings import NetSettings
 from peer.config.peer_file import DataSettings, LogSettings, PeerFile, SwarmSettings, TrainSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
 from peer.config.template import peer_toml, swarm_toml
-from peer.control.status import NeighbourRow
 from peer.identity import Identity
+from peer.status.device import NeighbourRow
 from topology.registry import Piece
 
 POLL_S = 0.05

@@ -16,9 +16,10 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from netsim.namespaces.cables import CableSpec, Cabling, qualities_of
 from netsim.namespaces.nat import LAN, Inside, Line, internet_rules, lan_rules, layout_of, router_rules
 from netsim.namespaces.plan import INTERNET, HostPlan, LinkPlan, Plan, RouterPlan
-from netsim.namespaces.spaces import CableSpec, Cabling, LabError, Space, call, new_run, qualities_of, why_not
+from netsim.namespaces.spaces import LabError, Space, call, new_run, why_not
 
 PROTOCOLS = {1: "icmp", 6: "tcp", 17: "udp"}
 BURST_BYTES = 32_000  # of a rate-limited line without delay

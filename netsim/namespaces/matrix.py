@@ -21,10 +21,10 @@ from pathlib import Path
 import click
 import msgspec
 
+from netsim.local_swarm import SwarmError
 from netsim.namespaces.daemons import Pair, laid_pair, pair_swarm, settle, when
 from netsim.namespaces.plan import KINDS, RELAY, LinkPlan, can_be_direct, pairs
-from netsim.processes.local_swarm import SwarmError
-from netsim.reference import write_part
+from netsim.page_parts import write_part
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, MurmurationError
 

@@ -20,7 +20,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from peer.config.knobs import Section, knob
+from peer.config.declarations import Section, knob
 from peer.config.reading import read_settings
 from peer.errors import ConfigError
 

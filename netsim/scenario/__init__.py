@@ -1,0 +1,4 @@
+"""A scenario describes one experiment in a TOML file.
+
+Read `scenario_file.py` first.
+"""

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from aggregation.algorithms import registry as algorithms
-from aggregation.attacks import Attack
 from aggregation.attacks import registry as attacks
+from aggregation.attacks.base import Attack
 from aggregation.codecs import registry as codecs
 from aggregation.errors import AggregationError
 from aggregation.mixers import registry as mixers
@@ -24,26 +24,26 @@ from aggregation.steps import registry as steps
 from aggregation.weights import registry as weights
 from netsim.churn import registry as churns
 from netsim.distributions import registry as distributions
-from netsim.happenings import registry as happenings
+from netsim.events import registry as happenings
 from netsim.scenario.data_by_node import partition_of
 from netsim.scenario.mixing_matrix import check_matrix
+from netsim.scenario.peers import chosen, names_of, seed_for
 from netsim.scenario.reading import content_hash, graph_file, names_in_trace, warn_about_graph_file
 from netsim.scenario.scenario_file import Scenario
-from netsim.virtual.population import chosen, names_of, seed_for
-from peer.config.checks import check_contribution, check_first_weights, check_overlap, check_selector
 from peer.config.components import check_codec, check_privacy, check_profiles
 from peer.config.peer_file import check_attack
-from peer.config.protocols import Rounds, check_algorithm, check_channels, check_secret, protocols, unused_setting
-from peer.config.task_files import task_files
-from peer.core.merge import MAX_GROUP
+from peer.config.protocols import Rounds, check_channels, check_secret, protocols, unused_setting
+from peer.core.merge.group import MAX_GROUP
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
+from peer.planning.checks import check_algorithm, check_contribution, check_first_weights, check_overlap, check_selector
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
+from peer.train.team.task_files import task_files
 from topology.disruption import registry as targets
 from topology.errors import TopologyError
-from topology.families import Family, Placed, scatter
 from topology.families import registry as families
+from topology.families.base import Family, Placed, scatter
 from topology.graph import Graph
 from topology.registry import Piece, Registry
 from topology.samplers import registry as samplers

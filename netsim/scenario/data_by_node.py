@@ -18,12 +18,13 @@ import numpy as np
 import numpy.typing as npt
 
 from netsim.churn.trace import content_of, peer_key
+from netsim.scenario.peers import names_of
 from netsim.scenario.reading import node_names, warn_once
 from netsim.scenario.scenario_file import Scenario
-from netsim.virtual.population import names_of
 from peer.errors import ConfigError
-from topology.errors import BadParameterError, NotTextError, text_of
+from topology.errors import BadParameterError
 from topology.nesting import parse_json
+from topology.text import NotTextError, text_of
 
 Indices = npt.NDArray[np.int64]
 OWNER_COLUMNS = ("node", "peer", "client", "device")

@@ -13,12 +13,14 @@ from typing import Any, Literal, cast
 
 import msgspec
 
-from netsim.churn import Churn
+from netsim.churn.base import Churn
 from netsim.churn.trace import Trace, peer_key
 from netsim.scenario.mixing_matrix import unused_matrix, usual_weights, with_usual_weights
 from netsim.scenario.scenario_file import MAX_PEERS, Scenario
-from peer.config.knobs import Section, plain
-from peer.config.reading import beside_recipe, read_toml, settings_of
+from peer.config.declarations import Section
+from peer.config.reading import read_toml, settings_of
+from peer.config.recipes import beside_recipe
+from peer.config.toml_text import plain
 from peer.errors import ConfigError
 from peer.train.local_task import note
 from topology.errors import TopologyError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from peer.config.knobs import Section, knob
+from peer.config.declarations import Section, knob
 from peer.config.peer_file import DEVICES
 from peer.config.swarm_file import (
     LimitSettings,

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from aggregation.algorithms import registry as algorithms
-from aggregation.attacks import Attack
+from aggregation.attacks.base import Attack
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.selectors import registry as selectors
@@ -28,12 +28,11 @@ from netsim.virtual.stacked.perceptron import can_stack, pays_off, stacked_model
 from netsim.virtual.user_metrics import UserMetrics
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.errors import ConfigError
-from peer.train.batch_norm import averaged_layers
+from peer.train.client.settings import TrainConfig
+from peer.train.data.partition import Indices, Labels, groups_split, public_numbers, shards_split, split
 from peer.train.hardware.devices import choose_device
-from peer.train.learner import ClassSums
-from peer.train.local_oracle import LocalOracle
 from peer.train.local_task import LocalTask
-from peer.train.oracle import (
+from peer.train.oracles.base import (
     GradientOracle,
     ModelOracle,
     PublicSamples,
@@ -43,10 +42,11 @@ from peer.train.oracle import (
     scores_on_file,
     shares_of_labels,
 )
-from peer.train.partition import Indices, Labels, groups_split, public_numbers, shards_split, split
-from peer.train.settings import TrainConfig
+from peer.train.oracles.batch_norm import averaged_layers
+from peer.train.oracles.local import LocalOracle
 from peer.train.task import Data, Task, tasks
 from peer.train.tasks.public_sets import DatasetTask
+from peer.train.trainer.prototypes import ClassSums
 
 NOTHING: Indices = np.empty(0, dtype=np.int64)
 STREAMED = 1000  # test samples that are read from a stream, unless the scenario sets a number

@@ -28,18 +28,19 @@ from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.store import Store
 from netsim.scenario.reading import entries
 from netsim.scenario.scenario_file import SplitSettings
-from netsim.virtual.stacked import train_rows
 from netsim.virtual.stacked.model import StackedModel
 from netsim.virtual.stacked.oracle import StackedEvaluator, StackedOracle, num_steps
+from netsim.virtual.stacked.training import train_rows
 from netsim.virtual.user_metrics import UserMetrics
 from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError
-from peer.train.learner import ClassSums, ClassSumsOfRows
+from peer.train.data.loaders import moved
+from peer.train.data.partition import Indices, Labels
+from peer.train.data.splits import Sets, held_out_mask, is_indexable, labels_of, parted, split_data, unwrapped
 from peer.train.local_task import LocalTask
-from peer.train.oracle import PublicOfRows, PublicSamples
-from peer.train.partition import Indices, Labels
-from peer.train.sets import Sets, held_out_mask, is_indexable, labels_of, moved, parted, split_data, unwrapped
+from peer.train.oracles.base import PublicOfRows, PublicSamples
 from peer.train.task import Data
+from peer.train.trainer.prototypes import ClassSums, ClassSumsOfRows
 
 PLAIN = ("answers", "collate")  # a task that overrides one of these cannot have its samples read as tensors
 

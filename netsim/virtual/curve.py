@@ -15,8 +15,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from netsim.experiments.histories import write_metrics
-from netsim.experiments.run_folder import RunWriter, TotalsRow
+from netsim.results.histories import write_metrics
+from netsim.results.run_folder import RunWriter, TotalsRow
 from netsim.virtual.models.probe import Quality
 
 Columns = dict[str, npt.NDArray[np.generic]]

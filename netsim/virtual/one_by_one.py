@@ -28,12 +28,12 @@ from aggregation.neighbourhood import Ctx, Evaluator, HeldOutEvaluator, Public
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng, torch_seeded
 from aggregation.store import Store
-from netsim.processes.local_swarm import die_with_parent
+from netsim.local_swarm import die_with_parent
 from netsim.virtual.cohort import Cohort, Pass
-from netsim.virtual.stacked import finite_rows
+from netsim.virtual.stacked.training import finite_rows
 from peer.errors import TrainerError
-from peer.train.oracle import Count, GradientOracle, PublicOfRows, PublicSamples
-from peer.train.protocol import as_trainer_error
+from peer.train.failures import as_trainer_error
+from peer.train.oracles.base import Count, GradientOracle, PublicOfRows, PublicSamples
 
 LEAST_S = 0.1  # work that is worth forking for; forking takes about a tenth of this
 
@@ -164,7 +164,7 @@ class OneByOne(Cohort):
         return loss_B
 
     def _train(self, method: Method, st: Store, peer: int, ctx: Ctx, count: Count | None) -> _Trained:
-        """Run the local steps of one peer, as `peer.train.trainer.Trainer` does."""
+        """Run the local steps of one peer, as `peer.train.trainer.rounds.Trainer` does."""
         self._buffers.load(self._buffers.of(peer))
         oracle = self._oracle_of(self._shares[peer])
         num_steps = oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)

@@ -26,8 +26,8 @@ from aggregation.privacy import Noise
 from aggregation.steps import registry as steps
 from aggregation.steps import scheduled
 from netsim.distributions import uniform_of
-from netsim.experiments.histories import GraphHistory
-from netsim.experiments.run_folder import (
+from netsim.results.histories import GraphHistory
+from netsim.results.run_folder import (
     AFTER_MIXING,
     Outcome,
     PeerRecord,
@@ -44,27 +44,27 @@ from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.build_cohort import cohort_of
 from netsim.virtual.cohort import Cohort
 from netsim.virtual.curve import Columns, Curve, Instant, known
-from netsim.virtual.exchanges import play_fast, why_slow
 from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPushes
 from netsim.virtual.models.learning import Learning
-from netsim.virtual.models.native_models import NativeModels, why_not_native
-from netsim.virtual.models.native_shares import NativeShares
 from netsim.virtual.models.probe import Probe, quality_of
 from netsim.virtual.models.rounds import PlannedRounds, StepCounts
 from netsim.virtual.models.work import Evaluation
+from netsim.virtual.native.models import NativeModels, why_not_native
+from netsim.virtual.native.shares import NativeShares
 from netsim.virtual.population import Population
+from netsim.virtual.protocols import play_fast, why_slow
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world import World
-from peer.config.checks import has_plain_rounds, overlap_of
+from peer.atomic import atomic_path
 from peer.config.protocols import Pairs, protocols
 from peer.config.sites import counts_rows, site_rule
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
 from peer.native import speed_up_mixing
-from peer.store.atomic import atomic_path
-from peer.train.optimizer_state import mean_moments, moments_of, start_moments
-from peer.train.protocol import describe_error, traceback_of_team
+from peer.planning.checks import has_plain_rounds, overlap_of
+from peer.train.failures import describe_error, traceback_of_team
 from peer.train.tensors import learned_values
+from peer.train.trainer.optimizer_state import mean_moments, moments_of, start_moments
 from peer.version import VERSION
 from topology.errors import TopologyError
 from topology.graph import Graph

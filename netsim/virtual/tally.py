@@ -1,4 +1,4 @@
-"""Counts over a whole run how much of its due weight each peer's models get, as `peer.core.influence` does live.
+"""Counts over a whole run how much of its due weight each peer's models get, as `peer.core.rounds.influence` does live.
 
     due ──arrived in time──▶ offered to a mixing rule ──kept──▶ in the model
 
@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from peer.core.influence import LEAST_PART, LEAST_ROUNDS, Cause
+from peer.core.rounds.influence import LEAST_PART, LEAST_ROUNDS, Cause
 
 
 class Part(NamedTuple):

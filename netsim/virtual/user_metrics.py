@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import torch_seeded
 from peer.errors import ConfigError
-from peer.train.protocol import describe_error
-from peer.train.sets import moved
+from peer.train.data.loaders import moved
+from peer.train.failures import describe_error
 from peer.train.team.running import run_team_file
 
 KEY = "measure.metrics"

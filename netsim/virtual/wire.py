@@ -18,7 +18,8 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from netsim.distributions import Distribution, draw
-from netsim.virtual.event_queue import EventQueue, SeededRandom
+from netsim.seeded_random import SeededRandom
+from netsim.virtual.event_queue import EventQueue
 from peer.core.messages import Message
 
 LENGTH_BYTES = 4  # the length prefix of a message

@@ -4,7 +4,7 @@
                                        │                           │
     timeline, churn, batteries ────────┘                           └──▶ learning (aggregation/)     watch, measures
 
-The scenario's timeline (`netsim.happenings`) calls `crash`, `come`, `leave`, `partition` and so on. Worlds of real
+The scenario's timeline (`netsim.events`) calls `crash`, `come`, `leave`, `partition` and so on. Worlds of real
 daemons have the same methods.
 """
 
@@ -16,23 +16,26 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from netsim.distributions import draw
 from netsim.distributions import registry as distributions
-from netsim.experiments.run_folder import EventRecord
-from netsim.happenings.schedule import EventSchedule
+from netsim.results.run_folder import EventRecord
+from netsim.scenario.peers import names_of
 from netsim.scenario.reading import swarm_of
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.event_queue import EventQueue
-from netsim.virtual.exchanges import play
 from netsim.virtual.gossip import Gossip
+from netsim.virtual.invariants import Watch
+from netsim.virtual.membership import Directory, Membership
 from netsim.virtual.models.learning import Learning
-from netsim.virtual.population import Directory, Membership, Population, distribution, key_of, names_of, population_of
+from netsim.virtual.population import Population, distribution, key_of, population_of
+from netsim.virtual.protocols import play
+from netsim.virtual.schedule import EventSchedule
 from netsim.virtual.tally import Tally
 from netsim.virtual.wire import Wire
-from netsim.virtual.world_access import Conserving, Exchange, FrozenPeers, Progress, Watch, WorldAccess
+from netsim.virtual.world_access import Conserving, Exchange, FrozenPeers, Progress, WorldAccess
 from peer.config.protocols import mixes_in_step
 from peer.core.messages import PeerId
-from peer.core.pacing import Solitude
-from topology.families import Family, Placed, scatter
+from peer.core.rounds.early_stopping import Solitude
 from topology.families import registry as families
+from topology.families.base import Family, Placed, scatter
 from topology.registry import Piece
 from topology.samplers import registry as samplers
 

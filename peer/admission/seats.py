@@ -15,11 +15,11 @@ from collections.abc import Callable, Collection, Mapping
 
 import trio
 
-from peer.admission.statements import Written, names_of
-from peer.control.status import listed, short
+from peer.admission.register import Written, names_of
 from peer.core.messages import PeerId
 from peer.errors import ConfigError
-from peer.state.facts import KNOWS_LIMIT, capabilities_in
+from peer.quoting import listed, short
+from peer.state.member_report import KNOWS_LIMIT, capabilities_in
 
 RESERVED_S = 3600.0
 MAX_NAMED = 8  # members in an error

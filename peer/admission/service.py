@@ -5,8 +5,8 @@
         │                                    ├─ settings    the founders' changes (`peer.admission.settings`)
         └────────── writes ──────────────────┴─ commands    `murmuration swarm ticket | allow | ban | promote ...`
 
-The rules are in `peer.core.judge` and `peer.core.admission`. Each write is read back before the next decision, so the
-last use of an invitation is granted only once.
+The rules are in `peer.core.admission.policy` and `peer.core.admission.grants`. Each write is read back before the next
+decision, so the last use of an invitation is granted only once.
 """
 
 from __future__ import annotations
@@ -18,50 +18,25 @@ import structlog
 import trio
 
 from peer.admission import statements
+from peer.admission.keyring import key_of
+from peer.admission.register import Sources, Written, members_of, names_of, register_of
 from peer.admission.seats import Seats
 from peer.admission.settings import Settings
-from peer.admission.statements import Sources, Written, members_of, names_of, register_of
-from peer.admission.tickets import (
-    DAY_S,
-    MAX_VALID_S,
-    Terms,
-    TicketBook,
-    key_of,
-    make_ticket,
-    note_of,
-    note_secret,
-    places_of,
-)
+from peer.admission.tickets import DAY_S, MAX_VALID_S, Terms, TicketBook, make_ticket, note_of, note_secret, places_of
 from peer.config.net_settings import DiscoverySettings
 from peer.config.swarm_file import SwarmFile, canonical
-from peer.control.shared import Register
-from peer.core.admission import (
-    SHORT_ID,
-    DoorEntry,
-    DoorKey,
-    DoorKeys,
-    Elsewhere,
-    JoinAnswer,
-    Knock,
-    Place,
-    Refused,
-    TicketError,
-    TooOld,
-    Welcome,
-    digest_of,
-    knew_all,
-    mark_of_key,
-    passes_through,
-    read_ticket,
-    ticket_text,
-)
-from peer.core.judge import Ballot, Gatekeeper, Judge, Statements
+from peer.core.admission.discovery_keys import DoorEntry, DoorKey, DoorKeys, digest_of, knew_all, mark_of_key
+from peer.core.admission.grants import passes_through
+from peer.core.admission.messages import Elsewhere, JoinAnswer, Knock, Place, Refused, TooOld, Welcome
+from peer.core.admission.policy import Ballot, Gatekeeper, Judge, Statements
+from peer.core.admission.revisions import DatedRevision
+from peer.core.admission.ticket import SHORT_ID, TicketError, read_ticket, ticket_text
+from peer.core.hybrid_clock import LOGICAL_BITS, unix_ms
 from peer.core.messages import Grant, Grants, PeerId, PeerRecord, PublicKey
-from peer.core.revisions import DatedRevision
-from peer.core.timing import LOGICAL_BITS, unix_ms
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_of, verify
 from peer.state.schema import Entries
+from peer.status.members import Register
 
 MAX_NAMED = 8  # members whose addresses a newcomer receives
 MAX_IN_TICKET = 3

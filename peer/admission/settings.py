@@ -2,8 +2,8 @@
 
     founder ──set, undo──▶ documents ──revisions──▶ Settings ──present──▶ learning, graph, membership
 
-`peer.core.revisions` decides which revisions apply. A change takes effect in a round that is far enough ahead for all
-online members to receive it. An offline member gets it with the first documents after it reconnects.
+`peer.core.admission.revisions` decides which revisions apply. A change takes effect in a round that is far enough ahead
+for all online members to receive it. An offline member gets it with the first documents after it reconnects.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from peer.admission.statements import Changes, forgotten, revised
-from peer.config.checks import check_pieces
-from peer.config.knobs import toml_value
+from peer.atomic import atomic_write
+from peer.config.changes import can_change, changed, differing, effective, needs_new_file
+from peer.config.column_map import command_to_add
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
-from peer.config.template import can_change, changed, differing, effective, needs_new_file
+from peer.config.toml_text import toml_value
+from peer.core.admission.revisions import DatedRevision, Revision, in_force, overtaken
 from peer.core.messages import PeerId, PublicKey
-from peer.core.revisions import DatedRevision, Revision, in_force, overtaken
 from peer.errors import ConfigError
+from peer.planning.checks import check_pieces
 from peer.state.schema import Entries, read
-from peer.store.atomic import atomic_write
-from peer.train.readers.column_map import command_to_add
 
 LEAD_S = 90.0  # twice the time for a change to reach all members after a partition (`benchmarks.swarm_life`)
 KEPT_REVISIONS = 32  # per founder, including obsolete ones, for `--history`

@@ -9,7 +9,7 @@ import re
 import shlex
 from pathlib import Path
 
-from peer.control.status import visible
+from peer.quoting import visible
 
 _WORD = r"(?:[^\s`']|'[^`']*')+"  # one argument, which may be quoted
 ON_THIS_DEVICE = (

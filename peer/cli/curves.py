@@ -19,13 +19,15 @@ import click
 from peer.cli.status_view import status_of
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.config.peer_file import PeerFile
-from peer.control.shared import HISTORY
-from peer.control.status import NoAnswerError, Status, short, visible
+from peer.control.calls import HISTORY
+from peer.control.client import NoAnswerError
 from peer.errors import MurmurationError, need
+from peer.quoting import short, visible
+from peer.status.device import Status
 from peer.trackers import MLflow, Row, RunName, TensorBoard, Tracker, WeightsAndBiases
 
 if TYPE_CHECKING:
-    from peer.control.view import Point
+    from peer.status.history import Point
 
 INTERVAL_S = 2.0
 RETRY_S = 30.0  # after a tracker has failed
@@ -133,7 +135,7 @@ def _try(feed: Feed, rows: Sequence[Row], retry_at: dict[Feed, float]) -> None:
 
 
 def _new_rows(peer: PeerFile, feeds: Sequence[Feed]) -> list[Row]:
-    from peer.control.view import Since  # not for `--help`: it loads structlog
+    from peer.status.history import Since  # not for `--help`: it loads structlog
 
     status = status_of(peer)
     if status.data is None:  # until the trainer has started, the name of its metric is unknown

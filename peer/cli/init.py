@@ -11,15 +11,16 @@ from pathlib import Path
 import click
 
 from peer.cli.brief import note_made
-from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, new_passphrase, peer_file_in
+from peer.cli.passphrases import new_passphrase
+from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in
 from peer.config.peer_file import MAX_NAME, IdentitySettings, PeerFile, StoreSettings, SwarmSettings
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, example_swarm, swarm_id
-from peer.config.task_files import is_there, task_files
 from peer.config.template import peer_toml, swarm_toml
-from peer.control.status import visible
 from peer.errors import ConfigError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_in, write_new
+from peer.quoting import visible
+from peer.train.team.task_files import is_there, task_files
 
 SWARM_FILE = "swarm.toml"
 DATA_HELP = "This device's data: a file, a folder or a pattern in quotes. It is never sent."

@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from peer.cli.consent import with_consent
+from peer.cli.passphrases import passphrase_for
 from peer.cli.status_view import SwarmView, short_view, status_of, swarm_view_of
-from peer.cli.swarm_access import may_make_tickets
 from peer.cli.terminal import (
     PEER_FILE,
     SAVING,
@@ -27,18 +28,19 @@ from peer.cli.terminal import (
     folder_argument,
     is_foreground,
     name_of,
-    passphrase_for,
     peer_file_in,
     single_keys,
     trust_option,
     until_interrupted,
-    with_consent,
 )
-from peer.control.shared import PAUSE, PauseRequest
-from peer.control.status import NoAnswerError, NoDaemonError, RefusedError, Status, visible
+from peer.cli.tickets import may_make_tickets
+from peer.control.calls import PAUSE, PauseRequest
+from peer.control.client import NoAnswerError, NoDaemonError, RefusedError
 from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need
 from peer.imports import import_structlog, lasting_objects
-from peer.train.spare import Spare, is_worth_starting
+from peer.quoting import visible
+from peer.status.device import Status
+from peer.train.client.prewarming import Spare, is_worth_starting
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -92,11 +94,11 @@ def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool) -> N
 
 def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool) -> None:
     """Check settings and files, then run the daemon until it is stopped."""
-    from peer.config.checks import check_attacker, check_pieces
     from peer.config.components import check_script
     from peer.config.reading import read_swarm_file
-    from peer.config.task_files import check_local_data, consent_needed
     from peer.identity import Identity
+    from peer.planning.checks import check_attacker, check_pieces
+    from peer.train.team.task_files import check_local_data, consent_needed
 
     peer = peer_file_in(folder)
     swarm = read_swarm_file(peer.swarm.file)
@@ -253,7 +255,7 @@ def pause(how_long: str, folder: Path) -> None:
         how_long, folder = "", Path(how_long)  # `murmuration pause DIR`
     until_s, end = _until(how_long), f"`{command_for('resume', folder)}`"
     if until_s is not None:
-        from peer.store.state_files import clock_time
+        from peer.store.pause import clock_time
 
         end = clock_time(until_s)
     elif how_long:
@@ -274,7 +276,7 @@ def _set_pause(folder: Path, request: PauseRequest, message: str) -> None:
     try:
         waiting_for = PAUSE.send(peer, request).waiting_for
     except NoDaemonError:
-        from peer.store.state_files import Pause, PauseFile
+        from peer.store.pause import Pause, PauseFile
 
         PauseFile(peer.store.folder).write(Pause(until_s=request.until_s) if request.is_paused else None)
         click.echo(f"{message} (No daemon runs now; this applies when it starts.)")

@@ -18,21 +18,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from peer.atomic import atomic_write
 from peer.cli.advice import for_device
-from peer.cli.status_view import (
-    UNKNOWN,
-    bytes_,
-    number,
-    piped_view,
-    plain_table,
-    print_wide,
-    seconds,
-    share,
-    short_view,
-    status_of,
-    swarm_view_of,
-    view,
-)
+from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, print_wide, seconds, share
+from peer.cli.status_view import piped_view, short_view, status_of, swarm_view_of, view
 from peer.cli.terminal import (
     command_for,
     folder_argument,
@@ -42,16 +31,16 @@ from peer.cli.terminal import (
     peer_file_in,
     single_keys,
 )
-from peer.control.shared import PAGE, PEERS, STATUS, VIEW, PeerRow
-from peer.control.status import short, visible
-from peer.store.atomic import atomic_write
-from peer.train.results import ACCURACY, shown
+from peer.control.calls import PAGE, PEERS, STATUS, VIEW
+from peer.quoting import short, visible
+from peer.results.metrics import ACCURACY, shown
+from peer.status.members import PeerRow
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
     from rich.table import Table
 
-    from peer.control.view import View
+    from peer.status.view import View
 
 WATCH_INTERVAL_S = 1.0
 TOP_INTERVAL_S = 2.0

@@ -11,7 +11,7 @@ import re
 import sys
 import textwrap
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,38 +19,33 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from peer.cli.advice import for_device
-from peer.control.shared import STATUS, VIEW, Call, Empty, PeerRow
-from peer.control.status import (
+from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, seconds, share
+from peer.control.calls import STATUS, VIEW, Call, Empty
+from peer.control.client import NoAnswerError, RefusedError
+from peer.core.messages import HARMLESS_FAULTS
+from peer.core.routing.reachability import ReachStatus
+from peer.monitoring.diagnostics import why_alone
+from peer.quoting import listed, short, visible
+from peer.results.metrics import ACCURACY, AUC, shown, uncertainty
+from peer.status.device import (
     SCHEMA,
     DataStatus,
     NeighbourRow,
-    NoAnswerError,
     Notice,
     PrivacyStatus,
-    RefusedError,
     SharedStatus,
     Status,
     WeightRow,
     common_figure,
-    listed,
-    short,
-    visible,
 )
-from peer.core.messages import HARMLESS_FAULTS
-from peer.core.reachability import ReachStatus
-from peer.node.diagnostics import why_alone
-from peer.train.results import ACCURACY, AUC, shown, uncertainty
+from peer.status.members import PeerRow
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
-    from rich.progress import Progress, ProgressColumn
-    from rich.table import Table
     from rich.text import Text
 
     from peer.config.peer_file import PeerFile
 
-UNKNOWN = "-"
-MIN_WIDTH = 160  # of `print_wide`
 BETWEEN_ROUNDS = "the time of the next round"  # a `waiting_for` of each round
 LABEL_WIDTH = 12
 NEARLY_ALL = 0.9  # of its due weight
@@ -58,50 +53,10 @@ MAX_NAMES = 8  # of neighbours in the short view
 
 
 class SwarmView(msgspec.Struct, frozen=True, kw_only=True):
-    """The problems and members in a `peer.control.view.View`, whose module is too slow to import for `status`."""
+    """The problems and members in a `peer.status.view.View`, whose module is too slow to import for `status`."""
 
     cares: tuple[Notice, ...]
     members: tuple[PeerRow, ...]
-
-
-def plain_table(
-    headings: Sequence[str], rows: Iterable[Sequence[str]], *, right: Collection[str] = (), uncut: Collection[str] = ()
-) -> Table:
-    """Return a table without borders. Columns in `right` are right-aligned, and those in `uncut` never wrap."""
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    for heading in headings:
-        table.add_column(
-            Text(visible(heading)),
-            justify="right" if heading in right else "left",
-            no_wrap=heading in uncut,
-            overflow="ignore" if heading in uncut else "fold",
-        )
-    for row in rows:
-        table.add_row(*(Text(visible(cell)) for cell in row))
-    return table
-
-
-def print_wide(table: Table, *, footer: str = "") -> None:
-    """Print a table at full width. A narrow terminal then wraps the lines, and no part of an id is lost."""
-    from rich.console import Console
-    from rich.text import Text
-
-    console = Console()
-    console.width = max(console.width, MIN_WIDTH)
-    console.print(table)
-    if footer:
-        console.print(Text(footer, style="dim"))
-
-
-def progress_display(*columns: ProgressColumn, is_shown: bool) -> Progress:
-    """Return a progress display on standard error that disappears when it ends."""
-    from rich.console import Console
-    from rich.progress import Progress
-
-    return Progress(*columns, console=Console(stderr=True), transient=True, disable=not is_shown)
 
 
 def status_of(peer: PeerFile) -> Status:
@@ -390,7 +345,7 @@ def _refusals(shared: SharedStatus) -> str:
     """Return the reasons why members reject this device."""
     if not shared.refused_by:
         return ""
-    from peer.core.admission import FAULTS
+    from peer.core.admission.rejections import FAULTS
 
     return "; ".join(f"{FAULTS[fault]} (by {count})" for fault, count in shared.refused_by.items() if fault in FAULTS)
 
@@ -470,38 +425,3 @@ def _neighbour(row: NeighbourRow, name: str, weight: WeightRow | None) -> tuple[
         share(None if weight is None else weight.got),
         "yes" if row.mixed_last else "no",
     )
-
-
-def share(value: float | None) -> str:
-    """Return a weight, 0..1, as a short percentage."""
-    if value is None:
-        return UNKNOWN
-    return f"{100 * value:.0f} %" if value >= 0.0095 or not value else f"{100 * value:.1g} %"
-
-
-def ratio(value: float | None) -> str:
-    """Return 0..1 as a percentage."""
-    return UNKNOWN if value is None else f"{100 * value:.1f} %"
-
-
-def number(value: float | None) -> str:
-    """Return a number with three significant digits."""
-    return UNKNOWN if value is None else f"{value:.3g}"
-
-
-def seconds(value: float | None) -> str:
-    """Return a duration in its natural unit."""
-    if value is None:
-        return UNKNOWN
-    for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):
-        if value >= 2 * size:
-            return f"{value / size:.0f} {unit}"
-    return f"{value:.1f} s"
-
-
-def bytes_(value: int) -> str:
-    """Return a number of bytes in its natural unit (powers of 1000)."""
-    for unit, size in (("GB", 10**9), ("MB", 10**6), ("kB", 10**3)):
-        if value >= size:
-            return f"{value / size:.1f} {unit}"
-    return f"{value} B"

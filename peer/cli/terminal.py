@@ -21,22 +21,18 @@ from peer.cli.advice import for_device
 from peer.config.components import run_command
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file, read_swarm_file
-from peer.control.status import NoDaemonError, visible
-from peer.errors import ConfigError, IdentityError, MurmurationError
-from topology.errors import NotTextError, text_of
+from peer.control.client import NoDaemonError
+from peer.errors import ConfigError, MurmurationError
+from peer.quoting import visible
 
 if TYPE_CHECKING:
     import trio
-
-    from peer.config.swarm_file import SwarmFile
 
 
 PEER_FILE = "peer.toml"
 MAX_ENTRIES = 1000  # of a folder that is searched for devices
 EXIT_INTERRUPTED = 130
 SAVING = "Saving. Press Ctrl-C again to quit without saving."
-VARIABLE = "MURMURATION_PASSPHRASE"
-CREDENTIAL = "murmuration-passphrase"  # the name of a systemd credential
 
 folder_argument = click.argument("folder", metavar="[DIR]", default=Path(), type=click.Path(path_type=Path))
 json_option = click.option("--json", "as_json", is_flag=True, help="One JSON object, for programs.")
@@ -186,110 +182,3 @@ async def _watch(signals: AsyncIterable[int], serving: trio.CancelScope, on_stop
         structlog.get_logger().info("stopping", signal=signal.Signals(number).name, hint=SAVING)
         on_stop()
         serving.cancel()
-
-
-def passphrase_for(key: Path) -> str | None:
-    """Return the passphrase of a key file, or None if it has none or none is available. Raises `IdentityError`."""
-    from peer.identity import is_encrypted
-
-    if not is_encrypted(key):
-        _given()  # removes it from the environment, because the trainer must not inherit it
-        return None
-    return given_passphrase(key)
-
-
-def given_passphrase(file: Path) -> str | None:
-    """Return the passphrase for `file` from the environment, a systemd credential or a prompt; otherwise None."""
-    given = _given()
-    if given is None and sys.stdin.isatty():
-        given = click.prompt(f"Passphrase of {file}", hide_input=True, err=True)
-    return given
-
-
-def new_passphrase() -> str:
-    """Return a passphrase for a new key. Raises `IdentityError` if none is available."""
-    given = _given()
-    if given is None and sys.stdin.isatty():
-        given = click.prompt("Passphrase for the new key", hide_input=True, confirmation_prompt=True, err=True)
-    if not given:
-        raise IdentityError(f"no passphrase given: set {VARIABLE} or run on a terminal")
-    return given
-
-
-def _given() -> str | None:
-    from_environment = os.environ.pop(VARIABLE, None)
-    if from_environment is not None:
-        return from_environment
-    folder = os.environ.get("CREDENTIALS_DIRECTORY")
-    credential = Path(folder, CREDENTIAL) if folder else None
-    if credential is None or not credential.exists():
-        return None
-    try:
-        return text_of(credential.read_bytes()).rstrip("\n")
-    except OSError as error:
-        raise IdentityError(f"{credential}: cannot be read: {error.strerror}") from error
-    except NotTextError as error:
-        raise IdentityError(f"{credential}{error}") from None
-
-
-def with_consent(peer: PeerFile, swarm: SwarmFile, folder: Path, given: str = "") -> PeerFile:
-    """Get the owner's consent to run the swarm's Python file, and return the settings with that consent saved.
-
-    `given` is the hash from `--trust`. Without it, the owner is asked on a terminal. No code of the swarm runs here.
-    Raises `ConfigError` if `given` is another hash.
-    """
-    from peer.config.task_files import check_file, file_without_consent, is_meant, task_files
-    from peer.config.template import change_setting
-
-    file = file_without_consent(peer, swarm)
-    if file is None:
-        return peer
-    files = [one for one in task_files(swarm.task) if one.is_code]
-    for one in files:
-        check_file(one, peer.swarm.file)
-    if given and not is_meant(file, given):
-        what = f"{file.name} with its modules" if len(files) > 1 else file.name
-        raise ConfigError(f"--trust {given}: {what} has the SHA-256 {file.sha256}; the file was not run")
-    sources = {one.name: one.path_in(peer.swarm.file.parent).read_bytes() for one in files}
-    if not given and not (is_terminal() and _agrees(sources, file.sha256, swarm.membership.founder)):
-        return peer
-    trusts = (*peer.train.trusts, file.sha256)
-    change_setting(folder / PEER_FILE, "train", "trusts", list(trusts))
-    train = msgspec.structs.replace(peer.train, trusts=trusts)
-    return msgspec.structs.replace(peer, train=train)
-
-
-def _agrees(sources: dict[str, bytes], sha256: str, founder: str) -> bool:
-    click.echo("\n".join(_facts(sources, sha256, founder)))
-    while True:
-        answer = click.prompt("Run it on this device? yes, no, or s to see it", default="no").strip().lower()
-        if answer in ("s", "show", "see"):
-            for name, source in sources.items():
-                click.echo(f"{visible(name)}:\n{_listing(source)}" if len(sources) > 1 else _listing(source))
-        elif answer in ("yes", "no", "n"):
-            return bool(answer == "yes")
-
-
-def _facts(sources: dict[str, bytes], sha256: str, founder: str) -> list[str]:
-    from peer.config.task_files import imports_of
-
-    try:
-        imports = ", ".join(sorted({name for source in sources.values() for name in imports_of(source)})) or "nothing"
-    except ValueError as error:
-        imports = f"unknown: {error}"
-    return [
-        f"The swarm trains with Python code from {founder or 'its founder'}:",
-        *(
-            f"  file     {visible(name)}, {len(one.splitlines())} lines, {len(one)} bytes"
-            for name, one in sources.items()
-        ),
-        f"  SHA-256  {sha256}",
-        f"  imports  {visible(imports)}",
-        "It would run with your rights: it can read, change and send everything that you can on this device.",
-    ]
-
-
-def _listing(source: bytes) -> str:
-    """Return the file with line numbers. Invisible characters are escaped, because they could hide code."""
-    lines = source.decode("utf-8", "backslashreplace").splitlines()
-    return "\n".join(f"{number:>4}  {visible(line.expandtabs(4))}" for number, line in enumerate(lines, 1))

@@ -8,7 +8,8 @@ from typing import Annotated, Literal
 import base58
 import msgspec
 
-from peer.config.knobs import Section, knob, parse_address
+from peer.config.addresses import parse_address
+from peer.config.declarations import Section, knob
 from peer.errors import ConfigError
 
 _LENGTHS = (34, 38)  # bytes of a peer id: the hash of a long key, or an Ed25519 key itself

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from aggregation.attacks import registry as attacks
-from peer.config.knobs import Section, knob, parse_loopback
+from peer.config.addresses import parse_loopback
+from peer.config.column_map import ColumnMap
+from peer.config.declarations import Section, knob
 from peer.config.net_settings import GIB, DiscoverySettings, Multiaddr, NetSettings, ReachSettings
-from peer.train.readers.column_map import ColumnMap
 from topology.errors import BadParameterError
 from topology.registry import Piece
 

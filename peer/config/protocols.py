@@ -17,7 +17,8 @@ from aggregation.errors import build_nested
 from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone
 from peer.config.net_settings import PROFILES
 from peer.config.swarm_file import MethodSettings
-from peer.core.modest_messages import (
+from peer.core.merge.secret_member import LEAST_MEMBERS
+from peer.core.modest.messages import (
     ActivityWindow,
     AggregationTimeout,
     Aggregators,
@@ -29,11 +30,8 @@ from peer.core.modest_messages import (
     SuspicionLength,
     WatchdogPeriod,
 )
-from peer.core.pairing_messages import PairConfig
+from peer.core.pairs.messages import PairConfig
 from peer.core.push_sum import MassConfig
-from peer.core.secret_merge_member import LEAST_MEMBERS
-from peer.train.local_task import LocalTask
-from peer.train.task import tasks
 from topology.errors import BadParameterError
 from topology.registry import Piece, Registry
 from topology.schedules import Schedule
@@ -59,8 +57,8 @@ class Rounds:
 
     The table `rounds` has the quorum and the deadline. A schedule can skip exchanges, or postpone all of them to the
     end. A few late exchanges, or one merge of all members, work nearly as well as many exchanges.
-    Source: `peer/core/exchange.py`; schedules and merge as in [Zhu, Zhang, Wang, Zhou & Wang 2025, A Single Merging
-    Suffices: Recovering Server-based Learning Performance in Decentralized Learning, arXiv 2507.06542].
+    Source: `peer/core/rounds/exchange.py`; schedules and merge as in [Zhu, Zhang, Wang, Zhou & Wang 2025, A Single
+    Merging Suffices: Recovering Server-based Learning Performance in Decentralized Learning, arXiv 2507.06542].
     """
 
     class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -151,8 +149,8 @@ class Pairs:
 
     The unit of time is the mean duration of a round of local steps. The end of an edge with the smaller number begins
     the exchange. It is skipped if that end has begun another one, or if the other end is busy. Exchanges are atomic
-    (`peer/core/pairing.py`). `rounds.total` counts rounds of local steps. Local steps never wait for an exchange,
-    except in DADAO, which diverges if gradients run ahead.
+    (`peer/core/pairs/protocol.py`). `rounds.total` counts rounds of local steps. Local steps never wait for an
+    exchange, except in DADAO, which diverges if gradients run ahead.
     Source: [Lian, Zhang, Zhang & Liu 2018, Asynchronous Decentralized Parallel Stochastic Gradient Descent]; clocks of
     edges as in [Boyd, Ghosh, Prabhakar & Shah 2006, Randomized gossip algorithms].
     """
@@ -286,11 +284,11 @@ class Modest:
         S_k = first s live peers by hash(id, k) train from x_k;   x_{k+1} = mean of their models, at A_{k+1}
 
     Source: [de Vos et al. 2023, MoDeST: Bridging the Gap between Federated and Decentralized Learning with
-    Decentralized Sampling]; watchdog, suspicion and hedging are ours, see `peer/core/modest.py`.
+    Decentralized Sampling]; watchdog, suspicion and hedging are ours, see `peer/core/modest/protocol.py`.
     """
 
     class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        """The parameters of `peer.core.modest_messages.ModestConfig`."""
+        """The parameters of `peer.core.modest.messages.ModestConfig`."""
 
         sample: SampleSize = 10
         aggregators: Aggregators = 1
@@ -398,33 +396,6 @@ def check_channels(protocol: Piece, algorithm: Piece) -> None:
         _check_public_copies(built, algorithm.name)
     elif isinstance(built, Rounds) and built.config.group and not model_alone(channels):
         raise BadParameterError(f"group takes the mean of whole models; algorithm {algorithm.name!r} sends more")
-
-
-def check_algorithm(method: MethodSettings, task: Piece) -> None:
-    """Raise `PieceError` or `ConditionError` if a built-in algorithm conflicts with the local step or the task."""
-    name = method.algorithm.name
-    if not algorithms.is_builtin(name):
-        return
-    algorithm = algorithms.build(name, method.algorithm.params)
-    algorithm.require(method.step, method.outer)
-    if method.gossip_steps > 1 and name in ("dgc", "one-bit-adam", "vra-dgt"):
-        raise BadParameterError(f"algorithm {name!r} sends one message in each round: leave method.gossip_steps out")
-    if name == "dadao" and task.name == "table" and (ridge := task.params.get("ridge")):
-        convexity = ridge + method.step.params.get("weight_decay", 0.0)
-        if method.algorithm.params["mu"] > convexity:
-            raise BadParameterError(f"mu must be at most {convexity:g} with this ridge; `--method dadao` derives it")
-    reads_files = tasks.is_builtin(task.name) and issubclass(tasks.piece(task.name), LocalTask)
-    if algorithm.public is None or not reads_files:
-        return
-    if not task.params.get("public"):
-        raise BadParameterError(
-            f"algorithm {name!r} compares models on public samples: name a file with --param public=FILE (task.public)"
-        )
-    classes = task.params.get("classes")
-    if isinstance(classes, list) and classes and len(classes) != algorithm.public[1]:
-        raise BadParameterError(
-            f"algorithm {name!r}: the task has {len(classes)} classes: set classes = {len(classes)}"
-        )
 
 
 def _check_public_copies(protocol: Any, algorithm: str) -> None:

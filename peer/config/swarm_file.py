@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from peer.config.knobs import Section, knob
+from peer.config.declarations import Section, knob
 from peer.errors import ConfigError
 from topology.registry import Piece
 

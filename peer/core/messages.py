@@ -13,9 +13,7 @@ bound, so decoding never costs more than the size of the frame.
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Sequence
-from typing import Annotated, Any, Generic, NewType, Protocol, TypeVar, runtime_checkable
+from typing import Annotated, NewType, TypeVar
 
 import msgspec
 
@@ -34,7 +32,7 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 Word = Annotated[str, msgspec.Meta(max_length=64)]
 Address = Annotated[str, msgspec.Meta(max_length=256)]
 Instance = Annotated[bytes, msgspec.Meta(max_length=16)]
-"""Identifies one start of a daemon (`peer.core.membership`). Empty if the remote program sends none."""
+"""Identifies one start of a daemon (`peer.core.membership.view`). Empty if the remote program sends none."""
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -194,7 +192,7 @@ class Records(Message, frozen=True):
 
     records: Annotated[tuple[PeerRecord, ...], msgspec.Meta(max_length=MAX_RECORDS)]
     asks: Instance = b""  # another instance that uses the receiver's key, so the receiver must prove that it runs
-    answer: Signature = b""  # that proof, in reply to `asks` (see `peer.core.membership`)
+    answer: Signature = b""  # that proof, in reply to `asks` (see `peer.core.membership.view`)
 
 
 class Goodbye(Message, frozen=True):
@@ -210,62 +208,7 @@ class Goodbye(Message, frozen=True):
     answer: Signature = b""
 
 
-class Core(Protocol):
-    """A protocol's state machine. It does no I/O, so the daemon and the simulator run the same code.
-
-    The caller, or *shell*, passes in messages and timer expiries. After each call it sends `messages_to_send`, handles
-    the events, and sets its timer to `get_timer`. `now` is in seconds of any monotonic clock.
-    """
-
-    @property
-    def counters(self) -> Counter[str]:
-        """Counts of events by name, for status and metrics."""
-
-    def receive_message(self, message: Any, sender: PeerId, now: float) -> None:
-        """Handle a message from an authenticated sender."""
-
-    def messages_to_send(self, now: float) -> Sequence[tuple[PeerId, Message]]:
-        """Remove and return the outgoing messages with their receivers."""
-
-    def get_timer(self) -> float | None:
-        """Return when to call `handle_timer`, or None if nothing is scheduled."""
-
-    def handle_timer(self, now: float) -> None:
-        """Run everything that is due."""
-
-    def next_event(self) -> object | None:
-        """Remove and return the oldest event, or None."""
-
-
 E = TypeVar("E")
-
-
-class QueuedCore(Generic[E]):
-    """The output side of `Core`: counters, outgoing messages, and events of type `E`."""
-
-    def __init__(self) -> None:
-        self.counters: Counter[str] = Counter()
-        self._queue: list[tuple[PeerId, Message]] = []
-        self._events: deque[E] = deque()
-
-    def messages_to_send(self, now: float) -> list[tuple[PeerId, Message]]:  # noqa: ARG002  the `Core` interface
-        messages = self._queue.copy()
-        self._queue.clear()  # in place, because helpers of a core may share the list
-        return messages
-
-    def next_event(self) -> E | None:
-        return self._events.popleft() if self._events else None
-
-
-@runtime_checkable
-class Linked(Protocol):
-    """A core that needs to know which peers are linked."""
-
-    def link_up(self, peer: PeerId, now: float) -> None:
-        """Record that a link to `peer` is open."""
-
-    def link_down(self, peer: PeerId, now: float) -> None:
-        """Record that the link to `peer` is closed."""
 
 
 S = TypeVar("S", bound=msgspec.Struct)

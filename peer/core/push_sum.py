@@ -39,8 +39,8 @@ from typing import Annotated
 import msgspec
 
 from peer.core.messages import Count, Message, PeerId
-from peer.core.timing import Backoff, Timers, Uniform
-from topology.families import ordered
+from peer.core.timers import Backoff, Timers, Uniform
+from topology.hashing import ordered
 
 ROUNDS_AHEAD = 2  # of initial credit; with 1, half of the peers would have none at any time
 

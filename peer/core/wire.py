@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from peer.core.chains import ReplicationMessage
-from peer.core.merge import GroupMessage
+from peer.core.membership.swim import ProbeMessage, RecordsWanted, Suspicions
+from peer.core.merge.group import GroupMessage
 from peer.core.messages import Chunks, Get, Goodbye, Hello, Model, Offer, Queued, Records, Refuse, Seen, Want, Working
-from peer.core.modest_messages import ModestMessage
-from peer.core.pairing_messages import PairMessage
+from peer.core.modest.messages import ModestMessage
+from peer.core.pairs.messages import PairMessage
 from peer.core.push_sum import MassMessage
-from peer.core.stream import Moved
-from peer.core.swim import ProbeMessage, RecordsWanted, Suspicions
+from peer.core.replication.chains import ReplicationMessage
+from peer.core.rounds.stream import Moved
 
 SwimMessage = ProbeMessage | Records | Suspicions
 

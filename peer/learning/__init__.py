@@ -1,4 +1,4 @@
-"""The learning loops of the daemon, one for each exchange protocol. Read `rounds.py`, `round_exchange.py`, `shell.py`.
+"""Learning in the daemon: supervises the trainer, and builds the loop of the swarm's protocol.
 
-A protocol has two parts here. Its loop sends requests to the trainer. Its shell connects its core to the node.
+Read `protocols/rounds.py` first. `shell.py` has what all loops share, and `factory.py` builds them.
 """

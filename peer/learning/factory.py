@@ -16,40 +16,44 @@ from peer.config.peer_file import PeerFile
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols
 from peer.config.sites import counts_rows, sample_size, site_rule
 from peer.config.swarm_file import SwarmFile
-from peer.core.exchange import ExchangeCore
-from peer.core.influence import Influence
-from peer.core.merge import GroupConfig
+from peer.core.merge.group import GroupConfig
 from peer.core.messages import Manifest
-from peer.core.modest import ModestCore
-from peer.core.pacing import CommonProgress, KeepingPace, Meetings, Resting
-from peer.core.pairing import MAX_LIVES, PairCore
+from peer.core.modest.protocol import ModestCore
+from peer.core.pairs.protocol import MAX_LIVES, PairCore
 from peer.core.push_sum import PushSumCore, ShareBudget
-from peer.core.snapshots import ExchangeConfig
-from peer.core.timing import Backoff, Uniform, UnitTime
+from peer.core.rounds.early_stopping import CommonProgress, Resting
+from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.influence import Influence
+from peer.core.rounds.partners import Meetings
+from peer.core.rounds.snapshots import ExchangeConfig
+from peer.core.step_throttle import KeepingPace
+from peer.core.timers import Backoff, Uniform, UnitTime
 from peer.errors import ConfigError
 from peer.identity import Identity, is_authentic, peer_id_of, signed
-from peer.learning.events import LEAST_EXCHANGES, EventSettings, PairRecord, PushRecord
-from peer.learning.merge import GroupMerge
-from peer.learning.modest import ModestLearning
-from peer.learning.pairs import GraphFit, PairLearning
-from peer.learning.pushes import PushLearning
-from peer.learning.round_exchange import RoundPartners, kept_snapshots
-from peer.learning.rounds import Freeze, RoundLearning
-from peer.learning.secret_merge import MaskedTransfers, SecretMerge, masked_bytes
-from peer.learning.shell import Learning, ModelTransfers
+from peer.learning.protocols.events import LEAST_EXCHANGES, EventSettings, PairRecord, PushRecord
+from peer.learning.protocols.merge import GroupMerge
+from peer.learning.protocols.modest import ModestLearning
+from peer.learning.protocols.pairs import GraphFit, PairLearning
+from peer.learning.protocols.pushes import PushLearning
+from peer.learning.protocols.round_exchange import RoundPartners, kept_snapshots
+from peer.learning.protocols.rounds import Freeze, RoundLearning
+from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMerge, masked_bytes
+from peer.learning.protocols.transfers import ModelTransfers
+from peer.learning.shell import Learning
 from peer.learning.sites import Sites
 from peer.learning.trainer_setup import note_secret_mean
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.logs import Notices
 from peer.node.content import SwarmContent
 from peer.node.node import Node
+from peer.notices import Notices
+from peer.store.address_book import ADDRESS_BOOK_FILE
 from peer.store.content import Describe
 from peer.store.content_index import LAST_EXCHANGE
 from peer.store.dag import Root, sign_root
+from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.store.snapshots import committed
-from peer.store.state_files import ADDRESS_BOOK_FILE, SEQ_PER_INCARNATION
 from peer.store.tensor_file import snapshot_size
-from peer.train.requests import Executor, Opened, Trained
+from peer.train.client.requests import Executor, Opened, Trained
 from topology.samplers import registry as samplers
 
 FIRST_UNIT_S = 1.0  # assumed duration of a round of local steps, until the first is measured

@@ -19,10 +19,10 @@ import trio
 from peer.config.peer_file import DataSettings
 from peer.errors import StoreError, TrainerError
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.logs import Notices
 from peer.net.transport import Offload
-from peer.train.data_files import Stamps, is_open_for_writing, stamps_of, version_of, with_whole_lines
-from peer.train.requests import Reload
+from peer.notices import Notices
+from peer.train.client.requests import Reload
+from peer.train.readers.changes import Stamps, is_open_for_writing, stamps_of, version_of, with_whole_lines
 
 LOOK_S = 5.0
 IDLE_FACTOR = 100  # the pause after a look is at least this multiple of its duration, because folders may be huge

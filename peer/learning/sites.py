@@ -13,11 +13,11 @@ from collections.abc import Iterable, Mapping
 import trio
 
 from aggregation.sites import SiteRule, Weighting
-from peer.core.influence import Influence
 from peer.core.messages import PeerId
+from peer.core.rounds.influence import Influence
 from peer.identity import public_key_of
 from peer.node.node import Node
-from peer.state.facts import KNOWS_SITES, SAMPLES, capabilities_in, samples_in
+from peer.state.member_report import KNOWS_SITES, SAMPLES, capabilities_in, samples_in
 from peer.state.schema import Figure, as_text
 
 

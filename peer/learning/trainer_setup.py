@@ -7,17 +7,17 @@ from pathlib import Path
 
 from msgspec.structs import asdict, replace
 
-from peer.config.checks import overlap_of
+from peer.atomic import atomic_write
 from peer.config.components import why_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
-from peer.config.task_files import located
 from peer.identity import Identity
-from peer.learning.round_exchange import kept_snapshots
-from peer.store.atomic import atomic_write
+from peer.learning.protocols.round_exchange import kept_snapshots
+from peer.planning.checks import overlap_of
 from peer.store.snapshots import committed
-from peer.train.requests import Saved
-from peer.train.settings import TrainConfig
+from peer.train.client.requests import Saved
+from peer.train.client.settings import TrainConfig
+from peer.train.team.task_files import located
 
 SNAPSHOTS = "snapshots"
 """The trainer's folder inside the state directory."""

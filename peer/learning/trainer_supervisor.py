@@ -18,15 +18,15 @@ from typing import TypeVar
 import structlog
 import trio
 
-from peer.control.status import CORRECTION, State
-from peer.core.snapshots import RoundReady
-from peer.core.timing import Backoff, Uniform
+from peer.core.rounds.snapshots import RoundReady
+from peer.core.timers import Backoff, Uniform
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
-from peer.train import requests
-from peer.train.data_files import stamps_of
-from peer.train.hardware.memory import reports_shortage
-from peer.train.requests import Executor, Mixed, Opened, Request, Saved, Trained
-from peer.train.results import Measured
+from peer.results.metrics import Measured
+from peer.status.device import CORRECTION, State
+from peer.train.client import requests
+from peer.train.client.requests import Executor, Mixed, Opened, Request, Saved, Trained
+from peer.train.out_of_memory import reports_shortage
+from peer.train.readers.changes import stamps_of
 
 MEMORY_RETRY_S = 3600.0  # after two shortages of memory in a row; another program may free some by then
 LOOK_S = 5.0  # between two checks of data files that need a correction

@@ -1,5 +1,5 @@
 """The network of a daemon. This file runs before any module that imports libp2p."""
 
-from peer.net.libp2p_fixes.imports import defer_unused
+from peer.net.stack.imports import defer_unused
 
 defer_unused()

@@ -1,7 +1,7 @@
 """Decides which peers to dial and when.
 
 `Dialer` runs one task per wanted peer. One further task dials candidates (possible members), a few at a time, in the
-order that `peer.core.discovery` chooses. `Race` dials one peer at all its addresses.
+order that `peer.core.routing.discovery` chooses. `Race` dials one peer at all its addresses.
 
 While a peer is reached through a relay, its direct addresses are retried at growing intervals, because routers restart
 and devices move. While it is reached over QUIC, its TCP addresses are retried in the same way. A limited circuit gives
@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from peer.core.addresses import is_circuit, is_name, is_quic, split_peer
-from peer.core.discovery import LASTING, NEWS_S, RECALLED, Candidate, Candidates, Source
 from peer.core.messages import PeerId
-from peer.core.relaying import PUNCH_S
-from peer.core.timing import Backoff
+from peer.core.routing.addresses import is_circuit, is_name, is_quic, split_peer
+from peer.core.routing.discovery import LASTING, NEWS_S, RECALLED, Candidate, Candidates, Source
+from peer.core.routing.relaying import PUNCH_S
+from peer.core.timers import Backoff
 from peer.errors import NetError
 from peer.net.link import LinkSettings
 from peer.net.transport import Transport, is_better, realm

@@ -1,4 +1,4 @@
-"""The real `Transport`: TCP with Noise and yamux, QUIC and relays, by py-libp2p and `peer.net.libp2p_fixes`."""
+"""The real `Transport`: TCP with Noise and yamux, QUIC and relays, by py-libp2p and `peer.net.stack`."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from libp2p.transport.exceptions import MuxerUpgradeFailure, OpenConnectionError
 from multiaddr import Multiaddr
 from multiaddr.exceptions import MultiaddrError
 
-from peer.core.addresses import is_circuit, split_peer
 from peer.core.messages import NOT_A_MEMBER, PeerId
-from peer.core.relaying import RelayLimits
+from peer.core.routing.addresses import is_circuit, split_peer
+from peer.core.routing.relaying import RelayLimits
 from peer.errors import ConfigError, NetError, UnavailableError
-from peer.net.circuits import Circuits, Reservations
-from peer.net.libp2p_fixes import quiet_loggers
-from peer.net.libp2p_fixes.connection import MuxedConnection, MuxedStream
-from peer.net.libp2p_fixes.host import Host
-from peer.net.libp2p_fixes.swarm import BoundedSwarm
-from peer.net.libp2p_fixes.upgrader import Noise, Upgrader
-from peer.net.relay import Hop
+from peer.net.stack import quiet_loggers
+from peer.net.stack.circuits import Circuits, Reservations
+from peer.net.stack.connection import MuxedConnection, MuxedStream
+from peer.net.stack.host import Host
+from peer.net.stack.relay import Hop
+from peer.net.stack.swarm import BoundedSwarm
+from peer.net.stack.upgrader import Noise, Upgrader
 from peer.net.transport import (
     OURS,
     Door,

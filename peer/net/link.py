@@ -21,8 +21,8 @@ import msgspec
 import trio
 from trio.lowlevel import ParkingLot
 
-from peer.core.admission import FAULTS
-from peer.core.membership import KeyUse
+from peer.core.admission.rejections import FAULTS
+from peer.core.membership.duplicate_key import KeyUse
 from peer.core.messages import NOT_A_MEMBER, Goodbye, Hello, Message, PeerId, Records, Signature
 from peer.core.wire import AnyMessage, LinkMessage
 from peer.errors import FramingError, NetError

@@ -16,7 +16,7 @@ A second link to the same peer has three possible causes:
   `MOVE_PROTOCOL`. Both ends send Goodbye on the old link and read it to its end before they use the new one. So
   messages stay in order, and the owner gets no event.
 - Another daemon uses the same key. Either the remote has restarted and the old link is dead, or its folder was copied.
-  `peer.core.membership` distinguishes the two. The copy sets `other_device`.
+  `peer.core.membership.view` distinguishes the two. The copy sets `other_device`.
 
 If the path of a link dies, the link ends and the dialer finds another path.
 """
@@ -32,11 +32,11 @@ from functools import partial
 import structlog
 import trio
 
-from peer.core.addresses import scope_of, split_peer, subnet_of
-from peer.core.admission import BROKE_A_RULE, FAULTS, OTHER_CAUSES, SWARM_FULL, WRONG_VERSION
-from peer.core.discovery import Source
-from peer.core.membership import KEY_IN_USE, KeyUse, OtherDevice, is_another, started_later
+from peer.core.admission.rejections import BROKE_A_RULE, FAULTS, OTHER_CAUSES, SWARM_FULL, WRONG_VERSION
+from peer.core.membership.duplicate_key import KEY_IN_USE, KeyUse, OtherDevice, is_another, started_later
 from peer.core.messages import NOT_A_MEMBER, Goodbye, Hello, Message, PeerId
+from peer.core.routing.addresses import scope_of, split_peer, subnet_of
+from peer.core.routing.discovery import Source
 from peer.core.wire import LinkMessage
 from peer.errors import NetError
 from peer.net.dialing import Bans, Dialer
@@ -244,7 +244,7 @@ class Links:
     def add_addresses(self, source: Source, addresses: Iterable[str]) -> bool:
         """Add addresses of possible members from `source`. Returns whether any is new.
 
-        `peer.core.discovery` decides when they are dialed.
+        `peer.core.routing.discovery` decides when they are dialed.
         """
         places: dict[str, list[str]] = {}
         for address in addresses:

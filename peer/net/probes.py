@@ -14,12 +14,12 @@ from typing import Final, get_args
 
 import trio
 
-from peer.core.merge import Gather, Holds, Lacks, Settled, Together
+from peer.core.membership.swim import Ping, PingFor
+from peer.core.merge.group import Gather, Holds, Lacks, Settled, Together
+from peer.core.merge.secret_member import Answer, Question, Working
 from peer.core.messages import Message, PeerId
-from peer.core.modest_messages import ModelHeader, ResultWanted, ViewRequest
-from peer.core.modest_messages import Ping as SamplePing
-from peer.core.secret_merge_member import Answer, Question, Working
-from peer.core.swim import Ping, PingFor
+from peer.core.modest.messages import ModelHeader, ResultWanted, ViewRequest
+from peer.core.modest.messages import Ping as SamplePing
 from peer.core.wire import MemberMessage
 from peer.errors import FramingError, NetError
 from peer.net.link import MessageReader, Outbox, encode_frame, send_message

@@ -3,7 +3,7 @@
 Two implementations of `Transport` pass the same tests (`tests/system/contract/`):
 
 - `peer.net.libp2p_host` is the real network: TCP, QUIC and relays, encrypted and multiplexed.
-- `peer.net.memory` connects peers inside one process, for tests and virtual time.
+- `tests/doubles/memory_transport.py` connects peers inside one process, for tests and virtual time.
 
 No remote can make `run()` raise. A transport frees all tasks, slots and buffers of a closed connection, and counts
 every protocol violation in `faults`.
@@ -25,9 +25,9 @@ import structlog
 import trio
 from google.protobuf.message import DecodeError, Message
 
-from peer.core.addresses import endpoint_of, scope_of
-from peer.core.kademlia import DialableAddresses, ip_of
 from peer.core.messages import HARMLESS_FAULTS, MAX_ADDRESSES, PeerId
+from peer.core.routing.addresses import endpoint_of, scope_of
+from peer.core.routing.kademlia import DialableAddresses, ip_of
 from peer.errors import FramingError
 
 CLEANUP_S = 5.0  # deadline for shielded cleanup, which normally does not block

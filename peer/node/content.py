@@ -17,12 +17,21 @@ import itertools
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import structlog
 import trio
 
-from peer.control.models import (
+from peer.core.messages import Manifest, PeerId
+from peer.core.routing.kademlia_records import SwarmPointer
+from peer.errors import FetchError, IntegrityError, NetError, StoreError
+from peer.identity import Identity
+from peer.net.content.download import FetchProgress, Wanted
+from peer.net.transport import Offload, Transport
+from peer.node.discovery import Discovery
+from peer.node.node import Node
+from peer.status.content import (
     CidRequest,
     Fetched,
     ModelList,
@@ -33,20 +42,11 @@ from peer.control.models import (
     row_of,
     unpin,
 )
-from peer.core.kademlia_records import SwarmPointer
-from peer.core.messages import Manifest, PeerId
-from peer.errors import FetchError, IntegrityError, NetError, StoreError
-from peer.identity import Identity
-from peer.learning.rounds import Beginning, IsAdmitted
-from peer.net.content.download import FetchProgress, Wanted
-from peer.net.transport import Offload, Transport
-from peer.node.discovery import Discovery
-from peer.node.node import Node
 from peer.store.content import ContentStore, Describe, add_provided
 from peer.store.content_index import FETCHED, POINTED, PROVIDED, is_for_a_person, newest_for
 from peer.store.content_objects import Stored
 from peer.store.dag import Root, parse_root_cid, root_cid, sign_root
-from peer.train.requests import Opened, Trained
+from peer.train.client.requests import Opened, Trained
 
 KEPT_POINTED = 2  # a device that read the previous pointer may still be downloading
 POINT_PAUSE_S = 60.0
@@ -66,7 +66,7 @@ log = structlog.get_logger()
 
 
 class SwarmContent:
-    """Implements `peer.control.models.Content` and maintains the swarm's pointer.
+    """Implements `peer.status.content.Content` and maintains the swarm's pointer.
 
     `discovery` is None without a DHT. `told()` returns the pointers in the members' documents.
     `on_whole(cid)` is called when a file is complete and verified, so that a notice about its damage can end.
@@ -431,3 +431,14 @@ def _in_words(error: FetchError) -> str:
     if error.misbehaved or error.kind == "bad_root":
         return f"the other device sent invalid data ({error}); try again when more members are online"
     return f"the other device stopped sending it ({error}); try again to continue the download"
+
+
+IsAdmitted = Callable[[Path, Manifest], Awaitable[bool]]
+"""Checks a received snapshot, and returns whether it may be used."""
+
+
+class Beginning(NamedTuple):
+    """An admitted snapshot that a new device starts from, and its round of the method."""
+
+    path: Path
+    round: int

@@ -4,10 +4,10 @@
     rendezvous  finds members that registered at a meeting point, which is any reachable peer of any swarm
     DHT         finds members and their newest snapshots, given only the swarm's id and one peer of the DHT
 
-The results are hints for the dialer (`peer.core.discovery`), like the bootstrap list and the address book.
+The results are hints for the dialer (`peer.core.routing.discovery`), like the bootstrap list and the address book.
 
-A private swarm's discovery name changes with its door key (`peer.core.admission`). Some members also stay visible
-under former names for a while, so each name has a separate `_Sources`.
+A private swarm's discovery name changes with its door key (`peer.core.admission.grants`). Some members also stay
+visible under former names for a while, so each name has a separate `_Sources`.
 
 This module also translates the settings files into the settings of the network layer.
 """
@@ -19,40 +19,28 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 
 import structlog
 import trio
 
-from peer.admission.access_control import AccessControl
-from peer.admission.service import AdmissionService
 from peer.config.net_settings import DiscoverySettings
-from peer.config.peer_file import PeerFile
-from peer.config.swarm_file import SwarmFile
-from peer.core.addresses import split_peer
-from peer.core.discovery import Source
-from peer.core.kademlia import DialableAddresses
-from peer.core.kademlia_records import NAMESPACE, PointerValidator, SwarmPointer, Validators
-from peer.core.membership import MembershipConfig, MembershipCore
 from peer.core.messages import PeerId
-from peer.core.relaying import RelayLimits
+from peer.core.routing.addresses import split_peer
+from peer.core.routing.discovery import Source
+from peer.core.routing.kademlia import DialableAddresses
+from peer.core.routing.kademlia_records import NAMESPACE, PointerValidator, SwarmPointer, Validators
 from peer.errors import NetError
 from peer.identity import Identity, peer_id_of, verify
 from peer.net.dht.dht import Dht, SwarmPointers
 from peer.net.dht.settings import DhtSettings
-from peer.net.link import LinkSettings
-from peer.net.mdns import STANDARD, Mdns, service_of
-from peer.net.reachability import Reachability, ReachConfig
-from peer.net.rendezvous import Rendezvous, RendezvousServer, namespace_of
-from peer.net.transport import FaultLog, Limits, Transport
-from peer.node.node import Node
-from peer.store.state_files import MAX_MEMBERS, AddressBook
+from peer.net.discovery.mdns import STANDARD, Mdns, service_of
+from peer.net.discovery.rendezvous import Rendezvous, RendezvousServer, namespace_of
+from peer.net.transport import FaultLog, Transport
 
 FIRST_SEARCH_S, LAST_SEARCH_S = 2.0, 60.0  # between two searches for members in the DHT, doubling
 LINK_S = 2.0  # time for the first link to open, if a member is known
 PATIENCE_S = 20.0  # a linked device waits up to this long before it uses the DHT, because many may start together
 MAX_POINTS = 16
-ADDRESS_BOOK_PAUSE_S = 2.0  # after a membership change, so that a starting swarm causes one write, not many
 
 OnFound = Callable[[Source, Sequence[str]], bool]
 
@@ -278,138 +266,3 @@ class Discovery:
         except NetError as error:
             log.warning("not_provided", error=str(error))
             return False
-
-
-def transport_limits(peer: PeerFile) -> Limits:
-    """Return the time limits of a connection."""
-    timing = peer.net.timing
-    return Limits(
-        handshake_s=timing.handshake_s,
-        dial_s=timing.request_timeout_s,
-        negotiate_s=timing.handshake_s,
-        keepalive_s=timing.keepalive_s,
-    )
-
-
-def link_settings(peer: PeerFile) -> LinkSettings:
-    """Return the settings for links to members."""
-    timing = peer.net.timing
-    return LinkSettings(
-        handshake_s=timing.handshake_s,
-        keepalive_s=timing.keepalive_s,
-        request_s=timing.request_timeout_s,
-        dial_backoff_s=timing.dial_backoff_s,
-        dial_backoff_max_s=timing.dial_backoff_max_s,
-        max_links=peer.net.max_links,
-    )
-
-
-def reach_config(peer: PeerFile) -> ReachConfig:
-    """Return the settings for relays, port mapping and hole punching."""
-    reach = peer.reach
-    return ReachConfig(
-        relay=reach.relay,
-        relays=reach.relays,
-        announce=reach.announce,
-        maps_ports=reach.portmap,
-        punches=reach.punch,
-        asks_others=reach.autonat,
-    )
-
-
-def relay_limits(peer: PeerFile) -> RelayLimits:
-    """Return the limits for traffic that this device relays."""
-    reach = peer.reach
-    return RelayLimits(
-        reservations=reach.relay_reservations,
-        data_bytes=reach.relay_circuit_bytes,
-        duration_s=reach.relay_circuit_s,
-        bytes_per_s=reach.relay_bytes_per_s,
-    )
-
-
-def membership_config(swarm_id: bytes, swarm: SwarmFile) -> MembershipConfig:
-    """Return the failure detector's settings. `swarm_id` is the id of the original settings, not of `swarm`."""
-    knobs = swarm.membership
-    return MembershipConfig(
-        swarm_id,
-        probe_interval_s=knobs.probe_interval_s,
-        probe_timeout_s=knobs.probe_timeout_s,
-        indirect_probes=knobs.indirect_probes,
-        suspicion_mult=knobs.suspicion_mult,
-        max_members=swarm.limits.max_members,
-    )
-
-
-def relays_in(membership: MembershipCore) -> dict[PeerId, tuple[str, ...]]:
-    """Return the members that relay, and their addresses."""
-    members = membership.members()
-    return {peer: members[peer].addresses for peer in members.relays()}
-
-
-class AddressExchange:
-    """Publishes this device's addresses, and passes the members' addresses to the relay client and the address book."""
-
-    def __init__(
-        self,
-        node: Node,
-        transport: Transport,
-        reach: Reachability | None,
-        discovery: Discovery,
-        access_control: AccessControl,
-        admission: AdmissionService,
-        address_book: AddressBook,
-    ) -> None:
-        self._node, self._transport, self._reach = node, transport, reach
-        self._discovery, self._access_control, self._admission = discovery, access_control, admission
-        self._address_book = address_book
-
-    def tell_addresses(self) -> None:
-        """Put the current addresses and relay role into this device's membership record."""
-        membership, is_relay = self._node.membership, self._reach is not None and self._reach.is_relay
-        addresses, published = tuple(self._transport.addresses()), membership.own_record.addresses
-        if sorted(addresses) == sorted(published):
-            addresses = published  # a new order alone is not worth a message to every member
-        membership.update_own(addresses=addresses, relays=is_relay)
-        self._node.flush()
-        is_public = self._reach is not None and self._reach.judgement.verdict == "public"
-        self._discovery.note_reach(is_public=is_public, is_relay=is_relay)
-        self.go_by_names()
-
-    def go_by_names(self, *, looks_back: bool = False) -> None:
-        """Update the discovery names.
-
-        Founders and relays also use former names, so that devices that were offline during a key change find them.
-        With `looks_back`, a device without any link does the same.
-        """
-        membership = self._node.membership
-        is_founder = membership.own_id in self._admission.judge.founders
-        is_lonely = looks_back and not self._node.links.peers()
-        by_sleepers = is_founder or is_lonely or membership.own_record.relays
-        self._discovery.go_by(self._access_control.names(self._admission.now_s(), by_sleepers=by_sleepers))
-
-    async def follow_relays(self) -> None:
-        """Keep the list of known relays up to date. This device relays only for members and invited newcomers."""
-        if (reach := self._reach) is None:
-            return
-        node = self._node
-        reach.may_relay_for = lambda peer: (
-            peer in node.membership.members() or node.links.is_linked(peer) or self._admission.is_referred(peer)
-        )
-        while True:
-            changed = node.view_changed
-            reach.set_known_relays(relays_in(node.membership))
-            await changed.wait()
-
-    async def keep_address_book(self) -> None:
-        """Save the members' addresses for the next start, until cancelled."""
-        while True:
-            membership = self._node.membership
-            members = membership.members()
-            reachable = (peer for peer in members if peer != membership.own_id and members[peer].addresses)
-            others = {peer: members[peer].addresses for peer in islice(reachable, MAX_MEMBERS)}
-            self._node.links.add_members(others)
-            if others:  # if all members are offline, keep their last addresses
-                await trio.to_thread.run_sync(self._address_book.write, others)
-            await self._node.view_changed.wait()
-            await trio.sleep(ADDRESS_BOOK_PAUSE_S)

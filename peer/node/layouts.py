@@ -11,13 +11,13 @@ from typing import Final
 
 import trio
 
-from peer.control.status import short, visible
 from peer.core.layouts import Layout, difference
 from peer.core.messages import PeerId
 from peer.errors import NetError
-from peer.logs import Notices
 from peer.net.link import MessageReader, send_message
 from peer.net.transport import NOT_SPOKEN, Stream, Transport
+from peer.notices import Notices
+from peer.quoting import short, visible
 
 LAYOUT_PROTOCOL: Final = "/murmuration/layout/1"
 ANSWER_S = 10.0

@@ -16,20 +16,21 @@ import trio
 
 from peer.admission.service import AdmissionService
 from peer.config.peer_file import PeerFile
-from peer.control.status import short
-from peer.core.addresses import PeerTokenBuckets, split_peer
 from peer.core.messages import PeerId
-from peer.core.reachability import ReachStatus
-from peer.core.timing import Backoff, Uniform
+from peer.core.routing.addresses import split_peer
+from peer.core.routing.rate_limits import PeerTokenBuckets
+from peer.core.routing.reachability import ReachStatus
+from peer.core.timers import Backoff, Uniform
 from peer.identity import peer_id_of, public_key_of
 from peer.net.dialing import wait_for_punch
+from peer.net.nat.reachability import Reachability, reach_status
 from peer.net.public.dht import PublicDht, is_loopback_only
 from peer.net.public.network import PublicNetwork
-from peer.net.reachability import Reachability, reach_status
 from peer.node.node import Node
+from peer.quoting import short
 from peer.state.schema import read
 from peer.state.shared_state import SharedState
-from peer.store.state_files import AddressBook
+from peer.store.address_book import AddressBook
 
 NODES_FILE = "public-nodes.json"
 LOOK_S = 0.5

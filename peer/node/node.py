@@ -14,17 +14,14 @@ Call `Node.flush` after every change to a state machine. Everything runs in one 
 from __future__ import annotations
 
 import random
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from itertools import islice
-from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import structlog
 import trio
 
-from peer.core.membership import (
+from peer.core.membership.view import (
     MAX_LOST_DIALED,
     BadRecord,
     IncarnationBehind,
@@ -32,8 +29,7 @@ from peer.core.membership import (
     MembershipCore,
     ViewChanged,
 )
-from peer.core.messages import Grants, Manifest, Message, PeerId, PeerRecord, Want
-from peer.errors import StoreError
+from peer.core.messages import Grants, Message, PeerId, PeerRecord, Want
 from peer.identity import Identity, is_authentic, peer_id_of, verify
 from peer.net.content.download import Fetcher
 from peer.net.content.protocol import ContentServer, Pace, Uplink
@@ -41,12 +37,11 @@ from peer.net.links import LinkDown, Links, LinkUp, Received
 from peer.net.probes import Probes, Questions
 from peer.net.transport import FaultLog, Offload, Transport
 from peer.node.layouts import Layouts
+from peer.node.snapshot_cache import SnapshotCache
 from peer.state.shared_state import SharedState
-from peer.store.chunks import Reader
-from peer.store.content import ContentStore, Describe
-from peer.store.content_objects import Stored
+from peer.store.content import ContentStore
 from topology.errors import PieceError
-from topology.families import Family
+from topology.families.base import Family
 from topology.graph import Graph
 
 # Decides how long the snapshots of recent rounds stay in the content store.
@@ -59,115 +54,8 @@ from topology.graph import Graph
 # Between `hold` and `let_go` the file is open, so the store cannot evict it while the exchange needs it.
 # Received snapshots are keyed by manifest, not by digest, because two neighbours may send the same bytes.
 
-KEPT_OWN = 4  # by default, the exchange serves the newest two
-KEPT_DIFFERENCES = 10  # an offer lists the newest eight
-KEPT_RECEIVED = 8
-KEPT_BYTES = 256_000_000  # limit for files that are kept only for other members
 
 log = structlog.get_logger()
-
-
-def num_kept(most: int, size_bytes: int) -> int:
-    """Return how many files of this size to keep for others: `most` if they fit into `KEPT_BYTES`, but at least 2."""
-    return max(2, min(most, KEPT_BYTES // max(1, size_bytes)))
-
-
-class Held(NamedTuple):
-    """A received snapshot. The store does not evict it while `reader` is open."""
-
-    digest: bytes
-    reader: Reader
-    path: Path
-
-
-class SnapshotCache:
-    """The local and received snapshots in `store`. `offload` runs the store's blocking calls in a thread."""
-
-    def __init__(self, store: ContentStore, offload: Offload) -> None:
-        self._store = store
-        self._offload = offload
-        self.kept_own = KEPT_OWN  # how many local snapshots neighbours can still fetch
-        self._own: dict[bytes, None] = {}  # oldest first
-        self._differences: deque[bytes] = deque()  # oldest first
-        self._received: dict[Manifest, Held] = {}
-        self._released: deque[bytes] = deque()  # received, and now kept only for other members; oldest first
-
-    def is_own(self, digest: bytes) -> bool:
-        return digest in self._own
-
-    async def add_own(self, path: Path, describe: Describe, chunks: bytes = b"") -> bytes:
-        """Register a snapshot that the trainer wrote, without copying it, and return its digest.
-
-        `describe` and `chunks` are explained at `ContentStore.add_file`. Raises `StoreError` if the disk fails.
-        """
-        add = partial(self._store.add_file, path, describe, in_place=True, durable=False, chunks=chunks)
-        stored: Stored = await self._offload(add)
-        self._own[stored.digest] = None
-        while len(self._own) > self.kept_own:
-            oldest = next(iter(self._own))
-            del self._own[oldest]
-            await self.forget(oldest)
-        return stored.digest
-
-    async def add_difference(self, path: Path) -> bytes:
-        """Copy an update of this device's public copy into the store, and return its digest. Raises `StoreError`."""
-        add = partial(self._store.add_file, path, in_place=False, durable=False)
-        stored: Stored = await self._offload(add)
-        self._differences.append(stored.digest)
-        if len(self._differences) > KEPT_DIFFERENCES:
-            await self.forget(self._differences.popleft())
-        return stored.digest
-
-    async def hold(self, stored: Stored) -> Held:
-        """Open a received snapshot. Raises `StoreError` if it was already removed."""
-        return Held(stored.digest, await self._offload(self._store.reader, stored.digest), stored.path)
-
-    def put(self, manifest: Manifest, held: Held) -> None:
-        """Keep a snapshot open until `let_go` is called with the same manifest."""
-        self._received[manifest] = held
-
-    def path(self, manifest: Manifest) -> Path:
-        """Return the file of a snapshot. Valid between `put` and `let_go`."""
-        return self._received[manifest].path
-
-    def let_go(self, manifest: Manifest, *, was_refused: bool, nursery: trio.Nursery) -> None:
-        """Close a snapshot after the exchange. A rejected one is removed, any other is kept for other members."""
-        held = self._received.pop(manifest, None)
-        if held is None:
-            return
-        if was_refused:
-            held.reader.close()
-            nursery.start_soon(self.forget, held.digest)
-        else:
-            self.drop(held, nursery)
-
-    def drop(self, held: Held, nursery: trio.Nursery) -> None:
-        """Close a snapshot that this device no longer needs. The newest few stay for other members."""
-        held.reader.close()
-        self._released.append(held.digest)
-        while len(self._released) > num_kept(KEPT_RECEIVED, held.reader.root.size_bytes):
-            nursery.start_soon(self.forget, self._released.popleft())
-
-    def close(self) -> None:
-        for held in self._received.values():
-            held.reader.close()
-        self._received.clear()
-
-    async def forget(self, digest: bytes) -> None:
-        """Remove a file from the store, unless it is pinned or in use again."""
-        if digest in self._own or digest in self._differences:
-            return
-        if any(digest == held.digest for held in self._received.values()):
-            return
-        try:
-            await self._offload(self._remove_unpinned, digest)
-        except StoreError as error:
-            log.info("snapshot_not_removed", error=str(error))
-
-    def _remove_unpinned(self, digest: bytes) -> None:
-        stored = self._store.info(digest)
-        if stored is not None and not stored.pins:
-            self._store.remove(digest)
 
 
 VIEW_PAUSE_S = 0.05  # minimum time between two computations of the graph, so that a burst of changes stays cheap

@@ -33,8 +33,8 @@ from typing import NamedTuple
 import msgspec
 from pycrdt import Doc, Map
 
-from peer.core.chains import MAX_BODY_BYTES, Envelope
 from peer.core.messages import PublicKey
+from peer.core.replication.chains import MAX_BODY_BYTES, Envelope
 from peer.state.schema import MAX_KEYS, TYPES, Dates, Entries, dated, read, written_at
 
 ITEM_BYTES = 16  # upper bound on Yjs' overhead for one text, besides its map, key and value

@@ -16,30 +16,23 @@ Methods that write are thread-safe.
 from __future__ import annotations
 
 import contextlib
-import secrets
 import sqlite3
 import threading
 import zlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 import structlog
-import trio
 
-from peer.core.chains import OVERHEAD_BYTES, Accepted, Envelope, Forked, Header, Superseded
-from peer.core.messages import Digest, PublicKey, decoded_in_threads
-from peer.core.replica import ReplicaCore
-from peer.core.replica_gossip import QUEUE_FACTOR
-from peer.core.timing import LOGICAL_BITS, HybridClock, unix_ms
-from peer.errors import StateError, StoreError
-from peer.identity import Identity, verify
-from peer.net.transport import Offload
-from peer.state.documents import ITEM_BYTES, MAX_DOCUMENT_BYTES, Changes, Documents, document_bytes
-from peer.state.schema import MAX_DEPTH, MAX_KEY_LENGTH, MAX_VALUE_BYTES, Dates, Entries, dated, read
-from peer.store.atomic import set_aside
-from peer.store.record import SIDE_FILES, DamagedError, Database, mended, read_record, write_record
+from peer.atomic import set_aside
+from peer.core.messages import PublicKey, decoded_in_threads
+from peer.core.replication.chains import Accepted, Envelope, Forked, Header, Superseded
+from peer.errors import StoreError
+from peer.identity import verify
+from peer.store.database import DamagedError, Database
+from peer.store.record import SIDE_FILES, mended, read_record, write_record
 
 
 class Forgotten(msgspec.Struct, frozen=True):
@@ -266,175 +259,3 @@ def _checksum(data: bytes) -> bytes:
 # *A wrong clock.* When the device's time is corrected, a checkpoint corrects the timestamps that it wrote. Otherwise
 # members would reject values from the future, and any other value would beat one from 1970. All these timestamps move
 # by the same amount, so their order stays.
-
-NUMBERS_PER_S = 2**16
-LAST_S = 2**32 - 2**24  # summer 2105; later numbers do not fit into a chain's version
-ALONE_S = 3.0  # wait for confirmations while there is no link
-UNHURRIED_S = 30.0  # the same for background writes
-PATIENCE_S = 15.0  # wait for linked members that do not answer
-CONFIRMATIONS = 3  # or all linked members, if there are fewer
-LOOK_S = 0.1
-
-# The user's values must leave room for bans, tickets, settings and metrics. A device applies this rule only to its
-# own document, and accepts full documents from others.
-RESERVED_BYTES = 4 * 1024
-VALUES_BYTES = MAX_DOCUMENT_BYTES - RESERVED_BYTES
-WARNING_SHARE = 0.8
-
-_WORDS = {
-    "unknown_key": f"a key has 1 to {MAX_KEY_LENGTH} characters, and no control characters",
-    "value_too_long": f"the value is too long: {MAX_VALUE_BYTES} bytes of JSON are allowed",
-    "text_too_long": f"a key has 1 to {MAX_KEY_LENGTH} characters, and no control characters",
-    "value_too_deep": f"the value nests more than {MAX_DEPTH} deep",
-    "bad_value": "the value has the wrong type for this key",
-    "too_many_keys": "there are too many keys of this kind",
-    "document_too_large": "this device's shared values are at their limit; `murmuration kv delete KEY` makes room",
-}
-
-
-def why(reason: str) -> str:
-    """Explain to the user why an entry is rejected. `reason` is a snake_case word from `peer.state.documents`."""
-    return _WORDS.get(reason, f"the members would reject this change ({reason})")
-
-
-def leaves_reserve(present: Entries, changes: Changes) -> bool:
-    """Return whether these changes leave `RESERVED_BYTES` free, or at least do not enlarge the user's values."""
-    after = {key: text for key, text in {**present, **changes}.items() if text is not None}
-    return document_bytes(after) <= VALUES_BYTES or _value_bytes(after) <= _value_bytes(present)
-
-
-def is_nearly_full(entries: Entries, removable: Collection[str]) -> bool:
-    """Return whether the document fills `WARNING_SHARE` of `VALUES_BYTES`, not counting the `removable` keys."""
-    needed = {(root, key): text for (root, key), text in entries.items() if root != "kv" or key not in removable}
-    return document_bytes(needed) >= WARNING_SHARE * VALUES_BYTES
-
-
-def _value_bytes(entries: Entries) -> int:
-    """Return the bytes of the users' keys and values. A deletion counts as its key."""
-    return sum(
-        ITEM_BYTES + len(key.encode()) + (len(text.encode()) if read(root, key, text).value is not None else 0)
-        for (root, key), text in entries.items()
-        if root == "kv"
-    )
-
-
-class OwnChain:
-    """Writes entries of `identity` into `journal` and `replica`, one at a time."""
-
-    def __init__(
-        self,
-        swarm: Digest,
-        identity: Identity,
-        replica: ReplicaCore,
-        documents: Documents,
-        journal: Journal,
-        *,
-        clock: HybridClock,
-        num_links: Callable[[], int],
-        newest_at: int,
-        offload: Offload,
-    ) -> None:
-        self._swarm = swarm
-        self._identity = identity
-        self._replica = replica
-        self._documents = documents
-        self._journal = journal
-        self._clock = clock
-        self._num_links = num_links
-        self._offload = offload
-        self._turn = trio.Lock()
-        self._asks_since: float | None = trio.current_time()  # None: members have confirmed our newest entry
-        self._newest_at = newest_at
-        self._needs_new_number = True
-        self._dated_since = clock.tell()  # later timestamps were written with the clock's current setting
-        self._stepped_ms = clock.stepped_ms
-        self._is_mended = False  # the timestamps of earlier runs were corrected
-
-    @property
-    def seq(self) -> int:
-        """The number of the newest local entry, or 0."""
-        return self._replica.head(self._identity.public_key)[0]
-
-    @property
-    def is_misdated(self) -> bool:
-        """Whether the clock was corrected since the last entry, so that timestamps are wrong."""
-        return self.seq > 0 and abs(self._clock.stepped_ms - self._stepped_ms) > self._clock.max_skew_ms
-
-    def given_back(self) -> None:
-        """Note that members have returned an entry that this device had lost."""
-        self._asks_since = trio.current_time()
-        self._needs_new_number = True
-
-    async def write(self, wanted: Callable[[], Changes]) -> None:
-        """Change this device's document, and correct its timestamps if necessary. The entry is durable on return.
-
-        `wanted()` returns the changes, and is called when the write can proceed. Raises `StateError` if the document
-        would be invalid, and `StoreError` if the disk fails. In both cases nothing changes.
-        """
-        async with self._turn:
-            while True:
-                await self.ask_others(ALONE_S)
-                present = self._documents.entries(self._identity.public_key)
-                changes = {key: text for key, text in wanted().items() if present.get(key) != text}
-                if not changes and not self.is_misdated:
-                    return
-                seq = self.seq
-                stepped_ms = self._clock.stepped_ms
-                dates = self._dates(stepped_ms)
-                entry = self._next(changes, dates)
-                if reason := self._documents.fault_in(entry):
-                    raise StateError(why(reason))
-                if not leaves_reserve(present, changes):
-                    raise StateError(why("document_too_large"))
-                await self._offload(self._journal.add_own, entry)
-                if self.seq == seq:
-                    break
-                await self._offload(self._journal.withdraw, entry)  # a member returned a later entry meanwhile
-            self._documents.apply(entry)
-            self._replica.append_own(entry, trio.current_time())
-            self._newest_at, self._needs_new_number = entry.at, False
-            self._dated_since, self._stepped_ms = dates.since + dates.by, stepped_ms
-            self._is_mended |= dates.by != 0
-
-    async def ask_others(self, alone_s: float = UNHURRIED_S) -> None:
-        """Wait until members confirm this device's newest entry. Give up after `alone_s` if there is no link."""
-        while self._asks_since is not None:
-            asked_s = trio.current_time() - self._asks_since
-            num_links, num_confirmed = self._num_links(), self._replica.num_confirmed
-            is_known = 0 < min(num_links, CONFIRMATIONS) <= num_confirmed
-            if is_known or asked_s >= (PATIENCE_S if num_links else alone_s):
-                self._asks_since = None
-            else:
-                await trio.sleep(LOOK_S)
-
-    def _dates(self, stepped_ms: int) -> Dates:
-        """Return the timestamp correction for an entry that is written now."""
-        by_ms = stepped_ms - self._stepped_ms
-        by_before_ms = min(0, by_ms - (0 if self._is_mended else self._clock.missed_ms))
-        return Dates(self._clock.tell(), self._dated_since, by_ms << LOGICAL_BITS, by_before_ms << LOGICAL_BITS)
-
-    def _next(self, changes: Changes, dates: Dates) -> Envelope:
-        """Return the next entry, signed."""
-        author = self._identity.public_key
-        seq, previous = self._replica.head(author)
-        at = dates.latest
-        changes = {key: text and dated(key[0], text, Dates(at)) for key, text in changes.items()}
-        is_needed = self._needs_new_number or at <= self._newest_at or dates.by != 0
-        is_checkpoint = is_needed or self._replica.is_checkpoint_due or self._is_queue_longer()
-        if is_checkpoint:
-            body = self._documents.draft_checkpoint(author, changes, dates)
-        else:
-            body = self._documents.draft(author, changes)
-        number = max(seq + 2, _first_number(at)) if self._needs_new_number else seq + 1
-        entry = Envelope(self._swarm, author, number, previous, at, is_checkpoint, body)
-        return msgspec.structs.replace(entry, signature=self._identity.sign(entry.signed_part()))
-
-    def _is_queue_longer(self) -> bool:
-        """Return whether a checkpoint is much cheaper to send than the entries that are still queued."""
-        document = document_bytes(self._documents.entries(self._identity.public_key)) + OVERHEAD_BYTES
-        return self._replica.untold_bytes > QUEUE_FACTOR * document
-
-
-def _first_number(at: int) -> int:
-    """Return the number for the first entry after a start, at time `at`."""
-    return min(unix_ms(at) // 1000, LAST_S) * NUMBERS_PER_S + secrets.randbelow(NUMBERS_PER_S)

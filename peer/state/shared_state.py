@@ -23,20 +23,22 @@ from typing import Any
 import structlog
 import trio
 
-from peer.core import chains
-from peer.core.chains import Accepted, BehindOurselves, Envelope, Forked, Header, ReplicaConfig, Superseded
+from peer.core.hybrid_clock import ClockFault, HybridClock
+from peer.core.interface import Misbehaved
 from peer.core.messages import Digest, Message, PeerId, PublicKey
 from peer.core.reconciliation import CHAINS, Buckets, Compare, Heads
-from peer.core.replica import ReplicaCore
-from peer.core.snapshots import Misbehaved
-from peer.core.timing import ClockFault, HybridClock
+from peer.core.replication import chains
+from peer.core.replication.chains import Accepted, BehindOurselves, Envelope, Forked, Header, ReplicaConfig, Superseded
+from peer.core.replication.replica import ReplicaCore
 from peer.errors import StateError, StoreError
 from peer.identity import Identity, peer_id_of, verify
-from peer.logs import Notices
 from peer.net.transport import Offload
+from peer.notices import Notices
 from peer.state.documents import Changes, Documents, Key
-from peer.state.journal import WARNING_SHARE, Change, Forgotten, OwnChain, is_nearly_full, open_journal, why
-from peer.state.schema import STATEMENTS, Entries, KeyValues, Written, as_text, read
+from peer.state.journal import Change, Forgotten, open_journal
+from peer.state.key_values import KeyValues
+from peer.state.own_chain import WARNING_SHARE, OwnChain, is_nearly_full, why
+from peer.state.schema import STATEMENTS, Entries, Written, as_text, read
 
 MAX_UNSAVED = 65_536  # changes that wait for a slow disk
 TIDY_S = 60.0  # between two searches for documents and values to delete
@@ -287,7 +289,7 @@ class SharedState:
         return self.documents.entries(self._own)
 
     def events(self) -> dict[str, int]:
-        """Return the event counters, under the names in `peer.control.metrics.EVENTS`."""
+        """Return the event counters, under the names in `peer.status.prometheus.EVENTS`."""
         counts = self.core.counters
         refused = sum(count for name, count in counts.items() if name.startswith("refused_"))
         others = {name: count for name, count in counts.items() if not name.startswith("refused_")}

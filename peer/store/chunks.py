@@ -12,8 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self
 
+from peer.atomic import Disk, OpenFile, plain_reason, read_exactly, write_all_at
 from peer.errors import IntegrityError, StoreError
-from peer.store.atomic import Disk, OpenFile, plain_reason, read_exactly, write_all_at
 from peer.store.dag import Root
 
 if TYPE_CHECKING:

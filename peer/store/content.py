@@ -42,9 +42,9 @@ from pathlib import Path
 
 import msgspec
 
+from peer.atomic import Disk, read_exactly, write_all_at
 from peer.errors import IntegrityError, StoreError
 from peer.identity import Identity
-from peer.store.atomic import Disk, read_exactly, write_all_at
 from peer.store.chunks import Checked, FileState, Incoming, LocalChunks, PartialFile
 from peer.store.content_folder import ContentFolder, refusals
 from peer.store.content_index import PROVIDED, ContentIndex, ObjectRow, PartialRow, is_for_a_person

@@ -26,7 +26,7 @@ from typing import NamedTuple
 import msgspec
 
 from peer.store.dag import parse_root_cid, root_cid
-from peer.store.record import DamagedError, Database
+from peer.store.database import DamagedError, Database
 
 # Reasons for pins. A user's pin stays until the user removes it.
 PROVIDED = "provided"  # the file is public and announced

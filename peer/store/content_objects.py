@@ -35,13 +35,14 @@ from pathlib import Path
 
 import msgspec
 
+from peer.atomic import Disk, OpenFile, read_exactly, set_aside
 from peer.errors import IntegrityError, RootError, StoreError
-from peer.store.atomic import Disk, OpenFile, read_exactly, set_aside
 from peer.store.chunks import ChangedError, Checked, FileState, Reader
 from peer.store.content_folder import ContentFolder, refusals
 from peer.store.content_index import ContentIndex, ObjectRow, PartialRow, PinCopy, Place
 from peer.store.dag import Root, decode_root, root_cid
-from peer.store.record import SIDE_FILES, DamagedError
+from peer.store.database import DamagedError
+from peer.store.record import SIDE_FILES
 
 INDEX = "index.sqlite"
 PINS = "index.sqlite.pins"

@@ -34,9 +34,9 @@ from typing import Annotated, Literal, NamedTuple, Protocol
 
 import msgspec
 
+from peer.atomic import DAMAGED, Disk, Sink, Written, atomic_write, is_temporary, plain_reason, write_all_at
 from peer.core.messages import Count, decoded_in_threads
 from peer.errors import IntegrityError, StoreError
-from peer.store.atomic import DAMAGED, Disk, Sink, Written, atomic_write, is_temporary, plain_reason, write_all_at
 from peer.store.content_folder import make_private
 from peer.store.record import is_flipped, is_later, refusal
 

@@ -24,9 +24,9 @@ from typing import BinaryIO, NamedTuple, Protocol
 
 import msgspec
 
+from peer.atomic import Sink, plain_reason
 from peer.core.messages import decoded_in_threads
 from peer.errors import StoreError
-from peer.store.atomic import Sink, plain_reason
 from peer.store.dag import MAX_TENSORS, TensorEntry
 
 MAX_RECEIVED_HEADER_BYTES = 256  # an honest one has about 72

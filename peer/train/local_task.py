@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, Protocol
 
 import msgspec
 
+from peer.config.column_map import SAME, Column, ColumnMap
 from peer.errors import TrainerError
 from peer.quoting import without_controls
-from peer.train.readers.column_map import SAME, Column, ColumnMap
-from peer.train.results import ACCURACY, Sums
+from peer.results.metrics import ACCURACY, Sums
 from topology.registry import Piece
 
 if TYPE_CHECKING:
@@ -328,7 +328,7 @@ class LocalTask(ABC):
     def metric(self, model: nn.Module, batch: Any) -> Score | Sums:
         """Score the model on a batch: by accuracy for one label a sample, by R² for one amount, else by the loss.
 
-        An override gets the whole test set as one batch, up to the limits in `peer.train.measuring`.
+        An override gets the whole test set as one batch, up to the limits in `peer.train.evaluation.measuring`.
         """
         if has_labels(batch) and self.gives_answers(model, batch):
             return accuracy_of(self.answers(model, batch))

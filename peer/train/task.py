@@ -53,12 +53,12 @@ tasks: Registry[Task | LocalTask] = Registry(
         "dataset": "peer.train.tasks.public_sets:DatasetTask",
         "digits-mlp": "peer.train.tasks.public_sets:DigitsMlp",
         "file": "peer.train.tasks.file:FileTask",
-        "images": "peer.train.tasks.pretrained:ImageTask",
-        "language": "peer.train.tasks.pretrained:LanguageTask",
+        "images": "peer.train.tasks.pretrained.tasks:ImageTask",
+        "language": "peer.train.tasks.pretrained.tasks:LanguageTask",
         "mnist-mlp": "peer.train.tasks.public_sets:MnistMlp",
         "script": "peer.train.tasks.file:ScriptTask",
-        "table": "peer.train.tasks.table:TableTask",
-        "text": "peer.train.tasks.pretrained:TextTask",
+        "table": "peer.train.tasks.table.task:TableTask",
+        "text": "peer.train.tasks.pretrained.tasks:TextTask",
     },
 )
 

@@ -307,7 +307,7 @@ def learned_values(space: ParamSpace, models: Iterable[Tensor], moments: dict[st
     """Return the mean of `models`, each [D], as a safetensors file with one tensor for each parameter's name.
 
     The file does not depend on the number of devices, the method or the codec, so any swarm can start from it.
-    `moments` are added to it (`peer.train.optimizer_state`).
+    `moments` are added to it (`peer.train.trainer.optimizer_state`).
     """
     total, count = torch.zeros(space.width, dtype=torch.float64), 0
     for x in models:

@@ -17,7 +17,7 @@ from torch.nn.functional import log_softmax, one_hot
 
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import derived_seed, rng
-from peer.train.partition import dirichlet_split
+from peer.train.data.partition import dirichlet_split
 
 CLASSES = 10
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 
-from netsim.reference import read_part, write_part
+from netsim.page_parts import read_part, write_part
 from peer.reference import table_head, table_row
 
 COMMAND = "make slow"

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 import pytest
 import torch
 
-from aggregation.attacks import Attack
+from aggregation.attacks.base import Attack
 from tests.acceptance.harness import Figures, Judge, Net, Task, World, attacks, by_class, digits, family, iid, method
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from aggregation.attacks import AttackView
+    from aggregation.attacks.base import AttackView
     from aggregation.neighbourhood import Ctx
     from aggregation.store import Store
 

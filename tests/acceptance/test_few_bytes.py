@@ -2,7 +2,7 @@
 
 import pytest
 
-from netsim.experiments.run_folder import read_run
+from netsim.results.run_folder import read_run
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import run_scenario
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from aggregation.algorithms.base import Algorithm
-from aggregation.attacks import Attack
+from aggregation.attacks.base import Attack
 from aggregation.store import Channel, Delivery
 from tests.acceptance.harness import (
     Given,

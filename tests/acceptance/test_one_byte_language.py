@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from peer.train.task import tasks
-from peer.train.trainer import Trainer
+from peer.train.trainer.rounds import Trainer
 from tests.train.pretrained import language_model, write_sentences
 from tests.train.sites import accuracies, site
 from topology.registry import Piece

@@ -15,7 +15,7 @@ import pytest
 
 from tests.train.pretrained import KINDS, write_digits, write_sentences
 from tests.train.sites import accuracies, site
-from tests.train.test_table_task import wine
+from tests.train.tasks.test_table_task import wine
 from topology.registry import Piece
 
 SOURCE = "own claim"

@@ -7,7 +7,7 @@ from aggregation.audits import registry as audits
 from aggregation.neighbourhood import Ctx
 from aggregation.privacy import NOISE_PER_DISTANCE, Noise
 from aggregation.seeding import rows_rng
-from peer.train.learner import epsilon
+from peer.train.trainer.privacy import epsilon
 from tests.acceptance.harness import Net, Task, World, digits, dirichlet, family, method
 from tests.acceptance.test_audits import NET, exposure
 

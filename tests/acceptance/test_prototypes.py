@@ -7,7 +7,7 @@ import shutil
 import numpy as np
 import pytest
 
-from netsim.experiments.run_folder import read_run
+from netsim.results.run_folder import read_run
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import run_scenario
 from tests.acceptance.test_own_data import learned

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from netsim.reference import markers
+from netsim.page_parts import markers
 from tests.acceptance.recorder import COMMAND, Figures, sections, write
 
 PAGE = Path(__file__).parents[2] / "docs" / "claims.md"

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from netsim.experiments.findings.experiment import Variation
-from netsim.experiments.run_folder import read_run
+from netsim.results.run_folder import read_run
 from netsim.virtual.run import run_scenario
 
 SEEDS = range(5)

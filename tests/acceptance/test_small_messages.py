@@ -9,7 +9,7 @@ import torch
 from aggregation.codecs import registry as codecs
 from aggregation.neighbourhood import Gathered, Inbox
 from aggregation.store import MessageForm
-from peer.train.snapshot_form import snapshot_form
+from peer.train.trainer.snapshots import snapshot_form
 from tests.acceptance.harness import Net, Quadratic, Task, World, digits, family, iid, method, ring
 
 pytestmark = pytest.mark.slow

@@ -14,8 +14,8 @@ import msgspec
 import pytest
 import safetensors.torch
 
-from netsim.experiments.run_folder import read_run
-from netsim.processes.local_swarm import LocalDaemon
+from netsim.local_swarm import LocalDaemon
+from netsim.results.run_folder import read_run
 from netsim.scenario.reading import read_scenario
 from netsim.virtual.run import run_scenario
 from peer.cli.main import exit_code_of

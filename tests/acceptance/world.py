@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from aggregation.attacks import Attack, AttackView
+from aggregation.attacks.base import Attack, AttackView
 from aggregation.codecs.base import Codec
 from aggregation.method import Method
 from aggregation.neighbourhood import Ctx, Gathered, Inbox, Meta

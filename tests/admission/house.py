@@ -12,8 +12,8 @@ from peer.admission.service import AdmissionService
 from peer.admission.statements import Changes
 from peer.admission.tickets import TicketBook, TicketNote, charter_of
 from peer.config.swarm_file import LimitSettings, MembershipSettings, SwarmFile, swarm_id
-from peer.core.admission import DoorKey
-from peer.core.judge import Judge
+from peer.core.admission.discovery_keys import DoorKey
+from peer.core.admission.policy import Judge
 from peer.core.messages import Grants, PeerId, PeerRecord, PublicKey
 from peer.identity import Identity, peer_id_of, verify
 from peer.state.schema import Entries

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from peer.admission.access_control import leave
 from peer.errors import MurmurationError, StoreError
+from peer.node.access_control import leave
 
 from .house import FOUNDER, person
 

@@ -6,14 +6,15 @@ import msgspec
 import pytest
 import trio
 
+from peer.admission.register import JOINED, NAME
 from peer.admission.seats import RESERVED_S
 from peer.admission.settings import RoundPace
-from peer.admission.statements import JOINED, NAME
-from peer.core.admission import FAULTS, Elsewhere, Refused, TooOld, Welcome
+from peer.core.admission.messages import Elsewhere, Refused, TooOld, Welcome
+from peer.core.admission.rejections import FAULTS
 from peer.core.messages import Message
 from peer.errors import ConfigError, RefusedEntryError
 from peer.identity import Identity
-from peer.state.facts import CAPABILITIES, KNOWS_SETTINGS
+from peer.state.member_report import CAPABILITIES, KNOWS_SETTINGS
 from peer.state.schema import as_text
 
 from .house import FOUNDER

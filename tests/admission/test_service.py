@@ -9,23 +9,26 @@ import msgspec
 import pytest
 import trio
 
-from peer.admission.access_control import AccessControl
+from peer.admission.keyring import MembershipCard, write_card
 from peer.admission.service import AdmissionService
-from peer.admission.tickets import DAY_S, MembershipCard, Terms, write_card
+from peer.admission.tickets import DAY_S, Terms
 from peer.config.swarm_file import canonical
-from peer.core.addresses import DialRates
-from peer.core.admission import JoinAnswer, Knock, Place, Refused, Ticket, Welcome, proof_text, read_ticket, ticket_text
-from peer.core.judge import Judge
+from peer.core.admission.grants import proof_text
+from peer.core.admission.messages import JoinAnswer, Knock, Place, Refused, Welcome
+from peer.core.admission.policy import Judge
+from peer.core.admission.ticket import Ticket, read_ticket, ticket_text
+from peer.core.hybrid_clock import LOGICAL_BITS
 from peer.core.messages import Grants, Message, PeerId
-from peer.core.timing import LOGICAL_BITS
+from peer.core.routing.rate_limits import DialRates
 from peer.errors import ConfigError, NetError, RefusedEntryError
 from peer.identity import Identity
 from peer.net.admission.joining import Admitted, ask_to_join
 from peer.net.admission.serving import JOIN_PROTOCOL, JoinServer
 from peer.net.link import MessageReader, encode_frame, send_message
-from peer.net.memory import MemoryNetwork, MemoryTransport
 from peer.net.transport import FaultLog
+from peer.node.access_control import AccessControl
 from peer.state.documents import MAX_DOCUMENT_BYTES, document_bytes
+from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from topology.registry import Piece
 
 from .house import DOOR_KEY, FOUNDER, House, person, swarm_file

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from peer.admission.service import AdmissionService
 from peer.admission.settings import KEPT_REVISIONS, RoundPace, check_unchanged, note_file, told_round
 from peer.admission.statements import revised, statements_in
+from peer.config.changes import IN_PLACE, PARAMETERS_IN_PLACE, changed, effective
 from peer.config.swarm_file import example_swarm, swarm_id
-from peer.config.template import IN_PLACE, PARAMETERS_IN_PLACE, changed, effective
-from peer.core.revisions import MAX_SETTINGS, DatedRevision, Revision
+from peer.core.admission.revisions import MAX_SETTINGS, DatedRevision, Revision
 from peer.errors import ConfigError
 from peer.state.schema import read
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from peer.admission import statements
 from peer.core.messages import Grant, PeerId
 from peer.state.documents import MAX_DOCUMENT_BYTES, Documents, document_bytes
-from peer.state.schema import KeyValues
+from peer.state.key_values import KeyValues
 from peer.state.shared_state import Retention
 from tests.state.authors import Author
 

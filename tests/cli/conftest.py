@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-import peer.train.trial
+import peer.train.client.trial
 from peer.cli.main import exit_code_of
 from peer.errors import ConfigError, TrainerError
-from peer.train.settings import TrainConfig
-from peer.train.trial import Trial
+from peer.train.client.settings import TrainConfig
+from peer.train.client.trial import Trial
 from tests.cli.clinic import write_clinic
 
 Says = Callable[..., str]
@@ -38,12 +38,12 @@ def says(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tm
 def clinic(says: Says, monkeypatch: pytest.MonkeyPatch) -> Says:
     """A folder with the team's files; tasks are tried in this process."""
     write_clinic(Path())
-    monkeypatch.setattr(peer.train.trial, "tried", tried_here)
+    monkeypatch.setattr(peer.train.client.trial, "tried", tried_here)
     return says
 
 
 def tried_here(config: TrainConfig, *, fits_batches: bool = False) -> Trial:
-    from peer.train.trial_worker import TrialTrainer
+    from peer.train.trainer.trial_worker import TrialTrainer
 
     try:
         return TrialTrainer(config, fits_batches=fits_batches).result()

@@ -16,9 +16,10 @@ import trio
 
 from peer.cli import curves
 from peer.cli.main import exit_code_of
-from peer.control.status import DataStatus, NoDaemonError, Status
-from peer.control.view import Point, Points, Since
-from peer.node.metrics_history import MetricsHistory
+from peer.control.client import NoDaemonError
+from peer.monitoring.metrics_history import MetricsHistory
+from peer.status.device import DataStatus, Status
+from peer.status.history import Point, Points, Since
 from peer.trackers import Row, Tracker
 
 STATUS = Status(
@@ -46,8 +47,8 @@ def serve(monkeypatch: pytest.MonkeyPatch, points: list[Point]) -> None:
         since = msgspec.json.decode(request, type=Since).round
         return msgspec.json.encode(Points(tuple(point for point in points if point.round >= since)))
 
-    monkeypatch.setattr("peer.control.status.ask", lambda *_: msgspec.json.encode(STATUS))
-    monkeypatch.setattr("peer.control.status.order", history)
+    monkeypatch.setattr("peer.control.client.ask", lambda *_: msgspec.json.encode(STATUS))
+    monkeypatch.setattr("peer.control.client.order", history)
 
 
 def scalars_in(folder: Path) -> dict[str, list[tuple[int, float]]]:

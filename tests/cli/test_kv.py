@@ -11,17 +11,18 @@ import msgspec
 import pytest
 import trio
 
-from peer.cli import store
+from peer.cli import kv
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED
 from peer.config.peer_file import ControlSettings
-from peer.control.http import serve_control
-from peer.control.metrics import Metrics
-from peer.control.routes import state_routes
-from peer.control.shared import PeerList, PeerRow, WrittenRow
-from peer.control.status import follow
-from peer.node.reporting import people
+from peer.control.calls import WrittenRow
+from peer.control.client import follow
+from peer.control.handlers import state_routes
+from peer.control.server import serve_control
+from peer.monitoring.reporting import people
 from peer.state.shared_state import SharedState
-from tests.cli.test_content import Says, device, says
+from peer.status.members import PeerList, PeerRow
+from peer.status.prometheus import Metrics
+from tests.cli.model.test_content import Says, device, says
 from tests.control.a_status import a_status
 from tests.state.swarm import state_swarm
 
@@ -179,8 +180,8 @@ async def _peers_of(device: Path, says: Says) -> str:
     ],
 )
 def test_who_writes_is_told_when_others_read_it(device, monkeypatch, capsys, answer, words) -> None:
-    monkeypatch.setattr("peer.control.status.order", lambda *_: msgspec.json.encode(answer))
-    store.set_.callback("a", "1", device, text=False)
+    monkeypatch.setattr("peer.control.client.order", lambda *_: msgspec.json.encode(answer))
+    kv.set_.callback("a", "1", device, text=False)
     said = capsys.readouterr().err
     assert words in said
     assert bool(words) == bool(said)

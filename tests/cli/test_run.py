@@ -24,11 +24,12 @@ import structlog
 import trio
 from rich.console import Console
 
+from peer.cli.device.service import _service_for, warn_of_service
 from peer.cli.main import exit_code_of
-from peer.cli.service import _service_for, warn_of_service
 from peer.errors import ConfigError, UnavailableError
 from peer.logs import configure_logs
-from peer.store.state_files import Pause, PauseFile, only_one_daemon
+from peer.store.ownership import only_one_daemon
+from peer.store.pause import Pause, PauseFile
 from tests.control.a_status import a_status
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions
@@ -79,7 +80,7 @@ def watched(started: Started, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
         await trio.sleep_forever()
 
     monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
-    monkeypatch.setattr("peer.control.status.ask", ask)
+    monkeypatch.setattr("peer.control.client.ask", ask)
     monkeypatch.setattr("peer.logs.configure_logs", configure_logs)
     monkeypatch.setattr("peer.cli.run.is_foreground", lambda _: True)
     monkeypatch.setattr("peer.cli.run.REFRESH_S", 0.001)

@@ -10,14 +10,14 @@ import msgspec
 import pytest
 import torch
 
-from peer.control import status
-from peer.control.status import NoAnswerError
-from peer.train.protocol import Do, Done
-from peer.train.requests import Save
-from peer.train.trainer import Trainer
-from peer.train.trainers import new_trainer
-from peer.train.worker import Service
-from tests.cli.test_content import Says, says
+from peer.control import client
+from peer.control.client import NoAnswerError
+from peer.train.client.protocol import Do, Done
+from peer.train.client.requests import Save
+from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.worker import Service
+from tests.cli.model.test_content import Says, says
 from tests.cli.trained_device import make_device, output_of, trained
 from tests.control.a_status import a_status
 from topology.registry import Piece
@@ -49,8 +49,8 @@ def test_a_daemon_writes_the_present_model_if_the_disk_has_an_older_one(
         service.answer(Do(1, Save()))
         return b"{}"
 
-    monkeypatch.setattr(status, "ask", answer)
-    monkeypatch.setattr(status, "order", answer)
+    monkeypatch.setattr(client, "ask", answer)
+    monkeypatch.setattr(client, "order", answer)
     expected = output_of(trainer, PIXELS)
     trainer.train(2)
     says("export", tmp_path / "digits", "-o", tmp_path / "model.pt")
@@ -69,5 +69,5 @@ def test_without_an_answer_the_newest_saved_model_is_used(
     def busy(_socket: Path, _path: str) -> bytes:
         raise NoAnswerError("busy")
 
-    monkeypatch.setattr(status, "ask", busy)
+    monkeypatch.setattr(client, "ask", busy)
     assert "round 1" in says("export", tmp_path / "digits", "-o", tmp_path / "model.pt")

@@ -8,15 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from peer.cli.consent import with_consent
 from peer.cli.main import exit_code_of
-from peer.cli.terminal import CREDENTIAL, VARIABLE, new_passphrase, passphrase_for, peer_file_in, with_consent
+from peer.cli.passphrases import CREDENTIAL, VARIABLE, new_passphrase, passphrase_for
+from peer.cli.terminal import peer_file_in
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MembershipSettings, SwarmFile
-from peer.config.task_files import consent_needed, file_without_consent
 from peer.config.template import swarm_toml
 from peer.errors import ConfigError, IdentityError
 from peer.identity import Identity
+from peer.train.team.task_files import consent_needed, file_without_consent
 from tests.cli.clinic import SHA256, write_clinic
 from tests.cli.conftest import Says
 from topology.registry import Piece

@@ -17,9 +17,9 @@ from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSett
 from peer.config.template import peer_toml, swarm_toml
 from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
-from peer.train.settings import TrainConfig
-from peer.train.trainer import Trainer
-from peer.train.trainers import new_trainer
+from peer.train.client.settings import TrainConfig
+from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.rounds import Trainer
 from topology.registry import Piece
 
 

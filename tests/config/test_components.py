@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from netsim.scenario.reading import scenario_of
-from peer.config.checks import check_pieces
 from peer.config.components import check_script, run_command
 from peer.config.peer_file import PeerFile, TrainSettings
 from peer.config.reading import settings_of
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile, canonical, swarm_id
 from peer.errors import ConfigError
+from peer.planning.checks import check_pieces
 from topology.registry import Piece
 
 PLAIN = SwarmFile(name="d", task=Piece("digits-mlp"))

@@ -11,11 +11,12 @@ import pytest
 
 from aggregation.recipes import RECIPES
 from netsim.scenario.reading import read_scenario, scenario_hash, scenario_of, with_settings
-from peer.config.checks import check_pieces
-from peer.config.reading import IN_SWARM, read_swarm_file, settings_of
+from peer.config.reading import read_swarm_file, settings_of
+from peer.config.recipes import IN_SWARM
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.template import swarm_toml
 from peer.errors import ConfigError
+from peer.planning.checks import check_pieces
 from tests.wording import mentions
 from topology.registry import Piece
 

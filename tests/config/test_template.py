@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from peer.config.knobs import Knob, Section, knobs_of
+from peer.config.declarations import Knob, Section, knobs_of
 from peer.config.net_settings import PROFILES, NetSettings
 from peer.config.peer_file import AttackerSettings, ControlSettings, PeerFile, SwarmSettings, WhenSettings
 from peer.config.reading import read_peer_file, read_swarm_file
@@ -96,7 +96,7 @@ def test_what_differs_from_the_defaults_is_written_live(tmp_path: Path) -> None:
         control=ControlSettings(http="[::1]:0"),
     )
     read = read_peer_file(written(tmp_path, peer_toml(peer)))
-    assert (read.net, read.swarm.bootstrap, read.control.http) == (peer.net, peer.swarm.bootstrap, peer.control.http)
+    assert (read.net, read.swarm.bootstrap, read.control.http) == (peer.net, peer.swarm.bootstrap, peer.control.server)
 
 
 def test_the_swarm_template_is_the_example(tmp_path: Path) -> None:

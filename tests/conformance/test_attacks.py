@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from aggregation.attacks import Attack, registry
+from aggregation.attacks import registry
+from aggregation.attacks.base import Attack
 from aggregation.store import Store
 from tests.aggregation.attacks.views import craft, view
 from tests.conformance.cases import example

@@ -5,8 +5,8 @@
 import pytest
 import torch
 
+from aggregation.mixers.premix import registry
 from aggregation.mixers.stats import Stats, stats_of
-from aggregation.premix import registry
 from tests.conformance.cases import case, example
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from peer.control.status import NeighbourRow, SavedStatus, Status, TrainerStatus
+from peer.status.device import NeighbourRow, SavedStatus, Status, TrainerStatus
 from peer.version import AGENT
 
 PEER = "12D3KooWA4Xop1JaT3MHxwYMkCepYsv4iPVopMXwCz5iHYdBfeSB"

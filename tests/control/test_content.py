@@ -16,10 +16,15 @@ import trio
 from starlette.requests import Request
 
 from peer.config.peer_file import ControlSettings
-from peer.control import shared
-from peer.control.http import ControlAddress, Page, serve_control
-from peer.control.metrics import Metrics
-from peer.control.models import (
+from peer.control import calls
+from peer.control.client import NoAnswerError, NoDaemonError, RefusedError, ask, follow, order
+from peer.control.handlers import content_routes, training_routes
+from peer.control.page import Page
+from peer.control.server import ControlAddress, serve_control
+from peer.daemon import owner_routes
+from peer.errors import NetError
+from peer.identity import Identity
+from peer.status.content import (
     CidRequest,
     Fetched,
     ModelList,
@@ -31,10 +36,7 @@ from peer.control.models import (
     row_of,
     unpin,
 )
-from peer.control.routes import content_routes, owner_routes, training_routes
-from peer.control.status import NoAnswerError, NoDaemonError, RefusedError, ask, follow, order
-from peer.errors import NetError
-from peer.identity import Identity
+from peer.status.prometheus import Metrics
 from peer.store.content import ContentStore, GcReport, VerifyReport, add_provided, is_provided
 from peer.store.content_index import FETCHED
 from tests.control.a_status import a_status
@@ -161,8 +163,8 @@ async def test_a_failed_fetch_says_why(address: ControlAddress, network: FakeNet
 async def test_what_takes_long_is_not_cut_off(
     tmp_path: Path, nursery: trio.Nursery, store: ContentStore, network: FakeNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peer.control.http.READ_TIMEOUT_S", 0.01)
-    monkeypatch.setattr("peer.control.http.PROGRESS_INTERVAL_S", 0.01)
+    monkeypatch.setattr("peer.control.server.READ_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("peer.control.routing.PROGRESS_INTERVAL_S", 0.01)
     settings = ControlSettings(socket=tmp_path / "control.sock")
     serve = partial(serve_control, owner_routes=content_routes(network, store))
     with trio.fail_after(GUARD_S):
@@ -254,7 +256,7 @@ async def test_each_declared_call_has_one_route() -> None:
     parts = dict.fromkeys(["breaks", "admission", "leave", "settings", "members", "state", "content", "store"])
     daemon = SimpleNamespace(**parts, current=SimpleNamespace(save=None, pace=None), page=Page(list, list))
     served = [(min(route.methods), route.path) for route in owner_routes(daemon)]
-    declared = [(call.method, call.path) for call in vars(shared).values() if isinstance(call, shared.Call)]
+    declared = [(call.method, call.path) for call in vars(calls).values() if isinstance(call, calls.Call)]
     assert sorted([*served, ("GET", "/status")]) == sorted(declared)
 
 

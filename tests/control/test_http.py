@@ -13,18 +13,14 @@ import msgspec
 import pytest
 import trio
 
-from peer.config.knobs import parse_loopback
+from peer.config.addresses import parse_loopback
 from peer.config.peer_file import ControlSettings
-from peer.control.http import (
-    MAX_SOCKET_PATH_BYTES,
-    ControlAddress,
-    listening_loopback_socket,
-    listening_unix_socket,
-    serve_control,
-)
-from peer.control.metrics import Metrics
-from peer.control.status import NoAnswerError, Status, ask, process_at
+from peer.control.client import NoAnswerError, ask, process_at
+from peer.control.server import ControlAddress, serve_control
+from peer.control.sockets import MAX_SOCKET_PATH_BYTES, listening_loopback_socket, listening_unix_socket
 from peer.errors import ConfigError
+from peer.status.device import Status
+from peer.status.prometheus import Metrics
 from tests.control.a_status import a_status
 
 GUARD_S = 10
@@ -170,7 +166,7 @@ async def test_the_client_says_what_is_wrong_with_an_answer(
 
 
 def test_the_client_does_not_wait_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.control.status.TIMEOUT_S", 0.05)
+    monkeypatch.setattr("peer.control.client.TIMEOUT_S", 0.05)
     with socket.socket(socket.AF_UNIX) as mute:
         mute.bind(str(tmp_path / "s"))
         mute.listen()

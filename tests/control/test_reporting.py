@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from peer.core.hybrid_clock import ClockReport, HybridClock
 from peer.core.messages import PeerId
-from peer.core.timing import ClockReport, HybridClock
-from peer.learning.pairs import PairLearning
-from peer.learning.rounds import RoundLearning
+from peer.learning.protocols.pairs import PairLearning
+from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.trainer_supervisor import Progress
-from peer.node.reporting import StatusReporter
-from peer.train.requests import Mixed, Opened, Trained
+from peer.monitoring.reporting import StatusReporter
+from peer.train.client.requests import Mixed, Opened, Trained
 
 OPENED = Opened(b"", 1, 4, 10, round=0, steps=0, device="cpu", resumed=False, accuracy=0.1)
 RESUMED = msgspec.structs.replace(OPENED, round=7, accuracy=0.8)

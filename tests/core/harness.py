@@ -6,9 +6,10 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from peer.core.exchange import ExchangeCore, Phase
+from peer.core.interface import Misbehaved
 from peer.core.messages import Manifest, Message, Model, PeerId, Refuse, Want
-from peer.core.snapshots import CheckModel, ExchangeConfig, ExchangeEvent, Misbehaved, ModelDropped, RoundReady
+from peer.core.rounds.exchange import ExchangeCore, Phase
+from peer.core.rounds.snapshots import CheckModel, ExchangeConfig, ExchangeEvent, ModelDropped, RoundReady
 
 SWARM = b"s" * 32
 SPACE = b"p" * 32

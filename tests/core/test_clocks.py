@@ -7,8 +7,7 @@ from itertools import combinations, pairwise
 import msgspec
 import pytest
 
-from peer.core.messages import Count, PeerId
-from peer.core.timing import (
+from peer.core.hybrid_clock import (
     LATEST_MS,
     LOGICAL_BITS,
     MAX_HOPS,
@@ -19,6 +18,7 @@ from peer.core.timing import (
     HybridClock,
     unix_ms,
 )
+from peer.core.messages import Count, PeerId
 
 YEAR_MS = 365 * 24 * 3600 * 1000
 

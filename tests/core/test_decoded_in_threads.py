@@ -7,11 +7,11 @@ import gc
 import msgspec
 import pytest
 
-from peer.core import chains
-from peer.core.merge import GroupJournal
+from peer.core.merge.group import GroupJournal
+from peer.core.merge.secret_member import SecretJournal
 from peer.core.messages import decoded_in_threads
-from peer.core.secret_merge_member import SecretJournal
-from peer.learning.events import PairRecord, PushRecord
+from peer.core.replication import chains
+from peer.learning.protocols.events import PairRecord, PushRecord
 from peer.state.journal import OwnCopy
 from peer.store import dag, snapshots, tensor_file
 

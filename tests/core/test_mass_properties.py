@@ -8,7 +8,7 @@ from hypothesis.stateful import initialize, invariant, precondition, rule
 
 from peer.core.messages import PeerId
 from peer.core.push_sum import MassConfig, MassMisbehaved, Parcel, PushSumCore, Refund, Settled, Take
-from peer.core.timing import Backoff
+from peer.core.timers import Backoff
 from tests.core.lossy_machine import LinkedMachine
 from tests.core.lossy_world import LossyWorld, Shell
 

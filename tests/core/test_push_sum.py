@@ -19,7 +19,7 @@ from peer.core.push_sum import (
     Took,
     Void,
 )
-from peer.core.timing import Backoff
+from peer.core.timers import Backoff
 from tests.core.harness import manifest
 
 A, B, C = (PeerId(name) for name in "abc")

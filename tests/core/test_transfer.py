@@ -11,18 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, precondition, rule
 
+from peer.core.downloads import MAX_HOLDERS, MAX_PIPELINE, MAX_RUN, MIN_PIPELINE, PATIENCE_S, TransferCore
 from peer.core.messages import Chunks, PeerId
-from peer.core.transfer import (
-    MAX_HOLDERS,
-    MAX_PIPELINE,
-    MAX_RUN,
-    MIN_PIPELINE,
-    PATIENCE_S,
-    TransferCore,
-    UplinkCore,
-    UploadLimits,
-    UploadSlots,
-)
+from peer.core.uploads import UplinkCore, UploadLimits, UploadSlots
 
 MIB = 1 << 20
 A, B, C = PeerId("a"), PeerId("b"), PeerId("c")

@@ -10,11 +10,12 @@ import trio
 
 from aggregation.algorithms.pairwise import SPARE, fitted
 from peer.core.messages import PeerId
-from peer.core.pacing import KeepingPace, Meetings
-from peer.core.timing import UnitTime
-from peer.learning import pairs
-from peer.learning.events import Changes
-from peer.learning.pairs import GraphFit
+from peer.core.rounds.partners import Meetings
+from peer.core.step_throttle import KeepingPace
+from peer.core.timers import UnitTime
+from peer.learning.protocols import pairs
+from peer.learning.protocols.events import Changes
+from peer.learning.protocols.pairs import GraphFit
 from peer.node.node import Node
 from topology.families import registry as families
 from topology.graph import Graph

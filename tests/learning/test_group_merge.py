@@ -12,10 +12,10 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-from peer.core.merge import MAX_GROUP, Gather, GroupJournal, Joined, Part, Settled, Together, group_of
+from peer.core.merge.group import MAX_GROUP, Gather, GroupJournal, Joined, Part, Settled, Together, group_of
 from peer.core.messages import Message, PeerId
 from peer.errors import StoreError
-from peer.learning.merge import MAX_FETCHES, GroupMerge
+from peer.learning.protocols.merge import MAX_FETCHES, GroupMerge
 from peer.store.record import read_record
 
 HOLDER, OWN = PeerId("a"), PeerId("b")

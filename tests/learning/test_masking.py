@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from peer.core.merge.secret_member import Attempt, Group, Join, Share
 from peer.core.messages import PeerId
-from peer.core.secret_merge_member import Attempt, Group, Join, Share
 from peer.identity import Identity
-from peer.learning.masking import MaskKeys
+from peer.learning.protocols.masking import MaskKeys
 
 LEAST = 3
 IDENTITIES = sorted((Identity(name.encode() * 32) for name in "abcd"), key=lambda identity: identity.peer_id)

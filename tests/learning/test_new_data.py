@@ -14,15 +14,17 @@ import torch
 import trio
 
 from peer.config.peer_file import DataSettings
-from peer.core.timing import Backoff
+from peer.core.timers import Backoff
 from peer.learning.new_data import WRITER_S, NewData
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.logs import Notices
 from peer.net.transport import inline
-from peer.train import data_files, requests
-from peer.train.data_files import stamps_of, version_of
-from peer.train.settings import TrainConfig
-from peer.train.trainers import InlineExecutor, new_trainer
+from peer.notices import Notices
+from peer.train.client import requests
+from peer.train.client.settings import TrainConfig
+from peer.train.readers import changes as data_files
+from peer.train.readers.changes import stamps_of, version_of
+from peer.train.trainer.kinds import new_trainer
+from tests.doubles.inline_executor import InlineExecutor
 from tests.train.team import opened, team
 from topology.registry import Piece
 

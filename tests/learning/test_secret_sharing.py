@@ -7,7 +7,7 @@ import random
 import pytest
 from Crypto.Protocol.SecretSharing import Shamir
 
-from peer.learning.masking import combine, split
+from peer.learning.protocols.masking import combine, split
 
 
 @pytest.mark.parametrize(("least", "num"), [(1, 1), (2, 3), (5, 7), (20, 30)])

@@ -13,12 +13,13 @@ from trio.testing import MockClock
 
 from peer.core.messages import PeerId
 from peer.errors import StoreError
-from peer.learning.events import PairRecord
-from peer.learning.shell import KEPT_RELEASED, ModelTransfers, WriteAheadSender
+from peer.learning.protocols.events import PairRecord
+from peer.learning.protocols.transfers import KEPT_RELEASED, ModelTransfers
+from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.store.content import ContentStore
 from peer.store.content_objects import Stored
 from peer.store.record import read_record
-from peer.train.requests import Admit, Verdict
+from peer.train.client.requests import Admit, Verdict
 
 ALICE, BOB = PeerId("alice"), PeerId("bob")
 

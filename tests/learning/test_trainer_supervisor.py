@@ -12,13 +12,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from peer.control.status import CORRECTION
-from peer.core.timing import Backoff
+from peer.core.timers import Backoff
 from peer.errors import StoreError, TrainerError, UnfitDataError
 from peer.learning import trainer_supervisor
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.train.hardware.memory import describe_shortage
-from peer.train.requests import Opened, Saved, Standing, Train
+from peer.status.device import CORRECTION
+from peer.train.client.requests import Opened, Saved, Standing, Train
+from peer.train.out_of_memory import describe_shortage
 from tests.node.harness import ScriptedExecutor
 from tests.waiting import until
 

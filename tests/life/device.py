@@ -13,23 +13,24 @@ from pathlib import Path
 
 import trio
 
-from peer.admission.access_control import AccessControl
+from peer.admission.keyring import MembershipCard, card_of, read_card, write_card
 from peer.admission.settings import RoundPace
-from peer.admission.tickets import MembershipCard, Terms, card_of, read_card, write_card
+from peer.admission.tickets import Terms
 from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile, swarm_id
-from peer.core.admission import read_ticket
-from peer.core.membership import MembershipConfig
-from peer.core.pacing import Resting
+from peer.core.admission.ticket import read_ticket
+from peer.core.membership.view import MembershipConfig
+from peer.core.rounds.early_stopping import Resting
 from peer.identity import Identity, peer_id_of
 from peer.net.admission.joining import ask_to_join
 from peer.net.link import LinkSettings
 from peer.net.links import Links
-from peer.net.memory import MemoryNetwork
 from peer.net.transport import inline
+from peer.node.access_control import AccessControl
 from peer.node.node import new_membership
-from peer.state.facts import Facts, publish_facts
+from peer.state.member_report import Facts, publish_facts
 from peer.state.shared_state import SharedState
 from peer.store.content import ContentStore
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.node.in_memory import new_node
 from topology.registry import Piece
 

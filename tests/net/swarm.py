@@ -10,7 +10,7 @@ from peer.core.messages import Hello, PeerId
 from peer.identity import Identity
 from peer.net.link import LinkSettings
 from peer.net.links import LinkDown, Links, LinkUp, Received
-from peer.net.memory import MemoryNetwork, MemoryTransport
+from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.waiting import until
 
 SWARM = bytes(32)

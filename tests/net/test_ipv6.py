@@ -14,7 +14,7 @@ from peer.net.content.protocol import ContentServer
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LinkSettings
 from peer.net.links import Links
-from peer.net.reachability import Reachability, ReachConfig
+from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.store.content import ContentStore
 from tests.waiting import until
 

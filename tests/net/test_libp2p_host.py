@@ -10,8 +10,8 @@ from multiaddr import Multiaddr
 
 from peer.errors import ConfigError, NetError
 from peer.identity import Identity
-from peer.net.libp2p_fixes.tcp import multiaddr_of, socket_address
 from peer.net.libp2p_host import Libp2pTransport
+from peer.net.stack.tcp import multiaddr_of, socket_address
 from peer.net.transport import Limits
 from peer.version import AGENT
 from tests.waiting import until

@@ -9,13 +9,13 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from peer.core.discovery import NEWS_S
 from peer.core.messages import Goodbye, Hello, Records, Seen, Want
+from peer.core.routing.discovery import NEWS_S
 from peer.errors import NetError
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LINK_PROTOCOL, LinkSettings, MessageReader, OpenGreeting, encode_frame, send_message
 from peer.net.links import Links, LinkUp, Received
-from peer.net.memory import MemoryNetwork
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
 
 from .swarm import OTHER_SWARM, SWARM, members

@@ -5,9 +5,9 @@ import trio
 
 from peer.core.messages import Goodbye, Hello, Seen
 from peer.errors import NetError
-from peer.net import memory
 from peer.net.link import LINK_PROTOCOL, MOVE_PROTOCOL, LinkSettings, MessageReader, send_message
-from peer.net.memory import MemoryNetwork
+from tests.doubles import memory_transport
+from tests.doubles.memory_transport import MemoryNetwork
 
 from .swarm import SWARM, members
 
@@ -77,7 +77,7 @@ async def test_what_is_being_sent_when_a_link_moves_arrives(autojump_clock, netw
     a, b = members(network, 2, LinkSettings(max_events=1, keepalive_s=1000))
     async with a.running(), b.running():
         await linked(network, a, b)
-        monkeypatch.setattr(memory, "WINDOW", 4096)
+        monkeypatch.setattr(memory_transport, "WINDOW", 4096)
         a.is_reading = b.is_reading = False
         sent = 0
         for _ in range(300):

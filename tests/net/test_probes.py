@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 import pytest
 import trio
 
+from peer.core.membership.swim import Ack, Ping, RecordsWanted
 from peer.core.messages import Message, PeerId, Records
 from peer.core.reconciliation import RECORDS, Compare
-from peer.core.swim import Ack, Ping, RecordsWanted
 from peer.errors import NetError
 from peer.net import probes
-from peer.net.memory import MemoryNetwork, MemoryTransport
 from peer.net.probes import LINGER_S, PROBE_PROTOCOL, Probes
+from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 
 
 @dataclass

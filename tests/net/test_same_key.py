@@ -7,12 +7,12 @@ import random
 import pytest
 import trio
 
-from peer.core.membership import KEY_IN_USE, KeyUse, OtherDevice
+from peer.core.membership.duplicate_key import KEY_IN_USE, KeyUse, OtherDevice
 from peer.core.messages import Goodbye, Hello, PeerId
 from peer.identity import Identity, verify
 from peer.net.link import LINK_PROTOCOL, LinkSettings, MessageReader, send_message
 from peer.net.links import Links
-from peer.net.memory import MemoryNetwork
+from tests.doubles.memory_transport import MemoryNetwork
 
 from .swarm import SWARM, Member, peer_ids
 

@@ -5,7 +5,7 @@ import socket
 import pytest
 from structlog.testing import capture_logs
 
-from peer.core import addresses
+from peer.core.routing import addresses
 from peer.net import transport
 from peer.net.transport import MAX_REMEMBERED, FaultLog
 

@@ -7,7 +7,7 @@ import trio.testing
 from libp2p.connection_types import ConnectionType
 from libp2p.io.exceptions import ConnectionClosedError
 
-from peer.net.libp2p_fixes.yamux import Secured
+from peer.net.stack.yamux import Secured
 
 
 class Wire(Secured):

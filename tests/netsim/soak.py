@@ -17,12 +17,12 @@ from typing import Any
 
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import scenario_of
-from netsim.virtual.event_queue import SeededRandom
+from netsim.seeded_random import SeededRandom
 from netsim.virtual.exchanges.rounds import RoundProtocol
 from netsim.virtual.models.learning import version_of
 from netsim.virtual.world import World
-from peer.config.knobs import toml_value
-from peer.core.snapshots import KEPT
+from peer.config.toml_text import toml_value
+from peer.core.rounds.snapshots import KEPT
 from tests.doubles.ledger import Ledger
 
 UNTIL_S = 240.0

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.reference import markers, write_part
+from netsim.page_parts import markers, write_part
 from peer.errors import ConfigError
 
 

@@ -22,23 +22,23 @@ import msgspec
 import trio
 
 from aggregation.sites import UNWEIGHTED, Weighting
-from peer.core.exchange import ExchangeCore
-from peer.core.influence import Weighed
-from peer.core.membership import MembershipConfig
+from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, Manifest
-from peer.core.snapshots import ExchangeConfig
-from peer.core.timing import Backoff
+from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.influence import Weighed
+from peer.core.rounds.snapshots import ExchangeConfig
+from peer.core.timers import Backoff
 from peer.errors import StoreError, TrainerError
 from peer.identity import Identity, is_authentic, peer_id_of, signed
-from peer.learning.rounds import RoundLearning
+from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import Learning
 from peer.net.link import LinkSettings
 from peer.net.links import Links
-from peer.net.memory import MemoryNetwork, MemoryTransport
 from peer.node.node import Node, new_membership
 from peer.store.content import ContentStore, Describe
 from peer.store.dag import sign_root
-from peer.train.requests import A, Mixed, Opened, Request, Saved, Slot, Trained, Verdict
+from peer.train.client.requests import A, Mixed, Opened, Request, Saved, Slot, Trained, Verdict
+from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.node.in_memory import new_node
 from tests.waiting import until
 

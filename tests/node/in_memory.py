@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from peer.core.membership import MembershipCore
+from peer.core.membership.view import MembershipCore
 from peer.net.content.protocol import Pace
 from peer.net.links import Links
 from peer.net.transport import Transport, inline

@@ -8,9 +8,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from peer.core import pacing
-from peer.core.pacing import PATIENCE_ALONE
-from peer.train.requests import Opened
+from peer.core.rounds import early_stopping
+from peer.core.rounds.early_stopping import PATIENCE_ALONE
+from peer.train.client.requests import Opened
 from tests.node.harness import InProcessPeer, MemorySwarm, memory_swarm
 
 ABSENCE_S = 70.0
@@ -57,7 +57,7 @@ async def test_a_founder_leaves_most_rounds_to_later_members_but_can_finish_alon
 async def test_it_waits_for_an_offline_member_but_not_for_ever(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, autojump_clock: MockClock, says_goodbye: bool
 ) -> None:
-    monkeypatch.setattr(pacing, "ABSENCE_S", ABSENCE_S)
+    monkeypatch.setattr(early_stopping, "ABSENCE_S", ABSENCE_S)
     async with memory_swarm(tmp_path, deadline_s=DEADLINE_S) as swarm:
         founder, other = [await swarm.start(improving(swarm, name)) for name in "ab"]
         await swarm.until_round(5)

@@ -12,20 +12,19 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from peer.control.models import CidRequest, Progress
-from peer.core.kademlia_records import SwarmPointer
 from peer.core.messages import Manifest, PeerId
+from peer.core.routing.kademlia_records import SwarmPointer
 from peer.errors import NetError
 from peer.identity import Identity
-from peer.learning.rounds import Beginning, IsAdmitted
 from peer.net.transport import inline
 from peer.node import content
-from peer.node.content import KEPT_POINTED, POINT_PAUSE_S, SwarmContent
+from peer.node.content import KEPT_POINTED, POINT_PAUSE_S, Beginning, IsAdmitted, SwarmContent
 from peer.node.discovery import Discovery
+from peer.status.content import CidRequest, Progress
 from peer.store.content import Describe
 from peer.store.content_index import FETCHED, POINTED, PROVIDED
 from peer.store.dag import Root, parse_root_cid, sign_root
-from peer.train.requests import Opened
+from peer.train.client.requests import Opened
 from tests.node.harness import SPACE, SWARM, InProcessPeer, MemorySwarm, memory_swarm
 
 OPENED = Opened(SPACE, 1, 4, 10, 0, 0, "none", False, 0.0)

@@ -9,11 +9,11 @@ from pathlib import Path
 import trio
 from trio.testing import MockClock
 
-from peer.learning.merge import GroupMerge
-from peer.learning.rounds import Freeze
-from peer.learning.shell import ModelTransfers
+from peer.learning.protocols.merge import GroupMerge
+from peer.learning.protocols.rounds import Freeze
+from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.train.requests import Opened
+from peer.train.client.requests import Opened
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor
 
 

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 import trio
 
-from peer.core.pacing import Resting
-from peer.core.timing import Backoff
-from peer.learning.rounds import Rest
+from peer.core.rounds.early_stopping import Resting
+from peer.core.timers import Backoff
+from peer.learning.protocols.rounds import Rest
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from tests.node.harness import InProcessPeer, ScriptedExecutor, memory_swarm
 

@@ -12,7 +12,7 @@ from peer.config.peer_file import ControlSettings, PeerFile, StoreSettings, Swar
 from peer.config.swarm_file import SwarmFile
 from peer.daemon import Daemon
 from peer.identity import Identity
-from peer.net.memory import MemoryNetwork
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import GUARD_S
 from topology.registry import Piece
 

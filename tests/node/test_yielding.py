@@ -7,11 +7,11 @@ import random
 import pytest
 import trio
 
-from peer.core.membership import KeyUse, OtherDevice
+from peer.core.membership.duplicate_key import KeyUse, OtherDevice
 from peer.core.messages import Hello
 from peer.net.link import OpenGreeting
-from peer.net.memory import MemoryNetwork, MemoryTransport
-from peer.node.current_learning import ENOUGH, GREETING_S, LOOK_S, until_key_is_free
+from peer.node.duplicate_key import ENOUGH, GREETING_S, LOOK_S, until_key_is_free
+from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.net.swarm import SWARM, peer_ids
 from tests.net.test_same_key import Device, key_use
 

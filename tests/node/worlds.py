@@ -42,34 +42,34 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from peer.atomic import Disk
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
-from peer.core.influence import RECENT_ROUNDS
-from peer.core.merge import GroupConfig
+from peer.core.merge.group import GroupConfig
 from peer.core.messages import Hello
-from peer.core.pacing import CommonProgress
+from peer.core.rounds.early_stopping import CommonProgress
+from peer.core.rounds.influence import RECENT_ROUNDS
 from peer.errors import StoreError, TrainerError
 from peer.identity import Identity
 from peer.learning.factory import LearningFactory
 from peer.learning.shell import Learning
 from peer.learning.trainer_setup import train_config
-from peer.logs import Notices
+from peer.monitoring.weight_notices import note_weights
 from peer.net.links import Links
-from peer.net.memory import MemoryNetwork, MemoryTransport
 from peer.net.transport import inline
 from peer.node.content import SwarmContent
-from peer.node.discovery import link_settings, membership_config
+from peer.node.net_options import link_settings, membership_config
 from peer.node.node import new_membership
-from peer.node.weight_notices import note_weights
+from peer.notices import Notices
 from peer.store import content_objects
-from peer.store.atomic import Disk
 from peer.store.content import ContentStore
 from peer.store.content_index import EXCHANGE, newest_for
+from peer.store.incarnation import Incarnation
 from peer.store.snapshots import SnapshotStore
-from peer.store.state_files import Incarnation
-from peer.train import checkpoint
-from peer.train.requests import AnyRequest, GoOn, Mix, Snapshot, Train, TrainFrom
-from peer.train.trainers import InlineExecutor
+from peer.train.client.requests import AnyRequest, GoOn, Mix, Snapshot, Train, TrainFrom
+from peer.train.trainer import checkpoint
+from tests.doubles.inline_executor import InlineExecutor
+from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.node.in_memory import new_node
 from topology.registry import Piece
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 
-from peer.control.shared import PeerRow
-from peer.control.status import GainStatus, Status
-from peer.control.view import Point, View, view_of
-from peer.node.diagnostics import Finding
-from peer.store.state_files import Day
+from peer.status.device import Finding, GainStatus, Status
+from peer.status.history import Point
+from peer.status.members import PeerRow
+from peer.status.view import View, view_of
+from peer.store.daily_totals import Day
 from tests.control.a_status import PEER, a_status
 
 NOW_S = 1_797_000_000.0

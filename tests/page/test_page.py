@@ -15,19 +15,11 @@ import trio.testing
 
 from peer.cli.main import exit_code_of
 from peer.config.peer_file import ControlSettings
-from peer.control.http import (
-    MAX_TOKENS,
-    UNUSED_S,
-    Page,
-    PageAccess,
-    PageActions,
-    content_policy,
-    page_app,
-    serve_control,
-)
-from peer.control.metrics import Metrics
-from peer.control.routes import exported
+from peer.control.handlers import exported
+from peer.control.page import MAX_TOKENS, UNUSED_S, Page, PageAccess, PageActions, content_policy, page_app
+from peer.control.server import serve_control
 from peer.errors import ConfigError, MurmurationError
+from peer.status.prometheus import Metrics
 from tests.control.a_status import a_status
 from tests.page.a_view import MARKUP, a_view, history
 
@@ -197,7 +189,7 @@ async def test_a_browser_is_opened_where_there_is_one(
     (tmp_path / "peer.toml").write_text("")
     (tmp_path / "state").mkdir()
     opened: list[str] = []
-    monkeypatch.setattr("peer.control.status.order", lambda *_: b'{"url": "http://127.0.0.1:1234/#secret"}')
+    monkeypatch.setattr("peer.control.client.order", lambda *_: b'{"url": "http://127.0.0.1:1234/#secret"}')
     monkeypatch.setattr("webbrowser.open", lambda url: not opened.append(url))
     monkeypatch.setattr("peer.cli.status.has_desktop", lambda: True)
     assert exit_code_of(["open", str(tmp_path)]) == 0

@@ -17,12 +17,14 @@ from rich.console import Console
 from peer.cli.main import exit_code_of
 from peer.cli.status import screen
 from peer.config.peer_file import ControlSettings
-from peer.control.http import Page, serve_control
-from peer.control.metrics import Metrics
-from peer.control.shared import PeerRow
-from peer.control.status import CommonStatus, NeighbourRow
-from peer.control.view import MAX_MEMBERS_SHOWN, MAX_NEW_LINES, MAX_POINTS, History, Point, view_of
-from peer.store.state_files import Counts, Day, DayCount, counts_of
+from peer.control.page import Page
+from peer.control.server import serve_control
+from peer.status.device import CommonStatus, NeighbourRow
+from peer.status.history import MAX_NEW_LINES, MAX_POINTS, History, Point
+from peer.status.members import PeerRow
+from peer.status.prometheus import Metrics
+from peer.status.view import MAX_MEMBERS_SHOWN, view_of
+from peer.store.daily_totals import Counts, Day, DayCount, counts_of
 from tests.control.a_status import a_status
 from tests.page.a_view import MARKUP, NOW_S, a_view, history
 

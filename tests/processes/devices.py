@@ -13,7 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from peer.control.status import NoAnswerError, Status, ask
+from peer.control.client import NoAnswerError, ask
+from peer.status.device import Status
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
 COMMAND = [sys.executable, "-m", "peer.cli.main"]

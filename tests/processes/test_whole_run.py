@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from netsim.processes.local_swarm import LocalDaemon
+from netsim.local_swarm import LocalDaemon
 from tests.processes.whole_run import until
 
 

@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm
+from netsim.local_swarm import LocalDaemon, LocalSwarm
 from peer.cli.terminal import EXIT_INTERRUPTED
 from tests.waiting import OTHERS_GUARD_S
 

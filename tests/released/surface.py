@@ -5,6 +5,7 @@ import importlib
 import inspect
 import json
 from importlib.metadata import entry_points
+from pathlib import Path
 
 import click
 import msgspec
@@ -15,6 +16,9 @@ from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.errors import ConfigError
+
+MOVED = json.loads(Path(__file__).with_name("moved.json").read_text())
+"""The present places of internal names that the released lists refer to."""
 
 REGISTRIES = {
     "algorithm": "aggregation.algorithms:registry",
@@ -43,7 +47,7 @@ REGISTRIES = {
 
 def find(reference):
     """Return what `module:name.name` stands for."""
-    module, _, path = reference.partition(":")
+    module, _, path = MOVED.get(reference, reference).partition(":")
     thing = importlib.import_module(module)
     for name in path.split("."):
         thing = getattr(thing, name)

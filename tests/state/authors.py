@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from peer.core.chains import START, Envelope
+from peer.core.replication.chains import START, Envelope
 from peer.identity import Identity
 from peer.state.documents import Changes, Documents
 from peer.state.schema import Dates

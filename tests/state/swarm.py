@@ -10,18 +10,18 @@ from pathlib import Path
 
 import trio
 
-from peer.core.membership import MembershipConfig
+from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello
 from peer.identity import Identity, peer_id_of
-from peer.logs import Notices
 from peer.net.link import LinkSettings
 from peer.net.links import Links
-from peer.net.memory import MemoryNetwork
 from peer.net.transport import Transport, inline
 from peer.node.node import new_membership
+from peer.notices import Notices
 from peer.state.shared_state import SharedState
 from peer.store.content import ContentStore
 from tests import waiting
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.node.in_memory import new_node
 from tests.state.authors import SWARM
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 from pycrdt import Array, Doc, Map, Text
 
-from peer.core.chains import MAX_BODY_BYTES, Envelope
 from peer.core.messages import PublicKey
+from peer.core.replication.chains import MAX_BODY_BYTES, Envelope
 from peer.state.documents import MAX_DOCUMENT_BYTES, Changes, Documents, FormError, check_form, client_of
 from peer.state.schema import MAX_DEPTH, MAX_KEY_LENGTH, MAX_KEYS, MAX_VALUE_BYTES, Dates
 from tests.state.authors import Author

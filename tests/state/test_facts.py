@@ -15,25 +15,15 @@ from trio.testing import MockClock
 
 from peer.config.components import why_hidden
 from peer.config.swarm_file import MethodSettings, PrivacySettings, example_swarm
-from peer.control.status import CommonStatus, GainStatus, short
-from peer.node.held_out import HeldOutMetric, _jump
-from peer.node.reporting import people
-from peer.state.facts import (
-    CAPABILITIES,
-    LEAST_PAUSE_S,
-    MAX_JUDGED,
-    SAMPLES,
-    AloneModel,
-    Facts,
-    common_figure,
-    pause_s,
-    publish_facts,
-    shared_sums,
-    sums_in,
-)
+from peer.learning.held_out import HeldOutMetric, _jump
+from peer.monitoring.reporting import people
+from peer.quoting import short
+from peer.results.histograms import Histogram
+from peer.results.metrics import Sums, total
+from peer.state.held_out import AloneModel, common_figure, shared_sums, sums_in
+from peer.state.member_report import CAPABILITIES, LEAST_PAUSE_S, MAX_JUDGED, SAMPLES, Facts, pause_s, publish_facts
 from peer.state.schema import JUDGED, MAX_KEYS, Entries, Figure, Snapshot, as_text
-from peer.train.evaluation.histograms import Histogram
-from peer.train.results import Sums, total
+from peer.status.device import CommonStatus, GainStatus
 from tests.state.swarm import state_swarm, until
 from topology.registry import Piece
 

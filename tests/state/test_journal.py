@@ -17,7 +17,7 @@ import msgspec
 import pytest
 import trio
 
-from peer.core.chains import Accepted, Envelope, Forked, Superseded
+from peer.core.replication.chains import Accepted, Envelope, Forked, Superseded
 from peer.errors import ConfigError, StoreError
 from peer.identity import Identity
 from peer.net.transport import inline

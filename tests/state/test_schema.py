@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from peer.core.timing import LOGICAL_BITS
-from peer.state.schema import DELETED_MS, OVERTAKEN_MS, KeyValues, Standing, Written
+from peer.core.hybrid_clock import LOGICAL_BITS
+from peer.state.key_values import DELETED_MS, OVERTAKEN_MS, KeyValues, Standing
+from peer.state.schema import Written
 
 WEEK = DELETED_MS << LOGICAL_BITS
 DAY = OVERTAKEN_MS << LOGICAL_BITS

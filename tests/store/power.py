@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from peer.store.atomic import Disk
+from peer.atomic import Disk
 
 Files = dict[str, bytes]
 

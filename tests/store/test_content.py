@@ -16,9 +16,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
+from peer.atomic import atomic_write
 from peer.errors import RootError, StoreError
 from peer.identity import Identity
-from peer.store.atomic import atomic_write
 from peer.store.content import MAX_PARTIALS, PARTIAL_EXPIRES_S, RANK_PER_USE_S, ContentStore
 from peer.store.content_objects import Stored
 from peer.store.dag import Root, decode_root, root_digest, sign_root

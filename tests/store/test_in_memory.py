@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from peer.atomic import Disk
 from peer.store import content_folder
-from peer.store.atomic import Disk
 from peer.store.content import ContentStore
 from peer.store.content_folder import memory_folder
 from peer.store.snapshots import Origin, SnapshotStore

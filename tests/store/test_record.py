@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peer.admission.tickets import MembershipCard, read_card, write_card
+from peer.admission.keyring import MembershipCard, read_card, write_card
 from peer.errors import ConfigError
+from peer.store.ownership import Owner, claim, owner_of
 from peer.store.record import mended, read_record, write_record
-from peer.store.state_files import Owner, claim, owner_of
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):

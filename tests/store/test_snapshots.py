@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from peer.atomic import Disk, Sink
 from peer.errors import ConfigError, IntegrityError, StoreError
-from peer.store.atomic import Disk, Sink
 from peer.store.snapshots import Kind, Origin, Snapshot, SnapshotStore, committed, verify_file
 from tests.store.power import FailingPower, FullDisk, names, plug_in_again
 

@@ -14,19 +14,9 @@ import pytest
 from peer.core.messages import Manifest, PeerId
 from peer.errors import ConfigError, StoreError
 from peer.identity import Identity
-from peer.store.state_files import (
-    FILE,
-    MAX_INCARNATION,
-    MAX_MEMBERS,
-    SEQ_PER_INCARNATION,
-    AddressBook,
-    Owner,
-    claim,
-    next_incarnation,
-    only_one_daemon,
-    owner_of,
-    release,
-)
+from peer.store.address_book import MAX_MEMBERS, AddressBook
+from peer.store.incarnation import MAX_INCARNATION, SEQ_PER_INCARNATION, next_incarnation
+from peer.store.ownership import FILE, Owner, claim, only_one_daemon, owner_of, release
 from tests.core.harness import manifest
 
 A, B = PeerId("a"), PeerId("b")

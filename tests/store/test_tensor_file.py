@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.numpy import save
 
+from peer.atomic import atomic_write
 from peer.errors import StoreError
-from peer.store.atomic import atomic_write
 from peer.store.tensor_file import (
     MAX_RECEIVED_HEADER_BYTES,
     Layout,

@@ -9,8 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topology.clocks import PoissonClock, RandomWaypoint, merged
-from topology.families import registry, scatter
+from topology.clocks import PoissonClock, merged
+from topology.families import registry
+from topology.families.base import scatter
+from topology.mobility import RandomWaypoint
 
 rates = st.floats(1e-3, 1e3)
 seeds = st.integers(-(2**63), 2**63)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from topology.errors import NotTextError, text_of
+from topology.text import NotTextError, text_of
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])

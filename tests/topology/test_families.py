@@ -16,9 +16,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topology.errors import BadParameterError
-from topology.families import Placed, encoded, fraction, position, positions_after, registry, scatter, words
+from topology.families import registry
+from topology.families.base import Placed, scatter
 from topology.families.regular import shape
 from topology.graph import Graph
+from topology.hashing import encoded, fraction, position, positions_after, words
 from topology.spectra import metropolis_matrix, second_eigenvalue
 
 DODECAHEDRON = Path(__file__).parent / "dodecahedron.edges"

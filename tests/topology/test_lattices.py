@@ -6,9 +6,10 @@ from collections import Counter
 import networkx as nx
 import pytest
 
-from topology.families import ordered, registry
+from topology.families import registry
 from topology.families.regular import shape
 from topology.graph import Graph
+from topology.hashing import ordered
 from topology.spectra import metropolis_weights, second_eigenvalue
 
 

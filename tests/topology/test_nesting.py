@@ -9,10 +9,10 @@ import pytest
 
 from netsim.churn.trace import read_fedscale
 from netsim.experiments.running import parse_value
-from peer.cli.chosen_task import parameters
+from peer.cli.swarm.chosen_task import parameters
 from peer.config.reading import read_peer_file
-from peer.config.task_files import dependencies_of
 from peer.errors import ConfigError
+from peer.train.team.task_files import dependencies_of
 from topology.errors import BadParameterError
 from topology.families import registry as families
 from topology.nesting import MAX_DEPTH, TooDeepError, parse_json, parse_toml

@@ -11,7 +11,7 @@ __all__ = ["resting", "small_disk"]
 @pytest.fixture(autouse=True)
 def checkpoints_are_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     """A trainer that a test lets go has written its checkpoint before the next one in that folder looks for it."""
-    from peer.train.checkpoint import CheckpointWriter  # here: it imports torch
+    from peer.train.trainer.checkpoint import CheckpointWriter  # here: it imports torch
 
     newest = CheckpointWriter.newest
 

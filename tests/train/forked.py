@@ -18,8 +18,8 @@ import pyarrow
 import pytest
 import trio
 
-import peer.train.trainer  # noqa: F401  imports torch, for all processes
-from peer.train import worker
+import peer.train.trainer.rounds  # noqa: F401  imports torch, for all processes
+from peer.train.trainer import worker
 from tests.forked_program import become
 
 # Otherwise the first CSV file that a test reads makes pyarrow keep a pipe, which it closes and reopens at each fork.
@@ -32,7 +32,7 @@ def fork_trainers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def _open_process(start: Any, command: Sequence[str], **options: Any) -> trio.Process:
-    if command[1:-1] == ["-P", "-u", "-m", "peer.train.worker"]:
+    if command[1:-1] == ["-P", "-u", "-m", "peer.train.trainer.worker"]:
         connection = int(command[-1])
         work = partial(become, partial(worker.main, [str(connection)]), keeps=connection)
     else:

@@ -11,7 +11,7 @@ import torch
 from aggregation.method import Method
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store
-from peer.train.event_trainers import PairTrainer
+from peer.train.trainer.events import PairTrainer
 
 
 class TheirOwnSteps:

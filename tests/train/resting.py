@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from peer.train import learner
+from peer.train.trainer import learner
 
 
 class RestingClock:
-    """What `peer.train.learner` asks of the module `time`."""
+    """What `peer.train.trainer.learner` asks of the module `time`."""
 
     def __init__(self) -> None:
         self.now = 100.0

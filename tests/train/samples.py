@@ -10,8 +10,8 @@ import safetensors.numpy
 
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.core.messages import Manifest
-from peer.train.requests import Opened, Saved, Slot, Trained
-from peer.train.settings import TrainConfig
+from peer.train.client.requests import Opened, Saved, Slot, Trained
+from peer.train.client.settings import TrainConfig
 from topology.registry import Piece
 
 SWARM = b"s" * 32

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from peer.config.peer_file import DataSettings
-from peer.train.settings import TrainConfig
+from peer.train.client.settings import TrainConfig
 from peer.train.task import tasks
-from peer.train.trainer import Trainer
+from peer.train.trainer.rounds import Trainer
 from tests.train.samples import ON_CPU, SWARM, changed, slot_of
 from topology.registry import Piece
 

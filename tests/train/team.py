@@ -6,8 +6,8 @@ import textwrap
 from pathlib import Path
 
 from peer.config.peer_file import DataSettings
-from peer.train.settings import TrainConfig
-from peer.train.trainer import Trainer
+from peer.train.client.settings import TrainConfig
+from peer.train.trainer.rounds import Trainer
 from tests.train.samples import ON_CPU, SWARM, changed
 from topology.registry import Piece
 

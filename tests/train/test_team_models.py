@@ -15,12 +15,12 @@ from aggregation.param_space import ParamSpace
 from peer.config.swarm_file import MethodSettings
 from peer.core.layouts import difference
 from peer.errors import ConfigError
+from peer.train.client.requests import Train
+from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import described, space_of, thawing_in
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import MixWatch
-from peer.train.requests import Train
-from peer.train.script_trainer import Script, Scripted
-from peer.train.settings import TrainConfig
+from peer.train.script.trainers import Script, Scripted
 from tests.train.samples import SWARM
 from topology.registry import Piece
 

@@ -9,7 +9,7 @@ from aggregation.mixers import registry
 from aggregation.mixers.aggregate import aggregate
 from aggregation.neighbourhood import Meta, Neighbourhood, Rows
 from benchmarks.measuring import forget_peak, peak_bytes, resident_bytes
-from peer.store.atomic import atomic_write
+from peer.atomic import atomic_write
 from peer.store.tensor_file import snapshot_size
 from peer.train import tensors
 from peer.train.tensors import Snapshots, distances, map_snapshot, tensor_file

@@ -11,10 +11,11 @@ from typing import Annotated, ClassVar, NamedTuple
 
 import msgspec
 
-from topology.errors import BadParameterError, NotTextError
+from topology.errors import BadParameterError
 from topology.families.graph_formats import FORMATS, SUFFIXES
 from topology.families.matrices import EdgeWeights
 from topology.graph import Graph, Node
+from topology.text import NotTextError
 
 MAX_BYTES = 128 * 1024**2
 

@@ -12,10 +12,11 @@ from types import ModuleType
 from typing import Any, NamedTuple
 from zipfile import BadZipFile
 
-from topology.errors import BadParameterError, text_of
+from topology.errors import BadParameterError
 from topology.families.edge_list import Edge, edges_in, table_in, words_in
 from topology.families.matrices import EdgeWeights, Matrix, matrix_in, numbered
 from topology.nesting import parse_json
+from topology.text import text_of
 
 MAX_NODES = 1_000_000  # that a file may declare without listing them
 _COUNT = re.compile(r"\s*(\d+)[ \t]*\n")

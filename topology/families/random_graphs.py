@@ -9,8 +9,9 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from topology.families import POSITION_BITS, Place, Urn, encoded, pair_hashes, position, positions_after, scatter, words
+from topology.families.base import Place, scatter
 from topology.graph import Graph, Node
+from topology.hashing import POSITION_BITS, Urn, encoded, pair_hashes, position, positions_after, words
 
 _CORE = 0.8  # members use this share of each side of their cluster's cell, so that clusters stay apart on the map
 _WHOLE_SQUARE = 1.5  # a radius beyond the map's diagonal

@@ -9,9 +9,10 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from topology.families import Place, circle, ordered, position
+from topology.families.base import Place
 from topology.families.rings import FOLLOWED_FROM, NUM_SALTS, Edges, RingUnion, ring_avoiding
 from topology.graph import Graph, Node
+from topology.hashing import circle, ordered, position
 
 
 class Ring:

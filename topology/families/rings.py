@@ -11,8 +11,8 @@ from bisect import bisect_left
 from collections.abc import Collection, Container, Iterable, Sequence
 from typing import Generic, Protocol
 
-from topology.families import circle, ordered, position
 from topology.graph import Graph, Node
+from topology.hashing import circle, ordered, position
 
 FOLLOWED_FROM = 64  # members; a smaller graph is quickly built again
 NUM_SALTS = 64  # tries before a ring may overlap, or before a matching may stay incomplete

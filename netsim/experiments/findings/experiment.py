@@ -19,9 +19,9 @@ from netsim.experiments.campaign import Task, load_scenario, tasks_of
 from netsim.experiments.report import curves as series
 from netsim.experiments.report import style
 from netsim.experiments.report.curves import Estimate, Vector, estimate
-from netsim.experiments.run_folder import Run, TotalsRow, read_run
+from netsim.results.run_folder import Run, TotalsRow, read_run
 from netsim.scenario.scenario_file import Scenario
-from peer.config.knobs import toml_value
+from peer.config.toml_text import toml_value
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -24,7 +24,7 @@ from netsim.experiments.findings.experiment import (
     worst,
 )
 from netsim.experiments.report.curves import estimate
-from netsim.experiments.run_folder import Run
+from netsim.results.run_folder import Run
 from topology.graph import Graph
 from topology.spectra import metropolis_weights, spectral_gap
 

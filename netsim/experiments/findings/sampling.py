@@ -23,7 +23,7 @@ from netsim.experiments.findings.experiment import (
     when_reached,
     worst,
 )
-from netsim.experiments.run_folder import Run
+from netsim.results.run_folder import Run
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -173,7 +173,7 @@ MODEST_CRASH = Experiment(
 batches of 20). A step takes 0.2 to 0.6 s, and latencies are 20 to 200 ms. From second 60 on, 80 peers crash, one every
 two seconds (*gradual*) or all together (*at once*).
 
-By default, a = 1 aggregator continues with sf = 0.8 of the models, or after T_agg = 20 s. `peer/core/modest.py` adds a
+By default, a = 1 aggregator continues with sf = 0.8 of the models, or after T_agg = 20 s. `peer/core/modest/` adds a
 watchdog (30 s), suspicion (300 s) and two hedged pings. The paper's protocol is *a = 1, sf = 1, nothing else*. A run
 survives if it finishes 200 rounds, or still begins a round in the last 300 of 1,200 s.
 

@@ -1,0 +1,4 @@
+"""The HTML report of runs, and its plots.
+
+Read `page.py` first.
+"""

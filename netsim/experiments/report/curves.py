@@ -21,8 +21,8 @@ import numpy.typing as npt
 
 from netsim.experiments.report import factors
 from netsim.experiments.report.factors import UNSET
-from netsim.experiments.run_folder import Run, TotalsRow
-from peer.config.knobs import toml_key, toml_value
+from netsim.results.run_folder import Run, TotalsRow
+from peer.config.toml_text import toml_key, toml_value
 from peer.errors import ConfigError
 from peer.trackers import Row, RunName, TensorBoard
 

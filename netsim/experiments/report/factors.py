@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
-from peer.config.knobs import toml_value
+from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
 
 UNSET = "not set"

@@ -10,7 +10,7 @@ import functools
 import numpy as np
 import numpy.typing as npt
 
-from netsim.experiments.run_folder import RunRecord
+from netsim.results.run_folder import RunRecord
 
 MOST_BY_FORCES = 600
 SHORT_EDGES = 0.7  # of the mean distance of two peers: graphs that ignore positions have 1, geometric ones 0.3

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from netsim.experiments.histories import GRAPHS, Change, changes_of, states_at
 from netsim.experiments.report.curves import Vector
 from netsim.experiments.report.graph_layout import Edges, Points, layout
 from netsim.experiments.report.measured import Measured
@@ -40,9 +39,10 @@ from netsim.experiments.report.style import (
     points,
     wrapped,
 )
-from netsim.experiments.run_folder import Run, RunRecord
+from netsim.results.histories import GRAPHS, Change, changes_of, states_at
+from netsim.results.run_folder import Run, RunRecord
+from peer.atomic import plain_reason
 from peer.errors import ConfigError, StoreError
-from peer.store.atomic import plain_reason
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

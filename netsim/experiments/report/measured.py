@@ -10,10 +10,10 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from netsim.experiments.histories import metric_rows
 from netsim.experiments.report.curves import Vector, column
 from netsim.experiments.report.style import Unit, time_unit
-from netsim.experiments.run_folder import EventRecord, Run
+from netsim.results.histories import metric_rows
+from netsim.results.run_folder import EventRecord, Run
 
 
 class Measured:

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path
 
-from netsim.experiments import influence
 from netsim.experiments.report.curves import (
     Estimate,
     Pool,
@@ -28,10 +27,11 @@ from netsim.experiments.report.page_colours import in_page_colours
 from netsim.experiments.report.plots import colours_of, pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import Plot, own_settings, png, svg
-from netsim.experiments.run_folder import RECORD, Run, read_run
-from peer.cli.status_view import bytes_, number, ratio, seconds, share
+from netsim.results import influence
+from netsim.results.run_folder import RECORD, Run, read_run
+from peer.atomic import plain_reason
+from peer.cli.formatting import bytes_, number, ratio, seconds, share
 from peer.errors import ConfigError, StoreError
-from peer.store.atomic import plain_reason
 from peer.version import VERSION
 
 STYLE = """

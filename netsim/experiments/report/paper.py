@@ -17,9 +17,9 @@ from netsim.experiments.report.curves import Estimate, Pool, Vector, estimate
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import Look, drawn_with, pdf, svg
-from netsim.experiments.run_folder import Run
+from netsim.results.run_folder import Run
+from peer.atomic import plain_reason
 from peer.errors import StoreError
-from peer.store.atomic import plain_reason
 
 MEASURES = ("accuracy_mean", "accuracy_min")
 """Fields of the last row of totals that are compared."""

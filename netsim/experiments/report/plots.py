@@ -51,7 +51,7 @@ from netsim.experiments.report.style import (
     time_unit,
     wrapped,
 )
-from netsim.experiments.run_folder import EventRecord, Run
+from netsim.results.run_folder import EventRecord, Run
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -30,7 +30,7 @@ from netsim.experiments.report.style import (
     plot_text,
     points,
 )
-from netsim.experiments.run_folder import Run
+from netsim.results.run_folder import Run
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -25,9 +25,9 @@ import numpy as np
 import numpy.typing as npt
 
 from netsim.experiments.report.margins import fit_margins, is_plain_column
-from netsim.experiments.run_folder import EventRecord
-from peer.control.status import visible
+from netsim.results.run_folder import EventRecord
 from peer.errors import ConfigError
+from peer.quoting import visible
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -1,7 +1,7 @@
 """The merge after the last round in the simulator: shells around `GroupCore` and `SecretMergeCore`.
 
-As in `peer/learning/merge.py`, messages need no link, and models are fetched from their owner or another member. The
-journal and the models count as saved on disk, so they survive a crash.
+As in `peer/learning/protocols/merge.py`, messages need no link, and models are fetched from their owner or another
+member. The journal and the models count as saved on disk, so they survive a crash.
 """
 
 from __future__ import annotations
@@ -16,11 +16,19 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from netsim.virtual.exchanges.shell import Holder, Shell, fetch
 from netsim.virtual.models.learning import Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
-from peer.core.membership import MembershipConfig
-from peer.core.merge import FetchParts, FreezeCopy, GroupConfig, GroupCore, GroupEvent, GroupJournal, GroupSettled, Part
-from peer.core.messages import Message, PeerId
-from peer.core.secret_merge import SecretMergeCore
-from peer.core.secret_merge_member import (
+from peer.core.membership.view import MembershipConfig
+from peer.core.merge.group import (
+    FetchParts,
+    FreezeCopy,
+    GroupConfig,
+    GroupCore,
+    GroupEvent,
+    GroupJournal,
+    GroupSettled,
+    Part,
+)
+from peer.core.merge.secret import SecretMergeCore
+from peer.core.merge.secret_member import (
     FetchModels,
     GiveModel,
     Given,
@@ -29,11 +37,12 @@ from peer.core.secret_merge_member import (
     SecretJournal,
     SecretMergeEvent,
 )
-from peer.core.timing import Uniform
-from peer.learning.masking import MaskKeys
+from peer.core.messages import Message, PeerId
+from peer.core.timers import Uniform
+from peer.learning.protocols.masking import MaskKeys
 
 if TYPE_CHECKING:
-    from peer.learning.merge import AgreeingCore
+    from peer.learning.protocols.merge import AgreeingCore
 
 EPOCH = 0  # a simulated swarm merges only once
 MASKED_SIZE = 2  # times the size of a model: 8 bytes for each entry instead of 4
@@ -171,7 +180,7 @@ class GroupMerge(AgreedMerge[GroupCore, GroupConfig]):
 
     def _providers(self, part: Part) -> list[Holder]:
         """Return the owner of a part, followed by other members that may have it."""
-        from peer.learning.shell import MAX_TRIES  # late, because it loads the daemon's libraries
+        from peer.learning.protocols.transfers import MAX_TRIES  # late, because it loads the daemon's libraries
 
         assert self.core is not None
         others = [peer for peer in self.core.journal().members if peer not in (part.peer, self.name)]
@@ -184,7 +193,7 @@ def signature_of(who: PeerId, message: bytes) -> bytes:
 
 
 class SecretMerge(AgreedMerge[SecretMergeCore, SecretConfig]):
-    """The secret merge, with the real keys and shares of `peer.learning.masking`.
+    """The secret merge, with the real keys and shares of `peer.learning.protocols.masking`.
 
     Models are not masked, because their mean is the same. On the wire they have the size of masked models.
     """

@@ -1,7 +1,7 @@
 """The protocol `modest` in the simulator: shells around `ModestCore`.
 
-Training takes its modelled time, and averaging takes none. As in the daemon (`peer/learning/modest.py`), a header
-announces a model, and the receiver fetches the model if it needs it.
+Training takes its modelled time, and averaging takes none. As in the daemon (`peer/learning/protocols/modest.py`), a
+header announces a model, and the receiver fetches the model if it needs it.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ from netsim.virtual.models.learning import Version, name_of, version_of
 from netsim.virtual.wire import size_of
 from netsim.virtual.world_access import WorldAccess
 from peer.core.messages import Message, PeerId
-from peer.core.modest import ModestCore
-from peer.core.modest_messages import (
+from peer.core.modest.messages import (
     AggregateModels,
     CancelTraining,
     HeaderSeen,
@@ -30,8 +29,9 @@ from peer.core.modest_messages import (
     TrainModel,
     ViewDelta,
 )
-from peer.core.modest_work import Deliveries
-from peer.learning.shell import MAX_TRIES
+from peer.core.modest.protocol import ModestCore
+from peer.core.modest.work import Deliveries
+from peer.learning.protocols.transfers import MAX_TRIES
 
 FOUNDER = PeerId("founder")
 

@@ -10,14 +10,12 @@ import math
 from typing import cast
 
 from aggregation.algorithms.pairwise import Fitted, fitted, needs_exchanges
-from netsim.virtual.exchanges.pushes import EventPeer, EventPeers
+from netsim.virtual.exchanges.event_shell import EventPeer, EventPeers
 from netsim.virtual.models.learning import PairModels, Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Pairs
 from peer.core.messages import Message, PeerId
-from peer.core.pacing import KeepingPace
-from peer.core.pairing import PairCore
-from peer.core.pairing_messages import (
+from peer.core.pairs.messages import (
     Aborted,
     Accept,
     Committed,
@@ -28,7 +26,9 @@ from peer.core.pairing_messages import (
     PairMisbehaved,
     Propose,
 )
-from peer.core.timing import AGREE_UNITS, UnitTime
+from peer.core.pairs.protocol import PairCore
+from peer.core.step_throttle import KeepingPace
+from peer.core.timers import AGREE_UNITS, UnitTime
 from topology.clocks import PoissonClock
 from topology.registry import Piece
 

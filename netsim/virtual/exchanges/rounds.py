@@ -20,24 +20,24 @@ from peer.config.components import codec_word
 from peer.config.net_settings import PROFILES, ProfileName
 from peer.config.protocols import Rounds, mixes_in_step
 from peer.config.sites import counts_rows, site_rule
-from peer.core.exchange import ExchangeCore, Phase
-from peer.core.merge import GroupConfig, GroupMessage
+from peer.core.interface import Misbehaved
+from peer.core.merge.group import GroupConfig, GroupMessage
+from peer.core.merge.secret_member import Answer, Question, SecretConfig
 from peer.core.messages import Manifest, Message, Model, Offer, PeerId, Refuse, Want
-from peer.core.pacing import Partnering, Partners
-from peer.core.secret_merge_member import Answer, Question, SecretConfig
-from peer.core.snapshots import (
+from peer.core.rounds.exchange import ExchangeCore, Phase
+from peer.core.rounds.partners import Partnering, Partners
+from peer.core.rounds.snapshots import (
     KEPT,
     CheckModel,
     ExchangeConfig,
     ExchangeEvent,
-    Misbehaved,
     MixSlot,
     ModelDropped,
     RoundReady,
 )
-from peer.core.stream import FetchPlan, Moved, Step, StreamCore
-from peer.core.timing import Backoff
-from peer.core.transfer import Upload, UploadLimits, UploadSlots
+from peer.core.rounds.stream import FetchPlan, Moved, Step, StreamCore
+from peer.core.timers import Backoff
+from peer.core.uploads import Upload, UploadLimits, UploadSlots
 
 SIGNATURE = bytes(64)
 SEQ_PER_LIFE = 2**32

@@ -16,12 +16,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
-from netsim.virtual.event_queue import SeededRandom
+from netsim.seeded_random import SeededRandom
+from netsim.virtual.membership import ABOUT_MEMBERS
 from netsim.virtual.models.learning import Version, name_of
-from netsim.virtual.population import ABOUT_MEMBERS
 from netsim.virtual.wire import Over, size_of
 from netsim.virtual.world_access import WorldAccess
-from peer.core.messages import Core, Linked, Message, PeerId, Want
+from peer.core.interface import Core, Linked
+from peer.core.messages import Message, PeerId, Want
 
 C = TypeVar("C", bound=Core)
 

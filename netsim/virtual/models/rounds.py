@@ -19,7 +19,7 @@ from torch import Tensor
 
 from aggregation.algorithms import Algorithm
 from aggregation.algorithms.base import PublicCopies
-from aggregation.attacks import Attack, AttackView
+from aggregation.attacks.base import Attack, AttackView
 from aggregation.codecs import Codec
 from aggregation.method import Method, ModelCodec, SlotWeights
 from aggregation.neighbourhood import Ctx, Gathered, Inbox, Meta
@@ -34,9 +34,9 @@ from netsim.virtual.models.learning import UNCOUNTED, ReceivedSlot, Version
 from netsim.virtual.models.work import MIN_WINDOW, ModelRows, Planned, batches
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.tally import Tally
-from peer.train.snapshot_form import Several, snapshot_form
 from peer.train.tensors import check_message, mean_of, norm, packet_layout
-from peer.train.trainer import VIEW
+from peer.train.trainer.rounds import VIEW
+from peer.train.trainer.snapshots import Several, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
 

@@ -61,7 +61,7 @@ static event take_event(world *w) {
     return first;
 }
 
-/* Chance: `netsim/virtual/event_queue.py`, `peer/core/timing.py` ------------------------------------------------------- */
+/* Chance: `netsim/virtual/event_queue.py`, `peer/core/timers.py` ------------------------------------------------------- */
 
 static double drawn(uint64_t *random) {
     uint64_t state = *random += 0x9E3779B97F4A7C15u;

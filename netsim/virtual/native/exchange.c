@@ -1,6 +1,6 @@
 /* Rounds of all peers of a virtual world on a graph that does not change: events, messages, links, who mixes what when.
 
-This is the daemon's exchange core (`peer/core/exchange.py`, `peer/core/snapshots.py`), its shell
+This is the daemon's exchange core (`peer/core/rounds/exchange.py`, `peer/core/rounds/snapshots.py`), its shell
 (`netsim/virtual/exchanges/rounds.py`) and the wire (`netsim/virtual/wire.py`) in C, step by step and in the same order.
 The reasons are explained there. `tests/netsim/conformance/test_native_rounds.py` checks that both give the same.
 
@@ -17,8 +17,8 @@ What is due at one instant comes in the order of planning, which is counted toge
 enum { OFFER, SEEN, WANT, REFUSE, BUSY, MODEL, BROKEN, DIALED, LINK_GONE, BEGIN, TRAINED, WAKE }; /* events; first the messages */
 enum { IDLE, QUEUED, WANTED, CHECKING, WAITING };                                            /* of a feed */
 enum { TRAINING, GATHERING, MIXING, DONE };                                                  /* phases */
-enum { PLACES = 8, PLACES_EACH = 2, MAX_WAITING = 32, MAX_WAITING_EACH = 4 }; /* `peer/core/transfer.py` */
-enum { MAX_STEPS = 8, MAX_FAILURES = 2 };                                      /* `peer/core/stream.py` */
+enum { PLACES = 8, PLACES_EACH = 2, MAX_WAITING = 32, MAX_WAITING_EACH = 4 }; /* `peer/core/downloads.py` */
+enum { MAX_STEPS = 8, MAX_FAILURES = 2 };                                      /* `peer/core/rounds/stream.py` */
 enum { NO_STATE, INITIAL };                                                    /* digests of public copies */
 enum { WHOLE = -1 };                                                           /* in place of a number of differences */
 static const double REDIAL_S = 2.0;
@@ -41,7 +41,7 @@ typedef struct {
     int32_t num, room;
 } messages;
 
-typedef struct { /* as in `peer.core.snapshots` */
+typedef struct { /* as in `peer.core.rounds.snapshots` */
     int64_t offers_sent, offers_received, offers_repeated, offers_replayed, requests_sent, requests_refused, requests_timed_out,
         requests_failed, requests_unknown, models_served, models_received, models_late, models_admitted, models_refused,
         rounds_skipped;
@@ -195,7 +195,7 @@ static void add(world *w, messages *list, message one) { /* what it tells of is 
     if (has_place(w, list->all)) hold(w, one.snapshot), list->all[list->num++] = one;
 }
 
-/* Public copies: `peer/core/stream.py` ------------------------------------------------------------------------------------ */
+/* Public copies: `peer/core/rounds/stream.py` ------------------------------------------------------------------------------------ */
 
 static uint64_t digest(uint64_t of, int64_t with) {
     uint64_t state = (of ^ of >> 31) * 0xBF58476D1CE4E5B9u + (uint64_t)with * 0x9E3779B97F4A7C15u;

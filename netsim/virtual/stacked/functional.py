@@ -17,9 +17,9 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from aggregation.param_space import ParamSpace
 from netsim.virtual.stacked.model import Loans, PairTask, steps_of
-from peer.train.batch_norm import let_single_samples_pass
-from peer.train.oracle import EVALUATION_BATCH, metric_batch
-from peer.train.results import Sums, total
+from peer.results.metrics import Sums, total
+from peer.train.oracles.base import EVALUATION_BATCH, metric_batch
+from peer.train.oracles.batch_norm import let_single_samples_pass
 from peer.train.task import Data, Task
 
 PIECE_SAMPLES = 32 * EVALUATION_BATCH  # rows x samples in one call; the outputs of 64 units take 8 MiB

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from aggregation.seeding import Rng, torch_seeded
 from netsim.virtual.stacked.model import Descends, MiniBatches, StackedModel
-from peer.train.oracle import MAX_JUDGED_SAMPLES
+from peer.train.oracles.base import MAX_JUDGED_SAMPLES
 from peer.train.task import Data
 
 BLOCK_BYTES = 4 << 20  # of inputs that `descend` gathers at once
@@ -44,8 +44,8 @@ class Piece(NamedTuple):
 class RowBatches:
     """The mini-batches of one round for all rows, as indices into the shared set. `shards` has each row's indices.
 
-    Each row gets the batches of `peer.train.oracle.Batches`, drawn from `rng(row, "batches of epoch e")`. Rows without
-    samples take no steps. `steps` is one number for all rows, or one for each.
+    Each row gets the batches of `peer.train.oracles.base.Batches`, drawn from `rng(row, "batches of epoch e")`. Rows
+    without samples take no steps. `steps` is one number for all rows, or one for each.
     """
 
     def __init__(
@@ -300,7 +300,7 @@ def gather(whole: Tensor, index: Tensor) -> Tensor:
 class StackedEvaluator:
     """The `aggregation.neighbourhood.Evaluator` of B rows, on up to `MAX_JUDGED_SAMPLES` local samples of each.
 
-    The samples are drawn on first use, and equal those of `peer.train.oracle.LocalEvaluator`.
+    The samples are drawn on first use, and equal those of `peer.train.oracles.base.LocalEvaluator`.
     """
 
     def __init__(self, model: StackedModel, data: Data, shards: Sequence[Tensor], rng: Rng) -> None:

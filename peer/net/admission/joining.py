@@ -16,23 +16,12 @@ import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from peer.core.addresses import endpoint_of, is_circuit
-from peer.core.admission import (
-    FAULTS,
-    MAX_ANSWER_BYTES,
-    RAISE_LIMIT,
-    SWARM_FULL,
-    Elsewhere,
-    JoinAnswer,
-    Knock,
-    Place,
-    Refused,
-    Ticket,
-    TooOld,
-    Welcome,
-    proof_text,
-)
+from peer.core.admission.grants import proof_text
+from peer.core.admission.messages import MAX_ANSWER_BYTES, Elsewhere, JoinAnswer, Knock, Place, Refused, TooOld, Welcome
+from peer.core.admission.rejections import FAULTS, RAISE_LIMIT, SWARM_FULL
+from peer.core.admission.ticket import Ticket
 from peer.core.messages import NOT_A_MEMBER, PROTOCOL_VERSION, Grants, Hello, PeerId
+from peer.core.routing.addresses import endpoint_of, is_circuit
 from peer.errors import FramingError, NetError, RefusedEntryError
 from peer.identity import Identity, peer_id_of, public_key_of
 from peer.net.admission.serving import FILE_PACE, JOIN_PROTOCOL

@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 import trio
 
-from peer.core.addresses import DialQuota, DialRates
-from peer.core.admission import MAX_ANSWER_BYTES, JoinAnswer, Knock, Refused, Welcome
+from peer.core.admission.messages import MAX_ANSWER_BYTES, JoinAnswer, Knock, Refused, Welcome
 from peer.core.messages import PeerId
+from peer.core.routing.rate_limits import DialQuota, DialRates
 from peer.errors import FramingError
 from peer.net.content.protocol import Pace, Uplink
 from peer.net.link import MessageReader, send_message

@@ -1,0 +1,4 @@
+"""Transfers files of the content store between peers, in chunks.
+
+Read `protocol.py` first.
+"""

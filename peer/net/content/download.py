@@ -23,8 +23,8 @@ import structlog
 import trio
 from trio.lowlevel import ParkingLot
 
+from peer.core.downloads import TransferCore
 from peer.core.messages import Chunks, Model, PeerId, Queued, Refuse, Want
-from peer.core.transfer import TransferCore
 from peer.errors import FetchError, FramingError, IntegrityError, NetError, RootError, StoreError
 from peer.net.content.protocol import CONTENT_PROTOCOL, REASONS, Pace, follows_at_once, receive_exactly
 from peer.net.link import MessageReader, send_message

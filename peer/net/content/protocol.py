@@ -25,7 +25,7 @@ import trio
 from trio.lowlevel import ParkingLot
 
 from peer.core.messages import Chunks, Get, Model, PeerId, Queued, Refuse, Want
-from peer.core.transfer import UplinkCore, Upload, UploadLimits, UploadSlots
+from peer.core.uploads import UplinkCore, Upload, UploadLimits, UploadSlots
 from peer.errors import FetchError, FramingError, NetError, StoreError
 from peer.net.link import MessageReader, encode_frame, send_message
 from peer.net.transport import FaultLog, Offload, Stream, Transport
@@ -100,7 +100,7 @@ async def receive_exactly(reader: MessageReader[Any], buffer: memoryview, pace: 
 class Uplink:
     """Sends the bytes of all uploads, within a total and a per-peer rate limit. 0 means no limit.
 
-    Under a limit, the uploads take turns (`peer.core.transfer`). Without one, only the stream windows slow them down.
+    Under a limit, the uploads take turns (`peer.core.downloads`). Without one, only the stream windows slow them down.
     """
 
     def __init__(self, bytes_per_s: int = 0, bytes_per_s_per_peer: int = 0) -> None:

@@ -1,0 +1,4 @@
+"""A Kademlia DHT among the members.
+
+Read `dht.py` first.
+"""

@@ -21,9 +21,10 @@ import msgspec
 import structlog
 import trio
 
-from peer.core.addresses import split_peer
-from peer.core.kademlia import Contact, peer_id_bytes, position_of_peer
-from peer.core.kademlia_records import (
+from peer.core.messages import MAX_ADDRESSES, PeerId
+from peer.core.routing.addresses import split_peer
+from peer.core.routing.kademlia import Contact, peer_id_bytes, position_of_peer
+from peer.core.routing.kademlia_records import (
     ProviderStore,
     RecordError,
     RecordStore,
@@ -36,8 +37,7 @@ from peer.core.kademlia_records import (
     pointer_key,
     swarm_topic,
 )
-from peer.core.messages import MAX_ADDRESSES, PeerId
-from peer.core.timing import Backoff
+from peer.core.timers import Backoff
 from peer.errors import NetError
 from peer.identity import Identity, signed
 from peer.net.dht.neighbourhood import MULTIHASH, KnownPeers, Server

@@ -9,10 +9,19 @@ from functools import partial
 
 import trio
 
-from peer.core.addresses import PeerTokenBuckets, split_peer
-from peer.core.kademlia import AddressCache, Contact, DialableAddresses, RoutingTable, ip_of, peer_id_bytes, position_of
-from peer.core.kademlia_records import ProviderStore, RecordError, RecordStore
 from peer.core.messages import MAX_ADDRESSES, PeerId
+from peer.core.routing.addresses import split_peer
+from peer.core.routing.kademlia import (
+    AddressCache,
+    Contact,
+    DialableAddresses,
+    RoutingTable,
+    ip_of,
+    peer_id_bytes,
+    position_of,
+)
+from peer.core.routing.kademlia_records import ProviderStore, RecordError, RecordStore
+from peer.core.routing.rate_limits import PeerTokenBuckets
 from peer.errors import FramingError, NetError
 from peer.net.dht.settings import DhtSettings
 from peer.net.dht.wire import KadMessage, Kind, receive, send
@@ -25,7 +34,7 @@ MAX_DIALS = 16  # at once
 class Calls:
     """Sends requests to DHT peers, one per stream. It dials first if necessary, within the same deadline.
 
-    Addresses come from strangers, so only those that are routable from here are dialed (`peer.core.kademlia`).
+    Addresses come from strangers, so only those that are routable from here are dialed (`peer.core.routing.kademlia`).
 
     A table of hundreds of peers must not keep hundreds of connections. So the least recently used connection is closed
     when there are too many, unless another part of the daemon uses it (`is_in_use`).
@@ -256,8 +265,8 @@ class Server:
     """Answers DHT requests. Only peers that are reachable run it. `clock` is Unix time.
 
     Requests on a stream are sequential. A peer that exceeds its rate limit loses the stream.
-    `peer.core.kademlia_records` decides which records are stored. A rejected record counts as a fault and ends the
-    stream, as in other implementations.
+    `peer.core.routing.kademlia_records` decides which records are stored. A rejected record counts as a fault and ends
+    the stream, as in other implementations.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Lookups and publishing in the DHT: the I/O around `peer.core.kademlia_lookup` and `peer.core.kademlia_records`."""
+"""Lookups and publishing in the DHT: the I/O around the Kademlia cores in `peer.core.routing`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from peer.core.kademlia import Contact, peer_id_bytes, position_of
-from peer.core.kademlia_lookup import Lookup
-from peer.core.kademlia_records import Publications, RecordError, Validators, ValueSearch
 from peer.core.messages import PeerId
+from peer.core.routing.kademlia import Contact, peer_id_bytes, position_of
+from peer.core.routing.kademlia_lookup import Lookup
+from peer.core.routing.kademlia_records import Publications, RecordError, Validators, ValueSearch
 from peer.errors import NetError
 from peer.net.dht.neighbourhood import KnownPeers
 from peer.net.dht.settings import DhtSettings

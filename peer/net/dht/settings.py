@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from peer.core.kademlia import TableConfig
-from peer.core.kademlia_lookup import LookupConfig
-from peer.core.kademlia_records import PROVIDER_TTL_S, REPROVIDE_S
+from peer.core.routing.kademlia import TableConfig
+from peer.core.routing.kademlia_lookup import LookupConfig
+from peer.core.routing.kademlia_records import PROVIDER_TTL_S, REPROVIDE_S
 
 PROTOCOL = "/murmuration/kad/1.0.0"
 

@@ -19,9 +19,9 @@ from libp2p.kad_dht.pb.kademlia_pb2 import Message, Record
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
-from peer.core.addresses import endpoint_of, split_peer
-from peer.core.kademlia import MAX_ADDRESS_CHARS, Contact, is_ed25519, peer_id_bytes, peer_id_text
 from peer.core.messages import MAX_ADDRESSES, PeerId
+from peer.core.routing.addresses import endpoint_of, split_peer
+from peer.core.routing.kademlia import MAX_ADDRESS_CHARS, Contact, is_ed25519, peer_id_bytes, peer_id_text
 from peer.errors import FramingError
 from peer.net.transport import Stream, encode_protobuf, read_protobuf
 

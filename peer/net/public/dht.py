@@ -17,11 +17,11 @@ import dns.exception
 import structlog
 import trio
 
-from peer.core.addresses import endpoint_of, place_of, scope_of, split_peer
-from peer.core.kademlia import Contact, ip_of, is_ed25519, peer_id_bytes
-from peer.core.kademlia_records import RecordError, Validators, ValueSearch
 from peer.core.messages import PeerId
-from peer.core.timing import Backoff
+from peer.core.routing.addresses import endpoint_of, place_of, scope_of, split_peer
+from peer.core.routing.kademlia import Contact, ip_of, is_ed25519, peer_id_bytes
+from peer.core.routing.kademlia_records import RecordError, Validators, ValueSearch
+from peer.core.timers import Backoff
 from peer.identity import public_key_of
 from peer.net.dht.dht import contact_of
 from peer.net.dht.neighbourhood import KnownPeers

@@ -10,15 +10,16 @@ import msgspec
 import structlog
 import trio
 
-from peer.core.admission import Place, Ticket
-from peer.core.timing import Backoff
+from peer.core.admission.messages import Place
+from peer.core.admission.ticket import Ticket
+from peer.core.timers import Backoff
 from peer.errors import MurmurationError, NetError, RefusedEntryError, UnavailableError
 from peer.identity import Identity, peer_id_of, public_key_of
 from peer.net.admission.joining import Admitted, NoDirectPathError, ask_to_join
 from peer.net.libp2p_host import Libp2pTransport
+from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.net.public.dht import PublicDht, is_loopback_only
 from peer.net.public.network import PublicNetwork
-from peer.net.reachability import Reachability, ReachConfig
 
 HEAD_START_S = 1.0  # for the ticket's addresses, so that a newcomer in the same LAN contacts no stranger
 SEARCH_S = 90.0  # the member may have started a moment ago, and a lookup can take half a minute

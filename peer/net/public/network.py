@@ -19,15 +19,16 @@ from contextlib import suppress
 import structlog
 import trio
 
-from peer.core.addresses import PeerTokenBuckets, scope_of, split_circuit, split_peer
-from peer.core.kademlia import ip_of
 from peer.core.messages import PeerId
-from peer.core.reachability import PublicState
-from peer.core.timing import Backoff
+from peer.core.routing.addresses import scope_of, split_circuit, split_peer
+from peer.core.routing.kademlia import ip_of
+from peer.core.routing.rate_limits import PeerTokenBuckets
+from peer.core.routing.reachability import PublicState
+from peer.core.timers import Backoff
 from peer.errors import NetError
+from peer.net.nat.reachability import Reachability
 from peer.net.public.dht import PublicDht
 from peer.net.public.notes import day_of
-from peer.net.reachability import Reachability
 
 LOOK_S = 0.5
 OBSERVERS = 3  # two networks must confirm an address, and one node may be wrong

@@ -26,9 +26,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from google.protobuf.message import DecodeError
 from libp2p.records.pb.ipns_pb2 import IpnsEntry
 
-from peer.core.kademlia import PEER_ID_PREFIX
-from peer.core.kademlia_records import RecordError
 from peer.core.messages import PeerId
+from peer.core.routing.kademlia import PEER_ID_PREFIX
+from peer.core.routing.kademlia_records import RecordError
 from peer.identity import Identity, verify
 
 DAY_S = 86_400

@@ -1,1 +1,4 @@
-"""Figures that judge a model: `histograms` for unequal classes, and `alone` for what a site would reach by itself."""
+"""Measures a model on a set of samples.
+
+Read `measuring.py` first. `alone.py` measures what a site would reach by itself.
+"""

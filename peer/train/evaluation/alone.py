@@ -17,10 +17,10 @@ from scipy.stats import rankdata  # type: ignore[import-untyped]  # it has no st
 from sklearn import compose, ensemble, impute, linear_model, pipeline, preprocessing
 from threadpoolctl import threadpool_limits
 
-from peer.control.status import GainStatus
-from peer.train.evaluation.histograms import MAX_CLASSES, UNEQUAL, Z_95
-from peer.train.results import ACCURACY, AUC, R2
-from peer.train.tasks.table_statistics import summary_of
+from peer.results.histograms import MAX_CLASSES, UNEQUAL, Z_95
+from peer.results.metrics import ACCURACY, AUC, R2
+from peer.status.device import GainStatus
+from peer.train.tasks.table.statistics import summary_of
 
 Array = NDArray[Any]
 

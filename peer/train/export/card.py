@@ -10,18 +10,19 @@ from typing import Any
 
 import msgspec
 
-from peer.config.task_files import task_files
+from peer.config.column_map import ABSENT
 from peer.quoting import in_markdown
-from peer.train.export import ADAPTERS, Ready, has_adapters, is_sentence_classifier
+from peer.results.exports import FACTS_FILE, FILES, HUGGINGFACE, ONNX
+from peer.results.metrics import Measured
 from peer.train.export.bundle import bundle
 from peer.train.export.table_program import PROGRAM
+from peer.train.export.writing import ADAPTERS, Ready, has_adapters, is_sentence_classifier
 from peer.train.local_task import LocalTask
-from peer.train.readers.column_map import ABSENT
-from peer.train.results import FACTS_FILE, FILES, HUGGINGFACE, ONNX, Measured
-from peer.train.stored_model import PublicSet
-from peer.train.tasks.pretrained import ImageTask, PretrainedTask, TextTask
+from peer.train.stored.model import PublicSet
+from peer.train.tasks.pretrained.tasks import ImageTask, PretrainedTask, TextTask
 from peer.train.tasks.public_sets import ClassTask
-from peer.train.tasks.table import TableTask
+from peer.train.tasks.table.task import TableTask
+from peer.train.team.task_files import task_files
 from topology.registry import Piece
 
 

@@ -13,7 +13,7 @@ from transformers import AutoConfig, AutoModel, PreTrainedConfig, PreTrainedMode
 from transformers.modeling_outputs import SequenceClassifierOutput
 
 from peer.train.export.bundle import bundle
-from peer.train.tasks.pretrained_model import SentenceClassifier, embedded
+from peer.train.tasks.pretrained.model import SentenceClassifier, embedded
 
 MODULE = "sentence_classifier"
 ABOUT = """A linear layer on sentence embeddings, as a model of the transformers library.

@@ -16,16 +16,18 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from peer.config.column_map import ColumnMap
 from peer.errors import ConfigError
+from peer.results.exports import FILES, ONNX
+from peer.results.metrics import short
+from peer.results.tables import by_column, share_column, write_table
 from peer.train.export.bundle import bundle
-from peer.train.readers.column_map import ColumnMap
 from peer.train.readers.plain import Inputs, encoded_rows
-from peer.train.results import FILES, ONNX, by_column, share_column, short, write_table
-from peer.train.tasks.table_model import table_model
-from peer.train.tasks.table_network import NetworkBlend
+from peer.train.tasks.table.model import table_model
+from peer.train.tasks.table.network import NetworkBlend
 
 if TYPE_CHECKING:
-    from peer.train.tasks.table import TableTask
+    from peer.train.tasks.table.task import TableTask
 
 PROGRAM = "predict.py"
 ABOUT = """Applies the model in this folder to each row of a table. Needs only {package}.

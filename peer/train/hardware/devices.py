@@ -7,7 +7,7 @@ from collections.abc import Callable
 import torch
 
 from peer.errors import TrainerError
-from peer.train.protocol import describe_error
+from peer.train.failures import describe_error
 
 CPU = torch.device("cpu")
 GPU_NAMES = {"cuda": "CUDA", "xpu": "Intel", "mps": "Apple"}

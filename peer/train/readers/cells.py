@@ -14,9 +14,9 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 from pyarrow import Array, RecordBatch
 
+from peer.config.column_map import UNKNOWN, code_of, command_to_add, numbered
 from peer.errors import ConfigError
 from peer.quoting import excerpt
-from peer.train.readers.column_map import UNKNOWN, code_of, command_to_add, numbered
 from peer.train.readers.numbers import (
     Mark,
     Order,

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple
 
-from peer.train.readers.column_map import category_key
+from peer.config.column_map import category_key
 from peer.train.readers.media import ImageFile
 
 Part = Literal["train", "val", "test"]

@@ -11,9 +11,6 @@ import io
 import lzma
 import os
 import re
-import ssl
-import urllib.error
-import urllib.request
 import zipfile
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -21,13 +18,10 @@ from functools import lru_cache
 from pathlib import Path, PurePath
 from typing import Any, TextIO
 
-import numpy as np
-from numpy.typing import NDArray
-
-from peer.errors import ConfigError, TrainerError
-from peer.train.data_files import split_part
+from peer.errors import ConfigError
 from peer.train.local_task import note
-from topology.errors import HEAD_BYTES, NotTextError, encoding_of, text_of
+from peer.train.readers.changes import split_part
+from topology.text import HEAD_BYTES, NotTextError, encoding_of
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".parquet", ".jsonl", ".ndjson", ".json")
 MOSTLY = 0.95
@@ -233,64 +227,3 @@ def _report_cp1252(path: Path, word: str) -> None:
 def note_once(line: str) -> None:
     """Log a line once, although a file is read several times."""
     note(line)
-
-
-ANSWER_S = 5.0
-
-
-def prefer_cache() -> None:
-    """Use only the cache if the hub is unreachable, because its library would wait for minutes.
-
-    Call this before importing `datasets`, which reads the setting only once.
-    """
-    from huggingface_hub import constants
-
-    constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE or not answers(constants.ENDPOINT)
-
-
-def answers(url: str) -> bool:
-    """Return whether `url` responds within `ANSWER_S` seconds. An HTTP or TLS error counts as a response."""
-    request = urllib.request.Request(url, method="HEAD")  # noqa: S310  # the address is from the hub library's settings
-    try:
-        urllib.request.urlopen(request, timeout=ANSWER_S).close()  # noqa: S310
-    except urllib.error.HTTPError:
-        return True
-    except urllib.error.URLError as error:
-        return isinstance(error.reason, ssl.SSLError)
-    except OSError:
-        return False
-    return True
-
-
-_BETWEEN = re.compile(r"[\s,;]+")
-_NUMBER = re.compile(r"(\d+)(\.0+)?")
-
-
-def sample_numbers(path: Path, count: int) -> NDArray[np.int64]:
-    """Read the sorted, distinct sample indices in the file of `data.samples`. It may be a table of one column.
-
-    Raises `TrainerError` for an entry that is not an index below `count`.
-    """
-    numbers = _numbers(path)
-    if numbers and numbers[-1] >= count:
-        raise TrainerError(f"{path}: the set has samples 0 to {count - 1}, not {numbers[0]} to {numbers[-1]}")
-    return np.array(numbers, dtype=np.int64)
-
-
-def _numbers(path: Path) -> list[int]:
-    try:
-        lines = text_of(path.read_bytes()).replace('"', "").split("\n")
-    except OSError as error:
-        raise TrainerError(f"{path}: cannot be read: {error.strerror}") from None
-    except NotTextError as error:
-        raise TrainerError(f"{path}{error}") from None
-    found: set[int] = set()
-    for number, line in enumerate(lines, start=1):
-        for word in filter(None, _BETWEEN.split(line)):
-            digits = _NUMBER.fullmatch(word)
-            if digits is None and number == 1 and not found and re.fullmatch(r"[^\W\d][\w ]*", line.strip()):
-                break
-            if digits is None:
-                raise TrainerError(f"{path}:{number}: expected the number of a sample on each line, got {word!r:.40}")
-            found.add(int(digits[1]))
-    return sorted(found)

@@ -13,7 +13,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from peer.train.readers.column_map import key
+from peer.config.column_map import key
 
 MIN_ROWS = 10  # fewer rows may be consecutive by chance
 MIN_ID = 1000

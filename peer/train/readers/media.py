@@ -17,7 +17,7 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from peer.errors import ConfigError
-from peer.train.data_files import split_part
+from peer.train.readers.changes import split_part
 from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, is_hidden, suffix_of, text_pieces
 from peer.train.readers.formats.columnar import usable
 from peer.train.readers.formats.detection import ALL_SUFFIXES

@@ -19,9 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from peer.errors import ConfigError
-from peer.train.readers.cells import MAX_NUMBER, no_date, no_number, unclear_date, unclear_number
-from peer.train.readers.column_map import (
+from peer.config.column_map import (
     UNKNOWN,
     ColumnMap,
     OwnColumn,
@@ -30,6 +28,8 @@ from peer.train.readers.column_map import (
     numbered,
     spare_code,
 )
+from peer.errors import ConfigError
+from peer.train.readers.cells import MAX_NUMBER, no_date, no_number, unclear_date, unclear_number
 from peer.train.readers.formats.blocks import MAX_ROW_CHARS, other_width, without_indents
 from peer.train.readers.formats.columnar import chooser, columnar_pieces, python_cells, usable
 from peer.train.readers.formats.detection import COLUMNAR, delimited, format_of, partition_of, table_files

@@ -17,9 +17,9 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 from pyarrow import Array
 
+from peer.config.column_map import category_key, key
 from peer.errors import ConfigError
 from peer.train.readers.cells import Cells, as_text
-from peer.train.readers.column_map import category_key, key
 from peer.train.readers.files import MOSTLY, note_once
 from peer.train.readers.formats.columnar import fault_of
 from peer.train.readers.identifiers import MIN_ROWS, Numbering, are_serial_numbers, hint_of

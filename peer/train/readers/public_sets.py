@@ -22,9 +22,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peer.errors import TrainerError, need
-from peer.train.readers.files import prefer_cache, text_pieces
-from topology.errors import NotTextError, text_of
+from peer.train.readers.files import text_pieces
+from peer.train.readers.hub import prefer_cache
 from topology.nesting import parse_json
+from topology.text import NotTextError, text_of
 
 Rows = NDArray[np.int64]
 Values = NDArray[Any]

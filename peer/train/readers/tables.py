@@ -17,8 +17,8 @@ import pyarrow.compute as pc
 from pyarrow import RecordBatch
 from pyarrow import csv as arrow_csv
 
+from peer.config.column_map import key, on_one_line
 from peer.errors import ConfigError
-from peer.train.readers.column_map import key, on_one_line
 from peer.train.readers.formats.blocks import Block, other_width, without_indents
 from peer.train.readers.formats.columnar import PIECE_CELLS, PIECE_ROWS, chooser, columnar_pieces
 from peer.train.readers.formats.detection import COLUMNAR, delimited, format_of, partition_of, table_files

@@ -17,8 +17,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from peer.config.column_map import key
 from peer.errors import TrainerError
-from peer.train.readers.column_map import key
 from peer.train.readers.public_sets import (
     FORMS,
     Rows,
@@ -32,7 +32,7 @@ from peer.train.readers.public_sets import (
     speech_splits,
 )
 from peer.train.task import Data
-from peer.train.tasks.file import TARGETS, listed, named
+from peer.train.tasks.prompts import TARGETS, listed, named
 
 if TYPE_CHECKING:
     from peer.train.tasks.public_sets import DatasetTask

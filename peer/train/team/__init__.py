@@ -1,1 +1,4 @@
-"""A team's Python code: the modules that a task's file imports, and how the files run. Imports no torch."""
+"""A team's files: their hashes, the consent to run them, and how they run.
+
+Read `task_files.py` first.
+"""

@@ -7,7 +7,7 @@ import torch
 from aggregation.algorithms.compressed_updates import DeepGradientCompression, OneBitAdam
 from aggregation.errors import ConditionError
 from aggregation.store import MessageForm
-from peer.train.snapshot_form import snapshot_form
+from peer.train.trainer.snapshots import snapshot_form
 from tests.aggregation.algorithms.messages import Sending, complete
 from tests.aggregation.algorithms.swarm import WIDTH
 from tests.conformance.cases import space

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from aggregation.attacks import AttackView, registry
+from aggregation.attacks import registry
+from aggregation.attacks.base import AttackView
 from aggregation.attacks.informed import maximise, z_max
 from aggregation.errors import NeedsError
 from aggregation.store import Store

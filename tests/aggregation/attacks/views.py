@@ -2,7 +2,7 @@
 
 import torch
 
-from aggregation.attacks import AttackView
+from aggregation.attacks.base import AttackView
 from aggregation.neighbourhood import Ctx, Meta
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from aggregation.errors import ConditionError
 from aggregation.mixers import registry
+from aggregation.mixers.premix import registry as premixes
 from aggregation.mixers.stats import stats_of
-from aggregation.premix import registry as premixes
 from tests.aggregation.mixers.one_node import cloud, context, hood, mix
 from topology.errors import BadParameterError
 

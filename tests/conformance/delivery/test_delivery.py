@@ -3,11 +3,11 @@
 Here all kinds are held to their promise in the same way: in memory, and with every message crossing libp2p. Where else:
 
     kind    every order that hypothesis finds          real daemons, one killed
-    LATEST  tests/core/test_exchange_properties.py     tests/system/daemons/test_local_swarm.py
-    STREAM  tests/core/test_stream_properties.py       tests/system/daemons/test_public_copies.py
-    PAIR    tests/core/test_pairing_properties.py      tests/system/daemons/test_pairs.py
+    LATEST  tests/core/rounds/test_exchange_properties.py     tests/system/daemons/test_local_swarm.py
+    STREAM  tests/core/rounds/test_stream_properties.py       tests/system/daemons/test_public_copies.py
+    PAIR    tests/core/pairs/test_pairing_properties.py      tests/system/daemons/test_pairs.py
     MASS    tests/core/test_mass_properties.py         tests/system/daemons/test_pushes.py
-    GROUP   tests/core/test_grouping_properties.py     tests/system/daemons/test_last_exchange.py
+    GROUP   tests/core/merge/test_grouping_properties.py     tests/system/daemons/test_last_exchange.py
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from typing import Any
 import pytest
 import trio
 
-from peer.core.merge import GroupCore
+from peer.core.merge.group import GroupCore
 from peer.core.messages import Hello, Message, PeerId
-from peer.core.stream import StreamCore
+from peer.core.rounds.stream import StreamCore
 from peer.core.wire import LinkMessage
 from peer.identity import Identity
 from peer.net.libp2p_host import Libp2pTransport
@@ -32,8 +32,8 @@ from peer.net.links import Links, LinkUp, Received
 from peer.net.transport import Stream
 from tests.conformance.delivery.worlds import KINDS, NAMES, World
 from tests.core.lossy_world import Shell
+from tests.core.pairs.test_pairing_properties import PairShell
 from tests.core.test_mass_properties import MassShell
-from tests.core.test_pairing_properties import PairShell
 
 GUARD_S = 60  # only reached when something hangs
 ASIDE = "/test/aside/1"

@@ -12,13 +12,13 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from peer.core.messages import Message, PeerId
-from tests.core.group_shells import CONFIG as GROUP_CONFIG
-from tests.core.group_shells import GroupShell
 from tests.core.harness import Net
 from tests.core.lossy_world import LossyWorld
+from tests.core.merge.group_shells import CONFIG as GROUP_CONFIG
+from tests.core.merge.group_shells import GroupShell
+from tests.core.pairs.test_pairing_properties import CONFIG, PairShell, delta
+from tests.core.rounds.test_stream_properties import ONE, Receiver, Sender
 from tests.core.test_mass_properties import MassShell
-from tests.core.test_pairing_properties import CONFIG, PairShell, delta
-from tests.core.test_stream_properties import ONE, Receiver, Sender
 
 NAMES = "abcd"
 ANY_MAJORITY = dataclasses.replace(GROUP_CONFIG, least_share=0.0)

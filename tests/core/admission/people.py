@@ -7,8 +7,9 @@ from itertools import pairwise
 
 import msgspec
 
-from peer.core.admission import AdmissionRules, Invitation, Knock, proof_text
-from peer.core.judge import Decision, Gatekeeper, Judge, Statements
+from peer.core.admission.grants import AdmissionRules, Invitation, proof_text
+from peer.core.admission.messages import Knock
+from peer.core.admission.policy import Decision, Gatekeeper, Judge, Statements
 from peer.core.messages import Grant, Grants, PeerId
 from peer.identity import Identity, peer_id_of, verify
 

@@ -8,24 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peer.admission.tickets import places_of
-from peer.core.admission import (
-    FAULTS,
-    FOUND_S,
-    MAX_KEYS,
-    OTHER_CAUSES,
-    PREFIX,
-    DoorKey,
-    Place,
-    Ticket,
-    TicketError,
-    explain_rejection,
-    fault_in_chain,
-    found_by,
-    may_invite,
-    read_ticket,
-    replaced,
-    ticket_text,
-)
+from peer.core.admission.discovery_keys import FOUND_S, MAX_KEYS, DoorKey, found_by, replaced
+from peer.core.admission.grants import fault_in_chain, may_invite
+from peer.core.admission.messages import Place
+from peer.core.admission.rejections import FAULTS, OTHER_CAUSES, explain_rejection
+from peer.core.admission.ticket import PREFIX, Ticket, TicketError, read_ticket, ticket_text
 from peer.core.messages import Grants, PeerId
 from peer.identity import Identity, verify
 from tests.wording import mentions

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from peer.core.membership import BadRecord, MembershipConfig, MembershipCore, MembershipEvent, ViewChanged
+from peer.core.membership.view import BadRecord, MembershipConfig, MembershipCore, MembershipEvent, ViewChanged
 from peer.core.messages import PeerId, PeerRecord, Records
 from peer.identity import Identity, is_authentic, peer_id_of, signed, verify
 

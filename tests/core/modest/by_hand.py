@@ -1,7 +1,7 @@
 """One core, messages by hand: what the tests of single rules share."""
 
 from peer.core.messages import PeerId
-from peer.core.modest_messages import AggregateModels, ModelRef, Ping, Pong, TrainModel
+from peer.core.modest.messages import AggregateModels, ModelRef, Ping, Pong, TrainModel
 from tests.core.modest.harness import INITIAL, core, events, of_type
 
 ME = PeerId("me")

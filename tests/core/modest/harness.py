@@ -12,8 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from peer.core.messages import Message, PeerId
-from peer.core.modest import ModestCore
-from peer.core.modest_messages import (
+from peer.core.modest.messages import (
     AggregateModels,
     CancelTraining,
     ModelRef,
@@ -25,6 +24,7 @@ from peer.core.modest_messages import (
     TrainModel,
     ViewEntry,
 )
+from peer.core.modest.protocol import ModestCore
 
 WIRE = msgspec.msgpack.Decoder(ModestMessage)
 INITIAL = ModelRef(0, "aggregated", PeerId("founder"), b"initial")

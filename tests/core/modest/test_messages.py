@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from peer.core.messages import PeerId
-from peer.core.modest_messages import (
+from peer.core.modest.messages import (
     MAX_DOUBTS,
     MAX_ENTRIES,
     MAX_ROUND,

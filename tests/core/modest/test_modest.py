@@ -7,7 +7,7 @@ import typing
 import pytest
 
 from peer.core.messages import Goodbye, PeerId
-from peer.core.modest_messages import (
+from peer.core.modest.messages import (
     MAX_ROUND,
     Advertise,
     AggAck,
@@ -27,7 +27,7 @@ from peer.core.modest_messages import (
     TrainModel,
     ViewEntry,
 )
-from peer.core.modest_work import MAX_POOLS, TRANSITIONS, Deliveries, ModelInput, Training
+from peer.core.modest.work import MAX_POOLS, TRANSITIONS, Deliveries, ModelInput, Training
 from tests.core.modest.by_hand import (
     ME,
     after_training,

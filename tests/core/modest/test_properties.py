@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peer.core.messages import PeerId
-from peer.core.modest_messages import (
+from peer.core.modest.messages import (
     MAX_ROUND,
     Advertise,
     AggAck,
@@ -25,8 +25,8 @@ from peer.core.modest_messages import (
     ViewEntry,
     ViewRequest,
 )
-from peer.core.modest_view import MAX_UNDER_WAY
-from peer.core.modest_work import MAX_POOLS
+from peer.core.modest.view import MAX_UNDER_WAY
+from peer.core.modest.work import MAX_POOLS
 from tests.core.modest.harness import INITIAL, Swarm, Weather, config, core
 
 LIVELY = {"watchdog_s": 30.0, "suspicion_s": 60.0, "aggregation_timeout_s": 20.0}

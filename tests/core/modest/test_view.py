@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peer.core.messages import PeerId
-from peer.core.modest_messages import MAX_ENTRIES, NO_ACTIVITY, Status, ViewEntry
-from peer.core.modest_view import MAX_UNDER_WAY, TRANSITIONS, ModestView, ProbeInput, ProbeState, Scan, ScanPace
+from peer.core.modest.messages import MAX_ENTRIES, NO_ACTIVITY, Status, ViewEntry
+from peer.core.modest.view import MAX_UNDER_WAY, TRANSITIONS, ModestView, ProbeInput, ProbeState, Scan, ScanPace
 from tests.core.modest.harness import config
 from topology.samplers import hash_order, hash_position
 

@@ -6,7 +6,9 @@ import hashlib
 
 import msgspec
 
-from peer.core.chains import (
+from peer.core.hybrid_clock import HybridClock
+from peer.core.messages import PeerId
+from peer.core.replication.chains import (
     START,
     Accepted,
     BehindOurselves,
@@ -17,9 +19,7 @@ from peer.core.chains import (
     ReplicaConfig,
     Superseded,
 )
-from peer.core.messages import PeerId
-from peer.core.replica import ReplicaCore
-from peer.core.timing import HybridClock
+from peer.core.replication.replica import ReplicaCore
 from tests.core.lossy_world import LossyWorld, Shell
 
 SWARM = b"s" * 32

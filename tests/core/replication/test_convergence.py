@@ -6,8 +6,8 @@ from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from peer.core.chains import Entries
 from peer.core.messages import PeerId
+from peer.core.replication.chains import Entries
 from tests.core.replication.swarm import Replica, Swarm, entry, key
 
 PLACES = st.integers(0, 3)

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from peer.core.chains import MAX_BODY_BYTES, MAX_ENTRIES, START, Entries, Fork, Pull
+from peer.core.hybrid_clock import LOGICAL_BITS
 from peer.core.messages import Message, PeerId
 from peer.core.reconciliation import CHAINS, KEY_BYTES, Buckets, Compare, Heads, key_of, version_of
-from peer.core.replica_gossip import BURST_BYTES, BYTES_PER_S, MAX_OFFERS
-from peer.core.timing import LOGICAL_BITS
+from peer.core.replication.chains import MAX_BODY_BYTES, MAX_ENTRIES, START, Entries, Fork, Pull
+from peer.core.replication.gossip import BURST_BYTES, BYTES_PER_S, MAX_OFFERS
 from tests.core.replication.swarm import Replica, Swarm, chain, entry, key
 
 EVE = PeerId("e")

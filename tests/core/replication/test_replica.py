@@ -3,7 +3,9 @@
 import msgspec
 import pytest
 
-from peer.core.chains import (
+from peer.core.messages import PeerId
+from peer.core.reconciliation import version_of
+from peer.core.replication.chains import (
     MAX_BODY_BYTES,
     MAX_SEQ,
     MAX_TAIL_BYTES,
@@ -14,8 +16,6 @@ from peer.core.chains import (
     Place,
     is_proof,
 )
-from peer.core.messages import PeerId
-from peer.core.reconciliation import version_of
 from tests.core.replication.swarm import Swarm, entry, key
 from tests.core.replication.swarm import chain as entries_of
 

@@ -9,15 +9,15 @@ import msgspec
 import pytest
 import trio
 
-from peer.core.discovery import Source
-from peer.core.judge import Judge, Statements
+from peer.core.admission.policy import Judge, Statements
 from peer.core.messages import Goodbye, Grants, Hello
+from peer.core.routing.discovery import Source
 from peer.identity import Identity, peer_id_of, verify
 from peer.net.admission.joining import PrivateGreeting, name_among_strangers
 from peer.net.link import LINK_PROTOCOL, Greeting, LinkSettings, encode_frame
 from peer.net.links import Links
-from peer.net.memory import MemoryNetwork, MemoryTransport
 from tests.core.admission.people import FOUNDER, SWARM, chain, charter, person
+from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.waiting import until
 
 DOOR_KEY, NEW_KEY = b"k" * 32, b"n" * 32

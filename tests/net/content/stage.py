@@ -12,10 +12,10 @@ from peer.errors import FetchError
 from peer.net.content.download import Fetcher, Wanted
 from peer.net.content.protocol import CONTENT_PROTOCOL, ContentServer, Pace, Uplink
 from peer.net.link import MessageReader, encode_frame
-from peer.net.memory import MemoryNetwork
 from peer.net.transport import Stream, StreamHandler, inline
 from peer.store.content import ContentStore
 from peer.store.content_objects import Stored
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.net.swarm import peer_ids
 
 KIB = 1024

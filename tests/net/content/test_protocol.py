@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from peer.core.messages import Chunks, Get, Model, Queued, Refuse, Want
-from peer.core.transfer import UploadLimits
+from peer.core.uploads import UploadLimits
 from peer.net.content.protocol import CONTENT_PROTOCOL, MAX_QUEUED_S, Pace, Uplink
 from peer.net.link import MessageReader, send_message
 

@@ -7,13 +7,13 @@ import random
 import pytest
 import trio
 
-from peer.core.kademlia import TableConfig
-from peer.core.kademlia_lookup import LookupConfig
-from peer.core.kademlia_records import NAMESPACE, PointerValidator, Validators
+from peer.core.routing.kademlia import TableConfig
+from peer.core.routing.kademlia_lookup import LookupConfig
+from peer.core.routing.kademlia_records import NAMESPACE, PointerValidator, Validators
 from peer.identity import Identity, peer_id_of, verify
 from peer.net.dht.dht import Dht
 from peer.net.dht.settings import DhtSettings
-from peer.net.memory import MemoryNetwork
+from tests.doubles.memory_transport import MemoryNetwork
 
 EPOCH = 1_700_000_000.0
 SETTINGS = DhtSettings(table=TableConfig(k=4), lookup=LookupConfig(k=4))

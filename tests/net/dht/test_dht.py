@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from peer.core.kademlia_records import RecordError, SwarmPointer, encode_pointer, pointer_key
+from peer.core.routing.kademlia_records import RecordError, SwarmPointer, encode_pointer, pointer_key
 from peer.identity import Identity, signed
 from peer.net.dht.dht import Dht, SwarmPointers
 from peer.net.dht.wire import KadMessage, Kind, receive, send

@@ -6,8 +6,8 @@ import trio
 from peer.config.net_settings import DiscoverySettings
 from peer.identity import Identity
 from peer.net.dht import searching
-from peer.net.memory import MemoryNetwork, MemoryTransport
 from peer.node.discovery import Discovery
+from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 
 
 def discovery(network: MemoryNetwork, number: int, **settings) -> tuple[Discovery, MemoryTransport]:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from libp2p.kad_dht.pb.kademlia_pb2 import Message
 from multiaddr import Multiaddr
 
-from peer.core.kademlia import Contact, peer_id_bytes
+from peer.core.routing.kademlia import Contact, peer_id_bytes
 from peer.errors import FramingError
 from peer.net.dht.wire import (
     MAX_BYTES,
@@ -21,7 +21,7 @@ from peer.net.dht.wire import (
     encode,
     receive,
 )
-from tests.core.kademlia.world import peer_id
+from tests.core.routing.world import peer_id
 
 RNG = random.Random(8)
 PEERS = [peer_id(RNG) for _ in range(4)]

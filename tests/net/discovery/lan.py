@@ -7,7 +7,7 @@ import random
 import trio
 
 from peer.identity import Identity
-from peer.net.mdns import Mdns, service_of
+from peer.net.discovery.mdns import Mdns, service_of
 
 SWARM = bytes(32)
 

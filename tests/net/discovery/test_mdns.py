@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from peer.net.mdns import RETRY_S, Packet, answer, question, read, service_of
+from peer.net.discovery.mdns import RETRY_S, Packet, answer, question, read, service_of
 
 from .lan import SWARM, Device, Lan
 

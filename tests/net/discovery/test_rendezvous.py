@@ -7,11 +7,11 @@ import itertools
 import pytest
 import trio
 
-from peer.core.discovery import DEFAULT_TTL_S
+from peer.core.routing.rendezvous import DEFAULT_TTL_S
 from peer.identity import Identity
-from peer.net.memory import MemoryNetwork
-from peer.net.rendezvous import MUTE_S, PROTOCOL, Rendezvous, RendezvousServer, namespace_of
+from peer.net.discovery.rendezvous import MUTE_S, PROTOCOL, Rendezvous, RendezvousServer, namespace_of
 from peer.net.transport import FaultLog
+from tests.doubles.memory_transport import MemoryNetwork
 
 SWARM = bytes(32)
 

@@ -9,15 +9,15 @@ from pathlib import Path
 import trio
 
 from peer.config.net_settings import DiscoverySettings
-from peer.core.membership import MembershipConfig
+from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, PeerId
 from peer.identity import Identity
 from peer.net.link import LinkSettings
 from peer.net.links import Links
-from peer.net.memory import MemoryNetwork
 from peer.node.discovery import Discovery
 from peer.node.node import new_membership
 from peer.store.content import ContentStore
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.node.in_memory import new_node
 from tests.waiting import until
 

@@ -9,21 +9,22 @@ import pytest
 import trio
 import trio.testing
 
-from peer.admission.tickets import MembershipCard, write_card
+from peer.admission.keyring import MembershipCard, write_card
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import ControlSettings, PeerFile, StoreSettings, SwarmSettings, TrainSettings
-from peer.core.addresses import split_peer
-from peer.core.admission import Place, PublicEntry, Ticket
-from peer.core.relaying import LimitedCircuits
+from peer.core.admission.messages import Place
+from peer.core.admission.ticket import PublicEntry, Ticket
+from peer.core.routing.addresses import split_peer
+from peer.core.routing.relaying import LimitedCircuits
 from peer.daemon import Daemon
 from peer.errors import NetError
 from peer.identity import Identity
 from peer.net.libp2p_host import Libp2pTransport
+from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.net.public import dht
 from peer.net.public.joining import request_admission
 from peer.net.public.network import PublicNetwork
 from peer.net.public.notes import DAY_S
-from peer.net.reachability import Reachability, ReachConfig
 from peer.node.member_search import BURST, LOOKUP_S, Lookups
 from tests.admission.house import FOUNDER, swarm_file
 from tests.waiting import GUARD_S

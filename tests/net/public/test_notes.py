@@ -5,7 +5,7 @@ import time
 import pytest
 from libp2p.records.ipns import IPNSValidator
 
-from peer.core.kademlia_records import RecordError
+from peer.core.routing.kademlia_records import RecordError
 from peer.identity import Identity
 from peer.net.public.notes import DAY_S, Note, NoteValidator, day_of, days_to_read
 

@@ -9,7 +9,8 @@ import scipy.stats
 from hypothesis import given
 from hypothesis import strategies as st
 
-from netsim.churn import Residual, registry
+from netsim.churn import registry
+from netsim.churn.models import Residual
 from netsim.distributions import registry as distributions
 from topology.errors import BadParameterError, PieceError
 

@@ -28,30 +28,31 @@ from netsim.distributions import registry as distributions
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.models.learning import ReceivedSlot, Version
 from netsim.virtual.world import World
-from peer.config.checks import overlap_of
 from peer.config.components import codec_word
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import Rounds, mixes_in_step, protocols
-from peer.core.exchange import ExchangeCore
-from peer.core.membership import MembershipConfig
+from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, Manifest, PeerId
-from peer.core.snapshots import ExchangeConfig, ExchangeEvent, RoundReady
-from peer.core.timing import Backoff
+from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.snapshots import ExchangeConfig, ExchangeEvent, RoundReady
+from peer.core.timers import Backoff
 from peer.identity import Identity, is_authentic, peer_id_of, signed
-from peer.learning.merge import GroupMerge
-from peer.learning.round_exchange import RoundPartners
-from peer.learning.rounds import Freeze, RoundLearning
-from peer.learning.shell import ModelTransfers
+from peer.learning.protocols.merge import GroupMerge
+from peer.learning.protocols.round_exchange import RoundPartners
+from peer.learning.protocols.rounds import Freeze, RoundLearning
+from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.link import LinkSettings
 from peer.net.links import Links
-from peer.net.memory import MemoryNetwork
 from peer.node.node import Node, new_membership
+from peer.planning.checks import overlap_of
 from peer.store.content import ContentStore
 from peer.store.dag import sign_root
-from peer.train.requests import AnyRequest, Begin, GoOn, Mix, Opened, Slot, Snapshot, Standing, Train, Trained
-from peer.train.settings import TrainConfig
-from peer.train.trainers import InlineExecutor, new_trainer
+from peer.train.client.requests import AnyRequest, Begin, GoOn, Mix, Opened, Slot, Snapshot, Standing, Train, Trained
+from peer.train.client.settings import TrainConfig
+from peer.train.trainer.kinds import new_trainer
+from tests.doubles.inline_executor import InlineExecutor
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.node.in_memory import new_node
 from topology.samplers import registry as samplers
 

@@ -19,12 +19,13 @@ from netsim.virtual.models.events import PlannedEvents
 from netsim.virtual.models.learning import Learning
 from netsim.virtual.run import BY_EVENTS, fitted_to_graph
 from netsim.virtual.world import World
-from peer.core.timing import Backoff, UnitTime
-from peer.learning.events import Changes, EventLearning, EventSettings
-from peer.net.memory import MemoryNetwork
-from peer.train.requests import Executor
-from peer.train.settings import TrainConfig
-from peer.train.trainers import InlineExecutor, new_trainer
+from peer.core.timers import Backoff, UnitTime
+from peer.learning.protocols.events import Changes, EventLearning, EventSettings
+from peer.train.client.requests import Executor
+from peer.train.client.settings import TrainConfig
+from peer.train.trainer.kinds import new_trainer
+from tests.doubles.inline_executor import InlineExecutor
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Outcome, Setting
 from tests.train.own_steps import TheirOwnSteps
 

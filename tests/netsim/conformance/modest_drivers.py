@@ -18,14 +18,14 @@ import trio
 from netsim.virtual.models.learning import Version
 from netsim.virtual.world import World
 from peer.config.protocols import Modest, protocols
-from peer.core.modest import ModestCore
-from peer.core.modest_messages import ModestConfig
-from peer.core.timing import Backoff
-from peer.learning.modest import ModestLearning
-from peer.learning.shell import ModelTransfers
-from peer.net.memory import MemoryNetwork
+from peer.core.modest.messages import ModestConfig
+from peer.core.modest.protocol import ModestCore
+from peer.core.timers import Backoff
+from peer.learning.protocols.modest import ModestLearning
+from peer.learning.protocols.transfers import ModelTransfers
 from peer.store.dag import sign_root
-from peer.train.requests import AnyRequest, Average, Trained, TrainFrom
+from peer.train.client.requests import AnyRequest, Average, Trained, TrainFrom
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Setting, TimedExecutor, Trainers, start_node
 
 

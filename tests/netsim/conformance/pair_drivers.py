@@ -13,17 +13,18 @@ from unittest.mock import patch
 import trio
 
 from aggregation.algorithms.pairwise import needs_exchanges
-from netsim.virtual.event_queue import SeededRandom
+from netsim.seeded_random import SeededRandom
 from netsim.virtual.exchanges.pairs import PairPeer, PairProtocol
 from peer.core.messages import PeerId
-from peer.core.pacing import KeepingPace, Meetings
-from peer.core.pairing import PairCore
-from peer.core.pairing_messages import Committed, PairConfig, PairEvent
-from peer.learning.pairs import GraphFit, PairLearning
-from peer.learning.shell import ModelTransfers
+from peer.core.pairs.messages import Committed, PairConfig, PairEvent
+from peer.core.pairs.protocol import PairCore
+from peer.core.rounds.partners import Meetings
+from peer.core.step_throttle import KeepingPace
+from peer.learning.protocols.pairs import GraphFit, PairLearning
+from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.net.memory import MemoryNetwork
-from peer.train.requests import Executor, Opened
+from peer.train.client.requests import Executor, Opened
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Outcome, Setting, start_node
 from tests.netsim.conformance.event_drivers import SteadyTime, TimedSteps, note_models, play_daemons, terms, world_of
 

@@ -14,12 +14,12 @@ import trio
 from netsim.virtual.exchanges.pushes import PushPeer, PushProtocol
 from peer.config.protocols import Pushes, protocols
 from peer.core.push_sum import MassEvent, PushSumCore, Refund, ShareBudget, Take
-from peer.learning.events import PushRecord
-from peer.learning.pushes import PushLearning
-from peer.learning.round_exchange import RoundPartners
-from peer.learning.shell import ModelTransfers
-from peer.net.memory import MemoryNetwork
-from peer.train.requests import Executor
+from peer.learning.protocols.events import PushRecord
+from peer.learning.protocols.pushes import PushLearning
+from peer.learning.protocols.round_exchange import RoundPartners
+from peer.learning.protocols.transfers import ModelTransfers
+from peer.train.client.requests import Executor
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Outcome, Setting, start_node
 from tests.netsim.conformance.event_drivers import SteadyTime, TimedSteps, note_models, play_daemons, terms, world_of
 

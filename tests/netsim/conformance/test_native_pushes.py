@@ -8,12 +8,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from netsim.virtual.exchanges import play, play_fast
-from netsim.virtual.exchanges.native_pushes import NativePushes
-from netsim.virtual.models.native_shares import NativeShares
+from netsim.virtual.invariants import InvariantError
+from netsim.virtual.native.pushes import NativePushes
+from netsim.virtual.native.shares import NativeShares
+from netsim.virtual.protocols import play, play_fast
 from netsim.virtual.run import learning_of, run_scenario
 from netsim.virtual.world import World
-from netsim.virtual.world_access import InvariantError
 from tests.netsim.conformance.test_native_rounds import WORLDS, needs_library, table
 from tests.netsim.virtual.worlds import event, scenario
 

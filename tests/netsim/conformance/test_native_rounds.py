@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from netsim.virtual.exchanges import play, play_fast, why_slow
-from netsim.virtual.exchanges.native_rounds import NativeRounds
-from netsim.virtual.native import why_none
+from netsim.virtual.native.plans import why_none
+from netsim.virtual.native.rounds import NativeRounds
+from netsim.virtual.protocols import play, play_fast, why_slow
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from tests.doubles.ledger import Ledger

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from netsim.containers.router import ORDERS, Router, Wires, _listening, _serve, send_change
-from netsim.namespaces.spaces import Qualities
+from netsim.namespaces.cables import Qualities
 
 NETWORKS = ("198.18.1.0/24", "198.18.2.0/24", "198.19.7.0/24")
 SLOW = {line: Qualities(delay_s=0.01 * (line + 1)) for line in range(3)}

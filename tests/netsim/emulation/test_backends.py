@@ -8,9 +8,9 @@ import pytest
 
 from netsim.emulation.backends import Spaces, line_loss, links_of, plan_of
 from netsim.emulation.population import LivePopulation
+from netsim.namespaces.cables import Cabling
 from netsim.namespaces.lab import Network
 from netsim.namespaces.plan import LinkPlan
-from netsim.namespaces.spaces import Cabling
 from netsim.scenario.reading import read_scenario
 from peer.cli.main import exit_code_of
 from tests.netsim.emulation.scenarios import behind, happening, small

@@ -12,7 +12,7 @@ from netsim.emulation.population import LivePopulation
 from netsim.emulation.stage import Device
 from netsim.virtual.build_cohort import cohort_of
 from peer.store.snapshots import Header
-from peer.train.checkpoint import MIXED
+from peer.train.trainer.checkpoint import MIXED
 from tests.netsim.virtual.test_run import Rows
 from tests.netsim.virtual.worlds import scenario
 

@@ -25,10 +25,10 @@ from netsim.emulation.methods import RECIPE_HIT as HIT_RECIPES
 from netsim.emulation.run import tasks_for
 from netsim.experiments.findings.experiment import Runs, Variation
 from netsim.experiments.report.curves import estimate
-from netsim.experiments.run_folder import EventRecord, Run, read_run
 from netsim.namespaces.spaces import why_not
-from netsim.reference import markers
-from peer.config.knobs import toml_value
+from netsim.page_parts import markers
+from netsim.results.run_folder import EventRecord, Run, read_run
+from peer.config.toml_text import toml_value
 from tests.netsim.experiments.synthetic import write_synthetic
 
 DOCS = Path(__file__).parents[3] / "docs"

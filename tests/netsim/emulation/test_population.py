@@ -13,9 +13,9 @@ from netsim.virtual.build_cohort import cohort_of
 from netsim.virtual.cohort import Cohort
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
-from peer.config.checks import check_pieces
 from peer.config.net_settings import NetSettings
 from peer.config.swarm_file import swarm_id
+from peer.planning.checks import check_pieces
 from tests.netsim.emulation.scenarios import of_a_team, small
 from topology.families import registry as families
 from topology.registry import Piece

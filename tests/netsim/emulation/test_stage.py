@@ -16,14 +16,14 @@ import pytest
 from netsim.emulation.backends import Loopback, Spaces, links_of, plan_of
 from netsim.emulation.population import SAMPLES, LivePopulation
 from netsim.emulation.stage import Device, LiveStage
+from netsim.local_swarm import LocalDaemon, SwarmError
+from netsim.namespaces.cables import Cabling
 from netsim.namespaces.lab import Network
-from netsim.namespaces.spaces import Cabling
-from netsim.processes.local_swarm import LocalDaemon, SwarmError
 from netsim.scenario.reading import read_scenario
 from netsim.virtual.event_queue import EventQueue
 from peer.config.reading import read_peer_file
-from peer.control.status import Status, TrainerStatus
 from peer.identity import Identity
+from peer.status.device import Status, TrainerStatus
 from tests.netsim.emulation.scenarios import behind, small
 from tests.waiting import GUARD_S
 from topology.registry import Piece

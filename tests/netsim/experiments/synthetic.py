@@ -10,7 +10,7 @@ import networkx
 import numpy as np
 import numpy.typing as npt
 
-from netsim.experiments.run_folder import (
+from netsim.results.run_folder import (
     EventRecord,
     Outcome,
     PeerRecord,

@@ -32,7 +32,7 @@ from netsim.experiments.report.curves import (
     thresholds,
     time_to,
 )
-from netsim.experiments.run_folder import Run, read_run
+from netsim.results.run_folder import Run, read_run
 from netsim.scenario.scenario_file import Scenario
 from peer.errors import ConfigError
 from tests.netsim.experiments.synthetic import scenario, write_synthetic

@@ -10,8 +10,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from netsim.experiments import run_folder
-from netsim.experiments.run_folder import RECORD, TOTALS, RunRecord, RunWriter, digest, read_record, read_run, remarks
+from netsim.results import run_folder
+from netsim.results.run_folder import RECORD, TOTALS, RunRecord, RunWriter, digest, read_record, read_run, remarks
 from peer.errors import ConfigError, StoreError
 from tests.netsim.experiments.synthetic import TIMING, scenario, write_synthetic
 

@@ -13,11 +13,12 @@ from scipy import stats
 from tensorboardX.proto.event_pb2 import Event
 
 import murmuration
-from netsim.experiments import run_folder, running
+from netsim.experiments import running
 from netsim.experiments.report import paper
 from netsim.experiments.report.paper import latex
 from netsim.experiments.report.style import COLUMN, look_of
-from netsim.experiments.run_folder import COLUMNS, TotalsRow
+from netsim.results import run_folder
+from netsim.results.run_folder import COLUMNS, TotalsRow
 from peer.cli.main import exit_code_of
 from peer.errors import ConfigError
 from tests.netsim.experiments.inline import inline_executor

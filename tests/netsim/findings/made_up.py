@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from netsim.experiments.run_folder import Outcome, Run, RunRecord, TotalsRow, Versions
+from netsim.results.run_folder import Outcome, Run, RunRecord, TotalsRow, Versions
 
 
 def row(at_s: float = 0.0, **figures: Any) -> TotalsRow:
@@ -37,7 +37,7 @@ def row(at_s: float = 0.0, **figures: Any) -> TotalsRow:
 
 def run(*rows: TotalsRow, reason: str = "rounds", edges: list[list[int]] | None = None, count: int = 0) -> Run:
     """Return a run of these totals."""
-    from netsim.experiments.run_folder import PeerRecord
+    from netsim.results.run_folder import PeerRecord
 
     record = RunRecord(
         name="made-up",

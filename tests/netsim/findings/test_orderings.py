@@ -14,7 +14,7 @@ from netsim.experiments.findings.graphs_and_peers import consensus as _topologie
 from netsim.experiments.findings.sampling import EPIDEMIC, EPIDEMIC_VARIATIONS, MODEST_CRASH, megabytes, survived
 from netsim.experiments.findings.sampling import consensus as _epidemic_consensus
 from netsim.experiments.report.curves import estimate
-from netsim.experiments.run_folder import Run, read_run
+from netsim.results.run_folder import Run, read_run
 
 pytestmark = pytest.mark.slow
 

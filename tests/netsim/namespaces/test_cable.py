@@ -7,7 +7,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from netsim.namespaces.spaces import MAX_HELD, QUEUE_S, Direction, Qualities
+from netsim.namespaces.cables import MAX_HELD, QUEUE_S, Direction, Qualities
 
 
 def direction(**qualities: float) -> Direction:

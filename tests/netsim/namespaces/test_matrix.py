@@ -9,8 +9,8 @@ import pytest
 
 from netsim.namespaces.matrix import COMMAND, Circumstances, PairResult, failures, page_part, summary
 from netsim.namespaces.plan import names
-from netsim.reference import markers
-from peer.config.knobs import Knob, knobs_of
+from netsim.page_parts import markers
+from peer.config.declarations import Knob, knobs_of
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
 

@@ -5,8 +5,8 @@ import re
 import pytest
 import torch
 
-from aggregation.attacks import AttackView
 from aggregation.attacks import registry as attacks
+from aggregation.attacks.base import AttackView
 from aggregation.errors import NeedsError
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace

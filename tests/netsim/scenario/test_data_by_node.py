@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from netsim.experiments.run_folder import read_run
+from netsim.results.run_folder import read_run
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import read_scenario, scenario_hash, with_settings
 from netsim.virtual.run import run_scenario

@@ -8,7 +8,7 @@ from aggregation.seeding import peer_number
 from netsim.emulation.population import LivePopulation
 from netsim.scenario import reading
 from netsim.scenario.mixing_matrix import MATRIX, check_matrix, filled_weights
-from netsim.virtual.population import names_of
+from netsim.scenario.peers import names_of
 from netsim.virtual.run import run_scenario
 from topology.registry import Piece
 

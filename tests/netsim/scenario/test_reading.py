@@ -4,7 +4,8 @@ import msgspec
 import pytest
 
 from netsim.churn import registry as churns
-from netsim.experiments.run_folder import read_run
+from netsim.results.run_folder import read_run
+from netsim.scenario.peers import names_of
 from netsim.scenario.reading import (
     names_in_trace,
     plain,
@@ -16,7 +17,6 @@ from netsim.scenario.reading import (
     warn_about_graph_file,
     with_settings,
 )
-from netsim.virtual.population import names_of
 from netsim.virtual.run import run_scenario
 from peer.errors import ConfigError
 from tests.wording import mentions

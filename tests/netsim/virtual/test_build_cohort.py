@@ -15,7 +15,7 @@ from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError
-from peer.train.sets import split_data
+from peer.train.data.splits import split_data
 from peer.train.task import tasks
 from tests.netsim.clinic import PATIENTS, write_patients
 from tests.netsim.conformance.drivers import Setting, Trainers

@@ -2,8 +2,8 @@
 
 import pytest
 
-from peer.core.exchange import ExchangeCore
 from peer.core.messages import Want
+from peer.core.rounds.exchange import ExchangeCore
 from tests.netsim.virtual.worlds import event, world
 
 COUNT, ROUNDS, DEADLINE_S = 10, 15, 600.0

@@ -5,7 +5,8 @@ import statistics
 from hypothesis import given
 from hypothesis import strategies as st
 
-from netsim.virtual.event_queue import EventQueue, SeededRandom
+from netsim.seeded_random import SeededRandom
+from netsim.virtual.event_queue import EventQueue
 
 
 def test_events_happen_in_the_order_of_their_times_and_of_their_planning():

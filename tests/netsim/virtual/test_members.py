@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from netsim.scenario.peers import names_of
 from netsim.virtual.event_queue import EventQueue
-from netsim.virtual.population import COALESCE_S, Directory, names_of
+from netsim.virtual.membership import COALESCE_S, Directory
 from topology.families import registry as families
 from topology.graph import Graph
 from topology.samplers import registry as samplers

@@ -5,11 +5,12 @@ from statistics import mean, stdev
 from typing import get_args
 
 from netsim.namespaces.plan import KINDS
+from netsim.scenario.peers import names_of
 from netsim.scenario.scenario_file import Nat
-from netsim.virtual.population import OTHERS, names_of, population_of
+from netsim.virtual.population import OTHERS, population_of
 from tests.netsim.virtual.worlds import scenario
 from topology.families import registry as families
-from topology.families import scatter
+from topology.families.base import scatter
 
 
 def cast(count=40, *, seed=1, **tables):

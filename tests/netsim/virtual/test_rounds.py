@@ -3,10 +3,10 @@
 import pytest
 
 from netsim.virtual.exchanges.rounds import RoundPeer, RoundProtocol
+from netsim.virtual.invariants import InvariantError
 from netsim.virtual.models.learning import ReceivedSlot
-from netsim.virtual.world_access import InvariantError
-from peer.core.pacing import ABSENCE_S
-from peer.core.snapshots import RoundReady
+from peer.core.rounds.early_stopping import ABSENCE_S
+from peer.core.rounds.snapshots import RoundReady
 from tests.netsim.virtual.worlds import event, world
 
 LATENCY_S = 0.02

@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from aggregation.param_space import ParamSpace
-from netsim.experiments.histories import changes_of
-from netsim.experiments.run_folder import read_run
 from netsim.experiments.running import Runs
+from netsim.results.histories import changes_of
+from netsim.results.run_folder import read_run
 from netsim.scenario.reading import read_scenario, with_settings
 from netsim.virtual.run import run_scenario
 from netsim.virtual.user_metrics import UserMetrics

@@ -5,8 +5,8 @@ import trio
 from libp2p.stream_muxer.exceptions import MuxedStreamError
 
 from peer.errors import NetError
-from peer.net.libp2p_fixes.connection import WELL_KNOWN
-from peer.net.libp2p_fixes.yamux_stream import DATA, HEADER, PING, SYN, WINDOW_UPDATE
+from peer.net.stack.connection import WELL_KNOWN
+from peer.net.stack.yamux_stream import DATA, HEADER, PING, SYN, WINDOW_UPDATE
 from tests.waiting import until
 
 from .conftest import ECHO, LIMITS

@@ -7,14 +7,14 @@ import msgspec
 import pytest
 import trio
 
-from peer.core.kademlia import Contact, TableConfig
-from peer.core.kademlia_lookup import LookupConfig
-from peer.core.kademlia_records import SwarmPointer, encode_pointer, pointer_key
+from peer.core.routing.kademlia import Contact, TableConfig
+from peer.core.routing.kademlia_lookup import LookupConfig
+from peer.core.routing.kademlia_records import SwarmPointer, encode_pointer, pointer_key
 from peer.errors import NetError
 from peer.identity import Identity, signed
 from peer.net.dht.settings import DhtSettings
 from peer.net.dht.wire import KadMessage, Kind, encode, receive, send
-from tests.core.kademlia.world import address, peer_id
+from tests.core.routing.world import address, peer_id
 from tests.net.dht.conftest import Village, unix_now
 
 DIGEST = bytes(range(32))

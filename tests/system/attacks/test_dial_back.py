@@ -9,11 +9,11 @@ from libp2p.peer.id import ID
 from libp2p.utils.varint import encode_varint_prefixed
 from multiaddr import Multiaddr
 
-from peer.core.addresses import Endpoint
 from peer.core.messages import PeerId
-from peer.net import autonat
-from peer.net.autonat import AUTONAT, AutonatServer, DialBackLimits
+from peer.core.routing.addresses import Endpoint
 from peer.net.libp2p_host import Libp2pTransport
+from peer.net.nat import autonat
+from peer.net.nat.autonat import AUTONAT, AutonatServer, DialBackLimits
 from tests.waiting import until
 
 GUARD_S = 30

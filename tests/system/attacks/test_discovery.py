@@ -9,15 +9,16 @@ import pytest
 import trio
 from zeroconf import DNSOutgoing, DNSText
 
-from peer.core.discovery import MAX_PER_SOURCE, MAX_RECORD_BYTES
 from peer.core.messages import Goodbye, Hello
+from peer.core.routing.discovery import MAX_PER_SOURCE
+from peer.core.routing.rendezvous import MAX_RECORD_BYTES
 from peer.errors import FramingError, NetError
 from peer.identity import Identity
+from peer.net.discovery.mdns import IN, MAX_PEERS_IN_PACKET, RESPONSE, TXT, answer, question, read, service_of
+from peer.net.discovery.rendezvous import MAX_BYTES, PROTOCOL, Kind, Message, Status, receive, seal
 from peer.net.link import LINK_PROTOCOL, LinkSettings, MessageReader, send_message
-from peer.net.mdns import IN, MAX_PEERS_IN_PACKET, RESPONSE, TXT, answer, question, read, service_of
-from peer.net.memory import MemoryNetwork
-from peer.net.rendezvous import MAX_BYTES, PROTOCOL, Kind, Message, Status, receive, seal
 from peer.net.transport import encode_protobuf
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.net.discovery.lan import Device, Lan
 from tests.net.discovery.test_rendezvous import Peer
 from tests.net.discovery.village import SWARM as VILLAGE

@@ -23,7 +23,7 @@ from aggregation.method import ModelCodec
 from aggregation.param_space import ParamSpace, Segment
 from peer.config.swarm_file import LimitSettings, MethodSettings
 from peer.errors import ConfigError
-from peer.train.snapshot_form import Encoded
+from peer.train.trainer.snapshots import Encoded
 from tests.system.attacks import test_hostile_snapshots as stage_of
 from tests.system.attacks.test_hostile_snapshots import counter, stage, two_more_rounds, width
 from tests.waiting import until

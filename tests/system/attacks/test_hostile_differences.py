@@ -19,7 +19,7 @@ from safetensors.numpy import save
 from aggregation.codecs import registry as codecs
 from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.core.messages import Model, Queued, Want
-from peer.core.stream import MAX_WHOLES, Moved, Step
+from peer.core.rounds.stream import MAX_WHOLES, Moved, Step
 from peer.daemon import Daemon
 from peer.net.content.protocol import CONTENT_PROTOCOL
 from peer.net.link import MessageReader, encode_frame

@@ -29,13 +29,13 @@ from peer.config.peer_file import (
     SwarmSettings,
 )
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
-from peer.control.http import ControlAddress
-from peer.core.exchange import ExchangeCore
+from peer.control.server import ControlAddress
 from peer.core.layouts import Layout, TensorForm
 from peer.core.messages import Hello, Manifest, Model, Offer, PeerRecord, Records, Want
+from peer.core.rounds.exchange import ExchangeCore
 from peer.daemon import Daemon
 from peer.identity import Identity, signed
-from peer.learning.rounds import RoundLearning
+from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.trainer_setup import train_config
 from peer.net.content.protocol import CONTENT_PROTOCOL
 from peer.net.libp2p_host import Libp2pTransport
@@ -45,7 +45,7 @@ from peer.net.transport import Stream
 from peer.node.layouts import LAYOUT_PROTOCOL
 from peer.store.content import ContentStore
 from peer.store.dag import Root, encode_root, root_digest
-from peer.train.trainers import InlineExecutor
+from tests.doubles.inline_executor import InlineExecutor
 from tests.waiting import until
 from topology.registry import Piece
 

@@ -23,43 +23,35 @@ from hypothesis import strategies as st
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import PeerId as NamedPeer
 
 from peer import identity
+from peer.admission.keyring import MembershipCard, read_card
 from peer.admission.statements import statements_in
-from peer.admission.tickets import MembershipCard, read_card
-from peer.core.addresses import endpoint_of, scope_of, split_circuit, subnet_of
-from peer.core.admission import (
-    PREFIX,
-    Invitation,
-    JoinAnswer,
-    Knock,
-    Place,
-    Ticket,
-    TicketError,
-    Welcome,
-    read_ticket,
-    ticket_text,
-)
-from peer.core.chains import START, Entries, Envelope
-from peer.core.kademlia import Contact, DialableAddresses
-from peer.core.kademlia_records import RecordError, SwarmPointer, decode_pointer, encode_pointer
-from peer.core.merge import Joined, Part
+from peer.core.admission.grants import Invitation
+from peer.core.admission.messages import JoinAnswer, Knock, Place, Welcome
+from peer.core.admission.ticket import PREFIX, Ticket, TicketError, read_ticket, ticket_text
+from peer.core.membership.swim import Ping, Suspicion
+from peer.core.merge.group import Joined, Part
 from peer.core.messages import Grant, Hello, Manifest, Offer, PeerRecord
-from peer.core.modest_messages import ModelHeader, ModelRef, ViewEntry
-from peer.core.swim import Ping, Suspicion
+from peer.core.modest.messages import ModelHeader, ModelRef, ViewEntry
+from peer.core.replication.chains import START, Entries, Envelope
+from peer.core.routing.addresses import endpoint_of, scope_of, split_circuit, subnet_of
+from peer.core.routing.kademlia import Contact, DialableAddresses
+from peer.core.routing.kademlia_records import RecordError, SwarmPointer, decode_pointer, encode_pointer
 from peer.core.wire import AnyMessage
 from peer.errors import ConfigError, FramingError, IdentityError, RootError
 from peer.identity import Identity, public_key_of
-from peer.net import circuits as relay
-from peer.net import mdns, punch, rendezvous
 from peer.net.admission.joining import PrivateGreeting, cipher_of, word_of
 from peer.net.dht import wire as dht
+from peer.net.discovery import mdns, rendezvous
 from peer.net.link import MessageReader, encode_frame
-from peer.net.port_mapping import MappingError, NatPmp
+from peer.net.nat import punch
+from peer.net.nat.port_mapping import MappingError, NatPmp
+from peer.net.stack import circuits as relay
 from peer.net.transport import encode_protobuf
 from peer.state import schema
 from peer.store import dag
 from peer.store import dag as cid
 from peer.store import dag as dag_cbor
-from peer.store.state_files import AddressBook
+from peer.store.address_book import AddressBook
 from peer.store.tensor_file import Layout, TensorShape, layout_of
 from tests.state.authors import Author
 

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 import trio
 
-from peer.admission.tickets import MembershipCard, write_card
+from peer.admission.keyring import MembershipCard, write_card
 from peer.config.net_settings import DiscoverySettings, NetSettings, ReachSettings
 from peer.config.peer_file import (
     ControlSettings,
@@ -26,25 +26,25 @@ from peer.config.peer_file import (
     TrainSettings,
 )
 from peer.config.swarm_file import swarm_id
-from peer.core.admission import Knock, Refused
-from peer.core.kademlia_records import swarm_topic
+from peer.core.admission.messages import Knock, Refused
 from peer.core.layouts import Layout
+from peer.core.membership.swim import Ping
+from peer.core.merge.secret_member import Attempt, Question, Start
 from peer.core.messages import Goodbye, Grant, Hello, PeerRecord, Records, Want
-from peer.core.secret_merge_member import Attempt, Question, Start
-from peer.core.swim import Ping
+from peer.core.routing.kademlia_records import swarm_topic
 from peer.daemon import Daemon
 from peer.errors import NetError
 from peer.identity import Identity, signed
-from peer.net import rendezvous
 from peer.net.admission.serving import JOIN_PROTOCOL
 from peer.net.content.protocol import CONTENT_PROTOCOL
 from peer.net.dht import wire as dht_wire
 from peer.net.dht.settings import PROTOCOL as DHT_PROTOCOL
+from peer.net.discovery import rendezvous
+from peer.net.discovery.rendezvous import namespace_of
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LINK_PROTOCOL, MOVE_PROTOCOL, encode_frame
+from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.net.probes import PROBE_PROTOCOL, QUESTION_PROTOCOL
-from peer.net.reachability import Reachability, ReachConfig
-from peer.net.rendezvous import namespace_of
 from peer.net.transport import Stream, encode_protobuf
 from peer.node.layouts import LAYOUT_PROTOCOL
 from tests.admission.house import FOUNDER, person, swarm_file

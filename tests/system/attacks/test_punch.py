@@ -6,12 +6,20 @@ import pytest
 import trio
 
 from peer.core.messages import PeerId
-from peer.core.relaying import MAX_ANSWERS_PER_PEER, MAX_DIALS, MAX_HOSTS, Budget, PunchRole, shots, targets
+from peer.core.routing.hole_punching import (
+    MAX_ANSWERS_PER_PEER,
+    MAX_DIALS,
+    MAX_HOSTS,
+    Budget,
+    PunchRole,
+    shots,
+    targets,
+)
 from peer.errors import NetError
-from peer.net import punch_attempt
 from peer.net.libp2p_host import Libp2pTransport
-from peer.net.punch import IDLE_S, MAX_BYTES, PROTOCOL, Message, encode, propose
-from tests.net.punch.stage import Scene
+from peer.net.nat import punch_attempt
+from peer.net.nat.punch import IDLE_S, MAX_BYTES, PROTOCOL, Message, encode, propose
+from tests.net.nat.punch.stage import Scene
 from tests.waiting import until
 
 from .conftest import Stage

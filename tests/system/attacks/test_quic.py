@@ -14,12 +14,12 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.peer.id import ID
 from libp2p.stream_muxer.exceptions import MuxedConnUnavailable
 
-from peer.core.addresses import split_peer
+from peer.core.routing.addresses import split_peer
 from peer.errors import NetError
-from peer.net.libp2p_fixes.quic import QuicEndpoint
-from peer.net.libp2p_fixes.quic_stream import Session
-from peer.net.libp2p_fixes.quic_tls import QuicIdentity
 from peer.net.libp2p_host import Libp2pTransport
+from peer.net.stack.quic import QuicEndpoint
+from peer.net.stack.quic_stream import Session
+from peer.net.stack.quic_tls import QuicIdentity
 from tests.waiting import until
 
 from .conftest import ECHO, LIMITS, echo
@@ -251,7 +251,7 @@ async def test_a_frame_that_was_not_agreed_on_costs_the_connection(stage):
 
 async def test_streams_that_are_never_finished_cost_the_connection(stage, monkeypatch):
     """We open streams and drop them; the remote keeps allowing more and ends none."""
-    monkeypatch.setattr("peer.net.libp2p_fixes.quic_connection.MAX_KEPT_STREAMS", 20)
+    monkeypatch.setattr("peer.net.stack.quic_connection.MAX_KEPT_STREAMS", 20)
     await stage.session()
     victim = stage.victim.swarm.newest(ID.from_string(stage.attacker.peer_id)).muxed_conn
     victim.session._remote_max_streams_bidi = 1000

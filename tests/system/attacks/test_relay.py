@@ -8,9 +8,9 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessage
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import PeerId as NamedPeer
 
-from peer.core.relaying import RelayLimits
+from peer.core.routing.relaying import RelayLimits
 from peer.errors import NetError
-from peer.net import circuits
+from peer.net.stack import circuits
 from tests.waiting import until
 
 from .conftest import ECHO, GUARD_S, echo, new_transport

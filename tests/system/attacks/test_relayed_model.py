@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from peer.core.relaying import RelayLimits
+from peer.core.routing.relaying import RelayLimits
 from peer.net.content.protocol import Pace
 from peer.net.transport import Limits
-from tests.net.relay.conftest import reserve, start
+from tests.net.stack.relay.conftest import reserve, start
 from tests.system.attacks.conftest import DATA, Peer
 from tests.waiting import until
 

@@ -10,11 +10,11 @@ import trio
 
 from peer.config.peer_file import WhenSettings
 from peer.config.swarm_file import SwarmFile
-from peer.control.http import Page
-from peer.control.routes import page_actions
+from peer.control.handlers import page_actions
+from peer.control.page import Page
 from peer.errors import StoreError
-from peer.node.pauses import TrainingPauses
-from peer.store.state_files import Pause, PauseFile
+from peer.learning.pauses import TrainingPauses
+from peer.store.pause import Pause, PauseFile
 from tests.page.a_view import GAIN, MARKUP, a_view, history
 from tests.page.browser import PROGRAM, Browser, running_browser
 from tests.waiting import until

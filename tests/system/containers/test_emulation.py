@@ -11,8 +11,8 @@ import pytest
 
 from netsim.containers import engine, temporary_engine
 from netsim.emulation import command
-from netsim.experiments.run_folder import read_run
 from netsim.namespaces.spaces import LabError
+from netsim.results.run_folder import read_run
 from tests.netsim.emulation.scenarios import behind, happening, small
 
 pytestmark = pytest.mark.processes

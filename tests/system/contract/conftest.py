@@ -10,8 +10,8 @@ import trio
 
 from peer.identity import Identity
 from peer.net.libp2p_host import Libp2pTransport
-from peer.net.memory import MemoryNetwork
 from peer.net.transport import Limits, Transport
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
 
 GUARD_S = 20  # only reached when something hangs

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from peer.atomic import Disk
 from peer.errors import StoreError
 from peer.store import content_objects
-from peer.store.atomic import Disk
 from peer.store.content import ContentStore
 from peer.store.content_index import ContentIndex
 from peer.store.dag import root_digest

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm
+from netsim.local_swarm import LocalDaemon, LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
 from tests.processes.whole_run import until

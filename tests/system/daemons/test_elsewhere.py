@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.processes.local_swarm import LocalSwarm
+from netsim.local_swarm import LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import RoundSettings, SwarmFile
 from tests.elsewhere import missing_names

@@ -16,10 +16,11 @@ import pytest
 
 from netsim.emulation import command
 from netsim.experiments.report.page import write_report
-from netsim.experiments.run_folder import read_run
+from netsim.results.run_folder import read_run
 from netsim.scenario.reading import read_scenario
 from netsim.virtual.run import run_scenario
-from peer.control.status import NoAnswerError, Status, ask
+from peer.control.client import NoAnswerError, ask
+from peer.status.device import Status
 from tests.netsim.emulation.scenarios import happening, of_a_team, small
 from tests.netsim.experiments.inline import leave_out_plots
 from tests.waiting import is_alive

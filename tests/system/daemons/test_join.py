@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from peer.admission.tickets import MembershipCard, read_card, write_card
-from peer.control.status import ask
-from peer.core.admission import Ticket, read_ticket, ticket_text
+from peer.admission.keyring import MembershipCard, read_card, write_card
+from peer.control.client import ask
+from peer.core.admission.ticket import Ticket, read_ticket, ticket_text
 from tests.processes.devices import LISTEN, Devices
 from tests.wording import mentions
 

@@ -11,7 +11,7 @@ import numpy.typing as npt
 import pytest
 import safetensors.numpy
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm, log_events
+from netsim.local_swarm import LocalDaemon, LocalSwarm, log_events
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from tests.processes.whole_run import is_done, until, until_done

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm, round_lines
+from netsim.local_swarm import LocalDaemon, LocalSwarm, round_lines
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
 from peer.store.snapshots import SnapshotStore

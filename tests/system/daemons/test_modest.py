@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm, log_events
+from netsim.local_swarm import LocalDaemon, LocalSwarm, log_events
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import run_scenario
 from peer.config.peer_file import DataSettings

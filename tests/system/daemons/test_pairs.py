@@ -14,13 +14,13 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm, log_events
+from netsim.local_swarm import LocalDaemon, LocalSwarm, log_events
 from peer.config.peer_file import DataSettings, LogSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
 from peer.core.messages import PeerId
-from peer.core.pairing_messages import ExchangeId
-from peer.learning.events import PairRecord, load_record
-from peer.learning.pairs import name_of
+from peer.core.pairs.messages import ExchangeId
+from peer.learning.protocols.events import PairRecord, load_record
+from peer.learning.protocols.pairs import name_of
 from peer.store.snapshots import SnapshotStore
 from tests.processes.whole_run import until, until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.processes.local_swarm import LocalSwarm, round_lines
+from netsim.local_swarm import LocalSwarm, round_lines
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
 from peer.store.tensor_file import snapshot_size

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 import safetensors.numpy
 
-from netsim.processes.local_swarm import LocalDaemon, LocalSwarm
+from netsim.local_swarm import LocalDaemon, LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
-from peer.learning.events import PushRecord, load_record
+from peer.learning.protocols.events import PushRecord, load_record
 from peer.store.content import ContentStore
 from peer.store.snapshots import SnapshotStore
 from tests.processes.whole_run import until, until_done

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.processes.local_swarm import LocalDaemon
+from netsim.local_swarm import LocalDaemon
 from tests.waiting import OTHERS_GUARD_S
 
 COMMAND = [sys.executable, "-m", "peer.cli.main"]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.processes.local_swarm import LocalSwarm, round_lines
+from netsim.local_swarm import LocalSwarm, round_lines
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from tests.processes.whole_run import run_to_the_end

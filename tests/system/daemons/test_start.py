@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from peer.train.spare import WORKER
+from peer.train.client.prewarming import WORKER
 from tests.cli.clinic import FOUND, LISTEN, SHA256, write_clinic
 from tests.processes.devices import Devices
 

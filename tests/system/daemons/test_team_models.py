@@ -10,11 +10,11 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from netsim.processes.local_swarm import LocalSwarm, log_events
+from netsim.local_swarm import LocalSwarm, log_events
 from peer.cli.main import EXIT_CONFIG
-from peer.config.fitting import suited
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
+from peer.planning.fitting import suited
 from tests.processes.whole_run import until
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions

@@ -196,7 +196,7 @@ def write_own_files(folder: Path) -> None:
 
 
 def test_every_command_works(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
-    importlib.import_module("peer.train.trainer")  # once for all commands, which are forked
+    importlib.import_module("peer.train.trainer.rounds")  # once for all commands, which are forked
     write_own_files(devices.folder)
     reader = Reader(devices, monkeypatch)
     for page in USER_PAGES:

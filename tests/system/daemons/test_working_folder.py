@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from netsim.demo.baselines import Request, measure_baselines
 from netsim.experiments import running
-from netsim.processes.local_swarm import LocalSwarm
-from netsim.processes.results import Request, measure_baselines
+from netsim.local_swarm import LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, SwarmFile
 from topology.registry import Piece

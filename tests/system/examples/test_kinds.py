@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 
-from peer.train.sets import unwrapped
+from peer.train.data.splits import unwrapped
 from peer.train.task import tasks
 from peer.train.team.running import run_team_file
 

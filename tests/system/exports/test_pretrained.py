@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from peer.config.swarm_file import MethodSettings
-from tests.cli.test_content import Says, says
-from tests.cli.test_export import loaded_by_readme
+from tests.cli.model.test_content import Says, says
+from tests.cli.model.test_export import loaded_by_readme
 from tests.cli.trained_device import file_task, make_device, output_of, trained
 from tests.train.pretrained import image_model, language_model, text_model, write_digits, write_sentences
 from topology.registry import Piece

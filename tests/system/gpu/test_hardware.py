@@ -7,14 +7,14 @@ import pytest
 import torch
 
 from benchmarks.gpu import config_in, our_cost, plain_cost
-from peer.cli.doctor_gpu import compared_with_cpu, gpu_findings
+from peer.cli.device.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
+from peer.train.client.requests import Begin, Finish, GoOn
+from peer.train.failures import describe_error
 from peer.train.hardware.devices import choose_device
-from peer.train.protocol import describe_error
-from peer.train.requests import Begin, Finish, GoOn
-from peer.train.trainer import Trainer
-from peer.train.trainers import new_trainer
+from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.rounds import Trainer
 from tests.train.team import team
 from tests.wording import mentions
 from topology.registry import Piece

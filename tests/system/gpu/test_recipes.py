@@ -9,9 +9,9 @@ import structlog
 import torch
 
 from aggregation.recipes import RECIPES
-from peer.config.fitting import drafted
 from peer.config.peer_file import DataSettings, TrainSettings
-from peer.train.trainers import new_trainer
+from peer.planning.fitting import drafted
+from peer.train.trainer.kinds import new_trainer
 from tests.node import worlds
 from tests.system.gpu.test_tasks import HOSPITAL, table_of
 from topology.registry import Piece
@@ -46,8 +46,8 @@ def test_a_recipe(recipe, gpu, monkeypatch):
         trainers[config.node].clock = lambda: 0.0  # for timed step counts
         return trainers[config.node]
 
-    monkeypatch.setattr("peer.train.event_trainers.time", SimpleNamespace(monotonic=lambda: 0.0))  # one slice a round
-    monkeypatch.setattr("peer.train.trainers.new_trainer", remembered)
+    monkeypatch.setattr("peer.train.trainer.events.time", SimpleNamespace(monotonic=lambda: 0.0))  # one slice a round
+    monkeypatch.setattr("peer.train.trainer.kinds.new_trainer", remembered)
     for device in ("cpu", gpu):
         monkeypatch.setattr(worlds, "TrainSettings", partial(TrainSettings, device=device))
         with structlog.testing.capture_logs() as events:

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 import torch
 
-from peer.train.evaluation.predictions import answers_to
-from peer.train.export import prepared
-from peer.train.stored_model import measured
+from peer.train.export.writing import prepared
+from peer.train.stored.model import measured
+from peer.train.stored.predictions import answers_to
 from tests.cli.trained_device import make_device, trained
-from tests.train.test_stored_model import DIGITS, load, vector
+from tests.train.stored.test_stored_model import DIGITS, load, vector
 
 
 def test_a_stored_model(gpu: str, tmp_path: Path) -> None:

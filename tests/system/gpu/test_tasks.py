@@ -9,10 +9,10 @@ import torch
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.train.export import prepared
-from peer.train.stored_model import StoredModel
+from peer.train.export.writing import prepared
+from peer.train.stored.model import StoredModel
 from peer.train.task import tasks
-from peer.train.trainer import Trainer
+from peer.train.trainer.rounds import Trainer
 from tests.train import known_sets
 from tests.train.pretrained import KINDS, image_model, language_model, text_model, write_digits, write_sentences
 from tests.train.samples import digits

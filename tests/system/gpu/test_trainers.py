@@ -9,13 +9,25 @@ import pytest
 import torch
 
 from aggregation.steps import registry as steps_registry
-from peer.train.requests import Apply, Begin, Change, Compare, Finish, Freeze, Frozen, GoOn, HandOver, Handover, Split
-from peer.train.trainer import Trainer
-from peer.train.trainers import new_trainer
+from peer.train.client.requests import (
+    Apply,
+    Begin,
+    Change,
+    Compare,
+    Finish,
+    Freeze,
+    Frozen,
+    GoOn,
+    HandOver,
+    Handover,
+    Split,
+)
+from peer.train.trainer.kinds import new_trainer
+from peer.train.trainer.rounds import Trainer
+from tests.train.data.test_local_data import NOISY, PAIRS, SCORER, rounds
+from tests.train.evaluation.test_measuring import TEXTS
 from tests.train.samples import digits, manifest_of, slot_of, values
 from tests.train.team import opened, team
-from tests.train.test_local_data import NOISY, PAIRS, SCORER, rounds
-from tests.train.test_measuring import TEXTS
 from topology.registry import Piece
 
 

@@ -19,13 +19,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
+from netsim.local_swarm import LocalDaemon, die_with_parent
 from netsim.namespaces import spaces
 from netsim.namespaces.daemons import events, num
 from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import HostPlan, Nat, Plan, RouterPlan
-from netsim.processes.local_swarm import LocalDaemon, die_with_parent
 from peer.config.template import change_setting
-from peer.core.reachability import ReachStatus
+from peer.core.routing.reachability import ReachStatus
 from peer.identity import peer_id_of, public_key_in
 from tests.waiting import OTHERS_GUARD_S
 

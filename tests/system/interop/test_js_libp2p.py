@@ -10,7 +10,7 @@ import time
 import pytest
 import trio
 
-from peer.core.kademlia_records import (
+from peer.core.routing.kademlia_records import (
     NAMESPACE,
     PointerValidator,
     SwarmPointer,
@@ -24,9 +24,9 @@ from peer.net.content.protocol import CONTENT_PROTOCOL
 from peer.net.dht.dht import Dht
 from peer.net.dht.settings import PROTOCOL, DhtSettings
 from peer.net.libp2p_host import Libp2pTransport
+from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.net.public.dht import PublicDht
 from peer.net.public.network import PublicNetwork
-from peer.net.reachability import Reachability, ReachConfig
 from peer.version import AGENT
 from tests.system.interop.javascript import Javascript, why_not
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
@@ -106,7 +106,7 @@ async def large_frames_are_echoed(ours, js):
     """The frames of a fast connection span several Noise records."""
     data, received = hashlib.shake_256(b"frames").digest(1 << 20), bytearray()
     with trio.fail_after(GUARD_S), pytest.MonkeyPatch.context() as patched:
-        patched.setattr("peer.net.libp2p_fixes.yamux_stream.FAST_BYTES_PER_S", 0)
+        patched.setattr("peer.net.stack.yamux_stream.FAST_BYTES_PER_S", 0)
         stream = await ours.transport.open_stream(js.peer_id, ECHO)
         for number in range(1, 5):
             async with trio.open_nursery() as nursery:

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from netsim.local_swarm import LocalDaemon
 from netsim.namespaces.daemons import Pair, laid_pair, pair_swarm
 from netsim.namespaces.matrix import HIDDEN, run_pair
 from netsim.namespaces.plan import RELAY, LinkPlan, can_be_direct, pairs
-from netsim.processes.local_swarm import LocalDaemon
 from peer.config.net_settings import NetSettings
 from tests.system.namespaces.conftest import skip_without_lab
 from tests.waiting import OTHERS_GUARD_S as GUARD_S

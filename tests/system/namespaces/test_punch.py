@@ -16,7 +16,7 @@ from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import why_not
 from peer.net.libp2p_host import Libp2pTransport
-from peer.net.punch import Punching
+from peer.net.nat.punch import Punching
 from peer.net.transport import FaultLog
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import until

@@ -21,7 +21,7 @@ from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import why_not
 from peer.identity import Identity
-from tests.net.reachability.village import Villager
+from tests.net.nat.reachability.village import Villager
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
 ROOT = Path(__file__).parents[3]
@@ -56,7 +56,7 @@ class Village:
         self._told: dict[str, dict[str, Any]] = {}
         self._changed = threading.Condition()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.net.reachability.village"],
+            [sys.executable, "-m", "tests.net.nat.reachability.village"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,

@@ -23,7 +23,7 @@ import pytest
 from netsim.namespaces.lab import Network, lab
 from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import entered, why_not
-from tests.net.reachability.village import Villager
+from tests.net.nat.reachability.village import Villager
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
 ROOT = Path(__file__).parents[3]
@@ -107,7 +107,7 @@ def begin(network: Network) -> subprocess.Popen[bytes]:
         name="in", space=network.space("in").name, seed=1, listen=("/ip4/0.0.0.0/tcp/4001",), portmap=True
     )
     peer = subprocess.Popen(
-        [sys.executable, "-m", "tests.net.reachability.village"],
+        [sys.executable, "-m", "tests.net.nat.reachability.village"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

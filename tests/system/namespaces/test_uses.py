@@ -9,16 +9,9 @@ import pytest
 
 from netsim.emulation.backends import LIVE_WORLDS, host_of
 from netsim.emulation.population import LivePopulation
+from netsim.namespaces.cables import CableSpec, Cabling, Qualities
 from netsim.namespaces.lab import Network
-from netsim.namespaces.spaces import (
-    FOLDER,
-    CableSpec,
-    Cabling,
-    LabError,
-    Qualities,
-    Space,
-    new_run,
-)
+from netsim.namespaces.spaces import FOLDER, LabError, Space, new_run
 from netsim.scenario.reading import read_scenario
 from peer.cli import main
 from tests.forked_commands import OWN

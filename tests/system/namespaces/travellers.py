@@ -26,9 +26,9 @@ from netsim.namespaces.spaces import entered
 from peer.core.messages import PeerId
 from peer.errors import NetError
 from peer.identity import Identity
-from peer.net.libp2p_fixes.connection import Connection
 from peer.net.libp2p_host import Libp2pTransport
-from peer.net.punch import Punching
+from peer.net.nat.punch import Punching
+from peer.net.stack.connection import Connection
 from peer.net.transport import FaultLog
 from tests.waiting import until
 

@@ -8,9 +8,9 @@ import random
 
 import pytest
 
-from peer.core.kademlia import Contact, TableConfig, position_of
-from peer.core.kademlia_lookup import Lookup, LookupConfig
-from tests.core.kademlia.world import GIVE_UP_S, World, address, peer_id
+from peer.core.routing.kademlia import Contact, TableConfig, position_of
+from peer.core.routing.kademlia_lookup import Lookup, LookupConfig
+from tests.core.routing.world import GIVE_UP_S, World, address, peer_id
 
 K = 8
 

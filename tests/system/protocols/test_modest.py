@@ -8,7 +8,7 @@ import random
 import pytest
 
 from peer.core.messages import PeerId
-from peer.core.modest_messages import Status
+from peer.core.modest.messages import Status
 from tests.core.modest.harness import INITIAL, Swarm, Weather, config
 
 PLAIN = {"success_fraction": 1.0}

@@ -3,8 +3,8 @@
 import pytest
 
 from peer.core.messages import PeerId
-from peer.core.modest_messages import ModelRef, Ping, Pong
-from peer.core.modest_work import Watchdog
+from peer.core.modest.messages import ModelRef, Ping, Pong
+from peer.core.modest.work import Watchdog
 from tests.core.modest.by_hand import aggregated, gather, peers, pings, started, trained
 from tests.core.modest.harness import Swarm, Weather, config
 

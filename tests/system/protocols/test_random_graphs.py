@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from topology.families import Urn, pair_hashes, position, registry, words
+from topology.families import registry
 from topology.families.random_graphs import radius_of, share_within
+from topology.hashing import Urn, pair_hashes, position, words
 
 
 def build(name, n, seed=0, **params):

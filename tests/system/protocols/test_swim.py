@@ -12,9 +12,9 @@ from itertools import pairwise
 
 import pytest
 
-from netsim.virtual.gossip import Liveness
+from netsim.virtual.liveness import Liveness
+from peer.core.membership.swim import Awareness, Ping
 from peer.core.messages import Records
-from peer.core.swim import Awareness, Ping
 from topology.families import registry as families
 
 PERIOD_S = 1.0

@@ -15,16 +15,17 @@ from pathlib import Path
 
 import pytest
 
-from netsim.experiments import run_folder, running
+from netsim.experiments import running
 from netsim.experiments.campaign import FOLDER as SCENARIOS
 from netsim.experiments.campaign import Shard, remove_parts, run_campaign, run_task, scenario_names, tasks_of
-from netsim.experiments.run_folder import PART, TOTALS, digest, read_run, unpack
+from netsim.results import run_folder
+from netsim.results.run_folder import PART, TOTALS, digest, read_run, unpack
 from netsim.scenario.reading import read_scenario, scenario_hash
+from netsim.virtual.invariants import InvariantError, Watch
 from netsim.virtual.world import World
-from netsim.virtual.world_access import InvariantError, Watch
+from peer.atomic import Disk
 from peer.cli.main import exit_code_of
 from peer.errors import ConfigError, StoreError
-from peer.store.atomic import Disk
 from tests.netsim.experiments.inline import Inline, inline_executor, leave_out_plots
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from netsim.experiments.campaign import load_scenario
-from netsim.experiments.run_folder import read_run
+from netsim.results.run_folder import read_run
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import read_scenario, with_settings
 from netsim.virtual.run import run_scenario

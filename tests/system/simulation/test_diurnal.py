@@ -8,7 +8,8 @@ import scipy.integrate
 from hypothesis import given
 from hypothesis import strategies as st
 
-from netsim.churn import DailyCycle, registry
+from netsim.churn import registry
+from netsim.churn.models import DailyCycle
 from topology.errors import BadParameterError
 
 DAY = 86_400.0

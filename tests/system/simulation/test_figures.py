@@ -8,7 +8,6 @@ import msgspec
 import numpy as np
 import pytest
 
-from netsim.experiments.histories import GRAPHS, GraphHistory, changes_of, states_at, write_metrics
 from netsim.experiments.report.curves import curves_and_panels, named, pools_of
 from netsim.experiments.report.graph_plots import graph_strip, write_animation
 from netsim.experiments.report.margins import is_plain_column
@@ -16,7 +15,8 @@ from netsim.experiments.report.measured import Measured, metric_series
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.run_plots import run_plots, violin
 from netsim.experiments.report.style import drawn_with, installed_font, look_of, new_figure, own_settings, svg
-from netsim.experiments.run_folder import read_run
+from netsim.results.histories import GRAPHS, GraphHistory, changes_of, states_at, write_metrics
+from netsim.results.run_folder import read_run
 from peer.errors import ConfigError
 from tests.netsim.experiments.synthetic import scenario, write_synthetic
 from topology.graph import Graph

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from netsim.experiments.campaign import find_scenario, load_scenario, scenario_names
-from netsim.experiments.run_folder import read_run
+from netsim.results.run_folder import read_run
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import with_settings
 from netsim.virtual.run import run_scenario

@@ -10,11 +10,11 @@ from aggregation.algorithms.base import Algorithm
 from aggregation.store import Delivery
 from netsim.scenario.checks import check_scenario
 from netsim.virtual.exchanges.pairs import PairProtocol
+from netsim.virtual.invariants import InvariantError
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
-from netsim.virtual.world_access import InvariantError
-from peer.core.pairing import PairCore
-from peer.core.timing import AGREE_UNITS
+from peer.core.pairs.protocol import PairCore
+from peer.core.timers import AGREE_UNITS
 from peer.errors import ConfigError
 from tests.conformance.cases import example
 from tests.netsim.virtual.pure_gossip import StillCohort, models_world, numbers_world, starts

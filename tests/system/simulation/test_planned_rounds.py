@@ -8,7 +8,7 @@ from netsim.scenario.reading import swarm_of
 from netsim.virtual.models import rounds as planned
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
-from peer.core.snapshots import KEPT
+from peer.core.rounds.snapshots import KEPT
 from tests.netsim.conformance.drivers import Setting, Trainers
 from tests.netsim.virtual.worlds import event, scenario
 

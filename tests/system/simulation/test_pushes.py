@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from netsim.virtual.exchanges.pushes import PushProtocol
-from netsim.virtual.world_access import InvariantError
+from netsim.virtual.invariants import InvariantError
 from peer.core.push_sum import PushSumCore
-from peer.core.timing import AGREE_UNITS
+from peer.core.timers import AGREE_UNITS
 from tests.netsim.virtual.pure_gossip import StillCohort, models_world, numbers_world, starts
 from tests.netsim.virtual.worlds import event
 from tests.system.simulation.test_pairs import QUICK, UNREST

@@ -37,7 +37,7 @@ from netsim.experiments.report.style import (
     time_unit,
 )
 from netsim.experiments.report_command import report
-from netsim.experiments.run_folder import EventRecord, PeerRecord, Run, RunWriter, read_run
+from netsim.results.run_folder import EventRecord, PeerRecord, Run, RunWriter, read_run
 from peer.errors import ConfigError, StoreError
 from tests.netsim.experiments.synthetic import TIMING, scenario, write_synthetic
 from tests.wording import mentions

@@ -2,7 +2,7 @@
 
 import pytest
 
-from netsim.experiments import influence
+from netsim.results import influence
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import learning_of, run_scenario
 from netsim.virtual.world import World

@@ -2,7 +2,7 @@
 
 import pytest
 
-from netsim.virtual.world_access import InvariantError, Watch
+from netsim.virtual.invariants import InvariantError, Watch
 from tests.netsim import soak
 
 

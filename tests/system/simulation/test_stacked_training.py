@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 from aggregation.store import Store
-from netsim.virtual.stacked import DelegatedSGD, delegated, finite_rows, train_rows
 from netsim.virtual.stacked.oracle import StackedOracle
 from netsim.virtual.stacked.perceptron import stacked_model
+from netsim.virtual.stacked.training import DelegatedSGD, delegated, finite_rows, train_rows
 from tests.netsim.virtual.stacked.cases import (
     Labels,
     Reals,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trio
 
-from peer.admission.tickets import MembershipCard, write_card
+from peer.admission.keyring import MembershipCard, write_card
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import (
     ControlSettings,
@@ -21,9 +21,9 @@ from peer.config.template import peer_toml, swarm_toml
 from peer.daemon import Daemon
 from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
-from peer.net.memory import MemoryNetwork
-from peer.store.state_files import Owner, claim, only_one_daemon
-from peer.train.trainers import InlineExecutor
+from peer.store.ownership import Owner, claim, only_one_daemon
+from tests.doubles.inline_executor import InlineExecutor
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
 from topology.registry import Piece
 

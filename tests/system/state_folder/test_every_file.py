@@ -13,21 +13,23 @@ from typing import Any, NamedTuple
 import pytest
 import trio
 
-from peer.admission.tickets import read_card
+from peer.admission.keyring import read_card
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import swarm_id
-from peer.control.view import History
-from peer.core.merge import GroupJournal
-from peer.core.secret_merge_member import SecretJournal
+from peer.core.merge.group import GroupJournal
+from peer.core.merge.secret_member import SecretJournal
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.learning.events import PairRecord, PushRecord, load_record
+from peer.learning.protocols.events import PairRecord, PushRecord, load_record
 from peer.learning.trainer_setup import round_of_secret_mean
-from peer.net.memory import MemoryNetwork
 from peer.state.journal import open_journal
+from peer.status.history import History
+from peer.store.address_book import AddressBook
+from peer.store.incarnation import next_incarnation
+from peer.store.ownership import Owner, claim, only_one_daemon, owner_of
 from peer.store.record import read_record
 from peer.store.snapshots import Kind, SnapshotStore
-from peer.store.state_files import AddressBook, Owner, claim, next_incarnation, only_one_daemon, owner_of
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.state.authors import Author
 from tests.system.state_folder.devices import PROTOCOLS, Device, live
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from trio.testing import MockClock
 
-from peer.store.state_files import next_incarnation
+from peer.store.incarnation import next_incarnation
 from tests.node.harness import memory_swarm
 
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from peer.core.admission import MAX_KEYS
+from peer.core.admission.discovery_keys import MAX_KEYS
 from peer.state.documents import document_bytes
 from tests.life.device import Swarm, person
 

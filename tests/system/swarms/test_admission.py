@@ -11,7 +11,8 @@ import pytest
 import trio
 
 from peer import identity
-from peer.admission.tickets import MembershipCard, Terms, card_of, read_card, write_card
+from peer.admission.keyring import MembershipCard, card_of, read_card, write_card
+from peer.admission.tickets import Terms
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import (
@@ -24,13 +25,14 @@ from peer.config.peer_file import (
 )
 from peer.config.reading import read_peer_file
 from peer.config.template import swarm_toml
-from peer.core.admission import PREFIX, Ticket, read_ticket, ticket_text
+from peer.core.admission.ticket import PREFIX, Ticket, read_ticket, ticket_text
 from peer.daemon import Daemon
 from peer.errors import ConfigError, RefusedEntryError
 from peer.identity import Identity, is_encrypted
 from peer.net.admission.joining import ask_to_join, name_among_strangers
 from peer.net.libp2p_host import Libp2pTransport
-from peer.store.state_files import Owner, Pause, PauseFile, claim, only_one_daemon, owner_of
+from peer.store.ownership import Owner, claim, only_one_daemon, owner_of
+from peer.store.pause import Pause, PauseFile
 from tests.admission.house import FOUNDER, person, swarm_file
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import until
@@ -212,7 +214,7 @@ async def test_a_device_leaves_and_keeps_its_model(
     def end(_pid: int, _signal: int) -> None:  # the daemon is in this process
         trio.from_thread.run_sync(ann._alone_with_key.cancel)
 
-    monkeypatch.setattr("peer.cli.moving.os.kill", end)
+    monkeypatch.setattr("peer.cli.device.backup.os.kill", end)
     await village.does(ANN, "leave")
     assert f"left birds; {FOUNDER.peer_id[-8:]} keeps what this device has written" in capsys.readouterr().out
     assert founder.state.values.get("plan").value == "green"

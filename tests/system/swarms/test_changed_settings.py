@@ -15,13 +15,13 @@ from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSett
 from peer.daemon import Daemon
 from peer.identity import Identity
 from peer.learning.trainer_setup import saved_round, train_config
-from peer.net.memory import MemoryNetwork
-from peer.state import journal
+from peer.state import own_chain
+from peer.store.pause import Pause
 from peer.store.snapshots import Origin, SnapshotStore
-from peer.store.state_files import Pause
 from peer.store.tensor_file import TensorFile
-from peer.train.requests import AnyRequest, Train
-from peer.train.trainers import InlineExecutor
+from peer.train.client.requests import AnyRequest, Train
+from tests.doubles.inline_executor import InlineExecutor
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
 from topology.registry import Piece
 
@@ -39,8 +39,8 @@ SWARM = SwarmFile(
 @pytest.fixture(autouse=True)
 def _nobody_has_older_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a start, a device asks others for some seconds what they know of it before it writes."""
-    monkeypatch.setattr(journal, "ALONE_S", 0.0)
-    monkeypatch.setattr(journal, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(own_chain, "ALONE_S", 0.0)
+    monkeypatch.setattr(own_chain, "PATIENCE_S", 0.0)
 
 
 class Device:
@@ -158,7 +158,7 @@ async def test_a_paused_device_loads_no_trainer_when_settings_change(tmp_path: P
 async def test_what_a_device_knows_of_the_pace_of_its_swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     daemon = Device(tmp_path, ADA, MemoryNetwork()).daemon
     daemon.node.membership.learners = lambda: [ADA.peer_id, BOB.peer_id]
-    monkeypatch.setattr("peer.node.current_learning.told_round", lambda _: 500)
+    monkeypatch.setattr("peer.runner.told_round", lambda _: 500)
     assert not daemon.current.pace().counts_rounds, "it has not seen how long a round takes"
     daemon.current._round_s, daemon.current._saved_round = 2.0, 30
     assert daemon.current.pace() == settings.RoundPace(30, 2.0, counts_rounds=True, pause_s=2.0)
@@ -174,7 +174,7 @@ async def test_what_a_device_knows_of_the_pace_of_its_swarm(tmp_path: Path, monk
         daemon.current.learning.progress.num_failures = failures
         daemon.current.look()
     assert looks == [False, True], "also while the trainer starts again"
-    monkeypatch.setattr("peer.node.current_learning.STUCK_LOOK_S", 0.01)
+    monkeypatch.setattr("peer.runner.STUCK_LOOK_S", 0.01)
     with trio.move_on_after(0.05):
         await daemon.current.look_while_stuck()
     assert looks[2:], "the remedy may have come before the trainer failed"

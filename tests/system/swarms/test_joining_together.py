@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from peer.config.net_settings import DiscoverySettings
 from peer.core.messages import Message, PeerId
-from peer.net.memory import MemoryNetwork
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.net.discovery.village import Villager, until_all_know
 
 NUM_PEERS = 30

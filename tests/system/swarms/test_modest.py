@@ -11,13 +11,14 @@ from pathlib import Path
 import trio
 from trio.testing import MockClock
 
-from peer.core.modest import ModestCore
-from peer.core.modest_messages import AggregateModels, ModelHeader, ModelRef, ModestConfig
-from peer.core.timing import Backoff
+from peer.core.modest.messages import AggregateModels, ModelHeader, ModelRef, ModestConfig
+from peer.core.modest.protocol import ModestCore
+from peer.core.timers import Backoff
 from peer.errors import StoreError
 from peer.identity import Identity
-from peer.learning.modest import MAX_FETCHES_EACH, ModestLearning
-from peer.learning.shell import KEPT_RELEASED, Learning, ModelTransfers
+from peer.learning.protocols.modest import MAX_FETCHES_EACH, ModestLearning
+from peer.learning.protocols.transfers import KEPT_RELEASED, ModelTransfers
+from peer.learning.shell import Learning
 from peer.node.node import Node
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, describer
 

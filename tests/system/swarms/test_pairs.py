@@ -11,14 +11,14 @@ import torch
 import trio
 from trio.testing import MockClock
 
-from peer.core.pairing_messages import PairConfig
+from peer.core.pairs.messages import PairConfig
 from peer.errors import TrainerError
-from peer.learning.shell import KEPT_RELEASED
-from peer.net.memory import MemoryNetwork
-from peer.train.event_trainers import PairTrainer
-from peer.train.requests import AnyRequest
-from peer.train.settings import TrainConfig
-from peer.train.trainers import InlineExecutor
+from peer.learning.protocols.transfers import KEPT_RELEASED
+from peer.train.client.requests import AnyRequest
+from peer.train.client.settings import TrainConfig
+from peer.train.trainer.events import PairTrainer
+from tests.doubles.inline_executor import InlineExecutor
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Outcome
 from tests.netsim.conformance.event_drivers import config_of
 from tests.netsim.conformance.pair_drivers import TimedPairs, start_peer

@@ -17,14 +17,15 @@ from trio.testing import MockClock
 
 from peer.core.messages import Digest, Message, PeerId
 from peer.core.push_sum import Cancel, MassConfig, Parcel, PushSumCore, ShareBudget, Took, Void
-from peer.core.timing import Backoff, UnitTime
+from peer.core.timers import Backoff, UnitTime
 from peer.errors import TrainerError
 from peer.identity import Identity
-from peer.learning.events import EventSettings
-from peer.learning.pushes import PushLearning
-from peer.learning.shell import Learning, ModelTransfers
+from peer.learning.protocols.events import EventSettings
+from peer.learning.protocols.pushes import PushLearning
+from peer.learning.protocols.transfers import ModelTransfers
+from peer.learning.shell import Learning
 from peer.node.node import Node
-from peer.train.requests import (
+from peer.train.client.requests import (
     Admit,
     AnyRequest,
     Evaluate,

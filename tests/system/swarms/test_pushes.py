@@ -10,12 +10,12 @@ import torch
 import trio
 from trio.testing import MockClock
 
-from peer.net.memory import MemoryNetwork
-from peer.store.atomic import atomic_write
-from peer.train.requests import AnyRequest, Split
-from peer.train.settings import TrainConfig
+from peer.atomic import atomic_write
+from peer.train.client.requests import AnyRequest, Split
+from peer.train.client.settings import TrainConfig
 from peer.train.tensors import tensor_file
-from peer.train.trainers import InlineExecutor
+from tests.doubles.inline_executor import InlineExecutor
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Outcome
 from tests.netsim.conformance.event_drivers import config_of
 from tests.netsim.conformance.push_drivers import start_peer

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import trio
 
-from peer.core.influence import Cause
-from peer.train.requests import Mixed, Slot, Trained
+from peer.core.rounds.influence import Cause
+from peer.train.client.requests import Mixed, Slot, Trained
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, memory_swarm
 
 

@@ -15,23 +15,24 @@ import torch
 import trio
 from trio.testing import MockClock
 
-from peer.core.exchange import ExchangeCore
-from peer.core.merge import GroupJournal
+from peer.core.merge.group import GroupJournal
+from peer.core.merge.secret_member import Answer, Boxes, Masks, Question
 from peer.core.messages import PeerId
-from peer.core.secret_merge_member import Answer, Boxes, Masks, Question
-from peer.core.snapshots import ExchangeConfig
-from peer.core.timing import Backoff
+from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.snapshots import ExchangeConfig
+from peer.core.timers import Backoff
 from peer.identity import Identity
-from peer.learning.rounds import Beginning, Freeze, RoundLearning
-from peer.learning.secret_merge import Before, MaskedTransfers, SecretMerge, masked_bytes
+from peer.learning.protocols.rounds import Freeze, RoundLearning
+from peer.learning.protocols.secret_merge import Before, MaskedTransfers, SecretMerge, masked_bytes
 from peer.learning.shell import Learning
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.probes import QUESTION_PROTOCOL
+from peer.node.content import Beginning
 from peer.node.node import Node
 from peer.store.record import write_record
-from peer.train.checks import mean_without, write_masked
-from peer.train.requests import Frozen, Masked, Mixed, Opened
+from peer.train.client.requests import Frozen, Masked, Mixed, Opened
 from peer.train.tensors import PIECE_ENTRIES
+from peer.train.trainer.masking import mean_without, write_masked
 from tests.node.harness import SWARM, InProcessPeer, MemorySwarm, ScriptedExecutor, _signer, describer
 
 
@@ -205,7 +206,7 @@ async def test_two_wait_for_a_third(tmp_path: Path, autojump_clock: MockClock) -
 
 
 async def test_too_many_keep_their_models(tmp_path: Path, autojump_clock: MockClock, monkeypatch: Any) -> None:
-    monkeypatch.setattr("peer.learning.secret_merge.MAX_GROUP", 3)
+    monkeypatch.setattr("peer.learning.protocols.secret_merge.MAX_GROUP", 3)
     async with secret_swarm(tmp_path, [1.0, 2.0, 3.0, 4.0]) as (swarm, peers):
         assert await finish(swarm, peers) == [1.0, 2.0, 3.0, 4.0]
         assert set(swarm.told) == {"There is no mean of all models: there are 4 members, and 3 at most can merge."}
@@ -303,7 +304,7 @@ async def test_a_member_of_an_older_version_is_left_out_until_its_update(
 async def test_no_merge_is_reported_and_the_mean_is_taken_later(
     tmp_path: Path, autojump_clock: MockClock, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr("peer.learning.secret_merge.GIVE_UP_S", 200.0)
+    monkeypatch.setattr("peer.learning.protocols.secret_merge.GIVE_UP_S", 200.0)
     async with secret_swarm(tmp_path, [1.0, 2.0, 6.0, 7.0]) as (swarm, peers):
         for peer in peers:
             await swarm.start(peer)

@@ -11,8 +11,8 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from peer.control.routes import _set
-from peer.control.shared import SetRequest
+from peer.control.calls import SetRequest
+from peer.control.handlers import _set
 from peer.errors import StateError
 from peer.state.schema import MAX_VALUE_BYTES, Ban, as_text
 from tests.state.swarm import FORGET_S, Peer, Swarm, state_swarm, until
@@ -221,7 +221,7 @@ async def test_a_document_that_an_older_version_has_filled_can_still_be_changed(
     async with state_swarm(tmp_path) as swarm:
         a = await swarm.start("a")
         with monkeypatch.context() as older:
-            older.setattr("peer.state.journal.leaves_reserve", lambda present, changes: True)
+            older.setattr("peer.state.own_chain.leaves_reserve", lambda present, changes: True)
             for place in range(8):
                 await a.state.set_value(f"{place}", "a" * 4000)
         await a.state.set_value("0", "b" * 4000)
@@ -247,7 +247,7 @@ async def test_deleted_values_make_room_for_new_ones(tmp_path: Path, autojump_cl
 async def test_tidying_takes_nothing_that_was_written_meanwhile(
     tmp_path: Path, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peer.state.schema.OVERTAKEN_MS", 0)
+    monkeypatch.setattr("peer.state.key_values.OVERTAKEN_MS", 0)
     async with state_swarm(tmp_path, probe_s=10.0) as swarm:
         a, b = await swarm.start("a"), await swarm.start("b")
         await a.state.set_value("x", 1)

@@ -7,7 +7,7 @@ import trio
 
 from peer.config.net_settings import DiscoverySettings
 from peer.net.link import LinkSettings
-from peer.net.memory import MemoryNetwork
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.net.discovery.village import SWARM, Villager, until_all_know
 from tests.waiting import until
 

@@ -8,12 +8,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from peer.core.exchange import Phase
-from peer.core.membership import MAX_LOST_DIALED
+from peer.core.membership.view import MAX_LOST_DIALED
 from peer.core.messages import PeerId, PeerRecord, Records
+from peer.core.rounds.exchange import Phase
 from peer.errors import StoreError, TrainerError
 from peer.identity import Identity, signed
-from peer.node.node import KEPT_OWN, KEPT_RECEIVED, VIEW_PAUSE_S
+from peer.node.node import VIEW_PAUSE_S
+from peer.node.snapshot_cache import KEPT_OWN, KEPT_RECEIVED
 from tests.node.harness import SWARM, ScriptedExecutor, memory_swarm
 from tests.wording import mentions
 from topology.families import registry as families

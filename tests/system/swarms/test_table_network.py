@@ -9,16 +9,16 @@ import pytest
 import torch
 
 from aggregation.sites import SiteRule
-from peer.config.fitting import drafted
 from peer.config.peer_file import DataSettings
-from peer.config.recipe_fits import needed_of_task
-from peer.train.audit import _NetworkParts
-from peer.train.data_files import stamps_of, version_of
-from peer.train.tasks.table import TableTask
-from peer.train.tasks.table_model import Columns
-from peer.train.tasks.table_network import Calendar
-from peer.train.tasks.table_statistics import quantiles_of
-from peer.train.trainer import Trainer
+from peer.planning.fitting import drafted
+from peer.planning.recipe_fits import needed_of_task
+from peer.train.readers.changes import stamps_of, version_of
+from peer.train.stored.audit import _NetworkParts
+from peer.train.tasks.table.model import Columns
+from peer.train.tasks.table.network import Calendar
+from peer.train.tasks.table.statistics import quantiles_of
+from peer.train.tasks.table.task import TableTask
+from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
 from tests.train.sites import site
 from topology.registry import Piece

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from peer.control.routes import _set
-from peer.control.shared import SetRequest
+from peer.control.calls import SetRequest
+from peer.control.handlers import _set
 from peer.state import shared_state
 from tests.state.swarm import START_MS, Peer, Swarm, state_swarm
 

@@ -12,7 +12,7 @@ import trio
 
 import murmuration
 from peer.errors import TrainerError
-from peer.train.requests import Mix, Train
+from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import Device
 from tests.train.forked import fork_trainers
 from tests.train.samples import slot_of

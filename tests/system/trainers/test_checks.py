@@ -12,16 +12,17 @@ import torch
 from torch import Tensor
 
 from peer.config.swarm_file import PrivacySettings
+from peer.core.merge.secret_member import Attempt, Group, Join, Masks
 from peer.core.messages import PeerId
-from peer.core.secret_merge_member import Attempt, Group, Join, Masks
 from peer.errors import TrainerError
 from peer.identity import Identity, peer_id_of
-from peer.learning.masking import MaskKeys
-from peer.store.state_files import SEQ_PER_INCARNATION
-from peer.train.checks import LARGEST, LATE, UNIT, mean_without, write_masked
-from peer.train.requests import LabelDoubts
+from peer.learning.protocols.masking import MaskKeys
+from peer.store.incarnation import SEQ_PER_INCARNATION
+from peer.train.client.requests import LabelDoubts
 from peer.train.tensors import PIECE_ENTRIES
-from peer.train.trainer import Trainer
+from peer.train.trainer.label_check import LATE
+from peer.train.trainer.masking import LARGEST, UNIT, mean_without, write_masked
+from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
 from tests.train.team import opened, team
 from topology.registry import Piece

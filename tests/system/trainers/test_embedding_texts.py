@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from peer.cli.chosen_task import chosen_task
+from peer.cli.swarm.chosen_task import chosen_task
 from peer.config.reading import read_swarm_file
-from peer.train.tasks import pretrained
-from peer.train.tasks.pretrained import TEXT_MODEL, TextTask
+from peer.train.tasks.pretrained import tasks
+from peer.train.tasks.pretrained.tasks import TEXT_MODEL, TextTask
 from tests.cli.clinic import LISTEN
 from tests.cli.conftest import Says
 from tests.train.pretrained import KINDS, text_model, write_sentences
@@ -36,9 +36,7 @@ def test_prototypes_are_founded_on_sentence_embeddings(clinic: Says, method: str
 def test_new_swarms_learn_a_layer_on_sentence_embeddings(
     given: dict[str, str], model: str, part: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        pretrained, "ask_model", lambda ask, proposed: {"model": ask("Pretrained model", proposed, "model")}
-    )
+    monkeypatch.setattr(tasks, "ask_model", lambda ask, proposed: {"model": ask("Pretrained model", proposed, "model")})
     file = write_sentences(tmp_path / "own.csv", KINDS)
     found = chosen_task("text", file, "", given, lambda _question, proposed, _parameter="": proposed).piece.params
     assert (found["model"], found.get("train")) == (model, part)

@@ -17,10 +17,22 @@ import trio
 from peer.config.peer_file import DataSettings
 from peer.errors import StoreError, TrainerError
 from peer.store.snapshots import SnapshotStore
-from peer.train.process import ProcessExecutor
-from peer.train.requests import Admit, Adopt, Average, Executor, Mix, Mixed, Saved, Snapshot, Train, Trained, TrainFrom
-from peer.train.settings import TrainConfig
-from peer.train.trainers import InlineExecutor
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import (
+    Admit,
+    Adopt,
+    Average,
+    Executor,
+    Mix,
+    Mixed,
+    Saved,
+    Snapshot,
+    Train,
+    Trained,
+    TrainFrom,
+)
+from peer.train.client.settings import TrainConfig
+from tests.doubles.inline_executor import InlineExecutor
 from tests.train.forked import fork_trainers
 from tests.train.samples import digits, manifest_of, slot_of, values, without_age
 from tests.waiting import OTHERS_GUARD_S

@@ -8,18 +8,18 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from peer.cli.join import fitted
 from peer.cli.main import EXIT_CONFIG, exit_code_of
+from peer.cli.swarm.join import fitted
+from peer.config.column_map import SAME
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_swarm_file
-from peer.train.readers.column_map import SAME
+from peer.train.data.splits import split_data
 from peer.train.readers.media import image_files
-from peer.train.sets import split_data
 from peer.train.task import tasks
-from peer.train.tasks import pretrained
+from peer.train.tasks.pretrained import tasks as pretrained
 from tests.cli.clinic import LISTEN
 from tests.cli.conftest import Says, clinic, says
-from tests.cli.test_export import loaded_by_readme
+from tests.cli.model.test_export import loaded_by_readme
 from tests.cli.trained_device import make_device, trained
 from tests.train.pretrained import image_model, text_model, write_sentences
 from tests.wording import mentions
@@ -90,7 +90,7 @@ def test_a_model_that_knows_none_of_the_texts_stops_the_founder_and_warns_a_memb
 def test_another_language_gets_a_multilingual_model(says: Says, monkeypatch, options, model: str, part: str) -> None:
     Path("thai.csv").write_text(THAI, encoding="utf-8")
     monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *_: "commit/config.json")
-    monkeypatch.setattr("peer.cli.swarm_new.show_data", lambda *_, **__: None)  # it would download the tokenizer
+    monkeypatch.setattr("peer.cli.swarm.new.show_data", lambda *_, **__: None)  # it would download the tokenizer
     says("swarm", "new", "desk", "--task", "text", "--data", "thai.csv", *options, "--no-train", "-y", *LISTEN)
     params = read_swarm_file(Path("desk/swarm.toml")).task.params
     assert (params["model"], params["train"]) == (model, part)

@@ -12,12 +12,12 @@ import trio
 from torch.utils.data import Subset, TensorDataset, default_collate
 
 from peer.errors import TrainerError
-from peer.train.process import ProcessExecutor
-from peer.train.requests import Train
-from peer.train.sets import Pick, picked_loader
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import Train
+from peer.train.data.loaders import Pick, picked_loader
 from tests.system.trainers.test_process import end_of, needs_pidfd
+from tests.train.data.test_local_data import NOISY, rounds
 from tests.train.team import opened, team
-from tests.train.test_local_data import NOISY, rounds
 from tests.waiting import OTHERS_GUARD_S
 
 pytestmark = pytest.mark.processes

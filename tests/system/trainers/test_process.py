@@ -19,10 +19,12 @@ from trio.testing import MockClock
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError, UnfitDataError
-from peer.train import protocol
-from peer.train.process import KEPT_LINES, ProcessExecutor, Work
-from peer.train.requests import Admit, Mix, Train
-from peer.train.settings import TrainConfig
+from peer.train.client import protocol
+from peer.train.client.liveness import Work
+from peer.train.client.output import KEPT_LINES
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import Admit, Mix, Train
+from peer.train.client.settings import TrainConfig
 from peer.train.task import tasks
 from tests.train.forked import fork_trainers
 from tests.train.samples import digits, rogue
@@ -157,7 +159,7 @@ async def test_after_a_crash_open_starts_the_next_one(new: New, tmp_path: Path) 
 @pytest.fixture
 def reaps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wait for the end of a killed process by real time: the virtual one is made to jump meanwhile."""
-    monkeypatch.setattr("peer.train.process._REAP_S", math.inf)
+    monkeypatch.setattr("peer.train.client.process._REAP_S", math.inf)
 
 
 @pytest.mark.usefixtures("reaps")
@@ -199,7 +201,7 @@ async def test_who_is_busy_may_be_silent_for_long_but_not_for_ever(
     executor = new(rogue(tmp_path, "hang"), hang_timeout_s=300.0)
     await executor.open()
     seconds = itertools.count()
-    monkeypatch.setattr("peer.train.process.work_of", lambda pid: Work(4.0 * next(seconds), moved_bytes=0))
+    monkeypatch.setattr("peer.train.client.liveness.work_of", lambda pid: Work(4.0 * next(seconds), moved_bytes=0))
     for least_s in (3000, 30_000):  # its successor gets more time: the step may have been an honest one
         async with trio.open_nursery() as nursery:
 
@@ -315,7 +317,9 @@ async def test_closing_waits_as_long_as_there_is_work_and_says_so(
     new: New, tmp_path: Path, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch, work: Work | None
 ) -> None:
     seconds = itertools.count()
-    monkeypatch.setattr("peer.train.process.work_of", lambda pid: work or Work(1000.0 * next(seconds), moved_bytes=0))
+    monkeypatch.setattr(
+        "peer.train.client.liveness.work_of", lambda pid: work or Work(1000.0 * next(seconds), moved_bytes=0)
+    )
     gate = tmp_path / "gate"
     config = msgspec.structs.replace(rogue(tmp_path / "state", f"wait for {gate}", after=0), local_steps=1)
     executor = new(config, close_timeout_s=10.0)
@@ -340,7 +344,7 @@ async def test_closing_waits_for_the_end_of_a_long_step(
 ) -> None:
     """As long as steps were known to take; then it saves what was there."""
     seconds = itertools.count()
-    monkeypatch.setattr("peer.train.process.work_of", lambda pid: Work(1000.0 * next(seconds), moved_bytes=0))
+    monkeypatch.setattr("peer.train.client.liveness.work_of", lambda pid: Work(1000.0 * next(seconds), moved_bytes=0))
     gate = tmp_path / "gate"
     task = rogue(tmp_path / "state", f"wait for {gate}", after=0)
     config = msgspec.structs.replace(task, local_steps=1, checkpoint_every_rounds=100)
@@ -417,8 +421,8 @@ DAEMON = """
 import sys
 from pathlib import Path
 import trio
-from peer.train.process import ProcessExecutor
-from peer.train.requests import Train
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import Train
 from tests.train.samples import rogue
 
 async def main():
@@ -454,7 +458,8 @@ async def test_kill_9_of_the_daemon_leaves_no_orphan(tmp_path: Path) -> None:
 
 async def test_the_daemons_side_imports_no_torch() -> None:
     code = (
-        "import sys, peer.train.process, peer.train.settings, peer.train.task as t; t.tasks.check('digits-mlp', {})\n"
+        "import sys, peer.train.client.process, peer.train.client.settings, peer.train.task as t\n"
+        "t.tasks.check('digits-mlp', {})\n"
         "assert t.tasks.names(); print([m for m in ('torch', 'numpy', 'sklearn', 'safetensors') if m in sys.modules])"
     )
     done = await trio.run_process([sys.executable, "-c", code], capture_stdout=True)

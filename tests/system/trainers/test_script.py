@@ -13,8 +13,8 @@ import trio
 import murmuration
 from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
-from peer.train.process import ProcessExecutor
-from peer.train.requests import (
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import (
     Average,
     Begin,
     Evaluate,
@@ -27,7 +27,7 @@ from peer.train.requests import (
     Trained,
     TrainFrom,
 )
-from peer.train.settings import TrainConfig
+from peer.train.client.settings import TrainConfig
 from tests.train.forked import fork_trainers
 from tests.train.samples import SWARM, slot_of, without_age
 from tests.waiting import OTHERS_GUARD_S, until

@@ -8,8 +8,9 @@ import pytest
 import trio
 
 from peer.errors import TrainerError
-from peer.train.process import ProcessExecutor, family_of
-from peer.train.requests import Mix, Train
+from peer.train.client.liveness import family_of
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import config
 from tests.train.forked import fork_trainers
 from tests.waiting import OTHERS_GUARD_S, until

@@ -13,11 +13,11 @@ import pytest
 
 from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError, TrainerError
-from peer.train.process import ProcessExecutor, _for_script
-from peer.train.requests import Train
-from peer.train.settings import TrainConfig
-from peer.train.spare import Spare, environment_for
-from peer.train.trial import prepared, tried
+from peer.train.client.prewarming import Spare, environment_for
+from peer.train.client.process import ProcessExecutor, _for_script
+from peer.train.client.requests import Train
+from peer.train.client.settings import TrainConfig
+from peer.train.client.trial import prepared, tried
 from tests.train.forked import fork_trainers
 from tests.train.samples import digits
 from topology.registry import Piece

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from peer.config.column_map import SAME, Column, ColumnMap, OwnColumn
 from peer.config.peer_file import DataSettings
-from peer.train.readers.column_map import SAME, Column, ColumnMap, OwnColumn
-from peer.train.tasks.table_matching import alike, is_same, match
-from peer.train.tasks.table_rows import read_columns
+from peer.train.tasks.table.matching import alike, is_same, match
+from peer.train.tasks.table.rows import read_columns
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import huggingface_hub
 import pytest
 
 from peer.errors import TrainerError
-from peer.train.readers import files as hub
-from peer.train.readers.files import sample_numbers
+from peer.train.readers import hub as hub_module
+from peer.train.readers.sample_lists import sample_numbers
 
 SAVED = {
     "lines": b"17\n0\n3\n3\n",
@@ -65,18 +65,18 @@ def test_an_error_is_an_answer_and_silence_is_none(monkeypatch: pytest.MonkeyPat
     with HTTPServer(("127.0.0.1", 0), Refuses) as server:
         thread = threading.Thread(target=server.handle_request)
         thread.start()
-        assert hub.answers(f"http://127.0.0.1:{server.server_port}")
+        assert hub_module.answers(f"http://127.0.0.1:{server.server_port}")
         thread.join()
-    monkeypatch.setattr(hub, "ANSWER_S", 0.05)
+    monkeypatch.setattr(hub_module, "ANSWER_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        assert not hub.answers(f"{address}/silent")
-    assert not hub.answers(f"{address}/closed")
+        assert not hub_module.answers(f"{address}/silent")
+    assert not hub_module.answers(f"{address}/closed")
 
 
 @pytest.mark.parametrize("is_online", [True, False])
 def test_a_silent_hub_leaves_the_cache(monkeypatch: pytest.MonkeyPatch, is_online: bool) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
-    monkeypatch.setattr(hub, "answers", lambda _url: is_online)
-    hub.prefer_cache()
+    monkeypatch.setattr(hub_module, "answers", lambda _url: is_online)
+    hub_module.prefer_cache()
     assert huggingface_hub.is_offline_mode() is not is_online

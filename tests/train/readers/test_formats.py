@@ -21,14 +21,14 @@ import pyreadstat
 import pytest
 from pyarrow import feather, parquet
 
-from peer.config.task_files import is_there
+from peer.config.column_map import SAME
 from peer.errors import ConfigError
-from peer.train.data_files import stamps_of
-from peer.train.readers.column_map import SAME
+from peer.train.readers.changes import stamps_of
 from peer.train.readers.plain import Inputs, encoded_rows
-from peer.train.tasks.table import TableTask
-from peer.train.tasks.table_proposal import propose_columns
-from peer.train.tasks.table_rows import TableRows
+from peer.train.tasks.table.proposal import propose_columns
+from peer.train.tasks.table.rows import TableRows
+from peer.train.tasks.table.task import TableTask
+from peer.train.team.task_files import is_there
 from tests.train.readers.test_tables import columns_of
 
 

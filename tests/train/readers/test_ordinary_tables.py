@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from peer.cli.chosen_task import chosen_task
+from peer.cli.swarm.chosen_task import chosen_task
+from peer.config.column_map import OwnColumn
 from peer.errors import ConfigError
 from peer.train.readers import files
-from peer.train.readers.column_map import OwnColumn
 from peer.train.readers.formats import blocks, layout
-from peer.train.tasks import table_proposal
-from peer.train.tasks.table_summary import summary
+from peer.train.tasks.table import proposal as table_proposal
+from peer.train.tasks.table.summary import summary
 from tests.train.readers.test_formats import proposed, read
 from tests.train.readers.test_tables import columns_of
 

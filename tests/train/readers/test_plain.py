@@ -14,11 +14,11 @@ import pyarrow
 import pytest
 from pyarrow import parquet
 
+from peer.config.column_map import SAME, ColumnMap
 from peer.errors import ConfigError
-from peer.train.readers.column_map import SAME, ColumnMap
 from peer.train.readers.plain import Inputs, encoded_rows
-from peer.train.tasks.table import TableTask
-from peer.train.tasks.table_rows import TableRows
+from peer.train.tasks.table.rows import TableRows
+from peer.train.tasks.table.task import TableTask
 
 INPUTS = Inputs(("size", "price"), ("seen",), {"town": ("Köln", "1", "true")}, 8)
 CONFIG = TableTask.Config(target="kind", classes=("a", "b"), **INPUTS._asdict())

@@ -1,0 +1,4 @@
+"""One reader for each format of tables.
+
+Read `detection.py` first.
+"""

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from peer.config.column_map import key
 from peer.errors import ConfigError, need
-from peer.train.readers.column_map import key
 from peer.train.readers.files import cause_of, seekable
 
 if TYPE_CHECKING:

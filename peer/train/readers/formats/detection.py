@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path, PurePath
 
 from peer.errors import ConfigError
-from peer.train.data_files import split_part
+from peer.train.readers.changes import split_part
 from peer.train.readers.files import (
     DAMAGED,
     TABLE_SUFFIXES,

@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from peer.config.column_map import key, on_one_line
 from peer.errors import ConfigError
-from peer.train.readers.column_map import key, on_one_line
 from peer.train.readers.numbers import MISSING
 
 DELIMITERS = "\t;|,"

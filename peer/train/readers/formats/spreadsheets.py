@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from peer.errors import ConfigError, need
-from peer.train.data_files import split_part
+from peer.train.readers.changes import split_part
 from peer.train.readers.files import DAMAGED, cause_of, note_once, seekable
 
 MAX_SHEET_CELLS = 50_000_000  # from A1 to the last filled row and column; each takes 32 bytes or more

@@ -9,8 +9,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from peer.config.column_map import key
 from peer.errors import ConfigError, need
-from peer.train.readers.column_map import key
 from peer.train.readers.files import cause_of, seekable
 from peer.train.readers.formats.spreadsheets import csv_pieces
 

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from netsim.virtual.models.native_models import NativeModels
 from netsim.virtual.models.rounds import PlannedRounds
-from netsim.virtual.native import why_none
+from netsim.virtual.native.models import NativeModels
+from netsim.virtual.native.plans import why_none
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from peer.errors import ConfigError

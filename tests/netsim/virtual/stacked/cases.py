@@ -17,7 +17,7 @@ from aggregation.steps import registry as steps
 from aggregation.store import Store
 from aggregation.weights import registry as weights
 from netsim.virtual.stacked.oracle import StackedOracle
-from peer.train.oracle import Batches, ModelOracle
+from peer.train.oracles.base import Batches, ModelOracle
 from peer.train.task import Data
 
 

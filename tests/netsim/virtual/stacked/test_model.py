@@ -12,7 +12,7 @@ from aggregation.param_space import ParamSpace
 from netsim.virtual.stacked.functional import FunctionalModel
 from netsim.virtual.stacked.model import RowLoss, cross_entropy_gradient_, is_cross_entropy
 from netsim.virtual.stacked.perceptron import StackedPerceptron, can_stack, stacked_model
-from peer.train.oracle import ModelOracle
+from peer.train.oracles.base import ModelOracle
 from peer.train.task import Data
 from tests.netsim.virtual.stacked.cases import (
     Labels,

@@ -11,7 +11,7 @@ from torch import nn
 from netsim.virtual.stacked.functional import FunctionalModel
 from netsim.virtual.stacked.oracle import RowBatches, StackedEvaluator, num_steps
 from netsim.virtual.stacked.perceptron import stacked_model
-from peer.train.oracle import MAX_JUDGED_SAMPLES, LocalEvaluator
+from peer.train.oracles.base import MAX_JUDGED_SAMPLES, LocalEvaluator
 from peer.train.task import Data
 from tests.netsim.virtual.stacked.cases import (
     Labels,

@@ -15,19 +15,19 @@ import pytest
 import trio
 from libp2p.peer.id import ID
 
-from peer.core.kademlia import TableConfig
-from peer.core.kademlia_lookup import LookupConfig
 from peer.core.messages import Hello, Seen
-from peer.net.autonat import AUTONAT, AutonatServer, DialBackLimits
+from peer.core.routing.kademlia import TableConfig
+from peer.core.routing.kademlia_lookup import LookupConfig
 from peer.net.content.download import Fetcher, Wanted
 from peer.net.content.protocol import ContentServer, Pace
 from peer.net.dht.dht import Dht
 from peer.net.dht.settings import DhtSettings
-from peer.net.libp2p_fixes.connection import Connection
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LinkSettings
 from peer.net.links import Links, Received
-from peer.net.punch import Punching
+from peer.net.nat.autonat import AUTONAT, AutonatServer, DialBackLimits
+from peer.net.nat.punch import Punching
+from peer.net.stack.connection import Connection
 from peer.net.transport import Limits, inline
 from peer.store.content import ContentStore
 from tests.net.dht.conftest import validators

@@ -7,12 +7,12 @@ from libp2p.host.autonat.pb.autonat_pb2 import Message
 from libp2p.utils.varint import encode_varint_prefixed
 from multiaddr import Multiaddr
 
-from peer.core.relaying import MAX_ANSWERS_PER_PEER, MAX_HOSTS, MAX_TARGETS
+from peer.core.routing.hole_punching import MAX_ANSWERS_PER_PEER, MAX_HOSTS, MAX_TARGETS
 from peer.errors import NetError
-from peer.net import autonat
-from peer.net.autonat import AUTONAT
-from peer.net.punch import PROTOCOL as DCUTR
-from peer.net.punch import propose
+from peer.net.nat import autonat
+from peer.net.nat.autonat import AUTONAT
+from peer.net.nat.punch import PROTOCOL as DCUTR
+from peer.net.nat.punch import propose
 
 from .conftest import DIAL_BACK, Peer
 

@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 import trio
 
-from peer.core.kademlia import Contact, TableConfig, ip_of, position_of, position_of_peer
-from peer.core.kademlia_records import ProviderStore
+from peer.core.routing.kademlia import Contact, TableConfig, ip_of, position_of, position_of_peer
+from peer.core.routing.kademlia_records import ProviderStore
 from peer.errors import NetError
 from peer.net.dht.settings import DhtSettings
 from peer.net.dht.wire import KadMessage, Kind, receive, send
-from peer.net.memory import MemoryNetwork
+from tests.doubles.memory_transport import MemoryNetwork
 from tests.net.dht.conftest import SETTINGS, Node, Village
 
 DIGEST = bytes(range(32))

@@ -6,7 +6,8 @@ import pytest
 import trio
 from libp2p.transport.exceptions import OpenConnectionError
 
-from peer.core.addresses import DialRates, split_peer
+from peer.core.routing.addresses import split_peer
+from peer.core.routing.rate_limits import DialRates
 from peer.errors import NetError
 from peer.identity import Identity
 from peer.net import transport as net_addresses

@@ -11,9 +11,9 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import PeerId as NamedPeer
 
-from peer.core.relaying import BURST_BYTES, RelayLimits
+from peer.core.routing.relaying import BURST_BYTES, RelayLimits
 from peer.errors import NetError
-from peer.net import circuits
+from peer.net.stack import circuits
 from tests.system.attacks.conftest import ECHO, echo
 from tests.waiting import until
 

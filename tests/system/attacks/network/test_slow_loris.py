@@ -15,12 +15,12 @@ from libp2p.identity.identify.identify import ID as IDENTIFY
 
 from peer.core.messages import Hello
 from peer.errors import NetError
-from peer.net.autonat import AUTONAT
-from peer.net.circuits import HOP, STOP
 from peer.net.content.protocol import CONTENT_PROTOCOL
-from peer.net.libp2p_fixes.swarm import JANITOR_S
 from peer.net.link import LINK_PROTOCOL, MOVE_PROTOCOL, encode_frame
-from peer.net.punch import PROTOCOL as DCUTR
+from peer.net.nat.autonat import AUTONAT
+from peer.net.nat.punch import PROTOCOL as DCUTR
+from peer.net.stack.circuits import HOP, STOP
+from peer.net.stack.swarm import JANITOR_S
 from peer.net.transport import Limits
 
 from .conftest import DHT, SWARM

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from peer.core.chains import Entries, Envelope
 from peer.core.messages import Hello, Message, PeerId, PublicKey
+from peer.core.replication.chains import Entries, Envelope
 from peer.identity import Identity
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.links import Links

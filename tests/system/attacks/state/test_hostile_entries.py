@@ -8,13 +8,13 @@ from functools import partial
 import msgspec
 import pytest
 
-from peer.core.chains import MAX_BODY_BYTES, Envelope, Fork
 from peer.core.messages import PublicKey
-from peer.core.replica_gossip import BURST_BYTES
+from peer.core.replication.chains import MAX_BODY_BYTES, Envelope, Fork
+from peer.core.replication.gossip import BURST_BYTES
 from peer.identity import peer_id_of
 from peer.state import shared_state
 from peer.state.documents import client_of
-from peer.state.schema import KeyValues
+from peer.state.key_values import KeyValues
 from tests.state.authors import Author
 from tests.state.swarm import until
 from tests.state.test_documents import deletions, known_key, new_key, update

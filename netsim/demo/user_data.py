@@ -1,0 +1,472 @@
+"""The demo on the user's data: splits it over local daemons, and compares them with devices that train alone.
+
+    read ─▶ `swarm new -y` on all samples ─▶ hold out a test set, split the rest ─▶ daemons, and trainers alone
+
+A child process (`python -m netsim.demo.user_data FOLDER ...`) trains each device's model alone, because that
+imports torch. For a table, that is the better of scikit-learn's boosting and linear model. For other data, it is the
+default method after the same number of rounds. Both sides have the same test set. If its classes are unequal, they are
+compared by AUC.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from textwrap import shorten
+from typing import Any
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from netsim.demo.outage import Outage
+from netsim.demo.results import POLL_S, Display
+from netsim.demo.samples import LEAST_SAMPLES, DataOptions, Share, divide, given_test, read_samples
+from netsim.local_swarm import (
+    LocalDaemon,
+    LocalSwarm,
+    SwarmError,
+    die_with_parent,
+    ends_all_on_second_interrupt,
+    log_events,
+    num_attackers,
+    round_lines,
+)
+from peer.atomic import atomic_write
+from peer.cli.init import near, quoted
+from peer.cli.swarm.chosen_task import parameters
+from peer.config.column_map import category_key, key
+from peer.config.peer_file import DataSettings
+from peer.config.reading import read_peer_file, read_swarm_file
+from peer.config.swarm_file import MembershipSettings, SwarmFile
+from peer.config.template import swarm_toml
+from peer.errors import ConfigError
+from peer.quoting import visible, without_controls
+from peer.results.metrics import ACCURACY, AUC, shown, uncertainty
+from peer.status.device import CORRECTION, Status
+from topology.registry import Piece
+
+MOST_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}
+"""Larger data is sampled, because a pretrained model must compute each text or image in the first rounds."""
+ROUND_LIMIT_S, LEAST_LIMIT_S = 1.2, 60.0  # a slow machine stops after this time for each planned round
+RESTART_LIMIT_S = 120.0  # more time, for a killed daemon to load again
+LARGE_TABLE, SHORT_ROUNDS = 3000, 300  # from this number of rows, the network needs this many rounds
+UNTIMED_ROUNDS = 5  # they load the model, and a pretrained one computes each sample once
+DEADLINE_S = 3600.0  # devices on one busy machine wait for each other
+MOST_FAILURES = 3  # of a trainer in a row
+ALONE_FILE = "alone.toml"  # the settings of the devices that train alone
+LONGEST_LIST = 60  # characters of a list of names in a message or a command
+
+
+def founded(data: Path, task: str, options: DataOptions) -> SwarmFile:
+    """Return the settings that `swarm new -y` chooses for `data`, for an open swarm. Raises `ConfigError`."""
+    with tempfile.TemporaryDirectory(prefix="murmuration-demo-") as folder:
+        command = [sys.executable, "-P", "-m", "peer.cli.main", "swarm", "new", folder, "-y", "--name", "demo"]
+        command += ["--data", str(data), "--task", task, *_swarm_options(options)]
+        done = subprocess.run(  # noqa: S603  # our own command
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
+        )
+        if done.returncode:
+            cause = done.stderr.rpartition("murmuration: ")[2].strip()
+            cause = cause.replace("--task language", "`swarm new --task language`")  # the demo needs labels
+            raise ConfigError(f"{cause} ({data} is a copy of {options.data})" if str(data) in cause else cause)
+        swarm: SwarmFile = read_swarm_file(Path(folder) / "swarm.toml")
+    return replace(swarm, seed=options.seed, membership=MembershipSettings())
+
+
+def _swarm_options(options: DataOptions) -> list[str]:
+    """Return the options that the demo passes on to `swarm new`."""
+    method = ["--method", options.method] if options.method else []
+    return method + [word for param in options.params for word in ("--param", param)]
+
+
+class Device(msgspec.Struct, frozen=True):
+    """One device, and its metric on the test set. None: not measured."""
+
+    name: str
+    data: str
+    samples: int
+    alone: float | None = None
+    together: float | None = None
+    alternative: str = ""  # for a table: the kind of scikit-learn's model that gives `alone`
+
+
+class Comparison(msgspec.Struct, frozen=True, kw_only=True):
+    """The honest devices after `rounds` rounds, alone and together. This is the content of results.json."""
+
+    swarm: SwarmFile
+    test: str
+    test_samples: int
+    devices: tuple[Device, ...]
+    rounds: int = 0
+    metric: str = ACCURACY
+    attack: Piece | None = None
+    attackers: tuple[Device, ...] = ()
+
+
+def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = False) -> None:
+    """Run the demo in the empty folder `options.out`. Raises `SwarmError` or `ConfigError`.
+
+    With `may_extend`, a large table gets more rounds if they are short.
+    """
+
+    def say(line: str) -> None:
+        console.print(without_controls(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+    samples, folder = read_samples(options), options.out / "data"
+    folder.mkdir()
+    numbers = np.sort(np.random.default_rng(options.seed).permutation(samples.size)[: MOST_SAMPLES[samples.task]])
+    sampled = f" The demo uses a random {len(numbers):,} of them." if len(numbers) < samples.size else ""
+    say(f"{options.data} has {samples.size:,} {samples.noun}.{sampled} Choosing a model ...")
+    whole = samples.write(numbers, folder / "all")
+    swarm = founded(whole, samples.task, options)
+    needs_plain = options.method and samples.task != "table"
+    plain = founded(whole, samples.task, dataclasses.replace(options, method="")) if needs_plain else swarm
+    if may_extend and swarm.task.params.get("embeds") and len(numbers) >= LARGE_TABLE:
+        options = dataclasses.replace(options, rounds=SHORT_ROUNDS)
+    say(_task_line(swarm.task.params, samples.columns))
+    labels = samples.labels(swarm.task.params)
+    tested, shares = divide(numbers, labels, samples.groups, options)
+    say(_split_lines(shares, options))
+    test_set, tested = (samples, tested) if options.test is None else given_test(options, swarm.task)
+    origin = "drawn at random" if options.test is None else f"from {options.test}"
+    say(f"The test set has {len(tested):,} {samples.noun}, {origin}. No device trains on them.")
+
+    devices = []
+    for place, share in enumerate(shares, 1):
+        stem = "-".join([str(place), *re.findall(r"\w+", " ".join(share.values), re.ASCII)])[:40]
+        data = samples.write(share.numbers, folder / (stem if share.values else f"device-{place}"))
+        devices.append(Device(share.name, str(data), len(share.numbers)))
+    rounds = replace(swarm.rounds, total=options.rounds, start_members=len(shares), deadline_s=DEADLINE_S, patience=0)
+    num_honest = len(devices) - (0 if options.attack is None else num_attackers(len(devices)))
+    start = Comparison(
+        swarm=replace(swarm, rounds=rounds),
+        test=str(test_set.write(tested, folder / "test")),
+        test_samples=len(tested),
+        devices=tuple(devices[:num_honest]),
+        attack=options.attack,
+        attackers=tuple(devices[num_honest:]),
+    )
+    if options.method:
+        say(_method_lines(start))
+    alone = replace(plain, rounds=replace(plain.rounds, total=options.rounds))
+    atomic_write(options.out / ALONE_FILE, swarm_toml(alone).encode())
+    found, ending = _train(start, options.out, console, kill_one=options.kill_one)
+    if found.rounds:
+        atomic_write(options.out / "results.json", msgspec.json.format(msgspec.json.encode(found)) + b"\n")
+        if not console.is_terminal:
+            console.print(comparison_table(found))
+        if found.rounds < options.rounds and ending is None:
+            say(f"This machine is slow, so the demo stopped after {found.rounds} of {options.rounds} rounds.")
+        if found.rounds < options.rounds:
+            say("The models may still improve. A larger --rounds extends the time limit.")
+        say(f"Results: {options.out / 'results.json'}\n\n{verdict(found)}.\n{caveat(found)}")
+        first = {category_key(labels[number]) for number in shares[0].numbers}
+        say(real_commands(found, options, first) + _activation())
+    if ending is not None:
+        raise ending
+
+
+def _task_line(params: Mapping[str, Any], columns: Sequence[str]) -> str:
+    target, classes = params.get("target") or params.get("label"), params.get("classes", ())
+    names = ", ".join(classes)
+    kind = "an amount" if not classes else names if len(names) <= LONGEST_LIST else f"{len(classes)} classes"
+    model = f" It starts from {params['model']}." if "model" in params else ""
+    inputs = {key(name) for content in ("numbers", "dates", "categories") for name in params.get(content, ())}
+    others = ", ".join(name for name in columns if key(name) not in {*inputs, key(str(target))})
+    ignores = f" It ignores {shorten(others, 300)}, as `swarm new -y` does." if inputs and others else ""
+    return visible(f"The model predicts {target or 'the class'} ({kind}).{model}{ignores}")
+
+
+def _method_lines(start: Comparison) -> str:
+    line = f"Together, the devices use the method {start.swarm.recipe}."
+    line += "" if start.swarm.task.name == "table" else " Alone, each uses the default method."
+    if start.attack is None:
+        return line
+    names = ", ".join(device.name for device in start.attackers)
+    line += f"\nThe attack {start.attack.name} comes from {names}. The results show only the honest devices."
+    if start.swarm.recipe == "monna" and len(start.devices) < 3 * len(start.attackers):
+        line += "\nMoNNA protects only swarms of 4 or more devices."
+    return line
+
+
+def _split_lines(shares: Sequence[Share], options: DataOptions) -> str:
+    if not options.by and options.attack is not None:
+        return f"Split at random over {len(shares)} devices, with similar data on each."
+    if not options.by:
+        return f"Split at random over {len(shares)} devices, with very different mixes of the labels."
+    line = f"Split by {options.by} over {len(shares)} devices."
+    num_values = sum(len(share.values) for share in shares)
+    if num_values == len(shares):
+        return line
+    more = "--peers sets the number of devices"
+    if len(shares) < options.num_devices:
+        more = f"A device needs at least {LEAST_SAMPLES} samples"
+    return f"{line} It has {num_values} values, so some share a device.\n{more}."
+
+
+def _train(
+    start: Comparison, out: Path, console: Console, *, kill_one: bool
+) -> tuple[Comparison, BaseException | None]:
+    """Run the daemons and the trainers alone. Return the last comparison, and the error or interrupt that ended it."""
+    test, total = Path(start.test).absolute(), start.swarm.rounds.total
+    devices, num_honest = start.devices + start.attackers, len(start.devices)
+    data = [DataSettings(path=Path(device.data).absolute(), test=test) for device in devices]
+    names = [device.name for device in devices]
+    saving_s = 5.0 if kill_one else 60.0  # a killed daemon resumes from its checkpoint
+    swarm = LocalSwarm(out / "peers", start.swarm, len(data), data=data, names=names, checkpoint_every_s=saving_s)
+    outage = Outage(swarm.daemons[num_honest - 1], names[num_honest - 1], total)
+    limit_s = max(LEAST_LIMIT_S, ROUND_LIMIT_S * total) + kill_one * RESTART_LIMIT_S
+    if start.attack is not None:
+        swarm.turn_hostile(range(num_honest, len(devices)), start.attack)
+    found, stop_s = start, float("inf")
+    log, logs = out / "alone.log", [daemon.log_path for daemon in swarm.daemons]
+    trainers = _alone(swarm.daemons[:num_honest], out / ALONE_FILE, log)
+    try:
+        with ends_all_on_second_interrupt() as ended, swarm, trainers as alone, Display(console) as display:
+            ended.append(swarm)
+            display.draw(comparison_table(found, "starting"), f"Starting {len(data)} daemons ...")
+            swarm.start()
+            while True:
+                statuses = [daemon.status() for daemon in swarm.daemons]
+                if kill_one:
+                    outage.advance(statuses, console)
+                behind = outage.victim.index if outage.is_behind(statuses) else None
+                found = compare(start, logs, log, behind)
+                if found.rounds >= min(UNTIMED_ROUNDS, total):
+                    stop_s = min(stop_s, display.elapsed_s + limit_s)
+                now = f"round {found.rounds} of {total}" if found.rounds else _first_round(logs)
+                now = f"{display.elapsed_s:.0f} s, {now}"
+                states = [
+                    _state(one, outage.is_down(daemon)) for daemon, one in zip(swarm.daemons, statuses, strict=True)
+                ]
+                table = comparison_table(found, f"{now}\n{outage.note}".strip(), states)
+                display.draw(table, f"{now}. {verdict(found)}" if found.rounds else now)
+                if found.rounds >= total and behind is None:
+                    return found, None
+                if display.elapsed_s > stop_s:
+                    if behind is not None:
+                        raise SwarmError(f"{names[behind]} has not caught up after its kill; see {logs[behind]}")
+                    return found, None
+                for daemon, name, status in zip(swarm.daemons, names, statuses, strict=True):
+                    if not outage.is_down(daemon):
+                        _raise_if_stuck(daemon, name, status)
+                if alone.poll():
+                    raise SwarmError(f"training alone failed; see {log}")
+                time.sleep(POLL_S)
+    except (KeyboardInterrupt, SwarmError) as ending:
+        return found, ending
+
+
+def _state(status: Status | None, is_killed: bool) -> Text:
+    """Return what a daemon is doing, for the live table."""
+    if is_killed:
+        return Text("killed", "red")
+    if status is None or not status.round:
+        return Text("starting", "yellow")
+    return Text("done" if status.state == "done" else f"round {status.round}")
+
+
+def _first_round(daemon_logs: Sequence[Path]) -> str:
+    have_mixed = all(any(round_lines(path)) for path in daemon_logs)
+    return "the daemons train; waiting for the models alone" if have_mixed else "loading the model and the data"
+
+
+def _raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> None:
+    if not daemon.is_running:
+        raise SwarmError(f"the daemon of {name} ended; its log ends with:\n{daemon.last_words()}")
+    if status is None:
+        return
+    if status.waiting_for.startswith(CORRECTION):
+        raise SwarmError(f"{name} needs {status.waiting_for}")
+    if status.trainer.failures >= MOST_FAILURES:
+        raise SwarmError(f"{name} cannot train: {status.trainer.last_error}")
+
+
+@contextlib.contextmanager
+def _alone(daemons: Sequence[LocalDaemon], settings: Path, log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the process that trains each device's model alone and writes the rounds to `log`."""
+    folders = [str(daemon.folder.absolute()) for daemon in daemons]
+    with tempfile.TemporaryDirectory(prefix="murmuration-alone-") as scratch, log.open("wb") as file:
+        process = subprocess.Popen(  # noqa: S603  # our own command
+            [sys.executable, "-P", "-m", "netsim.demo.user_data", scratch, str(settings), *folders],
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=file,
+            start_new_session=True,
+            preexec_fn=die_with_parent if sys.platform == "linux" else None,
+        )
+        try:
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+
+def train_alone(scratch: Path, settings: Path, folders: Sequence[Path]) -> None:
+    """Train the devices in `folders` in turns, without mixing, and print a JSON line after each round."""
+    from peer.identity import Identity
+    from peer.learning.trainer_setup import train_config
+    from peer.train.trainer.rounds import Trainer
+
+    swarm, trainers = read_swarm_file(settings), []
+    for folder in folders:
+        peer = read_peer_file(folder / "peer.toml")
+        config = train_config(peer, swarm, Identity.load(peer.identity.key))
+        trainers.append(Trainer(replace(config, folder=scratch / folder.name)))
+        trainers[-1].open()
+    if swarm.task.name == "table":
+        gains = [trainer.compare_with_alone().found for trainer in trainers]
+        values = [gain and gain.alone for gain in gains]
+        kinds = [gain.alternative if gain else "" for gain in gains]
+        _print_round(round=0, next_round=swarm.rounds.total, alone=values, alternatives=kinds)
+        return
+    for round in range(swarm.rounds.total):
+        values = []
+        for trainer in trainers:
+            trained = trainer.train(round)
+            ranked = None if trained.own_accuracy is None else trained.own_accuracy.ranked
+            values.append(trained.accuracy if ranked is None else ranked.auc.value)
+            trainer.mix(round, round + 1, 0, ())
+        _print_round(round=round, alone=values)
+
+
+def _print_round(**fields: Any) -> None:
+    sys.stdout.write(msgspec.json.encode({"event": "round", **fields}).decode() + "\n")
+    sys.stdout.flush()
+
+
+def compare(start: Comparison, daemon_logs: Sequence[Path], alone_log: Path, behind: int | None = None) -> Comparison:
+    """Return the comparison after the last round that all devices have finished, both alone and together.
+
+    The device with the index `behind` does not hold the comparison back. Its figure is that of its last round.
+    """
+    logs = [list(round_lines(alone_log)), *_rounds_together(start, daemon_logs)]
+    if not all(logs):
+        return start
+    awaited = [lines[-1] for index, lines in enumerate(logs, -1) if index != behind]
+    rounds = min(line.get("next_round", line["round"] + 1) for line in awaited)  # a late device skips rounds
+    alone, *mixed = (next((line for line in reversed(lines) if line["round"] < rounds), None) for lines in logs)
+    together = [line for line in mixed if line is not None]
+    if alone is None or len(together) < len(mixed):
+        return start
+    kinds = alone.get("alternatives", [""] * len(together))
+    devices = tuple(
+        replace(device, alone=value, together=_finite(line.get("auc", line["accuracy_mixed"])), alternative=kind)
+        for device, value, kind, line in zip(start.devices, alone["alone"], kinds, together, strict=True)
+    )
+    return replace(start, devices=devices, rounds=rounds, metric=AUC if "auc" in together[0] else together[0]["metric"])
+
+
+def _rounds_together(start: Comparison, daemon_logs: Sequence[Path]) -> list[list[dict[str, Any]]]:
+    """Return the `round` lines of each honest device. With MoDeST all share one model, which they average in turns."""
+    if start.swarm.protocol.name != "modest":
+        return [list(round_lines(path)) for path in daemon_logs[: len(start.devices)]]
+    means = [line for path in daemon_logs for line in log_events(path, ("averaged",))]
+    lines = [
+        {**line, "round": line["round"] - 1, "accuracy_mixed": line["accuracy"]}
+        for line in sorted(means, key=lambda line: line["round"])
+    ]
+    return [lines] * len(start.devices)
+
+
+def _finite(value: float | None) -> float | None:
+    return value if value is not None and np.isfinite(value) else None
+
+
+def comparison_table(found: Comparison, caption: str = "", states: Sequence[Text] = ()) -> Table:
+    """Return the table of all devices, alone and together. `states` adds a column with the state of each daemon."""
+    title = f"{found.metric[0].upper()}{found.metric[1:]} on the test set" if found.rounds else "On the test set"
+    table = Table(title=title, caption=Text(caption, "dim") or None, title_justify="left", caption_justify="left")
+    table.add_column("device", overflow="fold")
+    if states:
+        table.add_column("daemon", min_width=10)
+    for name in ("samples", "alone", "together"):
+        table.add_column(name, justify="right", min_width=8)
+    for place, device in enumerate(found.devices):
+        gains = device.alone is not None and device.together is not None and device.together > device.alone
+        together = Text(shown(found.metric, device.together), "green" if gains else "")
+        figures = (f"{device.samples:,}", shown(found.metric, device.alone), together)
+        table.add_row(Text(device.name), *states[place : place + 1], *figures)
+    return table
+
+
+def verdict(found: Comparison) -> str:
+    """Return a line such as "Together 87 %, alone 54 to 71 %". Together is the mean of the devices."""
+    together = [device.together for device in found.devices if device.together is not None]
+    alone = [device.alone for device in found.devices if device.alone is not None]
+    if not together or not alone:
+        return f"The {found.metric} cannot be measured on this test set"
+    form, unit = ("{:.0%}", " %") if found.metric == ACCURACY else ("{:.2f}", "")
+    mean, low, high = (form.format(value).rstrip("%") for value in (np.mean(together), min(alone), max(alone)))
+    line = f"Together {mean}{unit}, alone {low if low == high else f'{low} to {high}'}{unit}"
+    return line if found.metric == ACCURACY else f"{line} ({found.metric})"
+
+
+def caveat(found: Comparison) -> str:
+    """Return lines that tell how much the comparison proves, or ""."""
+    pairs = [(one.alone, one.together) for one in found.devices if one.alone is not None and one.together is not None]
+    if not pairs:
+        return ""
+    lines = []
+    if any(one.alternative for one in found.devices):
+        lines.append("Alone is the better of scikit-learn's gradient boosting and linear model, on that device's rows.")
+    if margin := uncertainty(found.metric, float(np.mean([together for _, together in pairs])), found.test_samples):
+        lines.append(f"Each figure is uncertain by {margin}, because the test set has {found.test_samples:,} samples.")
+    if (gaining := sum(together > alone for alone, together in pairs)) < len(pairs):
+        cause = "" if found.attack else " A site with enough varied data may learn as well alone."
+        lines.append(f"Devices that gained: {gaining} of {len(pairs)}.{cause}")
+    if better := [
+        one.name
+        for one in found.devices
+        if one.alone is not None and one.together is not None and one.alone > one.together
+    ]:
+        lines.append(f"Better alone: {shorten(', '.join(better), 200)}.")
+    return "".join(f"{line}\n" for line in lines)
+
+
+def real_commands(found: Comparison, options: DataOptions, first_classes: set[str]) -> str:
+    """Return the commands for real devices. They name the classes if the first device has only `first_classes`."""
+    task, (first, second, *_) = found.swarm.task, found.devices + found.attackers
+    words = ["murmuration", "swarm", "new", "first", "--data", first.data, "-y"]
+    words += [*(["--task", task.name] if task.name != "table" else []), *_swarm_options(options)]
+    new, classes = shlex.join(words), task.params.get("classes", ())
+    if {category_key(name) for name in classes} - first_classes and "classes" not in parameters(options.params):
+        listed = json.dumps(list(classes), separators=(",", ":"))
+        if len(listed) <= LONGEST_LIST:
+            new += f" --param {shlex.quote(f'classes={listed}')}"
+        else:
+            file = options.out / "data" / "classes.json"
+            file.write_text(listed)
+            new += f' --param classes="$(cat {shlex.quote(str(file))})"'
+    return (
+        "To do the same on real devices, give each its data. On the first device:\n"
+        f"  {new} && murmuration run first\n"
+        "On each other device, with a TICKET from `murmuration swarm ticket first`:\n"
+        f"  murmuration join TICKET second --data {shlex.quote(second.data)}"
+    )
+
+
+def _activation() -> str:
+    """Return a line on how to get the command, if the shell would not find it, as after `make demo`."""
+    script = Path(sys.prefix, "bin", "activate")
+    if shutil.which("murmuration") or not script.exists():
+        return ""
+    return f"\nIn each new terminal, first type: . {quoted(near(script))}"
+
+
+if __name__ == "__main__":
+    train_alone(Path(sys.argv[1]), Path(sys.argv[2]), [Path(name) for name in sys.argv[3:]])

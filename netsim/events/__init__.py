@@ -1,0 +1,28 @@
+"""The events of a scenario's timeline, such as crashes and partitions.
+
+Read `base.py` first. `builtin.py` has the built-in events, and `netsim.virtual.schedule` fires them.
+"""
+
+from __future__ import annotations
+
+from netsim.events.base import Happening
+from topology.registry import Registry
+
+registry: Registry[Happening] = Registry(
+    "event",
+    "murmuration.events",
+    {
+        "area-blackout": "netsim.events.builtin:AreaBlackout",
+        "crash": "netsim.events.builtin:Crash",
+        "data-loss": "netsim.events.builtin:DataLoss",
+        "freeze": "netsim.events.builtin:Freeze",
+        "heal": "netsim.events.builtin:Heal",
+        "hub-loss": "netsim.events.builtin:HubLoss",
+        "join": "netsim.events.builtin:Join",
+        "leave": "netsim.events.builtin:Leave",
+        "link-loss": "netsim.events.builtin:LinkLoss",
+        "partition": "netsim.events.builtin:Partition",
+        "slow-down": "netsim.events.builtin:SlowDown",
+        "throttle": "netsim.events.builtin:Throttle",
+    },
+)

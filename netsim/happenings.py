@@ -1,0 +1,6 @@
+"""The released import path of `netsim.events`, for events of other packages."""
+
+from netsim.events import registry
+from netsim.events.base import Away, Event, For, Happening, Over, Stage, Who, World, one_by_one, target
+
+__all__ = ["Away", "Event", "For", "Happening", "Over", "Stage", "Who", "World", "one_by_one", "registry", "target"]

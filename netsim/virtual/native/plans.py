@@ -1,0 +1,143 @@
+"""The C library, and the plans that it exchanges with Python."""
+
+from __future__ import annotations
+
+import ctypes
+import struct
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Protocol, cast, runtime_checkable
+
+import numpy as np
+import numpy.typing as npt
+
+from netsim.virtual.models.learning import Learning, PushModels, ReceivedSlot, Version
+from peer.native import Library
+
+LIBRARY = Library("native", Path(__file__).parent)
+
+Plan = npt.NDArray[np.int32]
+LONG = 1 << 18  # a plan is run when it has this many numbers
+TRAIN, MIX, PUBLISH, DROP, STEPS, GIVE, ABSORB, REFUND = range(8)
+KIND_BITS = 3
+SLOT_SIZE = 9
+
+
+def library() -> ctypes.CDLL | None:
+    """Return the library, or None if it is not available (see `why_none`)."""
+    return LIBRARY.loaded()
+
+
+def why_none() -> str:
+    """Return why the library is not available, or "" if it is."""
+    return LIBRARY.why_none()
+
+
+def train(peer: int, round: int, row: int, steps: int) -> tuple[int, ...]:
+    """Return the entry of `steps` local steps."""
+    return _head(TRAIN, 5), peer, round, row, steps
+
+
+def mix(
+    peer: int,
+    round: int,
+    row: int,
+    into: int,
+    degree: int,
+    received: list[tuple[int, ReceivedSlot]],
+    *,
+    last: bool,
+    catching_up: bool,
+) -> list[int]:
+    """Return the entry of a mix. `received` has the row and the header of each snapshot."""
+    size = 9 + SLOT_SIZE * len(received)
+    entry = [_head(MIX, size), peer, round, last, catching_up, degree, row, into, len(received)]
+    for its_row, slot in received:
+        entry += its_row, 0, slot.author, slot.age_rounds, slot.steps, slot.degree, slot.samples, 0, 0
+    return entry
+
+
+def publish(peer: int, round: int, row: int) -> tuple[int, ...]:
+    """Return the entry of sending the model in `row`."""
+    return _head(PUBLISH, 5), peer, round, 0, row
+
+
+def event(kind: int, peer: int, round: int, at: float, rest: Sequence[int]) -> tuple[int, ...]:
+    """Return an entry of `pushes`. `rest` is the number of local steps, or the rows of shares."""
+    return _head(kind, 5 + len(rest)), peer, round, *struct.unpack("2i", struct.pack("d", at)), *rest
+
+
+def _head(kind: int, size: int) -> int:
+    return size << KIND_BITS | kind
+
+
+def kind_of(head: int) -> int:
+    """Return the kind of the entry that begins with this number."""
+    return head % (1 << KIND_BITS)
+
+
+def _entries(plan: Plan) -> Iterator[tuple[int, list[int]]]:
+    numbers, at = plan.tolist(), 0
+    while at < len(numbers):
+        size = numbers[at] >> KIND_BITS
+        yield kind_of(numbers[at]), numbers[at + 1 : at + size]
+        at += size
+
+
+@runtime_checkable
+class PlaysPlans(Protocol):
+    """A `Learning` that runs plans directly. The exchange assigns the rows."""
+
+    def take_rows(self, rows: list[int], num_rows: int, num_held: int) -> None:
+        """Note that peer i's model is in row `rows[i]` after the next plan. `num_held` of `num_rows` are in use."""
+
+    def play(self, numbers: Plan, last_round: int, most_slots: int) -> None:
+        """Run a plan whose rounds go up to `last_round`, and whose mixes have at most `most_slots` snapshots."""
+
+
+class Replay:
+    """Runs plans on any `Learning`, with the calls that the shells would make."""
+
+    def __init__(self, learning: Learning) -> None:
+        self._learning = learning
+        self._versions: dict[int, Version] = {}  # by the number of a snapshot or share in plans
+
+    def play(self, plan: Plan) -> None:
+        learning, versions = self._learning, self._versions
+        for kind, entry in _entries(plan):
+            if kind >= STEPS:
+                self._push(kind, entry)
+            elif kind == TRAIN:
+                learning.train(entry[0], entry[1])
+            elif kind == PUBLISH:
+                versions[entry[2]] = learning.publish(entry[0], entry[1])
+            elif kind == DROP:
+                learning.release(versions.pop(entry[0]))
+            else:
+                peer, round, last, catching_up, degree, _, _, num = entry[:8]
+                received = []
+                for at in range(8, 8 + SLOT_SIZE * num, SLOT_SIZE):
+                    _, snapshot, author, age, steps, its_degree, samples, high, low = entry[at : at + SLOT_SIZE]
+                    seq = (high << 32) + (low & 0xFFFFFFFF)
+                    received.append(ReceivedSlot(author, versions[snapshot], age, steps, its_degree, samples, seq))
+                learning.mix(peer, round, degree, received, last=bool(last), catching_up=bool(catching_up))
+
+    def _push(self, kind: int, entry: list[int]) -> None:
+        models, rows = cast(PushModels, self._learning), entry[4:]
+        peer, round, at = entry[0], entry[1], struct.unpack("d", struct.pack("2i", *entry[2:4]))[0]
+        if kind == STEPS:
+            models.steps(peer, round, at)
+        elif kind == GIVE:
+            self._versions.update(zip(rows, models.give(peer, round, at, len(rows)), strict=True))
+        else:
+            shares = [self._versions.pop(row) for row in rows]
+            if kind == ABSORB:
+                models.absorb(peer, round, at, shares)
+            else:
+                models.refund(peer, round, at, shares[0])
+            for share in shares:
+                models.release(share)
+
+    def versions_of(self, rows: Sequence[int]) -> list[Version]:
+        """Return the shares that have these rows in plans."""
+        return [self._versions[row] for row in rows]

@@ -1,0 +1,67 @@
+"""The models of push-sum under `pushes`, computed by `player.c`. `PlannedPushes` gives the same up to rounding.
+
+Peer i's model stays in row i. A share is a row with the model x and the weight p, so its mass is p x.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor
+
+from aggregation.method import ChannelCodec, Method
+from netsim.virtual.cohort import Cohort
+from netsim.virtual.models.learning import Version
+from netsim.virtual.native import plans
+from netsim.virtual.native.models import NativeModels
+from peer.train.tensors import packet_layout
+
+ROWS = 1 << 32
+"""A version modulo this number is its row. So the rows of the C exchange serve as versions too."""
+
+
+class NativeShares(NativeModels):
+    """`PushModels` and `PlaysPlans` for a cohort and a method that pass `why_not_native`."""
+
+    def __init__(self, cohort: Cohort, method: Method, **settings: Any) -> None:
+        super().__init__(cohort, method, **settings)
+        self.exchange_bytes = packet_layout(
+            ChannelCodec(None, method.algorithm.channels, cohort.space).fields
+        ).size_bytes
+        self._start: Tensor | None = None
+
+    def wake(self, peer: int, at: float) -> None:
+        """Do nothing, because push-sum does not depend on time."""
+
+    def steps(self, peer: int, round: int, at: float) -> None:
+        self._last_round = max(self._last_round, round)
+        self._write(plans.STEPS, peer, round, at, [self._num_steps[peer]])
+
+    def give(self, peer: int, round: int, at: float, count: int) -> list[Version]:
+        rows = [self._take() for _ in range(count)]
+        self._write(plans.GIVE, peer, round, at, rows)
+        self._count += 1
+        self._snapshots |= {self._count * ROWS + row: [row, 1] for row in rows}
+        return [self._count * ROWS + row for row in rows]
+
+    def absorb(self, peer: int, round: int, at: float, shares: Sequence[Version]) -> None:
+        self._write(plans.ABSORB, peer, round, at, [share % ROWS for share in shares])
+
+    def refund(self, peer: int, round: int, at: float, share: Version) -> None:
+        self._write(plans.REFUND, peer, round, at, [share % ROWS])
+
+    def _write(self, kind: int, peer: int, round: int, at: float, rest: Sequence[int]) -> None:
+        self._plan.extend(plans.event(kind, peer, round, at, rest))
+        if len(self._plan) > plans.LONG:
+            self.compute()
+
+    def imbalance(self, under_way: Sequence[Version]) -> float:
+        """Return the drift of the sums of p x and of p, as `PlannedEvents` does."""
+        self.compute()
+        total, size = self._rows.conserved([*self._row_of, *(share % ROWS for share in under_way)])
+        if self._start is None:
+            self._start = total
+        off = float((total - self._start).abs().max())
+        return off / size if off and math.isfinite(off) else 0.0

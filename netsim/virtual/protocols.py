@@ -1,0 +1,52 @@
+"""Chooses the shells of a scenario's protocol: those in C where they can run it, otherwise those in Python."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from netsim.virtual.exchanges.pairs import PairProtocol
+from netsim.virtual.exchanges.pushes import PushProtocol
+from netsim.virtual.exchanges.rounds import RoundProtocol
+from netsim.virtual.native.exchange import needs_cores
+from netsim.virtual.native.plans import why_none
+from netsim.virtual.native.pushes import NativePushes
+from netsim.virtual.native.rounds import NativeRounds, why_not
+from netsim.virtual.world_access import Exchange, WorldAccess
+from peer.config.protocols import Modest, Pairs, Pushes, Rounds, protocols
+from topology.registry import Piece
+
+
+def play(piece: Piece, world: WorldAccess) -> Exchange:
+    """Build the scenario's protocol in `world`. A protocol from another package provides `play_in(world)`."""
+    protocol = protocols.build(piece.name, piece.params)
+    match protocol:
+        case Rounds():
+            return RoundProtocol(world, protocol)
+        case Modest():
+            from netsim.virtual.exchanges.modest import ModestProtocol  # late, because it loads the daemon's libraries
+
+            return ModestProtocol(world, protocol.core)
+        case Pairs():
+            return PairProtocol(world, protocol)
+        case Pushes():
+            return PushProtocol(world, protocol)
+    played: Exchange = protocol.play_in(world)
+    return played
+
+
+def play_fast(piece: Piece, world: WorldAccess) -> Exchange:
+    """Build the protocol as `play` does, but use the C implementation where possible."""
+    protocol = protocols.build(piece.name, piece.params)
+    if why_slow(piece, world):
+        return play(piece, world)
+    return (
+        NativePushes(world, protocol) if isinstance(protocol, Pushes) else NativeRounds(world, cast(Rounds, protocol))
+    )
+
+
+def why_slow(piece: Piece, world: WorldAccess) -> str:
+    """Return why the C implementation cannot run the protocol in `world`, or "" if it can."""
+    protocol = protocols.build(piece.name, piece.params)
+    if isinstance(protocol, Pushes):
+        return needs_cores(world) or why_none()
+    return why_not(world, protocol) if isinstance(protocol, Rounds) else f"the protocol is {piece.name}"

@@ -1,0 +1,210 @@
+"""The commands that move a device or end its membership: `backup`, `restore`, `leave` and `move`."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import os
+import sqlite3
+import tarfile
+import tempfile
+import time
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
+
+import click
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from peer.cli.init import make_file, near
+from peer.cli.passphrases import given_passphrase, new_passphrase
+from peer.cli.terminal import PEER_FILE, peer_file_in
+from peer.config.components import COUNT_FILE, run_command
+from peer.config.peer_file import PeerFile
+from peer.config.reading import read_swarm_file
+from peer.config.swarm_file import SwarmFile
+from peer.config.template import change_setting
+from peer.errors import ConfigError
+from peer.identity import Identity, parse_key_file, seal, unseal, write_new
+from peer.train.team.task_files import task_files
+
+# The backup of a device: one file with everything that other members cannot restore.
+#
+#     tar.gz      identity.key, membership.json, peer.toml, swarm.toml, the task's files,
+#                 state/addresses.json, state/tickets.json, state/backup.json (the backup's date),
+#                 state/snapshots/privacy (so that a restored device remembers its spent privacy budget),
+#                 and with the model also the newest checkpoint and all documents
+#     encrypted   a key file (`peer.identity`) whose secret is the archive's key, an empty line, nonce, AES-GCM
+#
+# The names in the archive are fixed and do not depend on the paths in the settings. Missing files are left out.
+
+SEALED = b"murmuration-key "
+NONCE_BYTES = 12
+TASK, STATE = "task/", "state/"
+NOTE = f"{STATE}backup.json"
+DATABASE = "state.sqlite"
+SNAPSHOTS = "snapshots"
+
+
+def content_of(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model: bool) -> dict[str, bytes]:
+    """Return the files of a device's backup, by their names in the archive. The daemon may be running."""
+    from peer.store.address_book import ADDRESS_BOOK_FILE
+    from peer.store.backup_note import note_of
+    from peer.store.snapshots import committed
+    from peer.store.state_files import TICKET_BOOK_FILE
+
+    place, state = peer.swarm.file.parent, peer.store.folder
+    files = {
+        "identity.key": peer.identity.key,
+        "membership.json": peer.swarm.card,
+        "peer.toml": settings,
+        "swarm.toml": peer.swarm.file,
+        **{f"{TASK}{file.name}": file.path_in(place) for file in task_files(swarm.task)},
+        **{f"{STATE}{name}": state / name for name in (ADDRESS_BOOK_FILE, TICKET_BOOK_FILE)},
+        f"{STATE}{SNAPSHOTS}/{COUNT_FILE}": state / SNAPSHOTS / COUNT_FILE,
+    }
+    if with_model:
+        newest = next((one for one in committed(state / SNAPSHOTS) if one.header.kind == "checkpoint"), None)
+        for path in (newest.path, newest.path.with_suffix(".json")) if newest is not None else ():
+            files[f"{STATE}{SNAPSHOTS}/{path.name}"] = path
+    content = {name: path.read_bytes() for name, path in files.items() if path.is_file()}
+    if with_model and (state / DATABASE).exists():
+        content[f"{STATE}{DATABASE}"] = _copy_of(state / DATABASE)
+    return content | {NOTE: note_of(time.time())}
+
+
+def _copy_of(database: Path) -> bytes:
+    """Return a consistent copy of an SQLite file, even while another process writes to it."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, database.name)
+        with closing(sqlite3.connect(database)) as source, closing(sqlite3.connect(path)) as target:
+            source.backup(target)
+        return path.read_bytes()
+
+
+def packed(content: Mapping[str, bytes], passphrase: str | None) -> bytes:
+    """Return the backup file. Raises `ConfigError` when it is too large for a passphrase."""
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w:gz") as tar:
+        for name, data in content.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode = len(data), 0o600
+            tar.addfile(entry, io.BytesIO(data))
+    if passphrase is None:
+        return archive.getvalue()
+    key, nonce = Identity.generate(), os.urandom(NONCE_BYTES)
+    sealed = seal(key.seed, key.public_key, passphrase)
+    try:
+        return sealed + b"\n" + nonce + AESGCM(key.seed).encrypt(nonce, archive.getvalue(), sealed)
+    except OverflowError:
+        raise ConfigError("an encrypted backup holds 2 GiB at most; leave out --with-model, or --passphrase") from None
+
+
+def is_sealed(backup: bytes) -> bool:
+    """Return whether a backup needs a passphrase."""
+    return backup.startswith(SEALED)
+
+
+def unpacked(path: Path, backup: bytes, passphrase: str | None) -> dict[str, bytes]:
+    """Return the files in a backup. Raises `ConfigError`, or `IdentityError` for a wrong passphrase."""
+    damaged = ConfigError(f"{path}: not a backup of Murmuration, or a damaged one")
+    if is_sealed(backup):
+        sealed, _, rest = backup.partition(b"\n\n")
+        sealed += b"\n"
+        seed = unseal(path, parse_key_file(path, sealed), passphrase)
+        try:
+            backup = AESGCM(seed).decrypt(rest[:NONCE_BYTES], rest[NONCE_BYTES:], sealed)
+        except (InvalidTag, ValueError):
+            raise damaged from None
+    try:
+        with gzip.open(io.BytesIO(backup)) as plain, tarfile.open(fileobj=plain, mode="r:") as tar:
+            found = dict(_files_in(tar))
+            plain.read()  # gzip verifies its checksum only at the end
+    except (tarfile.TarError, OSError, EOFError, zlib.error):
+        raise damaged from None
+    if "identity.key" not in found or "peer.toml" not in found:
+        raise damaged
+    return found
+
+
+def _files_in(tar: tarfile.TarFile) -> Iterator[tuple[str, bytes]]:
+    for entry in tar:
+        file = tar.extractfile(entry)
+        if file is not None:
+            yield entry.name, file.read()
+
+
+@click.command()
+@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
+@click.option("--passphrase", is_flag=True, help="Encrypt the backup with a passphrase.")
+@click.option("--with-model", is_flag=True, help="Include the model and shared keys, in case all devices are lost.")
+def backup(folder: Path, file: Path, passphrase: bool, with_model: bool) -> None:
+    """Back up the key, membership and settings of the device in DIR to FILE. Its daemon may keep running.
+
+    `murmuration restore FILE NEW_DIR` restores the device on any machine. It then gets everything else from the other
+    members. The backup does not contain the device's training data.
+    """
+    from peer.store.backup_note import note_backup
+
+    peer = peer_file_in(folder)
+    content = content_of(peer, folder / PEER_FILE, read_swarm_file(peer.swarm.file), with_model=with_model)
+    if "identity.key" not in content:
+        raise ConfigError(f"{peer.identity.key}: no such file; without its key a device cannot be restored")
+    sealed = packed(content, new_passphrase() if passphrase else None)
+    try:
+        write_new(file, sealed, mode=0o600)
+    except FileExistsError:
+        raise ConfigError(f"{file}: exists already; a backup is never overwritten") from None
+    note_backup(peer.store.folder, content[NOTE])
+    click.echo(f"made    {file}, {len(sealed) / 1000:,.0f} kB: {', '.join(content)}")
+    if not passphrase:
+        click.echo(
+            "Anyone who has this file can act as this device: keep it as safe as a password, or use --passphrase."
+        )
+
+
+@click.command()
+@click.argument("file", metavar="FILE", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+def restore(file: Path, folder: Path) -> None:
+    """Restore the device from the backup FILE into the new folder DIR.
+
+    The restored device has the same key, so the old one must never run again. It gets shared keys, bans and the newest
+    model from the other members when it starts.
+    """
+    from peer.store.backup_note import note_backup, note_of
+
+    if folder.exists() and not folder.is_dir():
+        raise ConfigError(f"{folder}: is a file; name a new folder")
+    if folder.exists() and any(folder.iterdir()):
+        raise ConfigError(f"{folder}: is not empty; name a new folder")
+    content = file.read_bytes()
+    found = unpacked(file, content, given_passphrase(file) if is_sealed(content) else None)
+    make_file(folder / PEER_FILE, found["peer.toml"])
+    peer = peer_file_in(folder)
+    try:
+        peer.store.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"store.folder: {peer.store.folder}: {error.strerror}") from error
+    places = {"identity.key": peer.identity.key, "membership.json": peer.swarm.card, "swarm.toml": peer.swarm.file}
+    for name, path in places.items():
+        if name in found:
+            make_file(path, found[name], is_secret=name != "swarm.toml")
+    swarm = read_swarm_file(peer.swarm.file)
+    for task_file in task_files(swarm.task):
+        if (text := found.get(f"{TASK}{task_file.name}")) is not None:
+            make_file(task_file.path_in(peer.swarm.file.parent), text)
+    for name, part in found.items():
+        if name.startswith(STATE) and ".." not in Path(name).parts:
+            make_file(peer.store.folder / Path(name).relative_to(STATE), part, is_secret=True)
+    if NOTE not in found:  # as in older backups
+        note_backup(peer.store.folder, note_of(file.stat().st_mtime))
+    change_setting(folder / PEER_FILE, "swarm", "start_from", "newest")
+    if peer.data.path is not None and not peer.data.path.exists():
+        click.echo(f"{peer.data.path}: this device's data is not here; change data.path in {near(folder / PEER_FILE)}")
+    click.echo(
+        f"\nThe old device must never run again: both have one key.\nNext:\n  {run_command(folder, peer, swarm)}"
+    )

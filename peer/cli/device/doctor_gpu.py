@@ -1,0 +1,87 @@
+"""The findings of `doctor` about the GPU. Its functions load torch."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shutil
+from collections.abc import Iterator
+from importlib.metadata import version
+
+from peer.config.peer_file import TrainSettings
+from peer.errors import TrainerError, need
+from peer.status.device import Finding, Status
+from peer.train.client.prewarming import environment_for
+from peer.train.failures import describe_error
+
+TOPIC = "GPU"
+REPAIR = 'Check the driver, and whether your build of torch supports this GPU. Or set train.device = "cpu".'
+TOOLS = {"nvidia-smi": "NVIDIA", "rocm-smi": "AMD", "xpu-smi": "Intel"}  # programs that come with a driver
+
+
+def gpu_findings(train: TrainSettings, status: Status | None) -> list[Finding]:
+    """Return whether the GPU of a device works. A GPU on which its trainer runs is left alone."""
+    if not train.enabled or train.device == "cpu" or importlib.util.find_spec("torch") is None:
+        return []
+    in_use = "" if status is None or status.trainer.failures else status.trainer.device
+    if in_use not in ("", "cpu"):
+        return [Finding(TOPIC, "fine", f"The trainer computes on {in_use}.")]
+    found = list(_tried(train.device))
+    if in_use and found[-1].says.endswith(" works."):
+        return [
+            Finding(TOPIC, "note", f"{found[-1].says} But the running trainer uses the CPU.", "Restart the device.")
+        ]
+    return found
+
+
+def _tried(name: str) -> Iterator[Finding]:
+    from peer.train.hardware.devices import choose_device
+
+    failures: list[str] = []
+    try:
+        device = choose_device(name, lambda _event, detail: failures.append(detail))
+    except TrainerError as error:
+        yield Finding(TOPIC, "problem", f"{error}.", REPAIR)
+        return
+    for failure in failures:
+        yield Finding(TOPIC, "note", f"Training skips a GPU. {failure}.", REPAIR)
+    if device.type != "cpu":
+        yield Finding(TOPIC, "fine", f"{device} works.")
+    elif not failures:
+        yield _without_gpu()
+
+
+def _without_gpu() -> Finding:
+    maker = next((maker for tool, maker in TOOLS.items() if shutil.which(tool)), "")
+    if not maker:
+        return Finding(TOPIC, "fine", "torch finds no GPU, so training uses the CPU.")
+    says = f"This machine has {maker}'s driver, but torch {version('torch')} finds no GPU. Training uses the CPU."
+    return Finding(TOPIC, "note", says, "Install the build of torch for this GPU: https://pytorch.org/get-started")
+
+
+def compared_with_cpu(name: str) -> Iterator[Finding]:
+    """Yield whether training on the torch device `name` gives the CPU's model. Raises `ConfigError` without torch."""
+    need("torch")
+    os.environ.update(environment_for(1))
+    from peer.train.doctor.check import LIMITS, ROUNDS, STEPS, comparisons
+    from peer.train.hardware.devices import choose_device
+
+    name = "auto" if name == "cpu" else name
+    found = list(_tried(name))
+    yield from found
+    if found[-1].level == "problem":
+        return
+    device = choose_device(name)
+    if device.type == "cpu":
+        yield Finding(TOPIC, "problem", "There is no working GPU to compare with the CPU.")
+        return
+    report = f'Set train.device = "cpu". Report this output, with the name of your GPU and torch {version("torch")}.'
+    try:
+        for one in comparisons(device):
+            says = (
+                f"After {ROUNDS * STEPS} steps in {one.precision} and a restart, the model differs from the CPU's by "
+                f"{one.difference:.2%} of its progress. The limit is {LIMITS[one.precision]:.0%}."
+            )
+            yield Finding(TOPIC, "fine", says) if one.agrees else Finding(TOPIC, "problem", says, report)
+    except Exception as error:  # a driver may cause any error
+        yield Finding(TOPIC, "problem", f"Training on {device} fails: {describe_error(error)}.", report)

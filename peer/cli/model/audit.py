@@ -1,0 +1,194 @@
+"""The command `audit`: attacks the device's next message, and shows how much of its data can be reconstructed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from peer.cli.formatting import plain_table, print_wide, progress_display
+from peer.cli.model.commands import Device, device_in, teams_code
+from peer.cli.terminal import echo_json, folder_argument
+from peer.errors import ConfigError, need
+from peer.identity import Identity
+from peer.quoting import visible
+from peer.results.audits import Audited
+from peer.train.client.settings import TrainConfig
+
+if TYPE_CHECKING:
+    from peer.train.stored.audit import Pairs
+
+PICTURE = "audit.png"
+SHOWN_IMAGES, SHOWN_ROWS = 16, 5
+CLOSE, FAINT = 0.9, 0.3
+"""Thresholds between chance (0) and the truth (1). Samples are recognisable from CLOSE, rough shapes from FAINT."""
+
+NAMES = {"first-layer": "closed form", "dlg": "gradient search (DLG)", "sme": "update search (SME)"}
+
+
+@contextlib.contextmanager
+def progress(*, is_shown: bool) -> Iterator[Callable[[str, float], None]]:
+    """Show the current attack and its progress on standard error."""
+    from rich.progress import BarColumn, TextColumn
+
+    with progress_display(TextColumn("{task.description}", markup=False), BarColumn(), is_shown=is_shown) as bar:
+        task = bar.add_task("", total=1.0)
+        yield lambda stage, share: bar.update(task, description=NAMES.get(stage, stage), completed=share)
+
+
+def show(found: Audited, pairs: Pairs | None, params: Mapping[str, Any], picture: Path | None) -> None:
+    """Print the results for people."""
+    is_part = found.searched < found.samples and found.kind != "text"
+    some = f"; {found.searched} of them are searched for" if is_part else ""
+    click.echo(f"round {found.round}, as others would receive it: {found.steps} steps on {found.samples} samples{some}")
+    for attempt in found.attempts:
+        name = NAMES.get(attempt.name, attempt.name)
+        click.echo(f"  {name}: mean squared error {attempt.error:.3g}, of the closest sample {attempt.closest:.2g}")
+    if pairs is not None and found.kind == "table":
+        _print_rows(pairs, params)
+    if found.words:
+        click.echo(f"  words: {visible(', '.join(found.words))}")
+    click.echo(meaning(found))
+    if picture is not None:
+        click.echo(f"{picture}: samples of this device beside their reconstructions; keep it to yourself")
+
+
+def meaning(found: Audited) -> str:
+    """Return one sentence that interprets the figures and names the defence."""
+    if found.kind == "text":
+        known = f"{found.error:.0%} of the guessed words are in the data ({found.by_chance:.1%} by chance)"
+    else:
+        known = f"mean squared error {found.error:.3g}, where other samples have {found.by_chance:.3g}"
+    if found.found >= CLOSE:
+        verdict = "others can rebuild this device's data almost as it is"
+    elif found.found >= FAINT:
+        verdict = "others can learn a good part of this device's data"
+    else:
+        return f"{known}: these attacks learn little of single samples, which does not prove that others fail."
+    harder = "more noise" if found.is_private else "noise"
+    return f"{known}: {verdict}; {harder} makes it harder ([privacy] in swarm.toml)."
+
+
+def _print_rows(pairs: Pairs, params: Mapping[str, Any]) -> None:
+    """Print the best reconstructed rows of a table, each below its original."""
+    from peer.train.stored.audit import readable
+
+    names, truth, found = readable(pairs, params, SHOWN_ROWS)
+    rows: list[tuple[str, ...]] = []
+    for real, rebuilt in zip(truth, found, strict=True):
+        rows += [("row", *real), ("rebuilt", *rebuilt)]
+    print_wide(plain_table(("", *names), rows))
+
+
+def write_picture(path: Path, pairs: Pairs) -> bool:
+    """Write a private PNG with each sample beside its reconstruction. Returns False if matplotlib is missing."""
+
+    try:
+        need("matplotlib")
+    except ConfigError as error:
+        click.echo(f"no picture: {error}", err=True)
+        return False
+    from matplotlib.figure import Figure  # without pyplot, which looks for a screen
+
+    from peer.train.stored.audit import as_images
+
+    truth, found = as_images(pairs.truth[:SHOWN_IMAGES]), as_images(pairs.found[:SHOWN_IMAGES])
+    assert truth is not None
+    assert found is not None
+    low, high = float(truth.min()), float(truth.max())
+    num_rows = -(-len(truth) // 4)
+    figure = Figure(figsize=(9, 1.35 * num_rows + 0.5))
+    axes = figure.subplots(num_rows, 4, squeeze=False)
+    for axis in axes.flat:
+        axis.set_axis_off()
+    for axis, real, rebuilt, distance in zip(axes.flat, truth, found, pairs.errors.tolist(), strict=False):
+        axis.imshow(_side_by_side(real, rebuilt, low, high), cmap="gray", vmin=0, vmax=1, interpolation="nearest")
+        axis.set_title(f"error {distance:.2g}", fontsize=8)
+    figure.suptitle("each sample (left) and its reconstruction (right), the closest first", fontsize=9)
+    figure.tight_layout()
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        figure.savefig(file, format="png", dpi=150)
+    return True
+
+
+def _side_by_side(real: Any, rebuilt: Any, low: float, high: float) -> Any:
+    import numpy as np
+
+    one, other = (np.clip((image.numpy() - low) / (high - low), 0, 1) for image in (real, rebuilt))
+    gap = np.ones((one.shape[0], max(1, one.shape[1] // 8), one.shape[2]))
+    whole = np.concatenate([one, gap, other], axis=1)
+    return whole if whole.shape[2] == 3 else whole[..., 0]
+
+
+@click.command()
+@folder_argument
+@click.option(
+    "--seconds", type=click.FloatRange(1, 86_400), default=60, show_default=True, help="Time limit of the search."
+)
+@click.option(
+    "-o", "--output", type=click.Path(path_type=Path, dir_okay=False), help=f"Picture to write. Default: DIR/{PICTURE}"
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object; write a picture only with --output.")
+def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> None:
+    """Attack the next message of the device in DIR (default: here), and show which data can be reconstructed.
+
+    The command trains one round from the newest model on this device's data. It sends nothing and does not change the
+    device. The daemon need not be running.
+    """
+    device = device_in(folder, None, None)
+    with teams_code(), progress(is_shown=sys.stderr.isatty()) as on_step:
+        from peer.train.stored.audit import MOST_SAMPLES, DryRunTrainer, Subject
+        from peer.train.stored.audit import audit as attack
+
+        with tempfile.TemporaryDirectory(prefix="murmuration-") as empty:
+            rehearsal = DryRunTrainer(_config(device, Path(empty)), on_progress=lambda stage, *_: on_step(stage, 0.0))
+            rehearsal.open()
+            message = rehearsal.message()
+            samples = rehearsal.samples(message, MOST_SAMPLES)
+            subject = Subject(*rehearsal.model(), is_private=device.swarm.privacy.is_on)
+            found, pairs = attack(subject, message, samples, seconds=seconds, on_step=on_step)
+    path = output or (None if as_json else folder / PICTURE)
+    written = path is not None and pairs is not None and found.kind == "image" and write_picture(path, pairs)
+    if as_json:
+        echo_json(found)
+    else:
+        show(found, pairs, device.swarm.task.params, path if written else None)
+
+
+def _config(device: Device, empty: Path) -> TrainConfig:
+    """Return the settings for a trainer that works in the folder `empty`, on a copy of the newest checkpoint."""
+    from peer.learning.trainer_setup import train_config
+    from peer.train.data.splits import Split
+    from peer.train.trainer.kinds import trainer_kind
+    from peer.train.trainer.rounds import Trainer
+
+    stand_in = Identity(b"audit".ljust(32, b"\0"))  # the real key may need a passphrase, and makes no difference
+    config = train_config(device.peer, device.swarm, stand_in)
+    if config.protocol != "rounds" or trainer_kind(config) is not Trainer:
+        by = f"protocol {config.protocol!r}" if config.protocol != "rounds" else f"algorithm {config.algorithm.name!r}"
+        raise ConfigError(f"an audit needs a model that is sent after a round, but {by} sends something else")
+    _copy_newest(config.folder, empty)
+    Split.read(config.folder).write(empty)
+    return msgspec.structs.replace(
+        config, folder=empty, train=msgspec.structs.replace(config.train, step_s=0.0), attacker=type(config.attacker)()
+    )
+
+
+def _copy_newest(folder: Path, empty: Path) -> None:
+    """Copy the newest checkpoint, if there is one. A running daemon may remove checkpoints meanwhile."""
+    from peer.store.snapshots import committed
+
+    for stored in committed(folder) if folder.exists() else ():
+        if stored.header.kind == "checkpoint":
+            with contextlib.suppress(FileNotFoundError):
+                for path in (stored.path, stored.path.with_suffix(".json")):
+                    shutil.copyfile(path, empty / path.name)
+                return

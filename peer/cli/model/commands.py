@@ -1,0 +1,512 @@
+"""The commands that use the trained model: `evaluate`, `predict` and `export`.
+
+They load the model only after checking that the swarm's code may run on this device.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import shutil
+import sys
+import tempfile
+import zipfile
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
+
+import click
+import msgspec
+
+from peer.atomic import atomic_path, is_taken
+from peer.cli.formatting import UNKNOWN, plain_table, print_wide, progress_display
+from peer.cli.model.content import checked_cid, content_of, progress_bar
+from peer.cli.status_view import status_of
+from peer.cli.terminal import echo_json, folder_argument, peer_file_in
+from peer.config.components import SCRIPT_TASK, why_hidden
+from peer.config.peer_file import PeerFile
+from peer.config.protocols import is_secret
+from peer.config.reading import read_swarm_file
+from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.control.calls import CHECKPOINT
+from peer.control.client import NoAnswerError, NoDaemonError, RefusedError
+from peer.errors import ConfigError, StoreError, need
+from peer.planning.checks import check_pieces
+from peer.quoting import visible
+from peer.results.exports import EXPORT_MARK, FACTS_FILE, FORMS, ONNX, SUFFIXES
+from peer.results.metrics import ClassRow, Measured
+from peer.results.tables import Cells, write_table
+from peer.train.failures import as_trainer_error, describe_error
+from peer.train.readers.changes import split_part
+from peer.train.team.task_files import MIN_PREFIX, TaskFile, check_file, check_packages, task_files, untrusted_file
+
+if TYPE_CHECKING:
+    from peer.train.export.writing import Ready
+    from peer.train.stored.model import Given, StoredModel
+
+
+class Device(NamedTuple):
+    """A device that may run its swarm's code. Its model is the newest one, unless `cid` or `snapshot` names another."""
+
+    peer: PeerFile
+    swarm: SwarmFile
+    cid: str | None
+    snapshot: Path | None
+
+    def load(self) -> StoredModel:
+        """Return the model that all members share, on the CPU."""
+        from peer.learning.trainer_setup import round_of_secret_mean
+        from peer.train.stored.model import load_model
+
+        if (given := self._given()) is not None:
+            return load_model(self.peer, self.swarm, given)
+        self._have_it_saved()
+        merged = round_of_secret_mean(self.peer.store.folder, self.swarm)  # first, because the merge may end meanwhile
+        stored = load_model(self.peer, self.swarm)
+        return stored._replace(awaits_merge=is_secret(self.swarm.protocol) and stored.round != merged)
+
+    def _have_it_saved(self) -> None:
+        """Make a running daemon save its mixed model, unless the newest checkpoint is of the current round."""
+        from peer.learning.trainer_setup import saved_round
+
+        try:
+            round = status_of(self.peer).round
+            if round != saved_round(self.peer, self.swarm):
+                CHECKPOINT.send(self.peer)  # waits for the current local steps
+        except NoDaemonError:  # it saved when it stopped
+            pass
+        except (NoAnswerError, RefusedError) as error:
+            click.echo(f"the newest saved model is used, which may be older: {error}", err=True)
+
+    def usual_sets(self, stored: StoredModel) -> Iterator[tuple[str, Any]]:
+        """Yield the common test set and the samples that the trainer holds out, with their names."""
+        from peer.train.stored.model import usual_sets
+
+        return usual_sets(stored.task, self.peer.data, self.peer.store.folder / "snapshots")
+
+    def load_fitted(self) -> StoredModel:
+        """Return the model with batch normalisation statistics that suit this device's data.
+
+        If the data cannot be read, the averages of all members are kept.
+        """
+        from peer.train.data.splits import split_data
+        from peer.train.oracles.batch_norm import NUM_SAMPLES, averaged_layers, fit_statistics, some_of
+        from peer.train.stored.model import in_order
+
+        stored = self.load()
+        layers = averaged_layers(stored.model, stored.space)
+        if not layers:
+            return stored
+        stored = stored._replace(statistics="shared")
+        choice = "shared" if why_hidden(self.swarm) else self.peer.train.statistics
+        if self.peer.data.path is None or choice == "shared":
+            return stored
+        try:
+            stored = stored.moved_to(self.peer.train.device)
+            samples = some_of(split_data(stored.task, self.peer.data).train)
+            batches = list(in_order(stored, samples, self.batch_size, lambda _: None, NUM_SAMPLES))
+            if fit_statistics(stored.model, layers, batches, stored.task.loss, choice):
+                stored = stored._replace(statistics="local")
+        except Exception as error:  # the model must be usable even if the data or their reader are gone
+            click.echo(f"batch normalisation uses the averages of all members: {describe_error(error)}", err=True)
+        return stored
+
+    @property
+    def gives_each_class(self) -> bool:
+        """Whether predictions have the probability of each class. Programs may rely on the columns of older swarms."""
+        return self.swarm.method.site_weights != "off"  # as `swarm new` writes it since version 0.4.0
+
+    @property
+    def batch_size(self) -> int:
+        """Samples that are computed at once, as in training."""
+        return min(self.swarm.method.batch_size, self.peer.train.micro_batch or self.swarm.method.batch_size)
+
+    def _given(self) -> Given | None:
+        from peer.store.content_index import EXCHANGE, newest_for
+        from peer.train.stored.model import Given
+
+        if self.snapshot is not None:
+            return Given(self.snapshot)
+        is_kept = self.swarm.protocol.name == "modest"  # it has no checkpoints; the newest model is in the store
+        if not self.cid and not is_kept:
+            return None
+        with content_of(self.peer) as content:
+            newest = next((row.cid for row in content.models().models if newest_for(EXCHANGE) in row.pins), None)
+            if cid := self.cid or newest:
+                with progress_bar("fetching", is_shown=sys.stderr.isatty()) as show:
+                    content.fetch(cid, show)  # this also verifies a local copy
+            for row in content.models().models:
+                if row.cid == cid:
+                    return Given(Path(row.path), max(0, row.round - is_kept))
+        raise StoreError(f"{self.peer.store.folder}: no model yet; `murmuration run` saves one after its first round")
+
+
+def _existing(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+    if value and not glob.has_magic(value) and not split_part(Path(value))[0].exists():
+        raise click.UsageError(f"{value}: no such file or folder")
+    return value
+
+
+data_argument = click.argument("data", metavar="[DATA]", required=False, callback=_existing)
+
+
+def model_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options `--cid` and `--snapshot`, which choose another model than the newest."""
+    command = click.option(
+        "--snapshot", type=click.Path(path_type=Path, exists=True, dir_okay=False), help="Use the model in this file."
+    )(command)
+    return click.option(
+        "--cid", callback=checked_cid, help="Use the model CID from the store; a running daemon downloads it."
+    )(command)
+
+
+def device_in(folder: Path, cid: str | None, snapshot: Path | None) -> Device:
+    """Read the settings of the device in `folder`; `cid` and `snapshot` as in `model_options`.
+
+    Raises `ConfigError` when the task's code may not run here.
+    """
+    if folder.is_file():
+        raise ConfigError(f"{folder}: is a file; name the folder of the device first, `.` for this one")
+    if (folder / FACTS_FILE).is_file():
+        raise ConfigError(f"{folder}: is an exported model, and its README shows how to use it; name a device's folder")
+    if cid and snapshot:
+        raise click.UsageError("--cid and --snapshot name two models; leave one out")
+    peer = peer_file_in(folder)
+    swarm = read_swarm_file(peer.swarm.file)
+    if swarm.task.name == SCRIPT_TASK:
+        raise ConfigError(
+            f"{peer.swarm.file}: the members' scripts have the model; save it there: torch.save(model.state_dict(),"
+            " 'model.pt')"
+        )
+    check_pieces(swarm, peer.swarm.file)
+    _check_code(peer, swarm, folder)
+    return Device(peer, swarm, cid, snapshot)
+
+
+def _check_code(peer: PeerFile, swarm: SwarmFile, folder: Path) -> None:
+    """Raise `ConfigError` unless the task's Python file exists, is trusted, and has the packages that it needs."""
+    for _, file in code_of(peer, swarm):
+        check_file(file, peer.swarm.file)
+    if (code := untrusted_file(peer, swarm)) is not None:
+        command = f"murmuration run {folder} --trust {code.sha256[:MIN_PREFIX]}"
+        path = code.path_in(peer.swarm.file.parent)
+        raise ConfigError(f"{path}: may not run on this device; read it, then consent: {command}")
+    check_packages(swarm.task, peer.swarm.file.parent)
+
+
+def code_of(peer: PeerFile, swarm: SwarmFile) -> list[tuple[Path, TaskFile]]:
+    """Return the path and the declaration of each Python file of the task."""
+    folder = peer.swarm.file.parent
+    return [(file.path_in(folder), file) for file in task_files(swarm.task) if file.is_code]
+
+
+@contextlib.contextmanager
+def teams_code() -> Iterator[None]:
+    """Run a team's code. Its output is redirected to standard error, and its exceptions become one line."""
+    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")  # otherwise it warns of weights that we load next
+    try:
+        with contextlib.redirect_stdout(sys.stderr):
+            yield
+    except (click.ClickException, BrokenPipeError):  # BrokenPipeError: the reader of our output has closed it
+        raise
+    except Exception as error:
+        raise as_trainer_error(error) from error
+
+
+@contextlib.contextmanager
+def counter(title: str, *, is_shown: bool) -> Iterator[Callable[[int], None]]:
+    """Count samples on standard error, and yield the function that adds to the count."""
+    from rich.progress import SpinnerColumn, TextColumn
+
+    columns = SpinnerColumn(), TextColumn("{task.description} {task.completed:,.0f} samples", markup=False)
+    with progress_display(*columns, is_shown=is_shown) as progress:
+        yield partial(progress.advance, progress.add_task(title, total=None))
+
+
+def _show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
+    """Show on standard error which model is used."""
+    if with_round and stored.round is not None:
+        click.echo(f"model of round {stored.round}", err=True)
+    if stored.awaits_merge:
+        click.echo("this is the local model, because the secret merge of all models has not ended here", err=True)
+
+
+def _class_cells(row: ClassRow) -> tuple[str, ...]:
+    shares = (UNKNOWN if share is None else f"{share:.3f}" for share in (row.precision, row.recall, row.f1))
+    return row.name, str(row.samples), *shares
+
+
+def write_json(batches: Iterable[Cells], out: TextIO) -> None:
+    """Write one JSON line for each row."""
+    for cells in batches:
+        rows = (dict(zip(cells, row, strict=True)) for row in zip(*cells.values(), strict=True))
+        out.write(msgspec.json.Encoder().encode_lines(rows).decode())
+
+
+@click.command()
+@folder_argument
+@data_argument
+@model_options
+@click.option("--json", "as_json", is_flag=True, help="One JSON line for each data set.")
+def evaluate(folder: Path, data: str | None, cid: str | None, snapshot: Path | None, as_json: bool) -> None:
+    """Measure the newest model of the device in DIR (default: here) on DATA, in total and for each class.
+
+    DATA has the same format as this device's training data. Without DATA, the model is measured on the common test set
+    and on this device's held-out data. The daemon need not be running.
+    """
+    device = device_in(folder, cid, snapshot)
+    with teams_code():
+        from peer.train.stored.model import measured
+
+        stored = device.load_fitted().moved_to(device.peer.train.device)
+        sets = device.usual_sets(stored) if data is None else [(data, stored.task.data(data))]
+        with counter("measured on", is_shown=sys.stderr.isatty()) as count:
+            found = [measured(stored, samples, name, device.batch_size, on_batch=count) for name, samples in sets]
+    if not found:
+        raise ConfigError(f"{folder}: there is no common test set and no held-out data; name a file to measure on")
+    _show_origin(stored)
+    for one in found:
+        if as_json:
+            echo_json(one)
+            continue
+        lines = [one.in_words(), *([] if one.ranked is None else [str(one.ranked)])]
+        for line in reversed(lines) if sys.stdout.isatty() else lines:  # programs read the first line
+            click.echo(visible(line))
+        if one.classes:
+            numbers = ("samples", "precision", "recall", "F1")
+            print_wide(plain_table(("class", *numbers), map(_class_cells, one.classes), right=numbers))
+
+
+@click.command()
+@folder_argument
+@data_argument
+@model_options
+@click.option(
+    "--tokens", type=click.IntRange(min=1), default=50, show_default=True, help="Most tokens to generate for a row."
+)
+@click.option(
+    "--each-class/--no-each-class",
+    default=None,
+    help="Add the probability of each class. Default: yes, except in a swarm from before version 0.4.0.",
+)
+@click.option("--id", "id_column", metavar="COLUMN", help="Copy this column of DATA to the end of each answer.")
+@click.option("--json", "as_json", is_flag=True, help="One JSON line for each row.")
+def predict(
+    folder: Path,
+    data: str | None,
+    cid: str | None,
+    snapshot: Path | None,
+    tokens: int,
+    each_class: bool | None,
+    id_column: str | None,
+    as_json: bool,
+) -> None:
+    """Apply the newest model of the device in DIR (default: here) to each row of DATA.
+
+    DATA has the same format as this device's training data, but needs no target column. Without DATA, standard input is
+    read. The output is CSV with one row for each input row: a number, a generated text, or a label with its
+    probability, followed by the probability of each class. The daemon need not be running.
+    """
+    device = device_in(folder, cid, snapshot)
+    out = sys.stdout
+    with _given(data, device.peer.data.path) as path, teams_code():
+        from peer.train.stored.predictions import answers_to, with_ids
+
+        stored = device.load_fitted().moved_to(device.peer.train.device)
+        with counter("answered", is_shown=sys.stderr.isatty() and not out.isatty()) as count:
+            each_class = device.gives_each_class if each_class is None else each_class
+            answers = answers_to(
+                stored, path, device.batch_size, max_tokens=tokens, each_class=each_class, on_batch=count
+            )
+            if id_column is not None:
+                answers = with_ids(answers, path, id_column)
+            (write_json if as_json else write_table)(answers, out)
+    out.flush()
+    _show_origin(stored)
+
+
+@contextlib.contextmanager
+def _given(data: str | None, own: Path | None) -> Iterator[str]:
+    """Yield the path of the input. Standard input is copied to a file with the same suffix as the training data."""
+    if data is not None:
+        yield data
+        return
+    if sys.stdin.isatty():
+        raise click.UsageError("name a file with the rows to predict, or send one to standard input: < new.csv")
+    suffix = own.suffix if own is not None and own.is_file() else ""
+    with tempfile.NamedTemporaryFile(prefix="murmuration-", suffix=suffix) as file:
+        shutil.copyfileobj(sys.stdin.buffer, file)
+        file.flush()
+        yield file.name
+
+
+@click.command()
+@folder_argument
+@click.option("-o", "--output", required=True, type=click.Path(path_type=Path), help="Folder or file to write.")
+@click.option(
+    "--as",
+    "form",
+    type=click.Choice(FORMS),
+    help="Default: huggingface if the model supports it, otherwise safetensors.",
+)
+@click.option("--merge", is_flag=True, help="Merge adapters (LoRA) into the base model.")
+@click.option("--overwrite", is_flag=True, help="Replace any file, or an earlier export with added files.")
+@model_options
+def export(
+    folder: Path, output: Path, form: str | None, merge: bool, overwrite: bool, cid: str | None, snapshot: Path | None
+) -> None:
+    """Write the newest model of the device in DIR (default: here), so that other programs can use it.
+
+    A folder gets the model, its tokenizer, the task's Python file, and a README that shows how to use the model without
+    Murmuration. A table model comes with predict.py. If the output is a file such as model.pt, model.safetensors or
+    model.onnx, only that is written. An earlier export is replaced. The daemon need not be running.
+    """
+    form = _form_of(output, form)
+    if form == ONNX:
+        need("onnx", "onnxscript", "onnxruntime")
+    _check_output(output, overwrite=overwrite)
+    device = device_in(folder, cid, snapshot)
+    with teams_code():
+        stored = device.load_fitted()
+        with atomic_path(output, replaces=overwrite or _is_export(output)) as path:
+            if output.suffix in SUFFIXES:
+                ready = _write_file(device, stored, path, form, merge=merge)
+            else:
+                path.mkdir()
+                ready = _write_folder(device, stored, path, form, merge=merge)
+    _show_origin(stored, with_round=False)
+    if ready.notice:
+        click.echo(ready.notice, err=True)
+    if stored.statistics == "local":
+        click.echo("the model has means and variances of this device's data, for batch normalisation", err=True)
+    at = "" if stored.round is None else f", round {stored.round}"
+    click.echo(f"{output}  {ready.form}{at}")
+    if output.is_dir() and sys.stderr.isatty():
+        click.echo(f"The model is in this folder. {output / 'README.md'} shows how to use it.", err=True)
+
+
+def _form_of(output: Path, form: str | None) -> str | None:
+    implied = SUFFIXES.get(output.suffix)
+    if implied and form and form != implied:
+        raise click.UsageError(f"{output.name} is a file of form {implied}; with --as {form}, name a folder")
+    return form or implied
+
+
+def _check_output(output: Path, *, overwrite: bool) -> None:
+    """Reject an existing output before the slow work begins. A folder is replaced only if it is an earlier export."""
+    if not is_taken(output) or _is_export(output):
+        return
+    if output.is_dir() and not (output / FACTS_FILE).exists():
+        raise click.UsageError(f"{output}: exists already and is not an earlier export; name another folder")
+    if not overwrite:
+        what = "may contain other files than an export" if output.is_dir() else "is not marked as an export"
+        raise click.UsageError(f"{output}: exists already and {what}; --overwrite replaces it")
+
+
+class _Listing(msgspec.Struct):
+    files: frozenset[str]
+
+
+MAX_HEADER_BYTES = 16 << 20  # of the metadata of a model file
+
+
+def _is_export(output: Path) -> bool:
+    """Return whether `export` wrote all of `output`, so that replacing it deletes no file of the user."""
+    if output.is_symlink():
+        return False
+    try:
+        if not output.is_dir():
+            return output.is_file() and EXPORT_MARK.encode() in _header_of(output)
+        listed = msgspec.json.decode((output / FACTS_FILE).read_bytes(), type=_Listing).files
+        found = (path.relative_to(output) for path in output.rglob("*") if path.is_symlink() or not path.is_dir())
+        return all(path.as_posix() in listed or path.parent.name == "__pycache__" for path in found)
+    except (OSError, ValueError, RuntimeError, msgspec.DecodeError, zipfile.BadZipFile, zlib.error):
+        return False
+
+
+def _header_of(file: Path) -> bytes:
+    """Return the part of a model file that has its metadata."""
+    if SUFFIXES.get(file.suffix) == ONNX:
+        with file.open("rb") as stream:
+            stream.seek(max(0, file.stat().st_size - MAX_HEADER_BYTES))
+            return stream.read()
+    if SUFFIXES.get(file.suffix) == "safetensors":
+        with file.open("rb") as stream:
+            return stream.read(min(int.from_bytes(stream.read(8), "little"), MAX_HEADER_BYTES))
+    with zipfile.ZipFile(file) as archive:
+        for name in archive.namelist():
+            if name.endswith("/data.pkl"):
+                with archive.open(name) as member:
+                    return member.read(MAX_HEADER_BYTES)
+    return b""
+
+
+def _write_file(device: Device, stored: StoredModel, path: Path, form: str | None, *, merge: bool) -> Ready:
+    from peer.train.export.onnx_file import is_large
+    from peer.train.export.writing import prepared, write_file
+
+    if form == ONNX and is_large(stored.model):
+        raise click.UsageError(f"{path.name}: the model is too large for one ONNX file; name a folder, with --as onnx")
+    ready = prepared(stored, form, merge=merge, data=device.peer.data)
+    write_file(ready, path, stored.task.classes)
+    return ready
+
+
+def _write_folder(device: Device, stored: StoredModel, path: Path, form: str | None, *, merge: bool) -> Ready:
+    from peer.train.export.card import Facts, write_card
+    from peer.train.export.writing import prepared, write_folder
+
+    task, swarm = stored.task, device.swarm
+    measured = _measured(device, stored)  # first, because merging destroys the model
+    ready = prepared(stored, form, merge=merge, data=device.peer.data)
+    write_folder(ready, path, task, each_class=device.gives_each_class)
+    sources = [code for code, _ in code_of(device.peer, swarm)]
+    for code in sources:
+        copy = path / code.relative_to(sources[0].parent)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(code, copy)
+    facts = Facts(
+        swarm=swarm.name,
+        swarm_id=swarm_id(swarm).hex(),
+        round=stored.round,
+        form=ready.form,
+        classes=task.classes,
+        measured=(*measured, *_of_all_members(device)),  # programs find the local figure first
+        statistics=stored.statistics,
+        awaits_merge=stored.awaits_merge,
+    )
+    write_card(path, facts, ready, swarm.task, task)
+    return ready
+
+
+def _of_all_members(device: Device) -> Iterator[Measured]:
+    """Yield the newest figure of all members, if the daemon runs and the export is of its model."""
+    if device.cid or device.snapshot:
+        return
+    with contextlib.suppress(NoAnswerError, RefusedError):
+        status = status_of(device.peer)
+        if (common := status.common) is not None and common.members > 1:
+            data = f"the held-out data of {common.members} members, in a recent round"
+            yield Measured(
+                data=data, samples=common.rows, metric=status.metric, value=common.value, ranked=common.ranked
+            )
+
+
+def _measured(device: Device, stored: StoredModel) -> tuple[Measured, ...]:
+    """Measure the model on the first available data set, as a round does. Returns nothing without data."""
+    from peer.train.stored.model import measured
+
+    data = device.peer.data
+    try:
+        stored = stored.moved_to(device.peer.train.device)
+        return tuple(
+            measured(stored, samples, name, device.batch_size, at_most=data.measured)
+            for name, samples in islice(device.usual_sets(stored), 1)
+        )
+    except Exception as error:  # the export must work even if the data or their reader are gone
+        click.echo(f"not measured: {describe_error(error)}", err=True)
+        return ()

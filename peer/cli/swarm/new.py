@@ -1,0 +1,394 @@
+"""The command `swarm new`: asks for task and method, tries them, and writes the founder's device."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import click
+import msgspec
+
+from aggregation.algorithms import registry as algorithms
+from peer.cli.brief import answered, is_brief, note_made, one_line_for_files
+from peer.cli.init import (
+    DATA_HELP,
+    SWARM_FILE,
+    chosen_name,
+    data_given,
+    everywhere,
+    key_in,
+    make_file,
+    make_key,
+    near,
+    proposed_name,
+    quoted,
+    store_for,
+)
+from peer.cli.model.commands import device_in
+from peer.cli.passphrases import passphrase_for
+from peer.cli.swarm.chosen_task import (
+    ChosenTask,
+    agree_to_copies,
+    chosen_task,
+    is_file,
+    parameters,
+    settings_now,
+    show_data,
+    starting_from,
+    succeeding,
+    succeeding_task,
+)
+from peer.cli.swarm.trial import after_trial, device_option, prepare_trial, wants_trial
+from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in
+from peer.cli.tickets import agrees_to_public_network, public_network_option
+from peer.config.column_map import command_to_add
+from peer.config.components import run_command
+from peer.config.net_settings import DiscoverySettings, NetSettings
+from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
+from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
+from peer.config.template import change_setting, peer_toml, swarm_toml
+from peer.core.admission.messages import MAX_SWARM_FILE_BYTES
+from peer.errors import ConfigError
+from peer.identity import Identity
+from peer.planning.checks import check_pieces, least_members
+from peer.planning.fitting import drafted, fitted, with_classes_of, with_method
+from peer.planning.recipe_fits import limits_of, needed_of_task
+from peer.planning.site_fits import with_choice
+from peer.train.task import tasks
+from peer.train.team.task_files import reads_local_data
+from topology.registry import Piece
+
+DEFAULT_METHOD = "d-psgd"
+TEMPLATES = ["table", "images", "text", "language"]
+ADMISSIONS = {
+    "invite": "devices with a ticket from you",
+    "allow-list": "only devices that you name",
+    "open": "every device that has the swarm file",
+}
+
+
+@click.command()
+@folder_argument
+@click.option("--name", help="Name of the swarm.")
+@click.option("--task", help="A Python file or the name of a task; default: table with --data, otherwise digits-mlp.")
+@click.option("--data", default="", metavar="PATH", help=DATA_HELP)
+@click.option("--test", default="", metavar="FILE", help="A common test set. Every member gets a copy.")
+@click.option("--param", multiple=True, metavar="KEY=VALUE", help="Parameter of the task. Repeatable.")
+@click.option(
+    "--add-class",
+    "added",
+    multiple=True,
+    metavar="CLASS",
+    help="A class that only other devices have. With --from, the old model gets it too. Repeatable.",
+)
+@click.option("--template", type=click.Choice(TEMPLATES), help="Only write an example task file into DIR.")
+@click.option(
+    "--from",
+    "origins",
+    multiple=True,
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    metavar="OLD",
+    help="Start from the settings, task and model of the device in OLD. Repeat it to average several devices' models.",
+)
+@click.option(
+    "--keep-optimizer", is_flag=True, help="With --from, keep the optimizer's state. Members get its mean gradients."
+)
+@click.option(
+    "--start", type=click.Path(path_type=Path), metavar="FILE", help="Start from a model that a simulation has saved."
+)
+@click.option("--method", help=f"A published method (`murmuration methods recipes`); default: {DEFAULT_METHOD}.")
+@click.option(
+    "--site-weights",
+    type=click.Choice(["rows", "equal"]),
+    help="How much each site counts: by its rows (the default), or all the same.",
+)
+@click.option(
+    "--max-share",
+    type=click.FloatRange(0, 1, min_open=True),
+    metavar="SHARE",
+    help="Largest share of one site in the model, such as 0.5.",
+)
+@click.option("--admission", type=click.Choice(list(ADMISSIONS)), help="Who may join; default: invite.")
+@click.option("--members-invite", is_flag=True, help="Every member may invite others, not only you.")
+@click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
+@public_network_option
+@click.option("--passphrase", is_flag=True, help="Encrypt the key with a passphrase.")
+@device_option
+@click.option("--no-train", is_flag=True, help="This device only connects and relays: needs no torch.")
+@click.option("-y", "--yes", is_flag=True, help="Accept all defaults.")
+def new(
+    folder: Path,
+    name: str | None,
+    task: str | None,
+    data: str,
+    test: str,
+    param: tuple[str, ...],
+    added: tuple[str, ...],
+    template: str | None,
+    origins: tuple[Path, ...],
+    keep_optimizer: bool,
+    start: Path | None,
+    method: str | None,
+    site_weights: SiteWeights | None,
+    max_share: float | None,
+    admission: str | None,
+    members_invite: bool,
+    listen: tuple[str, ...],
+    public_network: bool | None,
+    passphrase: bool,
+    torch_device: str | None,
+    no_train: bool,
+    yes: bool,
+) -> None:
+    """Create a swarm, with the device in DIR (default: here) as its founder.
+
+    To train your own model on your own data, write a Python file with the functions model() and data(path):
+
+      murmuration swarm new clinic --task patients.py --data patients.csv
+
+    The task is tried before anything is written. Edit swarm.toml before the first start. After that, `murmuration swarm
+    set` changes settings.
+    """
+    if keep_optimizer and not origins:
+        raise click.UsageError("--keep-optimizer needs --from")
+    if start is not None and origins:
+        raise click.UsageError("--start and --from name two models; leave one out")
+    if template is not None:
+        _write_template(folder / f"{template}.py")
+        return
+    if (folder / SWARM_FILE).exists():
+        raise ConfigError(f"{folder / SWARM_FILE}: exists already; name another folder for a new swarm")
+    name = name or _asked("Name of the swarm", folder.resolve().name[:64] or "swarm", yes)
+    given, origin = parameters(param), next(iter(origins), None)
+    if data and not no_train:
+        prepare_trial()
+    if origin is None:
+        question = f"Task (table suits a CSV file): a Python file, or {_names()}"
+        task = task or _asked(question, "table" if data else "digits-mlp", yes)
+        suits = _suited_parameters(task, method)
+        chosen = _chosen(task, data, test, given, added, suits, takes_default=yes, trains=not no_train)
+        chosen = chosen if start is None else starting_from(chosen, start)
+        if method is None:
+            method = _asked("Method (if unsure, press Enter; see `murmuration methods recipes`)", DEFAULT_METHOD, yes)
+            params = {**_suited_parameters(task, method), **chosen.piece.params}
+            chosen = chosen._replace(piece=Piece(chosen.piece.name, params))
+        chosen = _fit_for(method, chosen, given)
+        follows = drafted(method, chosen.piece)
+    else:
+        chosen, follows = _successor(
+            origins, task, data, test, given, added, method, takes_default=yes, keeps_optimizer=keep_optimizer
+        )
+        admission = admission or follows.membership.admission
+        members_invite = members_invite or follows.membership.inviters == "members"
+    follows = with_choice(follows, site_weights, max_share)
+    if admission is None and not yes:
+        click.echo("\n".join(f"  {word:<11} {meaning}" for word, meaning in ADMISSIONS.items()))
+    admission = admission or _asked("Who may join", "invite", yes, list(ADMISSIONS))
+    _check_size(follows)
+    check_pieces(follows, folder / SWARM_FILE)
+    show_data(chosen, is_successor=origin is not None)
+    agree_to_copies(chosen, asks=is_terminal() and not yes)
+    identity = _identity(folder, origin, takes_default=yes)
+    discovery = _discovery(folder, origin, public_network, takes_default=yes)
+    present = peer_file_in(folder) if (folder / PEER_FILE).exists() else PeerFile()
+    train = TrainSettings(enabled=not no_train, device=torch_device or present.train.device)
+    if wants_trial(chosen) and not no_train:
+        follows = after_trial(follows, chosen, is_settled=origin is not None, device=train.device)
+    elif origin is None:
+        follows = fitted(follows, None)
+
+    with one_line_for_files(near(folder)):
+        key = key_in(folder)
+        founder = Identity.load(key, make_key(key, passphrase=passphrase) or passphrase_for(key))
+        swarm = _swarm(name, follows, admission, members_invite, founder)
+        net = NetSettings(listen=listen or everywhere())
+        device = PeerFile(identity=identity, net=net, discovery=discovery, train=train, store=store_for(swarm))
+        make_file(folder / PEER_FILE, peer_toml(device))
+        if peer_file_in(folder).discovery.public_network != discovery.public_network:
+            change_setting(folder / PEER_FILE, "discovery", "public_network", discovery.public_network)
+        if peer_file_in(folder).train.device != train.device:
+            change_setting(folder / PEER_FILE, "train", "device", train.device)
+        _settle(folder, chosen)
+        _make_card(folder, swarm)
+        make_file(folder / SWARM_FILE, swarm_toml(swarm))
+    if (least := least_members(swarm.method)) > 1:
+        click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
+    for limit in limits_of(swarm.recipe, swarm.task):
+        click.echo(f"note    {limit}")
+    if yes and chosen.classes and origin is None and not added and "classes" not in given and not is_brief():
+        _warn_of_other_classes(folder, chosen.classes)
+    click.echo(f"\nNext:\n  {run_command(folder, peer_file_in(folder), swarm)}")
+    click.echo(f"  murmuration swarm ticket {quoted(folder)}    in another terminal, to invite a device")
+    if origin is not None:
+        click.echo(f"  murmuration swarm move {quoted(origin)} {quoted(folder)}    for the members of the old swarm")
+    click.echo(f"  murmuration backup {quoted(folder)} FILE     only this device can manage the swarm")
+
+
+def _warn_of_other_classes(folder: Path, classes: list[str]) -> None:
+    successor = near(folder.resolve().parent / f"{folder.resolve().name}-2")
+    click.echo(
+        f"warning The swarm has only the {len(classes)} classes in your data. To add others:\n"
+        f"        {command_to_add(['CLASS'], str(successor), str(folder))}",
+        err=True,
+    )
+
+
+def _identity(folder: Path, origin: Path | None, *, takes_default: bool) -> IdentitySettings:
+    """Return the founder's name. An existing device keeps its name, also in a swarm that continues its old one."""
+    if (folder / PEER_FILE).exists():
+        return peer_file_in(folder).identity
+    before = "" if origin is None else peer_file_in(origin).identity.name
+    return IdentitySettings(name=chosen_name(before or proposed_name(folder), takes_default=takes_default))
+
+
+def _discovery(folder: Path, origin: Path | None, given: bool | None, *, takes_default: bool) -> DiscoverySettings:
+    """Return the use of the public network. An existing device keeps its answer, also with `--from`."""
+    known = folder if (folder / PEER_FILE).exists() else origin
+    before = DiscoverySettings() if known is None else peer_file_in(known).discovery
+    if given is None and before.public_network:
+        given = True
+    agrees = agrees_to_public_network(given, takes_default=takes_default or origin is not None)
+    return DiscoverySettings(public_network=agrees, public_nodes=before.public_nodes)
+
+
+def _write_template(path: Path) -> None:
+    """Write an example task file. Raises `ConfigError` if the file exists."""
+    if path.exists():
+        raise ConfigError(f"{path}: exists already; name another folder for the template")
+    make_file(path, (Path(__file__).parent / "templates" / path.name).read_bytes())
+    click.echo(
+        f"\nNext: edit {near(path)}, then\n  murmuration swarm new NAME --task {quoted(near(path))} --data YOUR_DATA"
+    )
+
+
+def _asked(question: str, default: str, takes_default: bool, choices: list[str] | None = None) -> str:
+    if takes_default:
+        return default
+    kind = click.Choice(choices) if choices else None
+    answer: str = click.prompt(question, default=default, type=kind)
+    return answer
+
+
+def _asked_of_data(question: str, proposed: str, *, takes_default: bool) -> str:
+    """Ask a question that the data leave open, or print the default that is used."""
+    is_shown_later = is_brief() and question == "Column to predict"  # with what was read
+    if takes_default and proposed and not is_shown_later:
+        click.echo("\n".join(answered(question, proposed)) if is_brief() else f"{question}: {proposed}")
+    return _asked(question, proposed, takes_default)
+
+
+def _check_size(swarm: SwarmFile) -> None:
+    """Raise `ConfigError` if newcomers could not receive the swarm file."""
+    if (size_bytes := len(swarm_toml(swarm).encode())) > MAX_SWARM_FILE_BYTES:
+        raise ConfigError(
+            f"the swarm's settings, with all columns, categories and classes, take {size_bytes:,} bytes, beyond the"
+            f" limit of {MAX_SWARM_FILE_BYTES:,}; use fewer columns or shorter names"
+        )
+
+
+def _names() -> str:
+    return ", ".join(name for name in tasks.names() if name != "file")
+
+
+def _successor(
+    origins: tuple[Path, ...],
+    task: str | None,
+    data: str,
+    test: str,
+    given: Mapping[str, Any],
+    added: tuple[str, ...],
+    method: str | None,
+    *,
+    takes_default: bool,
+    keeps_optimizer: bool,
+) -> tuple[ChosenTask, SwarmFile]:
+    """Return the task and the settings of a swarm that continues the swarm of the devices in `origins`."""
+    devices = [device_in(origin, None, None) for origin in origins]
+    old = devices[0]
+    path = data_given(data, example="") if data else None
+    folder = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))
+    ask = partial(_asked_of_data, takes_default=takes_default)
+    chosen = succeeding_task(devices, task, path, test, given, added, ask, folder, keeps_optimizer=keeps_optimizer)
+    named = None if method is None else drafted(method, chosen.piece)
+    return chosen, with_classes_of(succeeding(settings_now(old.peer) or old.swarm, chosen.piece, named), chosen.piece)
+
+
+def _suited_parameters(task: str, method: str | None) -> Mapping[str, str]:
+    """Return the task parameters that the method needs. `method` is None if it is not chosen yet."""
+    from peer.train.tasks.pretrained.tasks import PretrainedTask
+
+    if method is None or is_file(task) or task not in tasks.names():
+        return {}
+    kind = tasks.piece(task)
+    if not issubclass(kind, PretrainedTask):
+        return {}
+    algorithm = with_method(method, Piece(task)).method.algorithm
+    return kind.embedding if algorithms.build(algorithm.name, algorithm.params).embeds else {}
+
+
+def _fit_for(method: str, chosen: ChosenTask, given: Mapping[str, Any]) -> ChosenTask:
+    """Return the task with the model that the method needs. The parameters `given` stay."""
+    name, params = chosen.piece.name, chosen.piece.params
+    needed = needed_of_task(method, chosen.piece, given)
+    if chosen.data is None or not needed:
+        return chosen
+    kind: Any = tasks.piece(name)
+    return chosen._replace(piece=Piece(name, dict(kind.completed({**params, **needed}, str(chosen.data)))))
+
+
+def _chosen(
+    task: str,
+    data: str,
+    test: str,
+    given: Mapping[str, Any],
+    added: tuple[str, ...],
+    suits: Mapping[str, str],
+    *,
+    takes_default: bool,
+    trains: bool,
+) -> ChosenTask:
+    """Return the task, and ask for this device's data if the task reads local data. Raises `ConfigError`."""
+    needs_data = is_file(task) or reads_local_data(Piece(task))
+    path = None
+    if data or (needs_data and trains):
+        path = data_given(data, example=f"murmuration swarm new DIR --task {shlex.quote(task)} --data FILE")
+    return chosen_task(task, path, test, given, partial(_asked_of_data, takes_default=takes_default), suits, added)
+
+
+def _settle(folder: Path, chosen: ChosenTask) -> None:
+    """Write the task's files beside the swarm file, and the data path and consent into `peer.toml`."""
+    for file in chosen.files.values():
+        make_file(folder / file.path.name, file.content)
+    for name, content in chosen.modules.items():
+        make_file(folder / name, content)
+    if chosen.data is not None:
+        change_setting(folder / PEER_FILE, "data", "path", str(chosen.data))
+    if chosen.code_sha256:
+        change_setting(folder / PEER_FILE, "train", "trusts", [chosen.code_sha256])
+
+
+def _swarm(name: str, follows: SwarmFile, admission: str, members_invite: bool, founder: Identity) -> SwarmFile:
+
+    membership = MembershipSettings(
+        admission=admission,  # type: ignore[arg-type]  # click has checked it
+        founder=founder.peer_id,
+        inviters="members" if members_invite else "founder",
+    )
+    chosen: SwarmFile = msgspec.structs.replace(follows, name=name, membership=membership)
+    return chosen
+
+
+def _make_card(folder: Path, swarm: SwarmFile) -> None:
+    """Make the founder's membership card with a new door key, unless the swarm is open."""
+
+    from peer.admission.keyring import MembershipCard, write_card
+
+    if swarm.membership.admission != "open":
+        path = peer_file_in(folder).swarm.card
+        write_card(path, MembershipCard(door_key=os.urandom(32)))
+        note_made(near(path))

@@ -1,0 +1,186 @@
+"""Tries a task on local data, and shows the measured size and speed."""
+
+from __future__ import annotations
+
+import math
+import re
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from peer.cli.brief import is_brief
+from peer.cli.formatting import bytes_, seconds
+from peer.cli.init import near
+from peer.cli.swarm.chosen_task import ChosenTask
+from peer.config.peer_file import DEVICES, DataSettings, PeerFile, TrainSettings
+from peer.config.swarm_file import SwarmFile
+from peer.imports import lasting_objects
+from peer.planning.fitting import ONE_NEIGHBOUR, fitted, may_fit_batches, only_looks, steps_in, with_room
+from peer.train.client.prewarming import Spare, is_worth_starting
+from peer.train.client.settings import TrainConfig
+from peer.train.task import tasks
+from peer.train.team.task_files import check_packages, located
+from topology.registry import Piece
+
+if TYPE_CHECKING:
+    from peer.train.client.trial import Trial
+
+SHORT_RUN = 100  # rounds
+MONTH_S = 30 * 86_400
+
+
+def _checked_device(_context: click.Context, _option: click.Parameter, name: str | None) -> str | None:
+    if name is not None and not re.fullmatch(DEVICES, name):
+        raise click.BadParameter(f"{name!r} is not auto, cpu, mps, cuda, xpu, cuda:NUMBER or xpu:NUMBER")
+    return name
+
+
+device_option = click.option(
+    "--device",
+    "torch_device",
+    metavar="NAME",
+    callback=_checked_device,
+    help="Where to train, such as cpu or cuda:1; default: a GPU if one works.",
+)
+
+
+def after_trial(swarm: SwarmFile, chosen: ChosenTask, *, is_settled: bool = False, device: str = "auto") -> SwarmFile:
+    """Try the task on the founder's data, print the results, and return the adapted settings.
+
+    With `is_settled`, the settings are those of an old swarm and stay as they are. Raises `ConfigError` with the cause
+    if the task does not train.
+    """
+    if "file" in chosen.files:
+        check_packages(chosen.in_place, Path())
+    fits_batches = not is_settled and may_fit_batches(swarm)
+    trial = _tried(
+        swarm, chosen.in_place, DataSettings(path=chosen.data), TrainSettings(device=device), fits_batches=fits_batches
+    )
+    found = swarm if is_settled else fitted(swarm, trial)
+    if trial.model_bytes > found.limits.model_max_bytes:  # further classes have enlarged an old swarm's model
+        found = with_room(found, trial)
+    if found.method.codec != swarm.method.codec:
+        trial = msgspec.structs.replace(trial, model_bytes=trial.model_bytes // 2)  # it was tried in float32
+    click.echo("\n".join(_facts(found, trial)))
+    return found
+
+
+def prepare_trial(threads: int = 1) -> Spare | None:
+    """Start the process of this command's trial, so that it imports torch while the command reads the data."""
+    if not is_worth_starting():
+        return None
+    from peer.train.client.trial import prepared
+
+    context = click.get_current_context()
+    context.with_resource(lasting_objects())
+    return context.with_resource(prepared(threads))
+
+
+def try_here(swarm: SwarmFile, peer: PeerFile) -> None:
+    """Try the swarm's task on the data of a device that has joined. Raises `ConfigError` with the cause."""
+    assert peer.data.path is not None, "it was asked for"
+    train = TrainSettings(device=peer.train.device, precision=peer.train.precision, micro_batch=peer.train.micro_batch)
+    trial = _tried(swarm, located(swarm.task, peer.swarm.file.parent), peer.data, train)
+    click.echo("\n".join(_facts(swarm, trial)))
+
+
+def wants_trial(chosen: ChosenTask) -> bool:
+    """Return whether a task must be tried, because it reads local data or the size of its model is unknown."""
+    return chosen.data is not None or not tasks.is_builtin(chosen.piece.name) or bool(chosen.piece.params)
+
+
+def _tried(
+    swarm: SwarmFile, task: Piece, data: DataSettings, train: TrainSettings, *, fits_batches: bool = False
+) -> Trial:
+    from peer.train.client.trial import STEPS, tried
+
+    path = near(data.path) if data.path and is_brief() else data.path
+    click.echo(f"trying  {Path(task.params.get('file', task.name)).name}{f' on {path}' if path else ''}", err=True)
+    with tempfile.TemporaryDirectory(prefix="murmuration-") as folder:
+        config = TrainConfig(
+            swarm=bytes(32),
+            seed=swarm.seed,
+            node="trial",
+            task=task,
+            step=swarm.method.step,
+            total_rounds=swarm.rounds.total,
+            selector=swarm.method.selector,
+            codec=swarm.method.codec,
+            algorithm=swarm.method.algorithm,
+            batch_size=swarm.method.batch_size,
+            local_steps=STEPS,
+            data=msgspec.structs.replace(data, measured=swarm.method.batch_size),
+            train=train,
+            folder=Path(folder),
+            max_bytes=2**60,
+        )
+        trial = tried(config, fits_batches=fits_batches)
+    for reason in trial.skipped_gpus:
+        click.echo(f"note    training uses {trial.device}, because {reason}", err=True)
+    return trial
+
+
+def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
+    steps = steps_in(swarm, trial)
+    receivers = "one" if swarm.sampler == ONE_NEIGHBOUR else "each"
+    usual_bytes = trial.mean_bytes[-1][1] if trial.mean_bytes else trial.model_bytes
+    sent = f"{bytes_(usual_bytes)} to {receivers} neighbour in each round"
+    if usual_bytes < trial.model_bytes:
+        sent += f" on average; {bytes_(trial.model_bytes)} at most"
+    samples = "a stream" if trial.is_stream else f"{trial.samples} to train on"
+    trained = "all" if trial.trained == trial.parameters else f"{trial.trained:,}"
+    deadline = f"  deadline    {_time(swarm.rounds.deadline_s)} for slower devices (rounds.deadline_s)"
+    if only_looks(swarm.method):
+        return [
+            f"  samples     {trial.samples}, each looked at once; nothing is trained",
+            f"  parameters  {trial.parameters:,}",
+            f"  message     {sent}",
+            *_traffic(swarm, trial),
+            deadline,
+        ]
+    if is_brief():
+        parameters = f"{trial.parameters:,} parameters" + ("" if trained == "all" else f", {trained} trained")
+        return [
+            f"  samples     {samples}; a round takes {_time(steps * trial.step_s)} on {trial.device}",
+            f"  model       {parameters}; {sent}",
+            *_traffic(swarm, trial),
+        ]
+    return [
+        f"  samples     {samples}",
+        f"  parameters  {trial.parameters:,}; {trained} trained",
+        f"  model       {sent}",
+        *_traffic(swarm, trial),
+        f"  step        {_time(trial.step_s)} for {trial.batch_size} samples on {trial.device}",
+        f"  round       {steps} steps, {_time(steps * trial.step_s)}",
+        deadline,
+    ]
+
+
+def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
+    """Return the bytes of the models that a device sends and receives in a month, if it never waits for others."""
+    if swarm.protocol.name != "rounds":  # in other protocols, chance decides how often a device exchanges
+        return []
+    rounds = swarm.rounds
+    round_s = max(rounds.interval_s, steps_in(swarm, trial) * trial.step_s)
+
+    def monthly(every_s: float) -> str:
+        count = min(MONTH_S / every_s, rounds.total or math.inf)
+        return bytes_(round(2 * trial.bytes_in(swarm.method.gossip_steps * count)))
+
+    each = "" if swarm.sampler == ONE_NEIGHBOUR else " for each neighbour"
+    busy = f"  traffic     about {monthly(round_s)} a month{each}, sent and received"
+    if not rounds.patience or rounds.total or rounds.rest_max_s <= round_s:
+        return [busy]
+    short_run = monthly(MONTH_S / SHORT_RUN)
+    at_rest = monthly(rounds.rest_max_s)
+    if is_brief():  # a month at full speed would need a model that improves for a month
+        return [f"  traffic     {short_run} in {SHORT_RUN} rounds{each}; at rest {at_rest} a month"]
+    resting = f"              {at_rest} a month once the model stops improving"
+    return [busy, resting, f"              {short_run} if you stop after {SHORT_RUN} rounds"]
+
+
+def _time(value_s: float) -> str:
+    return seconds(value_s) if value_s >= 1 else f"{1000 * value_s:.3g} ms"

@@ -1,0 +1,142 @@
+"""Which settings of a running swarm may change, and the swarm file that results from changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from peer.config.declarations import Knob, Section, knobs_of
+from peer.config.reading import settings_of, unknown_key
+from peer.config.swarm_file import SwarmFile
+from peer.config.toml_text import plain
+from peer.core.admission.revisions import DatedRevision, Table, in_force, revised, with_settings
+from peer.errors import ConfigError
+
+OF_SITES = frozenset(
+    {
+        "method.site_weights",
+        "method.max_share",
+        "method.max_stretch",
+        "method.evaluate_local_every",
+        "rounds.max_wait_s",
+    }
+)
+"""Settings that versions before 0.4.0 do not know."""
+
+IN_PLACE = (
+    "topology",
+    "method.step",
+    "method.mixer",
+    "method.weights",
+    "method.contribution",
+    "method.contribution_every",
+    "method.step_count",
+    "method.local_epochs",
+    "method.local_steps",
+    "method.batch_size",
+    *sorted(OF_SITES),
+    "rounds",
+    "limits.norm_cap_factor",
+    "limits.max_members",
+    "membership.probe_interval_s",
+    "membership.probe_timeout_s",
+    "membership.indirect_probes",
+    "membership.suspicion_mult",
+)
+"""Settings that can change in a running swarm, including their parts: "method.step" covers "method.step.lr".
+
+Devices can work together while they briefly disagree on these. All other settings determine messages or admission.
+"""
+
+PARAMETERS_IN_PLACE = ("method.outer",)
+"""Components that can change only their parameters. Another outer optimizer would not find its state in checkpoints."""
+
+IsUnderstood = Callable[[str, Knob, object], bool]
+"""Returns whether the setting at a path would have this value if it were omitted."""
+
+
+def can_change(path: str) -> bool:
+    """Return whether the setting at this path can change in a running swarm."""
+    within = any(path.startswith(f"{piece}.") for piece in PARAMETERS_IN_PLACE) and not path.endswith(".name")
+    return within or any(path == setting or path.startswith(f"{setting}.") for setting in IN_PLACE)
+
+
+def effective(genesis: SwarmFile, revisions: Iterable[DatedRevision], round: int) -> SwarmFile:
+    """Return the settings for `round`: the original file `genesis` with the changes in force. The id is unaffected."""
+    active = in_force(revisions, round)
+    if not active:
+        return genesis
+    usable = (one for one in active if all(map(can_change, one.revision.set)))
+    return _swarm_of(revised(_table_of(genesis), usable, partial(_is_usable, genesis)), "")
+
+
+def needs_new_file(genesis: SwarmFile, swarm: SwarmFile) -> bool:
+    """Return whether `swarm` names a graph file that `genesis` did not, so that members do not have it."""
+    return swarm.topology.name == "file" and swarm.topology != genesis.topology
+
+
+def changed(swarm: SwarmFile, changes: Mapping[str, Any]) -> SwarmFile:
+    """Return the swarm file with new values at these paths. Raises `ConfigError` for an invalid path or value."""
+    table = _table_of(swarm)
+    for path in changes:
+        _check_path(path, table)
+    return _swarm_of(with_settings(table, changes), "the new settings")
+
+
+def differing(one: SwarmFile, other: SwarmFile) -> dict[str, tuple[Any, Any]]:
+    """Return path -> both values for each setting that differs. None means not set; a component is one value."""
+    first, second = _flat(_table_of(one)), _flat(_table_of(other))
+    paths = dict.fromkeys([*first, *second])
+    return {path: (first.get(path), second.get(path)) for path in paths if first.get(path) != second.get(path)}
+
+
+def _flat(table: Table) -> dict[str, Any]:
+    sections = {name for name, knob in knobs_of(SwarmFile).items() if knob.section is not None}
+    found: dict[str, Any] = {}
+    for key, value in table.items():
+        found |= {f"{key}.{name}": entry for name, entry in value.items()} if key in sections else {key: value}
+    return found
+
+
+def _check_path(path: str, table: Table) -> None:
+    """Raise `ConfigError` if `path` is not a setting. Parameters of components are checked with the component."""
+    section: type[Section] = SwarmFile
+    prefix = ""
+    for name in path.split("."):
+        knob = knobs_of(section).get(name)
+        if knob is None:
+            if name != "name" and (meant := _meant_by(name, table)):
+                raise ConfigError(f"{path} is not a setting; did you mean {meant}?")
+            raise ConfigError(unknown_key(name, prefix, section, SwarmFile))
+        if knob.section is None:
+            return
+        section, prefix = knob.section, f"{prefix}{name}."
+    raise ConfigError(f"{path} is a table of settings; name one of them: {', '.join(knobs_of(section))}")
+
+
+def _meant_by(name: str, table: Table) -> str | None:
+    """Return the full path of a component's parameter `name`, such as "method.step.lr" for "lr"."""
+    for key, value in table.items():
+        if isinstance(value, dict) and name in value and "name" in value:
+            return f"{key}.{name}"
+        if isinstance(value, dict) and "name" not in value and (within := _meant_by(name, value)):
+            return f"{key}.{within}"
+    return None
+
+
+def _table_of(swarm: SwarmFile) -> dict[str, Any]:
+    table: dict[str, Any] = plain(swarm)
+    table.pop("recipe", None)  # its components are already expanded
+    return table
+
+
+def _swarm_of(table: Table, name: str) -> SwarmFile:
+    return settings_of(table, SwarmFile, name)
+
+
+def _is_usable(genesis: SwarmFile, table: Table) -> bool:
+    try:
+        return not needs_new_file(genesis, _swarm_of(table, ""))
+    except ConfigError:
+        return False

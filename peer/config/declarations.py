@@ -1,0 +1,105 @@
+"""How settings are declared, and how their values are written as TOML.
+
+A setting has its type, bounds and explanation in one place:
+
+    deadline_s: Annotated[float, knob("How long ...", unit="s", ge=0.1, larger="...", smaller="...")] = 10.0
+
+Error messages, the comments in the files from `murmuration init`, and `docs/settings.md` are made from this
+declaration. As in memberlist's config.go, each setting states the effect of a larger and of a smaller value.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Any
+
+import msgspec
+
+from topology.registry import Piece
+
+
+class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Base of every table of a settings file. An unknown key is an error."""
+
+
+def knob(
+    meaning: str, *, unit: str = "", larger: str = "", smaller: str = "", example: object = None, **bounds: Any
+) -> msgspec.Meta:
+    """Describe one setting, for `Annotated`.
+
+    `unit` is shown to users (`s`, `bytes`, `rounds`). `larger` and `smaller` are the effects of changing the value.
+    `example` is shown if the default is not a good example. `bounds` are those of `msgspec.Meta`: `ge`, `gt`, `le`,
+    `lt`, `min_length`, `max_length` and `pattern`.
+    """
+    extra = {"unit": unit, "larger": larger, "smaller": smaller, "example": example}
+    return msgspec.Meta(description=meaning, extra=extra, **bounds)
+
+
+class Knob(msgspec.Struct, frozen=True, kw_only=True):
+    """A declared setting, in the form that the reader, the templates and the reference use."""
+
+    name: str
+    kind: msgspec.inspect.Type  # without the wrapping Metadata and the None of an optional one
+    default: Any  # msgspec.NODEFAULT when it must be given
+    meaning: str
+    unit: str
+    larger: str
+    smaller: str
+    example: Any
+
+    @property
+    def section(self) -> type[Section] | None:
+        """The struct of a table of settings; None for a single setting."""
+        cls = self.kind.cls if isinstance(self.kind, msgspec.inspect.StructType) else None
+        return cls if cls is not None and issubclass(cls, Section) else None
+
+    @property
+    def item_section(self) -> type[Section] | None:
+        """The struct of each table of a list of tables (`[[timeline]]`); None for everything else."""
+        item = self.kind.item_type if isinstance(self.kind, msgspec.inspect.VarTupleType) else None
+        item = item.type if isinstance(item, msgspec.inspect.Metadata) else item
+        cls = item.cls if isinstance(item, msgspec.inspect.StructType) else None
+        return cls if cls is not None and issubclass(cls, Section) else None
+
+    @property
+    def unit_word(self) -> str:
+        return {"s": "seconds"}.get(self.unit, self.unit)
+
+    @property
+    def is_piece(self) -> bool:
+        """Whether the setting names a component."""
+        return isinstance(self.kind, msgspec.inspect.StructType) and self.kind.cls is Piece
+
+
+@functools.cache
+def knobs_of(section: type[Section]) -> Mapping[str, Knob]:
+    """Return the settings of a table by name, in the order of their declaration."""
+    info = msgspec.inspect.type_info(section)
+    assert isinstance(info, msgspec.inspect.StructType)
+    return MappingProxyType({field.name: _knob_of(field) for field in info.fields})
+
+
+def _knob_of(field: msgspec.inspect.Field) -> Knob:
+    meaning, extra, plain = "", {}, field.type
+    if isinstance(plain, msgspec.inspect.Metadata):
+        meaning = (plain.extra_json_schema or {}).get("description", "")
+        extra = plain.extra or {}
+        plain = plain.type
+    if isinstance(plain, msgspec.inspect.UnionType):  # `X | None`
+        plain = next(one for one in plain.types if not isinstance(one, msgspec.inspect.NoneType))
+    if isinstance(plain, msgspec.inspect.Metadata):
+        plain = plain.type
+    if isinstance(plain, msgspec.inspect.StructType) and issubclass(plain.cls, Section):
+        meaning = (plain.cls.__doc__ or "").strip()
+    default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+    known = {key: extra.get(key, "") for key in ("unit", "larger", "smaller")}
+    return Knob(
+        name=field.encode_name,
+        kind=plain,
+        default=default,
+        meaning=meaning,
+        example=extra.get("example"),
+        **known,
+    )

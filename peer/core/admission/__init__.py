@@ -1,0 +1,4 @@
+"""Decides which devices belong to a private swarm.
+
+Read `grants.py` first, then `policy.py`.
+"""

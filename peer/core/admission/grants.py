@@ -1,0 +1,155 @@
+"""The data of admission to a private swarm: grants, invitations, tickets, door keys and join messages.
+
+A member has a chain of at most `MAX_GRANTS` grants, each signed by the member before it:
+
+    founder ──grant──▶ member ──grant──▶ member ──grant──▶ ...
+
+The swarm file names the founder, so every device can verify a chain. `judge.py` adds bans and limits on invitations.
+
+A newcomer gets its chain with a `Ticket`, in one request on `/murmuration/join/1`:
+
+    newcomer   Knock ─────────▶ member
+               ◀───────────── Welcome     the swarm file, the grants, and addresses of members
+               ◀───────────── Elsewhere   the invitation is valid, but other members must admit the newcomer
+               ◀───────────── Refused     a key of `FAULTS`
+               ◀───────────── TooOld      the newcomer's version cannot follow the swarm's settings
+
+Without an invitation the answer is `not_invited`, even if the peer knows the swarm id.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+
+from peer.core.admission.discovery_keys import MARK_BYTES
+from peer.core.messages import (
+    MAX_GRANTS,
+    Count,
+    Grant,
+    Grants,
+    PublicKey,
+    Signature,
+)
+
+KEY_BYTES = 32
+
+Verify = Callable[[bytes, bytes, bytes], bool]
+"""Checks a signature: (public key, message, signature)."""
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionRules:
+    """The admission rules of a swarm file."""
+
+    swarm: bytes  # id
+    policy: Literal["open", "invite", "allow-list"] = "open"
+    founder: bytes = b""  # public key, which may be empty in an open swarm
+    members_invite: bool = False  # otherwise only founders and members whose grant allows it
+
+    @property
+    def is_private(self) -> bool:
+        return self.policy != "open"
+
+
+def fault_in_chain(
+    charter: AdmissionRules,
+    member: bytes,
+    grants: Grants,
+    verify: Verify,
+    is_founder: Callable[[bytes], bool] = lambda key: False,  # noqa: ARG005
+) -> str:
+    """Return why the grants do not admit the key `member`, as a key of `FAULTS`, or "" if they do.
+
+    `is_founder` recognises members that became founders later. They may invite regardless of their grant.
+    """
+    if member == charter.founder:
+        return ""
+    if not grants:
+        return "not_invited"
+    if len(grants) > MAX_GRANTS:
+        return "chain_too_long"
+    issuer, issuer_invites = charter.founder, True
+    for grant in grants:
+        if grant.issuer != issuer or len(grant.inviter) not in (0, KEY_BYTES):
+            return "broken_chain"
+        if not issuer_invites:
+            return "issuer_may_not_invite"
+        if not verify(grant.issuer, grant.signed_part(charter.swarm), grant.signature):
+            return "bad_signature"
+        issuer = grant.member
+        issuer_invites = grant.may_invite or charter.members_invite or is_founder(issuer)
+    return "" if issuer == member else "broken_chain"
+
+
+def fault_in_own_chain(charter: AdmissionRules, member: bytes, grants: Grants, verify: Verify) -> str:
+    """Like `fault_in_chain`, for a device that checks its grants before it has read the shared state.
+
+    It cannot know the later founders yet, so it assumes that every issuer may invite.
+    """
+    return fault_in_chain(charter, member, grants, verify, lambda key: True)  # noqa: ARG005
+
+
+def may_invite(charter: AdmissionRules, member: bytes, grants: Grants, *, is_founder: bool = False) -> bool:
+    """Return whether a member with this valid chain may admit others."""
+    if member == charter.founder:
+        return True
+    return len(grants) < MAX_GRANTS and (is_founder or charter.members_invite or grants[-1].may_invite)
+
+
+def mark_of(grant: Grant) -> bytes:
+    """Return a short hash that identifies a grant.
+
+    It has twelve bytes. With eight, an attacker could find two colliding grants and pass one off as the other.
+    """
+    return hashlib.sha256(grant.signature).digest()[:MARK_BYTES]
+
+
+def passes_through(grants: Grants) -> set[bytes]:
+    """Return the keys of the intermediate members and inviters that a chain depends on."""
+    return {grant.member for grant in grants[:-1]} | {grant.inviter for grant in grants if grant.inviter}
+
+
+class Invitation(msgspec.Struct, frozen=True, array_like=True):
+    """The terms of an invitation, signed by `inviter`. The swarm id is signed but not included.
+
+    The inviter creates a key pair for the invitation and puts the private key into a `Ticket`. The newcomer uses it to
+    sign `proof_text`. An eavesdropper cannot reuse that proof for another key or at another member.
+    """
+
+    key: PublicKey  # its private key is the secret of the ticket
+    inviter: PublicKey
+    uses: Count = 1  # number of newcomers, or 0 for unlimited
+    expires: Count = 0  # Unix seconds on the admitting member's clock, or 0 for never
+    may_invite: bool = False  # whether the newcomers may admit others
+    grants: Grants = ()  # the inviter's chain
+    signature: Signature = b""
+
+    @property
+    def id(self) -> bytes:
+        """The 16 bytes by which grants refer to this invitation."""
+        return hashlib.sha256(self.key).digest()[:16]
+
+    def signed_part(self, swarm: bytes) -> bytes:
+        unsigned = msgspec.structs.replace(self, signature=b"", grants=())
+        return b"murmuration/invitation/1\0" + swarm + msgspec.msgpack.encode(unsigned)
+
+
+def proof_text(swarm: bytes, newcomer: bytes, member: bytes) -> bytes:
+    """Return the text that the invitation's key signs when `newcomer` asks `member` for admission."""
+    return b"murmuration/join/1\0" + swarm + newcomer + member
+
+
+def fault_in_proof(
+    invitation: Invitation, proof: bytes, *, swarm: bytes, newcomer: bytes, member: bytes, now_s: float, verify: Verify
+) -> str:
+    """Return the fault in an invitation or its proof, or "". This does not check that the inviter may invite."""
+    if not verify(invitation.inviter, invitation.signed_part(swarm), invitation.signature):
+        return "bad_invitation"
+    if not verify(invitation.key, proof_text(swarm, newcomer, member), proof):
+        return "bad_proof"
+    return "expired" if invitation.expires and now_s >= invitation.expires else ""

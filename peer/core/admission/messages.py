@@ -1,0 +1,88 @@
+"""The request of a device that wants to join, and the possible answers."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from peer.core.admission.discovery_keys import MAX_KEYS, DoorKey
+from peer.core.admission.grants import Invitation
+from peer.core.messages import (
+    MAX_ADDRESSES,
+    Address,
+    Count,
+    Digest,
+    Grants,
+    Message,
+    PublicKey,
+    Signature,
+    Word,
+)
+
+MAX_PLACES = 16
+MAX_SWARM_FILE_BYTES = 768 * 1024  # a table's file names all columns and categories; versions before 0.4.0 take 32 KiB
+MAX_ANSWER_BYTES = MAX_SWARM_FILE_BYTES + 64 * 1024
+MAX_TASK_FILES = 68  # four kinds of files, and the modules of the code
+
+
+class Place(msgspec.Struct, frozen=True, array_like=True):
+    """A member and its addresses."""
+
+    member: PublicKey
+    addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=MAX_ADDRESSES)]  # without `/p2p/<id>`
+
+
+Places = Annotated[tuple[Place, ...], msgspec.Meta(max_length=MAX_PLACES)]
+
+
+class Knock(Message, frozen=True):
+    """A request to join. `proof` is the signature of `proof_text` by the invitation's key.
+
+    Members send it without invitation and proof to get newer door keys.
+    """
+
+    swarm: Digest
+    invitation: Invitation | None = None
+    proof: Signature = b""
+    wants_files: bool = True  # of the swarm's task
+    only_looks: bool = False  # only read the settings (an older version admits the device anyway)
+    knows_limit: bool = False  # the sender follows a changed `limits.max_members`
+
+
+class Welcome(Message, frozen=True):
+    """Admits the newcomer. `swarm_file` is in canonical form, so its hash is the swarm id.
+
+    The task's files follow this frame, in the order of `peer.train.team.task_files`. `file_bytes` has their lengths,
+    with 0 for a file that is not sent. Older versions stop reading before the files.
+    """
+
+    swarm_file: Annotated[bytes, msgspec.Meta(max_length=MAX_SWARM_FILE_BYTES)]
+    grants: Grants = ()
+    door_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""  # the original key of a private swarm
+    places: Places = ()
+    file_bytes: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_TASK_FILES)] = ()
+    newer_keys: Annotated[tuple[DoorKey, ...], msgspec.Meta(max_length=MAX_KEYS)] = ()  # the current one first
+
+
+class Elsewhere(Message, frozen=True):
+    """Refers the newcomer to members that may admit it."""
+
+    places: Places
+
+
+class Refused(Message, frozen=True):
+    """Rejects the newcomer. `reason` is a key of `FAULTS`, or `busy`.
+
+    A full swarm sends `no_room` and its limit, because older versions ignore a reason that they do not know.
+    """
+
+    reason: Word
+    max_members: Count = 0  # 0: the swarm is not full
+
+
+class TooOld(Message, frozen=True):
+    """Rejects a newcomer without `Knock.knows_limit`. It cannot decode this, so it asks its user to update."""
+
+
+JoinAnswer = Welcome | Elsewhere | Refused | TooOld

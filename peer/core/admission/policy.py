@@ -1,0 +1,492 @@
+"""Decides which devices belong to the swarm, from the swarm file, their grants, and the members' documents.
+
+Each member writes `Statements` into its document of the shared state. The verdict depends on nothing else. Members may
+disagree during a partition, but agree again once they have read the same documents.
+
+- `founders_of` computes the founders, `effective_bans` the bans, and `Uses` the invitations that are used up.
+- `Judge` combines them into a verdict on a peer. `Gatekeeper` uses it to answer join requests.
+
+A chain through a banned member is invalid, because that member could keep issuing grants. To keep the devices that it
+invited, the author of the ban lists their grants as `guests`. For a founder's ban, only founders' lists count.
+
+Votes count only where an attacker cannot create many members. A voter must belong to a private swarm, by name or by a
+ticket with limited uses, and must not depend on a member that a founder banned. Its document must contain its chain. In
+an open swarm, a member bans only for itself, and founders ban for all.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+import msgspec
+
+from peer.core.admission.discovery_keys import DoorEntry
+from peer.core.admission.grants import (
+    AdmissionRules,
+    Invitation,
+    Verify,
+    fault_in_chain,
+    fault_in_proof,
+    mark_of,
+    may_invite,
+    passes_through,
+)
+from peer.core.admission.messages import Knock
+from peer.core.admission.revisions import Revision
+from peer.core.messages import Grant, Grants, PeerId
+
+
+@dataclass(frozen=True, slots=True)
+class Offices:
+    """One member's statements about founders."""
+
+    named: Mapping[PeerId, int] = field(default_factory=dict)  # proposed founder -> time of the proposal
+    dismissed: Collection[PeerId] = ()
+
+
+class Elector(NamedTuple):
+    """A member with a vote."""
+
+    by: frozenset[PeerId] = frozenset()  # the members that its chain depends on
+
+
+class Ballot(NamedTuple):
+    """The votes for one candidate."""
+
+    votes: int
+    needed: int
+
+
+def founders_of(
+    first: PeerId | None,
+    stated: Mapping[PeerId, Offices],
+    electors: Mapping[PeerId, Elector] | None = None,
+    liars: Collection[PeerId] = (),
+) -> tuple[PeerId, ...]:
+    """Return the founders by rank, or none if the swarm file names no `first` founder.
+
+    A founder can name further founders, which rank in the order of naming. It can dismiss or ban only those that rank
+    after it, and their nominees fall with them. So a stolen device cannot depose earlier founders. `liars` (members
+    that forked their chain) lose the office, except for the first founder.
+
+    A majority of the members can elect a founder, in case all founders' devices are lost. Members that the candidate
+    admitted have no vote. Dates do not limit the electorate, because voters write the dates. So a growing swarm may
+    have to confirm an election.
+    """
+    if first is None:
+        return ()
+    waiting = [(0, first), *((at, peer) for peer, at in _elected(stated, electors or {}).items())]
+    waiting.sort()
+    dismissed = set(liars) - {first}
+    founders: dict[PeerId, None] = {}
+    while waiting:
+        since, founder = heappop(waiting)
+        if founder in founders or founder in dismissed:
+            continue
+        founders[founder] = None
+        offices = stated.get(founder, Offices())
+        dismissed.update(peer for peer in offices.dismissed if peer not in founders)
+        for peer, at in offices.named.items():
+            heappush(waiting, (max(at, since + 1), peer))
+    return tuple(founders)
+
+
+def _elected(stated: Mapping[PeerId, Offices], electors: Mapping[PeerId, Elector]) -> dict[PeerId, int]:
+    """Return the candidates that have a majority, each with the time of its last vote."""
+    ballots: dict[PeerId, dict[PeerId, int]] = {}
+    for voter in electors:
+        for peer, at in stated.get(voter, Offices()).named.items():
+            ballots.setdefault(peer, {})[voter] = at
+    elected = {}
+    for peer, ballot in ballots.items():
+        count = ballot_for(peer, stated, electors)
+        if count.votes >= count.needed:
+            elected[peer] = max(ballot.values())
+    return elected
+
+
+def ballot_for(peer: PeerId, stated: Mapping[PeerId, Offices], electors: Mapping[PeerId, Elector]) -> Ballot:
+    """Count the votes for `peer`. It needs more than half of the electors that do not depend on it."""
+    electorate = [one for one, elector in electors.items() if peer not in elector.by]
+    return Ballot(sum(peer in stated.get(one, Offices()).named for one in electorate), len(electorate) // 2 + 1)
+
+
+Votes = Mapping[PeerId, Collection[PeerId]]
+"""Maps each member to the peers that it wants to ban."""
+
+
+def effective_bans(
+    founders: Collection[PeerId], votes: Votes, members: Collection[PeerId], liars: Collection[PeerId] = ()
+) -> frozenset[PeerId]:
+    """Return the peers that are banned by a founder, by a proven fork (`liars`), or by a majority.
+
+    The voters are the `members` that are not banned in the first two ways. Votes are counted once, so their order does
+    not matter. A founder cannot be banned, but `founders_of` may already have dismissed it.
+    """
+    banned = {*liars, *(peer for founder in founders for peer in votes.get(founder, ()))}
+    electors = [member for member in members if member not in banned]
+    counts = Counter(peer for elector in electors for peer in set(votes.get(elector, ())))
+    banned |= {peer for peer, count in counts.items() if 2 * count > len(electors)}
+    return frozenset(banned.difference(founders))
+
+
+SHORT_BYTES = 6
+"""Length of a shortened invitation id. A new id collides with one of 4,000 with a chance of 1 in 70 billion."""
+
+Listed = Mapping[tuple[bytes, PeerId], int]
+"""(invitation, newcomer) -> time"""
+
+
+@dataclass(slots=True)
+class Uses:
+    """The uses of invitations, as recorded by the members that may invite.
+
+    During a partition, an invitation may be used too often. Its places then go first to the devices that its creator
+    admitted, and then to the others by (time, peer id). So no other member can displace the creator's guests by
+    inventing earlier ones. A member may compact old uses to a count (`settled`), and those devices stay permanently.
+    """
+
+    _listed: dict[bytes, dict[PeerId, dict[PeerId, int]]] = field(default_factory=dict)  # by invitation, issuer, user
+    _settled: dict[bytes, Counter[PeerId]] = field(default_factory=dict)  # by short id, issuer
+    closed: set[bytes] = field(default_factory=set)  # withdrawn invitations, whose earlier users stay
+
+    def add(self, author: PeerId, listed: Listed, settled: Mapping[bytes, int], closed: Collection[bytes]) -> None:
+        for (invitation, peer), at in listed.items():
+            self._listed.setdefault(invitation, {}).setdefault(author, {})[peer] = at
+        for short, number in settled.items():
+            self._settled.setdefault(short, Counter())[author] += number
+        self.closed.update(closed)
+
+    def number(self, invitation: bytes, *, by_others_than: PeerId) -> int:
+        """Return how many other devices have used an invitation."""
+        listed = {peer for users in self._listed.get(invitation, {}).values() for peer in users}
+        return len(listed - {by_others_than}) + self._settled.get(invitation[:SHORT_BYTES], Counter()).total()
+
+    def is_late(self, grant: Grant, peer: PeerId, issuer: PeerId, maker: PeerId) -> bool:
+        """Return whether the invitation of `maker` was used up when `issuer` admitted `peer`."""
+        if not grant.uses:
+            return False
+        listed = self._listed.get(grant.invitation, {})
+        settled = self._settled.get(grant.invitation[:SHORT_BYTES], Counter())
+        if settled[issuer] and peer not in listed.get(issuer, ()):
+            return False
+        authors = {issuer} if issuer == maker else listed.keys() | settled.keys()
+        came = min([grant.at, *(users[peer] for users in listed.values() if peer in users)]), peer
+        before = {
+            other
+            for author in authors
+            for other, at in listed.get(author, {}).items()
+            if other != peer and ((at, other) < came or author == maker != issuer)
+        }
+        return len(before) + sum(settled[author] for author in authors) >= grant.uses
+
+
+MAX_REMEMBERED = 4096  # cache size for chains and for signatures
+
+
+@dataclass(frozen=True, slots=True)
+class Statements:
+    """The part of one member's document that concerns admission and founders."""
+
+    bans: frozenset[PeerId] = frozenset()
+    admitted: Listed = field(default_factory=dict)
+    allowed: Mapping[PeerId, Grants] = field(default_factory=dict)  # chains of itself and of peers admitted by name
+    settled: Mapping[bytes, int] = field(default_factory=dict)  # short id of an invitation -> uses besides `admitted`
+    closed: frozenset[bytes] = frozenset()  # withdrawn invitations
+    guests: Mapping[PeerId, frozenset[bytes]] = field(default_factory=dict)  # banned -> `mark_of` grants that stay
+    named: Mapping[PeerId, int] = field(default_factory=dict)  # proposed founder -> time
+    dismissed: frozenset[PeerId] = frozenset()  # founders to depose
+    revisions: Mapping[int, Revision] = field(default_factory=dict)  # of the swarm's settings, by time
+    doors: Mapping[int, DoorEntry] = field(default_factory=dict)  # door keys, by the time of their introduction
+
+
+class Judge:
+    """Judges peers for the member `own`. It assumes empty documents until `read` is called."""
+
+    def __init__(
+        self,
+        charter: AdmissionRules,
+        *,
+        verify: Verify,
+        peer_id_of: Callable[[bytes], PeerId],
+        own: PeerId | None = None,
+    ) -> None:
+        self.charter = charter
+        self._own = own
+        self.banned: frozenset[PeerId] = frozenset()
+        self._peer_id_of = peer_id_of
+        self._first = peer_id_of(charter.founder) if charter.founder else None
+        self.founders: tuple[PeerId, ...] = founders_of(self._first, {})  # by rank
+        self.ballot: Callable[[PeerId], Ballot] = lambda peer: ballot_for(peer, {}, {})  # votes to make it a founder
+        self._allowed: dict[PeerId, list[Grants]] = {}
+        self._uses = Uses()
+        self._guests: dict[PeerId, frozenset[bytes]] = {}
+        verified = lru_cache(MAX_REMEMBERED)(verify)
+        self._fault_in_chain = lru_cache(MAX_REMEMBERED)(
+            lambda member, grants: fault_in_chain(charter, member, grants, verified, self._is_founder)
+        )
+
+    def read(
+        self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId] = ()
+    ) -> bool:
+        """Read the current documents of all members. Return whether any verdict may have changed."""
+        before = self.founders, self.banned, self._allowed, self._uses, self._guests
+        self._settle_founders(statements, members, liars)
+        self._guests = self._guests_of(statements, ())
+        self.banned = self._bans(statements, members, liars)
+        self._guests = self._guests_of(statements, {a for a, stated in statements.items() if self._admits(a, stated)})
+        self._allowed, self._uses = {}, Uses()
+        for author, stated in sorted(statements.items()):
+            for peer, grants in stated.allowed.items():
+                self._allowed.setdefault(peer, []).append(grants)
+            if (stated.admitted or stated.settled or stated.closed) and self._admits(author, stated):
+                self._uses.add(author, stated.admitted, stated.settled, stated.closed)
+        return before != (self.founders, self.banned, self._allowed, self._uses, self._guests)
+
+    def _settle_founders(
+        self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId]
+    ) -> None:
+        stated = {author: Offices(one.named, one.dismissed | one.bans) for author, one in statements.items()}
+        electors = {}
+        if self.charter.is_private and any(one.named for author, one in statements.items() if author != self._first):
+            self._set_founders(founders_of(self._first, stated, liars=liars))  # ignore the previous result
+            self._guests = self._guests_of(statements, ())
+            certain = effective_bans(self.founders, _votes(statements), (), liars)
+            voters = [member for member in members if self._has_a_vote(member, statements, certain)]
+            electors = {
+                voter: self._elector(statements.get(voter, Statements()).allowed.get(voter, ())) for voter in voters
+            }
+        self._set_founders(founders_of(self._first, stated, electors, liars))
+        self.ballot = lambda peer: ballot_for(peer, stated, electors)
+
+    def _set_founders(self, founders: tuple[PeerId, ...]) -> None:
+        if founders != self.founders:
+            self.founders = founders
+            self._fault_in_chain.cache_clear()  # founders may invite regardless of their grants
+
+    def _elector(self, grants: Grants) -> Elector:
+        keys = passes_through(grants) | {grant.issuer for grant in grants}
+        return Elector(frozenset(map(self._peer_id_of, keys)))
+
+    def _is_founder(self, member: bytes) -> bool:
+        return self._peer_id_of(member) in self.founders
+
+    def fault_of(self, member: bytes, grants: Grants = ()) -> str:
+        """Return why the public key `member` with these grants does not belong to the swarm, or "" if it does."""
+        peer = self._peer_id_of(member)
+        if peer in self.banned:
+            return "banned"
+        if not self.charter.is_private:
+            return ""
+        fault = self._fault_in(member, grants)
+        return "" if fault and self._granted(member) else fault
+
+    def sound_chain(self, member: bytes, grants: Grants = ()) -> Grants:
+        """Return `grants` if they are valid, or else a valid chain for this key from the documents."""
+        return grants if grants and not self._fault_in(member, grants) else self._granted(member)
+
+    def inviting_chain(self, member: bytes) -> Grants:
+        """Return a chain from the documents that allows this key to invite, or an empty one."""
+        chains = self._allowed.get(self._peer_id_of(member), ())
+        inviting = (grants for grants in chains if grants and grants[-1].may_invite)
+        return next((grants for grants in inviting if not self._fault_in(member, grants)), ())
+
+    def may_invite(self, member: bytes, grants: Grants = ()) -> bool:
+        if not self.charter.is_private or self.fault_of(member, grants):
+            return False
+        chain = self.sound_chain(member, grants)
+        return may_invite(self.charter, member, chain, is_founder=self._is_founder(member))
+
+    def is_closed(self, invitation: bytes) -> bool:
+        return invitation in self._uses.closed
+
+    def num_used(self, invitation: bytes, *, by_others_than: PeerId) -> int:
+        return self._uses.number(invitation, by_others_than=by_others_than)
+
+    def _granted(self, member: bytes) -> Grants:
+        chains = self._allowed.get(self._peer_id_of(member), ())
+        return next((grants for grants in chains if grants and not self._fault_in(member, grants)), ())
+
+    def _fault_in(self, member: bytes, grants: Grants) -> str:
+        fault = str(self._fault_in_chain(member, grants))
+        if fault or not grants:
+            return fault
+        if self._rests_on(grants, self.banned):
+            return "invited_by_banned"
+        return "used_up" if any(self._came_too_late(grant) for grant in grants) else ""
+
+    def _came_too_late(self, grant: Grant) -> bool:
+        issuer = self._peer_id_of(grant.issuer)
+        maker = self._peer_id_of(grant.inviter) if grant.inviter else issuer
+        return self._uses.is_late(grant, self._peer_id_of(grant.member), issuer, maker)
+
+    def _bans(
+        self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId]
+    ) -> frozenset[PeerId]:
+        votes = _votes(statements)
+        if not self.charter.is_private:  # an attacker could create a key per vote
+            mine = votes.get(self._own, frozenset()) if self._own is not None else frozenset()
+            return effective_bans(self.founders, votes, (), {*liars, *mine})
+        certain = effective_bans(self.founders, votes, (), liars)
+        electors = [member for member in members if self._has_a_vote(member, statements, certain)]
+        return effective_bans(self.founders, votes, electors, liars)
+
+    def _has_a_vote(self, author: PeerId, statements: Mapping[PeerId, Statements], banned: Collection[PeerId]) -> bool:
+        """Return whether the author's document proves a membership that an attacker cannot multiply.
+
+        This excludes devices that used an unlimited ticket, and those that depend on a banned member.
+        """
+        if author in self.founders:
+            return True
+        stated = statements.get(author)
+        grants = stated.allowed.get(author, ()) if stated is not None else ()
+        return (
+            self._is_chain_of(author, grants)
+            and all(grant.uses or not grant.invitation for grant in grants)
+            and not self._rests_on(grants, banned)
+        )
+
+    def _rests_on(self, grants: Grants, banned: Collection[PeerId]) -> bool:
+        """Return whether a valid chain depends on a banned member without being listed as its guest."""
+        for place, grant in enumerate(grants):
+            for key in (grant.issuer, grant.inviter):
+                peer = self._peer_id_of(key) if key else None
+                if peer is None or peer not in banned:
+                    continue
+                guests = self._guests.get(peer, frozenset())
+                if not any(mark_of(later) in guests for later in grants[place:]):
+                    return True
+        return False
+
+    def _guests_of(
+        self, statements: Mapping[PeerId, Statements], inviters: Collection[PeerId]
+    ) -> dict[PeerId, frozenset[bytes]]:
+        """Return the grants that stay valid for each banned member. `inviters` have no effect on a founder's ban."""
+        rules = [statements[founder] for founder in self.founders if founder in statements]
+        banned = {peer for stated in rules for peer in stated.bans}
+        found: dict[PeerId, frozenset[bytes]] = {}
+        for stated in (*rules, *(statements[author] for author in inviters)):
+            for peer, guests in stated.guests.items():
+                if peer not in banned or any(stated is rule for rule in rules):
+                    found[peer] = found.get(peer, frozenset()) | guests
+        return found
+
+    def _admits(self, author: PeerId, stated: Statements) -> bool:
+        """Return whether the author's document proves that it may invite."""
+        if author in self.banned or not self.charter.is_private:
+            return False
+        if author in self.founders:
+            return True
+        grants = stated.allowed.get(author, ())
+        return (
+            self._is_chain_of(author, grants)
+            and not self._rests_on(grants, self.banned)
+            and may_invite(self.charter, grants[-1].member, grants)
+        )
+
+    def _is_chain_of(self, author: PeerId, grants: Grants) -> bool:
+        return (
+            bool(grants)
+            and self._peer_id_of(grants[-1].member) == author
+            and not self._fault_in_chain(grants[-1].member, grants)
+        )
+
+
+def _votes(statements: Mapping[PeerId, Statements]) -> dict[PeerId, frozenset[PeerId]]:
+    return {author: stated.bans for author, stated in statements.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The answer to a join request. An empty `fault` admits. `use` is a new grant that the caller must record."""
+
+    fault: str = ""
+    grants: Grants = ()
+    use: Grant | None = None
+
+
+class Gatekeeper:
+    """Answers join requests for the member with the key `own`. It sends and stores nothing."""
+
+    def __init__(
+        self,
+        judge: Judge,
+        own: bytes,
+        *,
+        sign: Callable[[bytes], bytes],
+        own_grants: Callable[[], Grants],
+        verify: Verify,
+        peer_id_of: Callable[[bytes], PeerId],
+    ) -> None:
+        self._judge = judge
+        self._charter = judge.charter
+        self._own = own
+        self._sign = sign
+        self._own_grants = own_grants
+        self._verify = verify
+        self._peer_id_of = peer_id_of
+
+    @property
+    def may_invite(self) -> bool:
+        return self._judge.may_invite(self._own, self._own_grants())
+
+    def decide(self, knock: Knock, newcomer: bytes, known: Grants, *, now_s: float, at: int) -> Decision:
+        """Decide on the request of the key `newcomer`. `known` are the grants in its record, if it has one.
+
+        A repeated request gets the same grants. `now_s` is Unix time, and `at` is a timestamp of the hybrid clock.
+        """
+        if knock.swarm != self._charter.swarm:
+            return Decision("not_invited")
+        fault = self._judge.fault_of(newcomer, known)
+        if not fault:
+            return Decision(grants=self._judge.sound_chain(newcomer, known))
+        if fault == "banned":
+            return Decision(fault)
+        if knock.invitation is None or self._charter.policy == "allow-list":
+            return Decision("not_invited")
+        return self._decide_invitation(knock.invitation, knock.proof, newcomer, now_s, at)
+
+    def _decide_invitation(
+        self, invitation: Invitation, proof: bytes, newcomer: bytes, now_s: float, at: int
+    ) -> Decision:
+        fault = fault_in_proof(
+            invitation,
+            proof,
+            swarm=self._charter.swarm,
+            newcomer=newcomer,
+            member=self._own,
+            now_s=now_s,
+            verify=self._verify,
+        )
+        if fault:
+            return Decision(fault)
+        peer = self._peer_id_of(newcomer)
+        if not self._judge.may_invite(invitation.inviter, invitation.grants):
+            return Decision("inviter_may_not_invite")
+        if self._judge.is_closed(invitation.id):
+            return Decision("closed")
+        if invitation.uses and self._judge.num_used(invitation.id, by_others_than=peer) >= invitation.uses:
+            return Decision("used_up")
+        if not self.may_invite:
+            return Decision("not_here")
+        grants = self.grant(
+            newcomer,
+            at,
+            may_invite=invitation.may_invite,
+            invitation=invitation.id,
+            uses=invitation.uses,
+            inviter=b"" if invitation.inviter == self._own else invitation.inviter,
+        )
+        return Decision(grants=grants, use=grants[-1])
+
+    def grant(self, member: bytes, at: int, *, may_invite: bool, **invitation: object) -> Grants:
+        """Return a chain that admits `member`. The local member must be allowed to invite."""
+        plain = Grant(self._own, member, may_invite, at, **invitation)  # type: ignore[arg-type]  # Grant's own fields
+        signature = self._sign(plain.signed_part(self._charter.swarm))
+        above = self._judge.sound_chain(self._own, self._own_grants())
+        return (*above, msgspec.structs.replace(plain, signature=signature))

@@ -1,0 +1,4 @@
+"""The protocol `pairs`: two neighbours exchange at a time, without rounds.
+
+Read `protocol.py` first.
+"""

@@ -1,0 +1,4 @@
+"""Spreads the swarm's shared state to all members.
+
+Read `replica.py` first.
+"""

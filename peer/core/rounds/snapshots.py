@@ -1,0 +1,387 @@
+"""The parts of the exchange core (`exchange.py`), except for fetching (`feeds.py`).
+
+- `ExchangeConfig`, `ExchangeEvent` and `ExchangeCounts` are the core's settings, events and counters.
+- `ExchangeSchedule` maps exchanges to rounds of the method.
+- `Inbox` keeps the neighbours' newest snapshots until they are mixed.
+- `Offers` announces the local snapshots to the receivers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Set
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from peer.core.interface import Misbehaved
+from peer.core.messages import Digest, Manifest, Offer, PeerId
+from peer.core.timers import Backoff, Timers, Uniform
+
+if TYPE_CHECKING:
+    from peer.core.rounds.feeds import Feed
+
+KEPT = 2  # default number of local snapshots that can be requested
+HURRIED_PART = 10  # a device that is alone skips the deadline in the first tenth of a limited number of rounds
+FARTHEST = 2**52  # a device never catches up beyond this round, so that later rounds still fit the wire format
+
+# Events are structs because there is one per snapshot, and a struct is built ten times faster than a dataclass.
+
+
+class MixSlot(msgspec.Struct, frozen=True):
+    """One snapshot to mix."""
+
+    peer: PeerId
+    manifest: Manifest
+    age_rounds: int  # local round minus the author's, at least 0, in rounds of the method
+    age_s: float  # local time from its first offer until mixing
+
+
+class CheckModel(msgspec.Struct, frozen=True):
+    """Event: a snapshot arrived and matches its hash. Check whether it may be mixed, then call `checked`."""
+
+    peer: PeerId
+    manifest: Manifest
+    request_id: int
+
+
+def always(round: int) -> bool:  # noqa: ARG001  the signature of a schedule
+    """The default schedule: exchange in every round."""
+    return True
+
+
+@dataclass(frozen=True)
+class ExchangeConfig:
+    """Settings of the exchange core. Most come from `swarm.toml` and `peer.toml`."""
+
+    swarm: Digest
+    space: Digest
+    max_model_bytes: int
+    codec: str = "f32"  # as the swarm file names it
+    total_rounds: int = 0  # 0: unlimited
+    gossip_steps: int = 1  # exchanges per round of the method
+    exchanges: Callable[[int], bool] = always  # whether a round of the method has an exchange
+    merge_steps: int = 0  # extra exchanges after the last round, if `total_rounds` > 0
+    quorum: float = 1.0  # share of the linked neighbours that must be fresh, 0..1
+    counts_rows: bool = False  # the quorum is also a share of the rows
+    deadline_s: float = 10.0  # for all exchanges of a round together
+    max_wait_s: float = 0.0  # for neighbours that still work (`stragglers.py`); 0: only the deadline
+    max_age_rounds: int = 2
+    in_step: bool = False  # mix a neighbour's snapshot of the local round, even if a newer one has arrived
+    max_requests: int = 8  # open at once, over all authors
+    max_attempts: int = 4  # per snapshot
+    request_timeout_s: float = 30.0  # plus the transfer time at `min_rate_bytes_s`
+    min_rate_bytes_s: float = 4096.0  # the slowest rate that the content protocol allows
+    kept_snapshots: int = KEPT  # a receiver may lag by this number of rounds minus one
+    offer_retry: Backoff = Backoff(base_s=1.0, cap_s=30.0)
+    fetch_retry: Backoff = Backoff(base_s=0.2, cap_s=10.0)
+
+    @property
+    def report_every_s(self) -> float:
+        """The time between two reports of work. A report is valid for `deadline_s`, so one may get lost."""
+        return self.deadline_s / 3
+
+
+class RoundReady(msgspec.Struct, frozen=True):
+    """Event: mix `slots`, then call `mixed`."""
+
+    round: int
+    next_round: int
+    slots: tuple[MixSlot, ...]
+    num_expected: int
+    met_quorum: bool
+
+
+class ModelDropped(msgspec.Struct, frozen=True):
+    """Event: the file of this snapshot is no longer needed."""
+
+    manifest: Manifest
+
+
+ExchangeEvent = CheckModel | RoundReady | ModelDropped | Misbehaved
+
+
+@dataclass(slots=True)
+class ExchangeCounts:
+    """Counters for status and metrics. They change per message, and a slot is three times faster than a `Counter`."""
+
+    offers_sent: int = 0
+    offers_received: int = 0
+    offers_repeated: int = 0
+    offers_replayed: int = 0
+    requests_sent: int = 0
+    requests_refused: int = 0
+    requests_timed_out: int = 0
+    requests_failed: int = 0
+    requests_unknown: int = 0
+    models_served: int = 0
+    models_received: int = 0
+    models_late: int = 0
+    models_admitted: int = 0
+    models_refused: int = 0
+    rounds_skipped: int = 0
+
+    def as_counter(self) -> Counter[str]:
+        return Counter({name: count for name in self.__slots__ if (count := getattr(self, name))})
+
+
+class ExchangeSchedule:
+    """Maps exchanges to rounds of the method. Every `round` argument counts exchanges.
+
+    - With `gossip_steps` = Q, exchange t·Q + q is step q of round t. Only step 0 follows local steps. This applies W^Q
+      instead of W (DFedSAM-MGS, [Shi et al. 2023]). Each exchange gets 1/Q of the deadline, so that a dead neighbour
+      costs one deadline per round.
+    - The device *rests* in a round for which `config.exchanges` is false.
+    - `merge_steps` exchanges without local steps follow the last round, regardless of the schedule. They bring all
+      models close to the mean ([Zhu et al. 2025]).
+    - A device *catches up* if the lower median of the received rounds is more than `max_age_rounds` ahead. It continues
+      after that median, like a logical clock [Lamport 1978]. A lying minority cannot move the median.
+    """
+
+    __slots__ = ("_config", "_merge_from", "_total")
+
+    def __init__(self, config: ExchangeConfig) -> None:
+        self._config = config
+        self._merge_from = config.total_rounds * config.gossip_steps  # 0: never
+        self._total = self._merge_from + config.merge_steps if self._merge_from else 0
+
+    def is_over(self, round: int) -> bool:
+        return 0 < self._total <= round
+
+    def is_merging(self, round: int) -> bool:
+        """Return whether the exchange follows the last round."""
+        return 0 < self._merge_from <= round
+
+    def method_round(self, round: int) -> int:
+        """Return the round of the method for an exchange. While merging, that is `total_rounds`."""
+        exchanges = min(round, self._merge_from) if self._merge_from else round
+        return exchanges // self._config.gossip_steps
+
+    def has_local_steps(self, round: int) -> bool:
+        return round % self._config.gossip_steps == 0 and not self.is_merging(round)
+
+    def is_resting(self, round: int) -> bool:
+        return not self.is_merging(round) and not self._config.exchanges(self.method_round(round))
+
+    def may_hurry(self, round: int) -> bool:
+        """Return whether a device that is alone may skip the deadline, and still leave most rounds to later members."""
+        total = self._config.total_rounds
+        return not total or self.method_round(round) * HURRIED_PART < total
+
+    def missed(self, round: int, slots: Collection[MixSlot]) -> int:
+        """Return the number of exchanges to skip in order to catch up with `slots`, usually 0."""
+        rounds = [slot.manifest.round for slot in slots]
+        steps = self._config.gossip_steps
+        ahead = (round // steps + self._config.max_age_rounds + 1) * steps - 1
+        if not rounds or max(rounds) <= ahead:
+            return 0
+        rounds.sort()
+        median = min(rounds[(len(rounds) - 1) // 2], FARTHEST)
+        return median - round if median > ahead else 0
+
+    def after(self, round: int) -> int:
+        """Return the next exchange, or the total after the last one."""
+        return min(round + 1, self._total) if self._total else round + 1
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """An admitted snapshot and the time of its first offer."""
+
+    manifest: Manifest
+    offered_at: float
+
+
+class Inbox:
+    """The newest admitted snapshot of each neighbour. Callers may read `entries` but must not change it.
+
+    With `in_step`, `due` keeps the snapshots of the current round that newer ones have replaced. Snapshots are pinned
+    during mixing, so that no file is deleted while the trainer reads it.
+    """
+
+    __slots__ = ("_mixed", "_pinned", "_waiting", "due", "entries")
+
+    def __init__(self) -> None:
+        self.entries: dict[PeerId, Entry] = {}
+        self.due: dict[PeerId, Entry] = {}
+        self._mixed: tuple[MixSlot, ...] = ()
+        self._pinned: dict[PeerId, Manifest] = {}  # `_mixed` by author, built on first use
+        self._waiting: dict[Manifest, PeerId] = {}  # to drop after mixing
+
+    def put(self, author: PeerId, entry: Entry) -> Manifest | None:
+        """Store the author's newest snapshot and return the one that it replaces."""
+        old = self.entries.get(author)
+        self.entries[author] = entry
+        if old is None:
+            return None
+        assert old.manifest.seq < entry.manifest.seq
+        return old.manifest
+
+    def remove(self, author: PeerId) -> None:
+        self.entries.pop(author, None)
+
+    def keeps(self, author: PeerId, manifest: Manifest) -> bool:
+        """Return whether a snapshot is still in use. If it is pinned, `unpin` returns it later."""
+        if self._mixed and self._is_pinned(author, manifest):
+            self._waiting[manifest] = author
+            return True
+        entry = self.entries.get(author)
+        return entry is not None and entry.manifest == manifest
+
+    def get(self, author: PeerId) -> Entry | None:
+        return self.entries.get(author)
+
+    def slots(self, authors: Iterable[PeerId], round: int, config: ExchangeConfig, now: float) -> tuple[MixSlot, ...]:
+        """Return the snapshots that are recent enough to mix, in the order of `authors`."""
+        steps = config.gossip_steps
+        round //= steps  # ages count rounds of the method
+        oldest = round - config.max_age_rounds
+        slots = []
+        for author in authors:
+            entry = self.due.get(author) or self.entries.get(author)
+            if entry is not None and (theirs := entry.manifest.round // steps) >= oldest:
+                age_rounds = round - theirs if theirs < round else 0
+                slots.append(MixSlot(author, entry.manifest, age_rounds, now - entry.offered_at))
+        return tuple(slots)
+
+    def pin(self, slots: tuple[MixSlot, ...]) -> None:
+        """Keep the files of `slots` until `unpin`."""
+        self._mixed = slots
+
+    def _is_pinned(self, author: PeerId, manifest: Manifest) -> bool:
+        if not self._pinned:
+            self._pinned = {slot.peer: slot.manifest for slot in self._mixed}
+        return self._pinned.get(author) == manifest
+
+    def unpin(self) -> list[Manifest]:
+        """Release the pinned snapshots, and return those that can now be dropped."""
+        self._mixed = ()
+        if not self._pinned:
+            return []
+        self._pinned = {}
+        waiting, self._waiting = self._waiting, {}
+        return [manifest for manifest, author in waiting.items() if not self.keeps(author, manifest)]
+
+
+Outgoing = tuple[PeerId, Offer]
+
+
+@dataclass(slots=True, eq=False)
+class Receiver:
+    """The progress of offering the newest local snapshot to one receiver."""
+
+    peer: PeerId
+    after_seq: int  # only newer snapshots are offered to it
+    is_linked: bool
+    want_counts: bool = False  # a `Want` for the newest snapshot acknowledges the offer
+    attempts: int = 0
+    timer: float | None = None  # when to repeat the offer, or None if no offer is unacknowledged
+
+
+class Offers:
+    """Offers the newest local snapshot to each receiver, and repeats the offer with backoff until it is acknowledged.
+
+    The newest `kept` snapshots can be requested, because a receiver may want one just after the next is published.
+    Methods return the offers to send. The core calls `send_offer` for each receiver that is due in `timers`.
+
+    `Seen` always acknowledges an offer. `Want` does so only if the link has been up since the snapshot was published. A
+    `Want` uses a separate stream, so one from before a reconnection can arrive after it. It would then stop an offer
+    that the receiver has forgotten.
+    """
+
+    __slots__ = ("_kept", "_offer", "_published", "_receivers", "_retry", "_rng", "_timers")
+
+    def __init__(self, retry: Backoff, rng: Uniform, timers: Timers[Feed | Receiver], *, kept: int = KEPT) -> None:
+        self._kept = kept
+        self._retry = retry
+        self._rng = rng
+        self._published: tuple[Manifest, ...] = ()
+        self._offer: Offer | None = None
+        self._receivers: dict[PeerId, Receiver] = {}
+        self._timers = timers
+
+    def receivers(self) -> tuple[PeerId, ...]:
+        return tuple(self._receivers)
+
+    def has_seen_offer(self, peer: PeerId) -> bool:
+        receiver = self._receivers[peer]
+        return receiver.is_linked and receiver.attempts > 0 and receiver.timer is None
+
+    def publish(self, manifest: Manifest, now: float) -> list[Outgoing]:
+        """Make this the snapshot on offer. Its `seq` must exceed the previous one."""
+        if self._published and manifest.seq <= self._published[0].seq:
+            raise ValueError("seq must grow")
+        self._published = (manifest, *self._published)[: self._kept]
+        self._offer = Offer(manifest)
+        outgoing = []
+        for receiver in self._receivers.values():
+            receiver.attempts = 0
+            if receiver.is_linked:
+                receiver.want_counts = True
+                outgoing.append(self.send_offer(receiver, now))
+        return outgoing
+
+    def set_receivers(
+        self, peers: Iterable[PeerId], linked: Set[PeerId], now: float, *, from_next: bool
+    ) -> list[Outgoing]:
+        """Replace the receivers. New ones are offered the current snapshot, or only later ones if `from_next`."""
+        old = self._receivers
+        self._receivers = {}
+        after_seq = self._published[0].seq if from_next and self._published else -1
+        outgoing = []
+        for peer in peers:
+            receiver = old.pop(peer, None)
+            if receiver is None:
+                receiver = Receiver(peer, after_seq, peer in linked)
+                if receiver.is_linked:
+                    outgoing += self._begin(receiver, now)
+            self._receivers[peer] = receiver
+        for gone in old.values():
+            gone.timer = None
+        return outgoing
+
+    def link_up(self, peer: PeerId, now: float) -> list[Outgoing]:
+        """Offer the current snapshot to `peer`, even if it acknowledged it over an earlier link."""
+        receiver = self._receivers.get(peer)
+        if receiver is None:
+            return []
+        receiver.is_linked = True
+        receiver.want_counts = False
+        return self._begin(receiver, now)
+
+    def link_down(self, peer: PeerId) -> None:
+        receiver = self._receivers.get(peer)
+        if receiver is not None:
+            receiver.is_linked = False
+            receiver.want_counts = False
+            receiver.timer = None
+
+    def _begin(self, receiver: Receiver, now: float) -> list[Outgoing]:
+        receiver.attempts = 0
+        if self._published and self._published[0].seq > receiver.after_seq:
+            return [self.send_offer(receiver, now)]
+        return []
+
+    def send_offer(self, receiver: Receiver, now: float) -> Outgoing:
+        """Return the offer for a receiver, and schedule its repetition."""
+        assert self._offer is not None
+        self._timers.set(receiver, now + self._retry.delay(receiver.attempts, self._rng))
+        receiver.attempts += 1
+        return receiver.peer, self._offer
+
+    def seen(self, peer: PeerId, seq: int) -> None:
+        receiver = self._receivers.get(peer)
+        if receiver is not None and self._published and self._published[0].seq == seq:
+            receiver.timer = None
+
+    def wanted(self, peer: PeerId, sha256: bytes) -> Manifest | None:
+        """Return the requested snapshot if it is still kept. The request may also acknowledge the offer."""
+        published = self._published
+        for manifest in published:
+            if manifest.sha256 == sha256:
+                if manifest is published[0]:
+                    receiver = self._receivers.get(peer)
+                    if receiver is not None and receiver.want_counts:
+                        receiver.timer = None
+                return manifest
+        return None

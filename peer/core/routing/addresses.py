@@ -1,0 +1,169 @@
+"""IP addresses of peers: parsing, scope, grouping by subnet, and rate limits.
+
+Keys are free but addresses are not, so limits apply per *place* (`place_of`). New keys cannot evade such a limit.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections import Counter
+from collections.abc import Hashable, Mapping
+from functools import lru_cache
+from typing import Literal, NamedTuple, TypeVar
+
+Net = Literal["tcp", "udp"]
+Scope = Literal["loopback", "link_local", "private", "public", "unusable"]
+"""The network in which an IP is reachable.
+
+    loopback    this device
+    link_local  this cable (needs a zone, so it is never published)
+    private     this LAN, site or carrier (RFC 1918, RFC 6598, unique local IPv6)
+    public      the internet
+    unusable    none: unspecified, multicast or reserved
+"""
+
+SHARED = ipaddress.ip_network("100.64.0.0/10")  # carrier-grade NAT, RFC 6598
+UNIQUE_LOCAL = ipaddress.ip_network("fc00::/7")
+PRIVATE_V4 = tuple(ipaddress.ip_network(text) for text in ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"))
+SUBNET_BITS = {4: 24, 6: 48}  # a household, company or rented machine gets this range cheaply
+MAX_REMEMBERED = 4096  # cache size per function, because the same few addresses recur
+
+
+class Endpoint(NamedTuple):
+    """The transport, IP and port of a multiaddr."""
+
+    net: Net  # udp: QUIC
+    ip: str
+    port: int
+
+    @property
+    def address(self) -> str:
+        """The endpoint as a multiaddr, without a peer id."""
+        version = 6 if ":" in self.ip else 4
+        return f"/ip{version}/{self.ip}/{self.net}/{self.port}" + ("/quic-v1" if self.net == "udp" else "")
+
+    @property
+    def is_v6(self) -> bool:
+        return ":" in self.ip
+
+
+@lru_cache(maxsize=MAX_REMEMBERED)
+def endpoint_of(address: str) -> Endpoint | None:
+    """Parse `/ip4|ip6/<ip>/tcp/<port>` or `/ip4|ip6/<ip>/udp/<port>/quic-v1`, with an optional `/p2p/<id>`.
+
+    Return None for anything else, such as DNS names and circuits.
+    """
+    parts = address.split("/")[1:]
+    if len(parts) >= 2 and parts[-2] == "p2p":
+        del parts[-2:]
+    match parts:
+        case ["ip4" | "ip6" as kind, ip, "tcp", port] | ["ip4" | "ip6" as kind, ip, "udp", port, "quic-v1"]:
+            pass
+        case _:
+            return None
+    try:
+        parsed = ipaddress.ip_address(ip)
+    except ValueError:
+        return None
+    is_port = port.isascii() and port.isdecimal() and len(port) <= 5 and int(port) <= 65_535
+    if not is_port or kind != f"ip{parsed.version}":
+        return None
+    return Endpoint("tcp" if parts[2] == "tcp" else "udp", str(parsed), int(port))
+
+
+@lru_cache(maxsize=MAX_REMEMBERED)
+def scope_of(ip: str) -> Scope:
+    """Return the scope of `ip`. Addresses reserved for documentation count as public."""
+    try:
+        parsed = _parse_ip(ip)
+    except ValueError:
+        return "unusable"
+    if parsed.is_loopback:
+        return "loopback"
+    if parsed.is_link_local:
+        return "link_local"
+    if parsed.is_unspecified or parsed.is_multicast or (parsed.version == 4 and int(parsed) >> 28 == 0xF):
+        return "unusable"
+    if isinstance(parsed, ipaddress.IPv4Address):
+        return "private" if parsed in SHARED or any(parsed in network for network in PRIVATE_V4) else "public"
+    return "private" if parsed in UNIQUE_LOCAL else "public"
+
+
+@lru_cache(maxsize=MAX_REMEMBERED)
+def subnet_of(ip: str) -> str:
+    """Return the /24 (IPv4) or /48 (IPv6) of `ip` as text. Raises `ValueError`."""
+    parsed = _parse_ip(ip)
+    return str(ipaddress.ip_network(f"{parsed}/{SUBNET_BITS[parsed.version]}", strict=False))
+
+
+def _parse_ip(ip: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Parse an IP without its zone. An IPv4-mapped IPv6 address becomes IPv4."""
+    parsed = ipaddress.ip_address(ip.partition("%")[0])
+    return (parsed.ipv4_mapped or parsed) if isinstance(parsed, ipaddress.IPv6Address) else parsed
+
+
+Waiting = TypeVar("Waiting", bound=Hashable)
+
+
+def place_of(origin: str) -> str | None:
+    """Return the group under which an IP or a relay's id is rate limited.
+
+    That is the subnet of a public IP, None for loopback (no limit), and otherwise the origin itself.
+    """
+    match scope_of(origin):
+        case "loopback":
+            return None
+        case "public":
+            return subnet_of(origin)
+        case _:
+            return origin
+
+
+def first_of_largest_crowd(origins: Mapping[Waiting, str]) -> Waiting:
+    """Return the oldest entry from the most common place. `origins` is in order of arrival."""
+    places = {one: place_of(origin) for one, origin in origins.items()}
+    crowds = Counter(places.values())
+    largest = max(crowds.values())
+    return next(one for one, place in places.items() if crowds[place] == largest)
+
+
+CIRCUIT = "/p2p-circuit/"
+
+
+def split_peer(address: str) -> tuple[str, str | None]:
+    """Split `<address>/p2p/<id>` into the address and the peer id, which is None if there is none.
+
+    In a circuit address, the last id counts: `/ip4/../p2p/<relay>/p2p-circuit/p2p/<id>`.
+    """
+    transport, separator, peer = address.rpartition("/p2p/")
+    return (transport, peer) if separator and "/" not in peer else (address, None)
+
+
+def is_quic(address: str) -> bool:
+    """Return whether the address is dialed over QUIC."""
+    return "/quic-v1" in address
+
+
+def is_name(address: str) -> bool:
+    """Return whether the address starts with a DNS name."""
+    return address.startswith("/dns")
+
+
+def is_circuit(address: str) -> bool:
+    """Return whether the address leads through a relay."""
+    return CIRCUIT in f"{address}/"
+
+
+def split_circuit(address: str) -> tuple[str, str | None]:
+    """Split a circuit address into the relay's address and the target's id, which is None if there is none.
+
+    Raises `ValueError` unless the form is `<relay's address>/p2p/<relay>/p2p-circuit[/p2p/<id>]`. Relays cannot be
+    chained.
+    """
+    relay, separator, rest = f"{address}/".partition(CIRCUIT)
+    if not separator or is_circuit(rest) or split_peer(relay)[1] is None:
+        raise ValueError(f"{address}: not the address of a circuit through one named relay")
+    target = split_peer(f"/{rest.rstrip('/')}")
+    if rest and (target[0] or target[1] is None):
+        raise ValueError(f"{address}: only /p2p/<id> can follow /p2p-circuit")
+    return relay, target[1]

@@ -1,0 +1,163 @@
+"""The swarm's figure: the model's quality on the held-out rows of all members, from the sums that they publish."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+import msgspec
+import trio
+
+from peer.config.components import why_hidden
+from peer.config.sites import counts_rows, site_rule
+from peer.config.swarm_file import SwarmFile
+from peer.core.membership.view import MembershipCore
+from peer.core.messages import PeerId
+from peer.core.rounds.early_stopping import CommonProgress
+from peer.quoting import short
+from peer.results.histograms import Ranked, ranked
+from peer.results.metrics import Sums
+from peer.state.held_out import (
+    AloneModel,
+    alone_model_in,
+    common_figure,
+    gain_of,
+    histograms_in,
+    loss_in,
+    row_factors,
+    sums_in,
+)
+from peer.state.member_report import APART, LEAST_PAUSE_S, MAX_ALONE, pause_s, samples_in
+from peer.state.schema import Entries, read
+from peer.state.shared_state import SharedState
+from peer.status.device import CommonStatus, GainStatus
+
+MOST_APART = 0.1  # from this share of members with other models, the sums of all describe no single model
+MAX_NAMED = 8  # missing members
+
+Documents = Mapping[PeerId, Entries]
+SumsByMember = Mapping[PeerId, Sums]
+Weights = Mapping[PeerId, float]
+
+
+class HeldOutMetric:
+    """Adds up the members' sums (`peer.state.member_report`), and judges the progress by their held-out loss.
+
+    Where sites have weights in the mix, the online ones count by those. In other swarms, all known rows count the same.
+    """
+
+    newest: CommonStatus | None = None
+    gain: GainStatus | None = None
+    num_apart: int = 0  # online members whose models are unlike the others', if they are too many for `newest`
+    offered: Sequence[AloneModel] = ()  # the models to measure: this device's, then those with the most rounds
+    _looks_at = _notes_at = -math.inf
+    _seen: trio.Event | None = None  # set if a document has changed since the last look
+
+    def __init__(self, swarm: SwarmFile, state: SharedState, membership: MembershipCore) -> None:
+        self._state, self._membership = state, membership
+        self._noted: SumsByMember = {}  # at the last judgement of progress
+        self._last_weights: Weights = {}  # of the members in the last two judgements
+        self.follow(swarm)
+
+    def follow(self, swarm: SwarmFile) -> None:
+        """Restart with these settings."""
+        self.why_off = why_hidden(swarm)  # why devices share no sums; "" if they do
+        self.progress = CommonProgress(swarm.rounds.patience)
+        self._rule = site_rule(swarm, swarm.sampler)
+
+    @property
+    def shares_histograms(self) -> bool:
+        """Whether all members can read histograms. Versions before 0.4.0 reject them, and cannot weigh sites."""
+        return self._rule is not None
+
+    def look(self, round: int) -> None:
+        """Add up the sums if an update is due. `round` is the number of rounds that this device has finished."""
+        now, membership = trio.current_time(), self._membership
+        has_news = self._seen is None or self._seen.is_set()
+        if now < self._notes_at and not (has_news and now >= self._looks_at):
+            return
+        pause = pause_s(len(membership.members()))
+        self._looks_at, self._seen = now + pause - LEAST_PAUSE_S, self._state.changed
+        records = {membership.own_id: membership.own_record} | {p: one.record for p, one in membership.known().items()}
+        documents = {peer: self._state.documents.entries(record.author) for peer, record in records.items()}
+        online = {peer: documents.get(peer, {}) for peer in membership.learners()}
+        weights = self._weights(online)
+        counted = documents if weights is None else {peer: online[peer] for peer in weights}
+        sums = {peer: found for peer, entries in counted.items() if (found := sums_in(entries)) is not None}
+        if now >= self._notes_at:  # progress is judged at a steady pace, however often members publish
+            self._notes_at = now + pause
+            self._note_progress(round, _losses(sums, documents) or sums, weights)
+        self.newest = self._described(sums, weights, online)
+        num_apart = sum(APART in entries for entries in online.values())
+        self.num_apart = num_apart if num_apart >= MOST_APART * len(online) else 0
+        own, *others = documents.values()
+        longest = sorted(filter(None, map(alone_model_in, others)), key=lambda model: (-model.rounds, model.cid))
+        self.offered = [] if self.why_off else [*filter(None, [alone_model_in(own)]), *longest][:MAX_ALONE]
+        self.gain = None if self.why_off else gain_of(own, others)
+
+    def _weights(self, online: Documents) -> Weights | None:
+        """Return the weight in the mix of each member that has published its size, or None if sizes are ignored."""
+        if self._rule is None:
+            return None
+        rows = {peer: size for peer, entries in online.items() if (size := samples_in(entries))}
+        cap = self._rule.sizes(rows.values()).cap if counts_rows(self._rule) else 1.0
+        return {peer: min(size, cap) for peer, size in rows.items()}
+
+    def _note_progress(self, round: int, sums: SumsByMember, weights: Weights | None) -> None:
+        before, self._noted = self._noted, sums
+        self._last_weights = {
+            peer: (weights or {}).get(peer) or self._last_weights.get(peer, 1.0) for peer in {*before, *sums}
+        }
+        if {one.kind for one in before.values()} != {one.kind for one in sums.values()} and before and sums:
+            self.progress.begin_anew()
+        elif (found := _figure(sums, weights)) is not None:
+            self.progress.note(round, found.value, _jump(before, sums, weights and self._last_weights))
+
+    def _described(self, sums: SumsByMember, weights: Weights | None, online: Documents) -> CommonStatus | None:
+        found = _figure(sums, weights)
+        if found is None:
+            return None
+        missing = sorted(_name(peer, entries) for peer, entries in online.items() if peer not in sums)
+        return msgspec.structs.replace(
+            found,
+            rounds_without_progress=self.progress.rounds_without,
+            ranked=None if weights is None else _ranked({peer: online[peer] for peer in sums}, weights),
+            num_missing=len(missing),
+            missing=tuple(missing[:MAX_NAMED]),
+        )
+
+
+def _figure(sums: SumsByMember, weights: Weights | None) -> CommonStatus | None:
+    return common_figure(sums.values(), None if weights is None else [weights[peer] for peer in sums])
+
+
+def _losses(sums: SumsByMember, documents: Documents) -> SumsByMember:
+    """Return the members' held-out losses, or nothing if those describe only a minor part of the rows."""
+    losses = {peer: loss for peer in sums if (loss := loss_in(documents[peer])) is not None}
+    rows = [sum(one.terms[-1] for one in part.values()) for part in (losses, sums)]
+    return losses if 2 * rows[0] > rows[1] else {}
+
+
+def _ranked(documents: Documents, weights: Weights) -> Ranked | None:
+    sites = {peer: histograms for peer, entries in documents.items() if (histograms := histograms_in(entries))}
+    if not sites:
+        return None
+    factors = row_factors([histograms[0].rows for histograms in sites.values()], [weights[peer] for peer in sites])
+    return ranked(zip(sites.values(), factors, strict=True))
+
+
+def _name(peer: PeerId, entries: Entries) -> str:
+    text = entries.get(("member", "name"))
+    return short(peer) if text is None else str(read("member", "name", text))
+
+
+def _jump(before: SumsByMember, now: SumsByMember, weights: Weights | None = None) -> float:
+    """Return the part of the metric's change that is caused by members joining or leaving."""
+    both = before.keys() & now.keys()
+    if not both or before.keys() == now.keys():
+        return 0.0
+    parts = (now, {one: now[one] for one in both}, {one: before[one] for one in both}, before)
+    figures = [_figure(part, weights) for part in parts]
+    now_all, now_both, before_both, before_all = [math.nan if one is None else one.value for one in figures]
+    jump = now_all - now_both + before_both - before_all
+    return jump if math.isfinite(jump) else 0.0

@@ -1,0 +1,409 @@
+"""The protocol `modest`: a device idles until it is sampled to train or to average.
+
+    open ─▶ saved or initial model ─▶ wait for members ─▶ idle ◀──────────────┐
+                                                          │ TrainModel        │
+                                                          ├▶ local steps ─────┤
+                                                          │ AggregateModels   │
+                                                          └▶ mean of models ──┘─▶ send to others
+
+`peer.core.modest.protocol` decides which devices train and which models are averaged. Every swarm member with a trainer
+takes part. The newest averaged model is saved, so the swarm can resume after all daemons were stopped.
+
+The trainer does one thing at a time. It interrupts local steps to check models that would end their round, and restarts
+the steps if it rejects them. A dishonest peer can cause this once, and is then disconnected.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from peer.core.messages import Message, PeerId
+from peer.core.modest.messages import (
+    AggregateModels,
+    CancelTraining,
+    HeaderSeen,
+    ModelHeader,
+    ModelKind,
+    ModelRef,
+    ModestEvent,
+    RoundProgress,
+    SendModel,
+    TrainModel,
+    ViewDelta,
+)
+from peer.core.modest.protocol import ModestCore
+from peer.core.modest.work import Deliveries
+from peer.core.rounds.influence import Cause, Turn
+from peer.core.timers import Backoff, Uniform
+from peer.errors import StoreError
+from peer.learning.protocols.transfers import ModelTransfers
+from peer.learning.shell import CoreShell, enough_learners
+from peer.learning.sites import Sites
+from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.node.node import Node
+from peer.store.content import Describe
+from peer.train.client.requests import Average, Executor, Opened, Request, Snapshot, Trained, TrainFrom
+
+MAX_FETCHES_EACH = 2  # from one sender at once: a trained and an averaged model
+MAX_SPARE_FETCHES = 8  # from all senders together, in addition to a whole sample
+
+log = structlog.get_logger()
+
+
+class ModestExchange(CoreShell[ModestCore]):
+    """The shell of `ModestCore`. After a `ModelHeader`, it fetches the model if the core wants it.
+
+    `ask` receives the core's events for the trainer. `make_way()` interrupts the local steps. It is called when an
+    averaged model, or enough trained models for an average, wait for their check.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        core: ModestCore,
+        transfers: ModelTransfers,
+        ask: Callable[[ModestEvent], None],
+        make_way: Callable[[], None],
+    ) -> None:
+        super().__init__(node, core)
+        self.transfers = transfers
+        self._ask, self._make_way = ask, make_way
+        self._here: Counter[int] = Counter()  # trained models by round, checked or not
+        self._deliveries = Deliveries(core.config.ping_timeout_s)
+        self._members: frozenset[PeerId] = frozenset()
+        self._fetching: Counter[PeerId] = Counter()
+        self._known: set[bytes] = set()  # digests that the core may still need
+        node.hang(self)
+
+    def begin(self, enter: Callable[[Iterable[PeerId], ModelRef, float], None], model: ModelRef) -> None:
+        """Start the core through its method `enter`, with the initial or the saved model."""
+        enter(sorted(self._members), model, trio.current_time())
+        self._known.add(model.digest)
+        self._node.flush()
+
+    def trained(self, round: int, model: ModelRef) -> None:
+        """Report the result of `TrainModel`, which is already in `transfers`."""
+        self._known.add(model.digest)
+        self.core.trained(round, model, trio.current_time())
+        self._node.flush()
+
+    def aggregated(self, round: int, model: ModelRef) -> None:
+        """Report the result of `AggregateModels`, which is already in `transfers`."""
+        self._known.add(model.digest)
+        self.core.aggregated(round, model, trio.current_time())
+        self._node.flush()
+
+    def leave(self) -> None:
+        """Leave, so that members that wait for this device choose another one."""
+        self.core.leave(trio.current_time())
+        self._known.clear()  # releases nothing, because the daemon resumes from these models
+        self._node.flush()
+
+    # Calls from the node --------------------------------------------------------------------------------------------
+
+    def link_down(self, peer: PeerId, now: float) -> None:
+        for model in self._deliveries.lost(peer):
+            self.core.send_failed(peer, model, now)
+
+    def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:  # noqa: ARG002  samples are drawn from all
+        """Pass changes of the swarm's members to the core."""
+        before, self._members = self._members, frozenset(self._node.membership.learners())
+        if self.core.is_member:
+            self.core.came(sorted(self._members - before))
+            self.core.went(sorted(before - self._members), now)
+
+    def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
+        match message:
+            case ModelHeader(ref=model, view=view):
+                self._node.tell(sender, HeaderSeen(model.digest))
+                self.core.receive_message(ViewDelta(view), sender, now)
+                if self._has_room_for(sender) and self.core.wants(model, sender):
+                    self._fetching[sender] += 1
+                    self.core.fetch_begins(model, sender, now)
+                    self._node.nursery.start_soon(self._fetch, model, sender)
+            case HeaderSeen():
+                self._deliveries.seen(message, sender)
+            case _:
+                self.core.receive_message(message, sender, now)
+
+    def more_timers(self) -> tuple[float | None]:
+        return (self._deliveries.get_timer(),)
+
+    def handle_timer(self, now: float) -> None:
+        for peer, model in self._deliveries.late(now):
+            self.core.send_failed(peer, model, now)
+        super().handle_timer(now)
+
+    def act(self, now: float) -> None:
+        super().act(now)
+        if len(self._known) > 1:
+            self._release_unused()
+
+    def do(self, event: ModestEvent, now: float) -> None:
+        if isinstance(event, SendModel):
+            self._node.tell(event.to, self._deliveries.begin(event, now))
+        else:
+            self._ask(event)
+
+    # Models ----------------------------------------------------------------------------------------------------------
+
+    def _has_room_for(self, sender: PeerId) -> bool:
+        most = self.core.config.sample_size + MAX_SPARE_FETCHES
+        return self._fetching[sender] < MAX_FETCHES_EACH and self._fetching.total() < most
+
+    async def _fetch(self, model: ModelRef, sender: PeerId) -> None:
+        is_here = await self.transfers.fetch(
+            model.digest,
+            sender,
+            durable=model.kind == "aggregated",
+            is_wanted=partial(self._is_worth_checking, model, sender),
+        )
+        self._fetching[sender] -= 1
+        if not self._fetching[sender]:
+            del self._fetching[sender]
+        now = trio.current_time()
+        if is_here:
+            self._known.add(model.digest)
+            self.core.receive_model(model, (), sender, now)
+        else:
+            self.core.fetch_failed(model, sender, now)
+        self._node.flush()
+
+    def _is_worth_checking(self, model: ModelRef, sender: PeerId) -> bool:
+        if not self.core.wants(model, sender):
+            return False
+        if model.kind == "trained":
+            self._here = Counter({round: number for round, number in self._here.items() if round >= model.round})
+            self._here[model.round] += 1
+            if self._here[model.round] < self.core.config.num_needed:
+                return True
+        self._make_way()
+        return True
+
+    def _release_unused(self) -> None:
+        """Release the models that the core no longer needs."""
+        unused = self._known - {model.digest for model in self.core.models_in_use()}
+        self._known -= unused
+        for digest in sorted(unused):
+            self.transfers.release(digest)
+
+
+class ModestLearning:
+    """Trains and averages as the core requests; implements `Learning`.
+
+    `describe(trained, round)` fills in the root block of a local model. A new swarm starts with `start_members`
+    trainers. `has_more_rounds`: rounds were added after the last one. Without `sites`, sizes are ignored.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        executor: Executor,
+        *,
+        make_core: Callable[[], ModestCore],
+        make_transfers: Callable[[TrainerSupervisor, Opened], ModelTransfers],
+        describe: Callable[[Trained, int], Describe],
+        start_members: int,
+        has_more_rounds: bool = False,
+        sites: Sites | None = None,
+        restart: Backoff,
+        rng: Uniform,
+    ) -> None:
+        self.supervisor = TrainerSupervisor(executor, restart=restart, rng=rng, has_checkpoints=False)
+        self.progress = self.supervisor.progress
+        self.sites = sites or Sites(node)
+        self.exchange: ModestExchange | None = None  # None until the trainer is open
+        self._node = node
+        self._executor = executor
+        self._make_core, self._make_transfers = make_core, make_transfers
+        self._describe = describe
+        self._start_members = start_members
+        self._has_more_rounds = has_more_rounds
+        self._nursery: trio.Nursery | None = None
+        self._news = trio.Event()
+        self._is_done = False
+        self._trained_round = 0  # the round of the latest local steps
+        self._training = trio.CancelScope()  # cancels them
+        self._steps = trio.CancelScope()  # interrupts them, and they restart
+
+    @property
+    def round(self) -> int:
+        """The number of rounds that the newest known model has completed."""
+        newest = self.exchange.core.newest if self.exchange is not None else None
+        return newest.round - 1 if newest is not None else 0
+
+    @property
+    def counters(self) -> Counter[str]:
+        return self.exchange.core.counters if self.exchange is not None else Counter()
+
+    async def run(self) -> None:
+        try:
+            async with trio.open_nursery() as self._nursery:
+                opened = await self.supervisor.open()
+                transfers = self._make_transfers(self.supervisor, opened)
+                old = await self._saved_model(transfers)
+                first = old or await self._write_model(transfers, Snapshot(), 0, "aggregated")
+                core = self._make_core()
+                self.exchange = ModestExchange(self._node, core, transfers, self._do, lambda: self._steps.cancel())
+                self.sites.publish(opened.samples)
+                if old is None:
+                    await enough_learners(self._node, self.sites, self._start_members, self.progress)
+                self._idle()
+                enter = core.start if old is None else core.go_on if self._has_more_rounds else core.join
+                self.exchange.begin(enter, first)
+                await self._keep_newest(core, transfers)
+                await self._finish(core, transfers)
+                await self._executor.over()
+                await trio.sleep_forever()
+        finally:
+            if self.exchange is not None:
+                self.exchange.leave()
+            await self.supervisor.aclose()
+
+    async def _saved_model(self, transfers: ModelTransfers) -> ModelRef | None:
+        stored = await transfers.resume()
+        if stored is None:
+            return None
+        log.info("goes_on_with_newest_model", round=stored.root.round)
+        return ModelRef(stored.root.round, "aggregated", self._node.membership.own_id, stored.digest)
+
+    async def _write_model(
+        self, transfers: ModelTransfers, request: Request[Trained], round: int, kind: ModelKind
+    ) -> ModelRef:
+        """Have the trainer write a model, and store it. After a crash, the core stops others from waiting for it."""
+        tries = itertools.count()
+
+        async def write_and_keep() -> tuple[Trained, bytes]:
+            if next(tries) and self.exchange is not None:
+                self.exchange.core.trainer_failed()
+            trained = await self._executor.do(request)
+            describe = self._describe(trained, round)
+            return trained, await transfers.keep(trained.path, describe, trained.chunks, durable=kind == "aggregated")
+
+        trained, digest = await self.supervisor.retry_until_done(write_and_keep)
+        self.supervisor.went_well()
+        if kind == "trained":
+            self.progress.trained = trained
+        else:
+            self.progress.accuracy, self.progress.own_accuracy = trained.accuracy, trained.own_accuracy
+        return ModelRef(round, kind, self._node.membership.own_id, digest)
+
+    # Events of the core ---------------------------------------------------------------------------------------------
+
+    def _do(self, event: ModestEvent) -> None:
+        assert self._nursery is not None
+        match event:
+            case TrainModel():
+                self._trained_round, self._training = event.round, trio.CancelScope()
+                self._nursery.start_soon(self._train, event, self._training)
+            case CancelTraining():
+                self._training.cancel()
+            case AggregateModels():
+                if self._trained_round < event.round:  # that round is over
+                    self._training.cancel()
+                self._nursery.start_soon(self._average, event)
+            case RoundProgress():
+                self._news.set()
+
+    async def _train(self, event: TrainModel, scope: trio.CancelScope) -> None:
+        assert self.exchange is not None
+        transfers, round, began_at = self.exchange.transfers, event.round, trio.current_time()
+        start = transfers.path(event.start_from.digest)
+        with scope:
+            self.progress.state, self.progress.waiting_for = "training", ""
+            model, site = None, self.sites.weighting(self.progress.samples)
+            while model is None:
+                with trio.CancelScope() as self._steps:
+                    model = await self._write_model(transfers, TrainFrom(start, round, site), round, "trained")
+            self.progress.round_s = trio.current_time() - began_at
+            self._log_training(round)
+            trained_s = int(self.progress.round_s + 0.5)
+            self.exchange.trained(round, msgspec.structs.replace(model, trained_s=trained_s, rows=site.rows))
+        if scope is self._training:
+            self._idle()
+
+    async def _average(self, event: AggregateModels) -> None:
+        assert self.exchange is not None
+        transfers = self.exchange.transfers
+        paths = tuple(transfers.path(model.digest) for model in event.refs)
+        self.progress.state, self.progress.waiting_for = "mixing", ""
+        weights = self.sites.mean_weights(model.rows for model in event.refs)
+        self._note_weights(self.exchange.core, event, weights)
+        model = await self._write_model(transfers, Average(paths, weights), event.round, "aggregated")
+        log.info(
+            "averaged",
+            round=event.round - 1,
+            num_models=len(paths),
+            accuracy=self.progress.accuracy,
+            metric=self.progress.metric,
+            **self.progress.auc_field,
+        )
+        self._idle()
+        self.exchange.aggregated(event.round, model)
+
+    def _note_weights(self, core: ModestCore, event: AggregateModels, weights: Sequence[float]) -> None:
+        """Record which weight was due to each member of the sample in this mean, and which it gets."""
+        shares = weights or [1 / len(event.refs)] * len(event.refs)
+        got = {model.author: share for model, share in zip(event.refs, shares, strict=True)}
+        learners = set(self._node.membership.learners())
+        online = [peer for peer in core.view.ordered(event.round - 1) if peer in learners]
+        sample = list(dict.fromkeys([*got, *online]))[: max(len(got), core.config.sample_size)]
+        due = self.sites.due_weights(sample, self.progress.samples)
+        turns = {peer: Turn(due[peer], got.get(peer, 0.0), Cause.LATE) for peer in sample}
+        self.sites.influence.note_mix(turns, trio.current_time())
+
+    def _idle(self) -> None:
+        if self._is_done:  # this mean finished after another device's result arrived
+            self.progress.state, self.progress.waiting_for = "done", ""
+        else:
+            self.supervisor.wait_state("its turn: others train")
+
+    def _log_training(self, round: int) -> None:
+        trained = self.progress.trained
+        assert trained is not None
+        log.info(
+            "trained",
+            round=round - 1,
+            loss=trained.loss,
+            accuracy=trained.accuracy,
+            metric=self.progress.metric,
+            duration_s=self.progress.round_s,
+        )
+
+    # The result ------------------------------------------------------------------------------------------------------
+
+    async def _keep_newest(self, core: ModestCore, transfers: ModelTransfers) -> None:
+        """Save each new averaged model for a restart. Return after the last round."""
+        total = core.config.total_rounds
+        while core.newest is None or not total or core.newest.round <= total:
+            self._news = trio.Event()
+            if core.newest is not None:
+                await self._save(transfers, core.newest)
+            await self._news.wait()
+
+    async def _save(self, transfers: ModelTransfers, newest: ModelRef) -> None:
+        try:
+            await transfers.mark(newest.digest)
+        except StoreError as error:
+            self.progress.save_error = str(error)
+            log.warning("newest_model_not_kept", round=newest.round - 1, error=str(error))
+        else:
+            self.progress.saved_round, self.progress.saved_at = newest.round - 1, trio.current_time()
+            self.progress.save_error = ""
+
+    async def _finish(self, core: ModestCore, transfers: ModelTransfers) -> None:
+        """Write the final model as a local snapshot."""
+        assert core.newest is not None
+        await self._save(transfers, core.newest)
+        path = transfers.path(core.newest.digest)
+        result = await self.supervisor.retry_until_done(Average((path,)))
+        self._is_done, self.progress.accuracy = True, result.accuracy
+        self._idle()
+        log.info("learning_done", round=core.newest.round - 1, accuracy=result.accuracy, metric=self.progress.metric)

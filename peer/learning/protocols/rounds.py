@@ -1,0 +1,524 @@
+"""The learning loop of the protocol `rounds`: train, publish, gather, mix, and repeat.
+
+    open ─▶ wait for members ─▶ ┌ train + checkpoint ─▶ publish ─▶ (quorum or deadline) ─▶ mix ┐ ─▶ merge? ─▶ done
+      ▲                         └───────────────────────────◀──────────────────────────────────┘
+      └── backoff ◀── the trainer crashed, hung or exited; the daemon keeps serving its neighbours
+
+The loop sends requests to the trainer through `TrainerSupervisor`, and reaches the neighbours through `RoundExchange`.
+The trainer checks received snapshots between two requests of the loop.
+
+After a crash, a new trainer loads the newest checkpoint and repeats the interrupted request. If a check crashes the
+trainer twice, the snapshot is rejected. If mixing crashes it twice, the round ends without the neighbours' models.
+
+A device that is alone skips the deadline while its model improves. Then it waits again, because more rounds would
+overfit the model that later members start from.
+
+A round of the method has `gossip_steps` exchanges. The core, the manifests and the trainer call each exchange a round.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import structlog
+import trio
+
+from aggregation.sites import Weighting
+from peer.core.messages import Manifest
+from peer.core.rounds.early_stopping import EarlyStopping, Resting, Solitude
+from peer.core.rounds.exchange import ExchangeCore, Phase
+from peer.core.rounds.influence import Cause, Turn, turns_in
+from peer.core.rounds.snapshots import CheckModel, RoundReady
+from peer.core.timers import Backoff, Uniform
+from peer.errors import StoreError, TrainerError
+from peer.learning.protocols.events import SLICE_S
+from peer.learning.protocols.merge import Agreed, AgreedMerge
+from peer.learning.protocols.round_exchange import RoundExchange, RoundPartners, StreamExchange
+from peer.learning.protocols.script_end import ScriptEnd
+from peer.learning.protocols.transfers import ModelTransfers
+from peer.learning.shell import enough_learners, others_met
+from peer.learning.sites import Sites
+from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.node.content import Beginning, IsAdmitted
+from peer.node.node import Node
+from peer.store.content import Describe
+from peer.store.pause import clock_time
+from peer.train.client import requests
+from peer.train.client.requests import Executor, Mixed, Opened, Request, Slot, Trained
+
+MAX_SEEN = 10_000  # members that `Rest` remembers
+MAX_CHECKS = 1024  # snapshots that wait for the trainer: one for each current or former neighbour
+
+Freeze = Callable[[ModelTransfers], Awaitable[bytes]]
+"""Adds the final model to the given transfers, and returns its digest."""
+
+log = structlog.get_logger()
+
+
+class Rest:
+    """The pause between two rounds. Rounds start at least `interval_s` apart.
+
+    `resting` lengthens the pause while the model does not improve (`peer.core.rounds.partners`); None turns that off. A
+    longer pause ends early when a neighbour publishes a snapshot of this round, when a new member joins, or at `stir`.
+    A member that only reconnects does not end it.
+    """
+
+    def __init__(self, node: Node, supervisor: TrainerSupervisor, interval_s: float, resting: Resting | None) -> None:
+        self._node, self._supervisor = node, supervisor
+        self._interval_s, self._resting = interval_s, resting
+        self._seen: frozenset[str] = frozenset()  # members that have trained with this device
+        self._resting_scope = trio.CancelScope()
+
+    async def wait(self, exchange: RoundExchange) -> None:
+        """Return when the next round is due."""
+        began = self._supervisor.progress.round_began
+        if (next_round_at := began + self._interval_s) > trio.current_time():
+            self._supervisor.wait_state("the time of the next round")
+            await trio.sleep_until(next_round_at)
+        if self._resting is None:
+            return
+        self._notice_new_members()
+        if (rest_until := began + self._resting.rest_s) > trio.current_time():
+            at = clock_time(time.time() + rest_until - trio.current_time())
+            self._supervisor.wait_state(f"something new to learn; the next round is at {at}")
+            with trio.move_on_at(rest_until) as self._resting_scope:
+                await self._until_woken(exchange)
+
+    def stir(self) -> None:
+        """Return to the normal rate of rounds at once."""
+        if self._resting is not None:
+            self._resting.stir()
+            self._supervisor.progress.rest_s = 0.0
+            self._resting_scope.cancel()
+
+    def round_ended(self, rounds_without: int | None = None) -> None:
+        """Update the length of the pause from the figures of the last round. See `Resting.round_ended`."""
+        progress = self._supervisor.progress
+        if self._resting is None:
+            return
+        accuracy, loss = progress.figure, progress.trained.loss if progress.trained is not None else None
+        if self._resting.is_private:
+            has_common_test = progress.opened is not None and progress.opened.has_common_test
+            accuracy, loss = accuracy if has_common_test else None, None
+        self._resting.round_ended(accuracy, loss, rounds_without)
+        progress.rest_s = self._resting.rest_s
+
+    async def _until_woken(self, exchange: RoundExchange) -> None:
+        async with trio.open_nursery() as nursery:
+
+            async def ends(wait: Callable[[], Awaitable[None]]) -> None:
+                await wait()
+                nursery.cancel_scope.cancel()
+
+            async def neighbour_begins() -> None:
+                while not _is_awaited(exchange.core):
+                    await exchange.admitted.wait()
+
+            async def members_change() -> None:
+                while not self._notice_new_members():
+                    await self._node.view_changed.wait()
+
+            nursery.start_soon(ends, neighbour_begins)
+            nursery.start_soon(ends, members_change)
+
+    def _notice_new_members(self) -> bool:
+        """Reset the search for progress if a member trains here for the first time. Return whether one does."""
+        assert self._resting is not None
+        learners = frozenset(self._node.membership.learners())
+        if learners <= self._seen:
+            return False
+        self._seen = learners | self._seen if len(self._seen) < MAX_SEEN else learners
+        self._resting.stir()
+        return True
+
+
+def _is_awaited(core: ExchangeCore) -> bool:
+    """Return whether a neighbour has already published a snapshot of the current round."""
+    newest = (core.newest_of(peer) for peer in core.neighbours)
+    return any(entry is not None and entry.manifest.round >= core.round for entry in newest)
+
+
+class RoundLearning:
+    """Runs the rounds of one device; implements `Learning`.
+
+    make_exchange   builds the core, once the trainer has reported the shape of the model
+    describe        returns the function that fills in the root block of a snapshot: (trained, round)
+    sign_snapshot   returns the signed manifest of a snapshot: (trained, round, degree)
+    on_round        is called after each exchange
+    newest          finds the swarm's newest model, for a device without a checkpoint
+    make_merge      builds the merge of all members, if the rounds end with one
+    partners        draws the neighbours of each round, if they change
+    overlaps        the next local steps start while models are still being transferred
+    is_secret       this device never publishes its local model
+    on_adopted      is called in a thread with the round of a saved model that has replaced the local one
+    expects_others  this device has addresses of members, so it is not alone at its start
+    sites           the sizes and weights of all sites; by default, sizes are ignored
+    is_private      each round costs privacy, so a device that is alone does not hurry
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        executor: Executor,
+        *,
+        make_exchange: Callable[[Opened], ExchangeCore],
+        describe: Callable[[Trained, int], Describe],
+        sign_snapshot: Callable[[Trained, int, int], Manifest],
+        start_members: int,
+        interval_s: float,
+        resting: Resting | None = None,
+        restart: Backoff,
+        rng: Uniform,
+        on_round: Callable[[], None],
+        newest: Callable[[Opened, IsAdmitted], Awaitable[Beginning | None]] | None = None,
+        gossip_steps: int = 1,
+        make_merge: Callable[[TrainerSupervisor, Opened, Freeze], AgreedMerge[Any]] | None = None,
+        partners: RoundPartners | None = None,
+        overlaps: bool = False,
+        is_secret: bool = False,
+        on_adopted: Callable[[int], None] | None = None,
+        expects_others: bool = True,
+        sites: Sites | None = None,
+        is_private: bool = False,
+    ) -> None:
+        self.sites = sites or Sites(node)
+        self.supervisor = TrainerSupervisor(executor, restart=restart, rng=rng)
+        self.progress = self.supervisor.progress
+        self.exchange: RoundExchange | None = None  # None until the trainer is open
+        self._node = node
+        self._executor = executor
+        self._make_exchange = make_exchange
+        self._describe = describe
+        self._sign_snapshot = sign_snapshot
+        self._start_members = start_members
+        self._rest_before = Rest(node, self.supervisor, interval_s, resting)
+        self._script_end = ScriptEnd(
+            self.supervisor, needs_last_round=make_merge is not None, has_partners=partners is not None
+        )
+        self._on_round = on_round
+        self._newest = newest
+        self._gossip_steps = gossip_steps
+        self._make_merge = make_merge
+        self._partners = partners
+        self._overlaps = overlaps
+        self._is_secret = is_secret
+        self._on_adopted = on_adopted
+        self._expects_others = expects_others
+        self._is_private = is_private
+        self._stopping = EarlyStopping()
+
+    @property
+    def round(self) -> int:
+        return self.exchange.core.method_round if self.exchange is not None else 0
+
+    @property
+    def counters(self) -> Counter[str]:
+        if self.exchange is None:
+            return Counter()
+        merge = self.exchange.merge
+        return self.exchange.counters + (merge.counters if merge is not None else Counter())
+
+    async def run(self) -> None:
+        """Run all rounds and the merge, then keep serving. Only cancellation ends this, after a checkpoint."""
+        started_at = trio.current_time()
+        solitude = Solitude(started_at, expects_others=self._expects_others)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._follow_members, solitude)
+                opened = await self.supervisor.open()
+                if not opened.resumed and opened.is_whole and self._newest is not None:
+                    opened = await self._begin_with_newest(opened, self._newest)
+                core = self._make_exchange(opened)
+                self.exchange = exchange = await self._make_shell(core, opened)
+                nursery.start_soon(self._check_snapshots, exchange)
+                if core.config.max_wait_s:
+                    nursery.start_soon(self._report_work, exchange)
+                await self._publish_profile()
+                self._weighting(core)  # publishes the size, also if no round is left
+                if not opened.resumed:
+                    await enough_learners(self._node, self.sites, self._start_members, self.progress)
+                while core.phase is not Phase.DONE:
+                    await self._round(exchange, solitude)
+                last_round = core.config.total_rounds * core.config.gossip_steps
+                has_mean = self._is_secret and core.round > last_round  # it joined after the merge
+                if not self._is_secret or has_mean:
+                    final = await self._write_snapshot(requests.Snapshot(), core.round)
+                    exchange.publish_final(self._sign_snapshot(final, core.round, len(core.neighbours)))
+                if self._make_merge is not None and not has_mean:
+                    await others_met(self._node, self._start_members, started_at, self.progress)
+                    exchange.merge = self._make_merge(self.supervisor, opened, partial(self._freeze, round=core.round))
+                    await nursery.start(exchange.merge.run)
+                    self.supervisor.wait_state("all others, for the last exchange")
+                    await self._take_mean(exchange, await exchange.merge.parts())
+                while True:
+                    await self._take_mean(exchange, await self._idle_until_next_merge(exchange))
+        finally:
+            await self.supervisor.aclose()
+
+    def note_new_data(self) -> None:
+        """Return to the normal rate of rounds. The neighbours follow, because each round wakes them."""
+        if self._partners is not None:
+            self._partners.note_new_data()
+        self._rest_before.stir()
+        self._stopping = EarlyStopping()
+
+    async def _publish_profile(self) -> None:
+        """Publish the main classes of new local data, if the sampler needs them."""
+        if self._partners is not None and self._partners.needs_labels:
+            answer = await self.supervisor.attempt(requests.CountLabels())
+            self._partners.publish_profile({} if answer is None else answer.counts)
+
+    def _weighting(self, core: ExchangeCore) -> Weighting:
+        return self.sites.weighting(self.progress.samples, core.offered_rows())
+
+    async def _report_work(self, exchange: RoundExchange) -> None:
+        """Keep the neighbours waiting while the trainer makes progress, or while this device waits for others."""
+        core = exchange.core
+        while core.phase is not Phase.DONE:
+            await trio.sleep(core.config.report_every_s)
+            if self.supervisor.has_worked() or (core.phase is Phase.GATHERING and self.supervisor.is_free):
+                exchange.report_work()
+
+    async def _follow_members(self, solitude: Solitude) -> None:
+        membership = self._node.membership
+        while True:
+            others_train = any(peer != membership.own_id for peer in membership.learners())
+            solitude.note(trio.current_time(), others_train=others_train)
+            await self._node.view_changed.wait()
+
+    async def _idle_until_next_merge(self, exchange: RoundExchange) -> Agreed:
+        """Report that learning is done. Return only if the merge gets another result, which is rare."""
+        self.progress.state, self.progress.waiting_for = "done", ""
+        log.info(
+            "learning_done",
+            round=exchange.core.method_round,
+            accuracy=self.progress.accuracy,
+            metric=self.progress.metric,
+        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._executor.over)
+            if exchange.merge is None:
+                await trio.sleep_forever()
+            agreed = await exchange.merge.parts()
+            nursery.cancel_scope.cancel()
+        return agreed
+
+    async def _make_shell(self, core: ExchangeCore, opened: Opened) -> RoundExchange:
+        if not opened.initial:
+            return RoundExchange(self._node, core, self.sites, self._partners)
+        await self.supervisor.retry_until_done(requests.Keep(()))  # removes the copies from before a restart
+        return StreamExchange(self._node, core, self.sites, opened.initial)
+
+    async def _round(self, exchange: RoundExchange, solitude: Solitude) -> None:
+        """Run one exchange: wait, train, publish, gather, mix."""
+        progress, core = self.progress, exchange.core
+        if core.has_local_steps:
+            if not await self._script_end.wait(exchange):
+                await self._rest_before.wait(exchange)
+            progress.round_began = trio.current_time()
+        progress.state, progress.waiting_for = "training", ""
+        await self._publish_profile()
+        exchange.begin_round()
+        exchange.report_work()
+        if core.is_resting:
+            await self._round_without_exchange(exchange)
+            return
+        trained = await self._write_snapshot(requests.Train(core.round, self._weighting(core)), core.round)
+        progress.trained, progress.accuracy = trained, trained.accuracy
+        is_saved = self.supervisor.note_saved(trained.saved)
+        manifest = self._sign_snapshot(trained, core.round, len(core.neighbours))
+        progress.state = "gathering"
+        is_alone = solitude.is_alone(trio.current_time())
+        exchange.publish(manifest, is_alone=is_alone and self._stopping.improves and not self._is_private)
+        if is_alone and core.phase is Phase.GATHERING:
+            self.supervisor.wait_state("other devices to join, and trains slowly until then")
+        ready = await self._gather(exchange)
+        progress.state, progress.waiting_for = "mixing", ""
+        mixed = await self._mix(exchange, ready, manifest.degree)
+        self._note_weights(core, ready, mixed)
+        exchange.mixed()
+        self._note_mixed(ready, mixed)
+        is_saved |= self.supervisor.note_saved(mixed.saved)
+        method_round, step = divmod(ready.round, self._gossip_steps)
+        if ready.next_round // self._gossip_steps > method_round:
+            has_end = bool(core.config.total_rounds)  # the founder then wants all rounds soon
+            self._rest_before.round_ended(None if has_end else mixed.rounds_without_progress)
+            self._stopping.round_ended(progress.figure, mixed.rounds_without_progress)
+        if not mixed.heard_enough:
+            log.warning(
+                "too_few_to_mix", round=method_round, num_heard=len(ready.slots), num_expected=ready.num_expected
+            )
+        log.info(
+            "round",
+            round=method_round,
+            **({"gossip_step": step} if self._gossip_steps > 1 else {}),
+            next_round=ready.next_round // self._gossip_steps,
+            loss=round(trained.loss, 4) if math.isfinite(trained.loss) else None,  # NaN if training diverged
+            accuracy_local=round(trained.accuracy, 4),
+            accuracy_mixed=round(mixed.accuracy, 4),
+            metric=progress.metric,
+            **progress.auc_field,
+            disagreement=round(mixed.disagreement, 4),
+            num_heard=len(ready.slots),
+            num_mixed=mixed.num_mixed,
+            num_expected=ready.num_expected,
+            met_quorum=ready.met_quorum,
+            duration_s=round(progress.round_s, 3),
+            saved=is_saved,
+        )
+        self._on_round()
+
+    async def _gather(self, exchange: RoundExchange) -> RoundReady:
+        """Wait for the quorum or the deadline. With `overlaps`, the next local steps run meanwhile."""
+        if not (self._overlaps and exchange.core.has_local_steps_next):
+            return await exchange.rounds_ready.receive()
+        async with trio.open_nursery() as nursery:
+            gathered = trio.Event()
+            nursery.start_soon(self._begin_steps, exchange.core.round + 1, gathered)
+            ready = await exchange.rounds_ready.receive()
+            gathered.set()
+            self._executor.hurry()
+        return ready
+
+    async def _begin_steps(self, round: int, gathered: trio.Event) -> None:
+        """Run local steps of `round` until `gathered` is set. The remaining steps run after mixing."""
+        with contextlib.suppress(TrainerError):  # already logged; the next trainer repeats the steps
+            await self.supervisor.call(requests.Begin(round, 0.0, self.sites.newest))
+            while not gathered.is_set():
+                answer = await self.supervisor.call(requests.GoOn(SLICE_S), makes_way=True)
+                if answer.is_done:
+                    return
+
+    def _note_weights(self, core: ExchangeCore, ready: RoundReady, mixed: Mixed) -> None:
+        """Record which weight was due to each neighbour in this exchange, and which it got."""
+        influence, own_id, now = self.sites.influence, self._node.membership.own_id, trio.current_time()
+        neighbours = sorted({*core.neighbours, *(slot.peer for slot in ready.slots)})
+        if neighbours:
+            due = self.sites.due_weights((own_id, *neighbours), self.progress.samples)
+            turns = turns_in(ready, mixed.weights, own_id=own_id, due=due, linked=core.linked())
+            if self._script_end.has_ended_early:
+                turns[own_id] = Turn(due[own_id], 0.0, Cause.ENDED)
+            influence.note_mix(turns, now)
+        if ready.next_round // self._gossip_steps > ready.round // self._gossip_steps:
+            influence.note_round(neighbours, now, has_mixed=any(one.got for one in mixed.weights.values()))
+
+    def _note_mixed(self, ready: RoundReady, mixed: Mixed) -> None:
+        progress = self.progress
+        progress.ready, progress.mixed = ready, mixed
+        progress.accuracy, progress.own_accuracy = mixed.accuracy, mixed.own_accuracy
+        progress.round_s = trio.current_time() - progress.round_began
+        self.supervisor.went_well()
+
+    async def _freeze(self, transfers: ModelTransfers, round: int) -> bytes:
+        """Add the final model to `transfers`, and return its digest."""
+
+        async def write_and_keep() -> bytes:
+            trained = await self._executor.do(requests.Snapshot())
+            return await transfers.keep(trained.path, self._describe(trained, round), trained.chunks, durable=True)
+
+        return await self.supervisor.retry_until_done(write_and_keep)
+
+    async def _take_mean(self, exchange: RoundExchange, agreed: Agreed) -> None:
+        """Replace the local model with the mean of the agreed final models, as all members do."""
+        if not agreed.paths:
+            return
+        round = exchange.core.round
+        weights = self.sites.mean_weights(agreed.rows)
+        result = await self._write_snapshot(requests.Average(agreed.paths, weights), round)
+        exchange.publish_final(self._sign_snapshot(result, round, len(exchange.core.neighbours)))
+        await self._note_adopted(await self.supervisor.retry_until_done(requests.Adopt(result.path, round)))
+
+    async def _note_adopted(self, mixed: Mixed) -> None:
+        if self.supervisor.note_saved(mixed.saved) and self._on_adopted is not None:
+            try:
+                await self._node.offload(self._on_adopted, mixed.round // self._gossip_steps)
+            except StoreError as error:
+                log.warning("mean_not_noted", error=str(error))
+        progress = self.progress
+        progress.mixed, progress.accuracy, progress.own_accuracy = mixed, mixed.accuracy, mixed.own_accuracy
+
+    async def _round_without_exchange(self, exchange: RoundExchange) -> None:
+        """Run a round that publishes nothing. A `Mix` request without slots does its local steps."""
+        progress, number, degree = self.progress, exchange.core.round, len(exchange.core.neighbours)
+        mix = requests.Mix(number, number + 1, degree, site=self._weighting(exchange.core))
+        mixed = await self.supervisor.retry_until_done(mix)
+        exchange.rest()
+        ready = await exchange.rounds_ready.receive()
+        exchange.mixed()
+        self._note_mixed(ready, mixed)
+        log.info(
+            "round_without_exchange",
+            round=ready.round // self._gossip_steps,
+            accuracy=round(mixed.accuracy, 4),
+            metric=progress.metric,
+            duration_s=round(progress.round_s, 3),
+            saved=self.supervisor.note_saved(mixed.saved),
+        )
+        self._on_round()
+
+    async def _begin_with_newest(
+        self, opened: Opened, newest: Callable[[Opened, IsAdmitted], Awaitable[Beginning | None]]
+    ) -> Opened:
+        """Replace the initial model with the swarm's newest model, if `newest` finds one."""
+        self.supervisor.wait_state("the swarm's newest model")
+        beginning = await newest(opened, self._is_admitted)
+        self.progress.state, self.progress.waiting_for = "starting", ""
+        if beginning is None:
+            log.info("begins_with_initial_model")
+            return opened
+        try:
+            next_round = (beginning.round + 1) * self._gossip_steps
+            mixed = await self.supervisor.call(requests.Adopt(beginning.path, next_round))
+        except TrainerError:  # already logged; the next request opens a new trainer
+            return opened
+        await self._note_adopted(mixed)
+        log.info("begins_with_newest_model", round=mixed.round, accuracy=mixed.accuracy)
+        return msgspec.structs.replace(opened, round=mixed.round, resumed=True, accuracy=mixed.accuracy)
+
+    async def _is_admitted(self, path: Path, manifest: Manifest) -> bool:
+        try:
+            return not (await self.supervisor.call(requests.Admit(path, manifest))).reason
+        except TrainerError:
+            return False
+
+    async def _write_snapshot(self, request: Request[Trained], round: int) -> Trained:
+        """Have the trainer write a snapshot, and add it to the content store. `sha256` becomes its digest there."""
+
+        async def write_and_add() -> Trained:  # one turn of the trainer, so that no check runs in between
+            trained = await self._executor.do(request)
+            describe = self._describe(trained, round)
+            digest = await self._node.snapshot_cache.add_own(trained.path, describe, trained.chunks)
+            if trained.difference is not None and isinstance(self.exchange, StreamExchange):
+                await self.exchange.keep_difference(trained.difference)
+            return msgspec.structs.replace(trained, sha256=digest)
+
+        return await self.supervisor.retry_until_done(write_and_add)
+
+    async def _mix(self, exchange: RoundExchange, ready: RoundReady, degree: int) -> Mixed:
+        slots = tuple(Slot(exchange.received_file(s.manifest), s.manifest, s.age_rounds) for s in ready.slots)
+        mix = requests.Mix(ready.round, ready.next_round, degree, slots, self._weighting(exchange.core))
+        mixed = await self.supervisor.attempt(mix)
+        if mixed is not None:
+            return mixed
+        log.warning("mixing_without_neighbours", round=ready.round, num_slots=len(slots))
+        return await self.supervisor.retry_until_done(msgspec.structs.replace(mix, slots=()))
+
+    async def _check_snapshots(self, exchange: RoundExchange) -> None:
+        """Queue each received snapshot for the trainer at once, so that no check waits for later local steps."""
+        places = trio.Semaphore(MAX_CHECKS)
+        async with trio.open_nursery() as nursery:
+            async for check in exchange.checks:
+                await places.acquire()
+                nursery.start_soon(self._check, exchange, check, places)
+
+    async def _check(self, exchange: RoundExchange, check: CheckModel, places: trio.Semaphore) -> None:
+        exchange.checked(check, await exchange.verdict(check, self.supervisor))
+        places.release()

@@ -1,0 +1,113 @@
+"""The rounds of a device whose training script has left its loop. They have no local steps.
+
+    a neighbour still trains     follow: start a round when that neighbour has published its snapshot
+    no neighbour trains          mix until the models agree
+    the models agree             done: the script runs its last lines; follow again if a neighbour starts a round
+
+Such a device must not run ahead, because a neighbour that catches up would lose its local steps. A neighbour has
+stopped training if the number of steps in its manifests no longer grows.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import structlog
+import trio
+
+from peer.core.messages import PeerId
+from peer.core.rounds.exchange import ExchangeCore
+from peer.learning.protocols.round_exchange import RoundExchange
+from peer.learning.trainer_supervisor import TrainerSupervisor
+
+AGREED = 1e-3  # mean of ||v - x|| / ||x|| over the neighbours
+MAX_QUIET_ROUNDS = 20  # compressed or personal models never agree
+LOOK_S = 1.0  # between two checks whether the neighbours have changed
+
+log = structlog.get_logger()
+
+
+class _Seen(NamedTuple):
+    """A neighbour's newest snapshot. `trains` is None after its first one."""
+
+    round: int  # of the method
+    steps: int
+    trains: bool | None
+
+
+class ScriptEnd:
+    """Decides when a device without local steps starts a round.
+
+    With `needs_last_round`, a merge follows the rounds, so the device is not done earlier. With `has_partners`, the
+    neighbours change in each round, so the device cannot wait for them.
+    """
+
+    def __init__(self, supervisor: TrainerSupervisor, *, needs_last_round: bool, has_partners: bool) -> None:
+        self._supervisor = supervisor
+        self._needs_last_round, self._has_partners = needs_last_round, has_partners
+        self._seen: dict[PeerId, _Seen] = {}
+        self._last_round: int | None = None  # the last exchange without local steps
+        self._num_quiet = 0  # consecutive such exchanges in which no neighbour trained
+        self._is_done = False
+
+    async def wait(self, exchange: RoundExchange) -> bool:
+        """Return False if the device still trains. Otherwise return True when its next round is due."""
+        core = exchange.core
+        self._note_neighbours(core)
+        if not self._supervisor.has_script_ended:
+            return False
+        if core.is_resting:
+            return True
+        if self._last_round is not None:  # the first round starts at once, and shows that this device has stopped
+            self._note_agreement(core)
+            async with trio.open_nursery() as nursery:
+                if self._is_done:
+                    self._supervisor.progress.state, self._supervisor.progress.waiting_for = "done", ""
+                    nursery.start_soon(self._supervisor.end_script)
+                else:
+                    self._supervisor.wait_state("the other devices, because its script has ended")
+                while not self._is_due(core, self._last_round):
+                    with trio.move_on_after(LOOK_S):
+                        await exchange.admitted.wait()
+                    self._note_neighbours(core)
+                nursery.cancel_scope.cancel()
+        self._last_round = core.round
+        return True
+
+    @property
+    def has_ended_early(self) -> bool:
+        """Whether the newest round had no local steps, although a neighbour still trains."""
+        return self._last_round is not None and any(seen.trains for seen in self._seen.values())
+
+    def _note_neighbours(self, core: ExchangeCore) -> None:
+        if not self._has_partners:
+            self._seen = {peer: seen for peer, seen in self._seen.items() if peer in core.neighbours}
+        for peer in core.neighbours:
+            if (entry := core.newest_of(peer)) is not None:
+                round, steps = entry.manifest.round // core.config.gossip_steps, entry.manifest.steps
+                before = self._seen.get(peer)
+                if before is None or before.round != round:
+                    self._seen[peer] = _Seen(round, steps, None if before is None else steps != before.steps)
+
+    def _trains(self, peer: PeerId) -> bool | None:
+        return self._seen[peer].trains if peer in self._seen else None
+
+    def _note_agreement(self, core: ExchangeCore) -> None:
+        progress = self._supervisor.progress
+        is_quiet = all(self._trains(peer) is False for peer in core.neighbours)
+        self._num_quiet = self._num_quiet + 1 if is_quiet else 0
+        agrees = is_quiet and progress.mixed is not None and progress.mixed.disagreement < AGREED
+        is_done = (agrees or self._num_quiet >= MAX_QUIET_ROUNDS) and not self._needs_last_round
+        if is_done and not self._is_done:
+            log.info("learning_done", round=core.method_round, accuracy=progress.accuracy, metric=progress.metric)
+        self._is_done = is_done
+
+    def _is_due(self, core: ExchangeCore, last_round: int) -> bool:
+        newest = {peer: entry.manifest.round if (entry := core.newest_of(peer)) else -1 for peer in core.neighbours}
+        if self._is_done:
+            return any(round >= core.round for round in newest.values())
+        if self._has_partners:
+            return True
+        if training := [round for peer, round in newest.items() if self._trains(peer)]:
+            return max(training) >= core.round
+        return all(round >= last_round for round in newest.values()) or max(newest.values()) >= core.round

@@ -1,0 +1,130 @@
+"""Records how this device and its swarm perform over time: accuracy by round, daily totals, and the current view."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+import trio
+
+from peer.learning.held_out import HeldOutMetric
+from peer.results.metrics import ACCURACY
+from peer.status.device import Finding, Status
+from peer.status.history import History, Point, finite
+from peer.status.members import PeerList
+from peer.status.view import View, view_of
+from peer.store.daily_totals import DayCount, counts_of
+
+LOOK_S = 2.0
+ROUND_S = 0.1  # the least time between two points, because each needs a status
+MEMBERS_S = 60.0  # members publish their metrics at most this often
+WRITE_S = 900.0
+
+
+class MetricsHistory:
+    """Samples `status`, `members` and `common` every few seconds. `findings` returns the problems in a status."""
+
+    def __init__(
+        self,
+        path: Path,
+        status: Callable[[], Status],
+        members: Callable[[], PeerList],
+        findings: Callable[[Status], Sequence[Finding]],
+        common: HeldOutMetric,
+    ) -> None:
+        self._common = common
+        self.history = History(path)
+        self._status, self._members, self._findings = status, members, findings
+        self._count = DayCount(self.history.day, {os.getpid(): counts_of(os.getpid())})
+        self._day = self.history.day
+        self._others: tuple[float, ...] = ()  # the accuracies that members report
+        self._asked_at = self._added_at = -math.inf
+
+    async def run(self) -> None:
+        """Sample until cancelled, and save the history from time to time."""
+        written_at = trio.current_time()
+        try:
+            while True:
+                self.look()
+                if trio.current_time() - written_at >= WRITE_S:
+                    written_at = trio.current_time()
+                    await trio.to_thread.run_sync(self.history.write, self._day)
+                await trio.sleep(LOOK_S)
+        finally:
+            self.history.write(self._day)
+
+    def look(self) -> None:
+        """Take one sample."""
+        status, now = self._status(), trio.current_time()
+        pids = [os.getpid(), *([status.trainer.pid] if status.trainer.pid else [])]
+        counts = [(pid, counts_of(pid)) for pid in pids]
+        self._day = self._count.add(time.time(), status.bytes_in, status.bytes_out, counts)
+        if now - self._asked_at >= MEMBERS_S:
+            self._asked_at = now
+            values = (row.accuracy for row in self._members().peers if row.state == "alive")
+            self._others = tuple(value for value in values if value is not None and _is_possible(status.metric, value))
+        if status.state in ("starting", "stopping"):
+            return
+        self._common.look(status.round)
+        self._add(status)
+
+    def note_round(self) -> None:
+        """Add the point of the round that has just ended."""
+        if trio.current_time() - self._added_at >= ROUND_S:
+            self._added_at = trio.current_time()
+            self._add(self._status())
+
+    def _add(self, status: Status) -> None:
+        own = finite(status.accuracy_mixed)
+        all_ = (own, *self._others) if own is not None and self._others and status.has_common_test else ()
+        mean = sum(all_) / len(all_) if all_ else None
+        if not status.has_common_test and status.common is not None:
+            mean = finite(status.common.value)
+        points = self.history.points
+        # A point keeps the figures of its local steps, because the status may already have those of the next round.
+        point = points[-1] if points and points[-1].round == status.round else _of_local_steps(status)
+        self.history.add(
+            msgspec.structs.replace(
+                point,
+                at_s=int(time.time()),
+                accuracy=_short(own),
+                mean=_short(mean),
+                least=_short(min(all_, default=None)),
+                most=_short(max(all_, default=None)),
+            )
+        )
+
+    def view(self) -> View:
+        status = self._status()
+        return view_of(
+            status, self._members().peers, self._findings(status), self._day, self.history.points, time.time()
+        )
+
+
+def _of_local_steps(status: Status) -> Point:
+    def digits(value: float | None) -> float | None:
+        return None if finite(value) is None else float(f"{value:.4g}")
+
+    return Point(
+        at_s=0,
+        round=status.round,
+        accuracy_local=_short(finite(status.accuracy_local)),
+        loss=digits(status.loss),
+        learning_rate=digits(status.learning_rate),
+        disagreement=digits(status.disagreement),
+        samples=None if status.data is None else status.data.samples,
+        members=status.num_members,
+    )
+
+
+def _is_possible(metric: str, value: float) -> bool:
+    return math.isfinite(value) and (metric != ACCURACY or 0 <= value <= 1)
+
+
+def _short(accuracy: float | None) -> float | None:
+    """Round to the four digits that members publish."""
+    return None if accuracy is None else round(accuracy, 4)

@@ -1,0 +1,126 @@
+"""The texts of notices about problems that the operator can fix."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import structlog
+
+from peer.config.swarm_file import SwarmFile
+from peer.config.toml_text import toml_key
+from peer.core.admission.rejections import TOLD_TWO_STORIES, explain_rejection
+from peer.core.membership.duplicate_key import OtherDevice
+from peer.core.messages import PeerId
+from peer.notices import Notices
+from peer.store.content_objects import INDEX
+from peer.train.client.requests import LabelDoubts
+from peer.train.client.settings import UNLIKE
+from topology.errors import PieceError
+
+LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
+CONVERT = "Ignore this if all sites use one unit. If this site has another, convert it in peer.toml, under [data]"
+
+log = structlog.get_logger()
+
+
+def note_damage(notices: Notices, name: str, reason: str) -> None:
+    """Show a notice about damage in the content store. `name` is a file's CID or the index."""
+    if name == INDEX:
+        says = f"The list of this device's stored files had a fault, and was rebuilt: {reason}."
+        do = "If this happens again, check the disk. This notice ends at the next start."
+    else:
+        says = f"This stored file is damaged or missing: {reason}."
+        do = f"If you need it, `murmuration fetch {name}` downloads it again from other members."
+    notices.say(name, says, do)
+
+
+def note_refusals(
+    notices: Notices, faults: Sequence[str], num_links: int, own_id: PeerId, folder: Path, *, is_liar: bool
+) -> None:
+    """Show a notice while more members reject this device than are linked to it. `faults` lists their reasons."""
+    if len(faults) > num_links:
+        fault = TOLD_TWO_STORIES if is_liar else Counter(faults).most_common(1)[0][0]
+        notices.say("membership", *explain_rejection(fault, own_id, str(folder)))
+    else:
+        notices.end("membership")
+
+
+def note_move(notices: Notices, folder: Path, *, has_moved: bool) -> None:
+    """Show a notice while the swarm has moved to a successor."""
+    if has_moved:
+        do = f"`murmuration move {shlex.quote(str(folder))}` joins the new swarm."
+        notices.say("moved", "A new swarm replaces this one.", do)
+    else:
+        notices.end("moved")
+
+
+def note_graph(notices: Notices, error: PieceError | None) -> None:
+    """Show a notice while this device cannot build the swarm's new graph. None ends the notice."""
+    if error is not None:
+        do = "Install the same packages on all devices."
+        notices.say("topology", f"This device cannot follow the swarm's new graph: {error}.", do)
+    else:
+        notices.end("topology")
+
+
+def note_labels(notices: Notices, doubts: LabelDoubts, name: Callable[[PeerId], str]) -> None:
+    """Show a notice while the labels of this device or of members seem wrong. `name` gives a member's name."""
+    mistake = (
+        f"{' and '.join(map(repr, doubts.classes))} are swapped" if doubts.classes else "amounts have a wrong sign"
+    )
+    members = " and ".join(name(peer) for peer in doubts.members)
+    if doubts.own:
+        says = "The labels of this device contradict the models of most neighbours. Are its labels right?"
+        do = f"Check whether {mistake} in its data (data.path). If so, correct the file."
+        notices.say("labels", says, do)
+    elif members:
+        says = f"The models of {members} do worse on your data than all others. Are the labels of {members} right?"
+        do = f"Ask the owner whether {mistake} there. `murmuration swarm ban NAME` can exclude a device until then."
+        notices.say("labels", says, do)
+    else:
+        notices.end("labels")
+
+
+def why_labels_are_unchecked(swarm: SwarmFile) -> str:
+    """Return why the devices of this swarm do not check labels against models, or "" if they do."""
+    if swarm.privacy.is_on:
+        return "noise hides the data of each device ([privacy])"
+    if swarm.protocol.params.get("secret"):
+        return "no device sees the model of another one (secret merge)"
+    return ""
+
+
+def note_key_in_use(notices: Notices, other: OtherDevice, folder: Path) -> None:
+    """Show a notice that this device is idle because another one runs with the same key."""
+    since = time.strftime("%Y-%m-%d %H:%M", time.localtime(other.since_s))
+    notices.say(
+        "identity",
+        f"Another device runs with this device's key, at {other.address or 'an unknown address'} since {since}; "
+        "this one does not train.",
+        f"Is {folder} a copy? `murmuration join TICKET {shlex.quote(str(folder))} --new-key` "
+        "gives it a new key. "
+        "Otherwise, stop the other device.",
+    )
+
+
+def note_report(notices: Notices, event: str, detail: str) -> None:
+    """Log a trainer's report. If a column differs from that of other members, show a notice."""
+    if event != UNLIKE:
+        log.warning(event, detail=detail)
+        return
+    column, _, says = detail.partition(": ")
+    do = f'{CONVERT}: columns = {{ {toml_key(column)} = "NAME * FACTOR" }}.'
+    if says.startswith("always "):
+        do = f'{LEAVE_OUT}: columns = {{ {toml_key(column)} = "" }}.'
+    notices.say(column, says, do)
+
+
+def end_column_notices(notices: Notices) -> None:
+    """End the notices about columns, because the trainer compares new data again."""
+    for notice in notices.all():
+        if notice.do.startswith((CONVERT, LEAVE_OUT)):
+            notices.end(notice.topic)

@@ -1,0 +1,435 @@
+"""Reports on a running daemon: its status, the list of members, and notices about problems that the owner can fix."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import structlog
+import trio
+
+from aggregation.contribution import median_standings
+from peer.config.peer_file import PeerFile
+from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.core.membership.view import MembershipCore
+from peer.core.messages import PeerId, PeerRecord, PublicKey
+from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.influence import Recent
+from peer.core.rounds.snapshots import MixSlot
+from peer.core.routing.discovery import SOURCES
+from peer.core.routing.reachability import ReachStatus
+from peer.identity import public_key_of
+from peer.learning.gain import SiteGain
+from peer.learning.held_out import HeldOutMetric
+from peer.learning.pauses import TrainingPauses
+from peer.learning.protocols.events import EventLearning
+from peer.learning.protocols.rounds import RoundLearning
+from peer.learning.shell import Learning
+from peer.learning.trainer_supervisor import Progress
+from peer.monitoring.metrics_history import LOOK_S
+from peer.monitoring.notices import note_labels, why_labels_are_unchecked
+from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
+from peer.net.dht.dht import Dht
+from peer.net.libp2p_host import Libp2pTransport
+from peer.net.transport import Transport
+from peer.node.discovery import Discovery
+from peer.node.node import Node
+from peer.notices import Notices
+from peer.quoting import short
+from peer.results.metrics import ACCURACY
+from peer.state.member_report import samples_in
+from peer.state.schema import JUDGED, read
+from peer.state.shared_state import SharedState
+from peer.status.device import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, WeightRow
+from peer.status.members import PeerList, PeerRow
+from peer.status.prometheus import Metrics
+from peer.train.client.process import ProcessExecutor
+from peer.train.client.requests import Executor
+from peer.train.team.task_files import consent_needed
+from peer.version import AGENT, version_in
+
+MAX_VERSIONS = 8  # in the status; a limit is needed because members can claim any version
+MAX_WEIGHTS = 256  # rows in the status
+
+log = structlog.get_logger()
+
+
+def people(
+    membership: MembershipCore,
+    state: SharedState,
+    path_to: Callable[[PeerId], str | None],
+    started: float,
+    metric: str = ACCURACY,
+    weights: Sequence[WeightRow] = (),
+) -> PeerList:
+    """Return a row for each known member: this device first, then online members, then the rest.
+
+    `started` is the daemon's start on trio's clock. `metric` is the name of the metric that members report.
+    """
+    own, known = membership.own_record, membership.known()
+    judges = {membership.own_id: own.author} | {peer: one.record.author for peer, one in known.items() if one.is_alive}
+    worth = median_standings({peer: _opinions(state, author) for peer, author in judges.items()})
+    rows = [_row(state, membership.own_id, own, "here", started, "", worth)]
+    for peer, member in known.items():
+        if member.is_alive:
+            standing = "suspected" if membership.is_suspected(peer) else "alive"
+        else:
+            standing = "left" if member.record.has_left else "lost"
+        rows.append(_row(state, peer, member.record, standing, member.since, path_to(peer) or "", worth))
+    weighed = {one.peer: {"weight_due": one.due, "weight_got": one.got} for one in weights}
+    rows = [msgspec.structs.replace(row, **weighed.get(row.peer, {})) for row in rows]
+    order = ("here", "alive", "suspected", "lost", "left")
+    return PeerList(
+        peers=tuple(sorted(rows, key=lambda row: (order.index(row.state), row.name, row.peer))), metric=metric
+    )
+
+
+def _opinions(state: SharedState, author: PublicKey) -> dict[str, float]:
+    """Return the scores that a member gives to others. Scores outside of 0 to 1 are ignored."""
+    return {
+        key.removeprefix(JUDGED): standing
+        for (root, key), text in state.documents.entries(author).items()
+        if root == "bench" and key.startswith(JUDGED) and 0.0 <= (standing := read(root, key, text).value) <= 1.0
+    }
+
+
+def _row(
+    state: SharedState,
+    peer: PeerId,
+    record: PeerRecord,
+    standing: Any,
+    since: float,
+    path: str,
+    worth: Mapping[str, float],
+) -> PeerRow:
+    entries = state.documents.entries(record.author)
+
+    def published(root: str, key: str) -> Any:
+        text = entries.get((root, key))
+        return None if text is None else read(root, key, text)
+
+    accuracy, loss = published("bench", "accuracy"), published("bench", "loss")
+    return PeerRow(
+        peer=peer,
+        name=published("member", "name") or "",
+        state=standing,
+        since_s=time.time() - (trio.current_time() - since),
+        path=path,
+        address=record.addresses[0] if record.addresses else "",
+        round=published("member", "active_round"),
+        accuracy=accuracy.value if accuracy is not None else None,
+        loss=loss.value if loss is not None else None,
+        worth=worth.get(peer),
+        trains=record.trains,
+        relays=record.relays,
+        capabilities=published("member", "capabilities") or (),
+        samples=samples_in(entries) or None,
+    )
+
+
+class StatusReporter:
+    """Builds the status on request. It only reads the daemon's parts.
+
+    `learning` and `executor` are None in a daemon without a trainer.
+    """
+
+    def __init__(
+        self,
+        *,
+        peer: PeerFile,
+        swarm: SwarmFile,
+        peer_id: PeerId,
+        node: Node,
+        transport: Transport,
+        learning: Learning | None,
+        executor: Executor | None,
+        metrics: Metrics,
+        common: HeldOutMetric,
+        site_gain: SiteGain | None = None,
+        reach: Callable[[], ReachStatus] | None = None,
+        discovery: Discovery | None = None,
+        notices: Notices | None = None,
+        breaks: TrainingPauses | None = None,
+    ) -> None:
+        self.http = ""
+        self._peer, self._swarm, self._peer_id = peer, swarm, peer_id
+        self._swarm_id = swarm_id(swarm).hex()
+        self._gossip_steps = swarm.method.gossip_steps
+        self._node, self._transport = node, transport
+        self._learning, self._executor = learning, executor
+        self._metrics = metrics
+        self._common, self._site_gain = common, site_gain
+        self._relay = Progress(state="relay", waiting_for=consent_needed(peer, swarm))
+        self._reach = reach
+        self._discovery = discovery
+        self._notices = notices or Notices()
+        self._breaks = breaks
+        self._dht: Dht | None = discovery.dht if discovery is not None and peer.discovery.dht else None
+        self._started = trio.current_time()
+        self._num_mixed = 0
+        self._num_by_deadline = 0
+        self._num_held_back = 0
+        metrics.watch(self.status)
+
+    def begin_anew(self, learning: Learning | None, swarm: SwarmFile) -> None:
+        """Switch to the learning loop that has started with new settings."""
+        self._learning, self._swarm = learning, swarm
+
+    def note_round(self) -> None:
+        """Count the exchange that has just ended. If it was the last one of a round, also record the round's time."""
+        assert self._learning is not None
+        progress = self._learning.progress
+        assert progress.ready is not None
+        assert progress.mixed is not None
+        self._num_mixed += progress.mixed.num_mixed
+        self._num_held_back += not progress.mixed.heard_enough
+        self._num_by_deadline += not progress.ready.met_quorum
+        if progress.ready.next_round % self._gossip_steps == 0:
+            self._metrics.round_seconds.observe(progress.round_s)
+        note_labels(self._notices, progress.mixed.label_doubts, self._name)
+        for slot in progress.ready.slots:
+            self._metrics.mixed_age_seconds.observe(slot.age_s)
+
+    async def watch_weights(self) -> None:
+        """Keep the notices about members' weights up to date, until cancelled."""
+        while True:
+            await trio.sleep(LOOK_S)
+            if self._learning is not None:
+                sites, state = self._learning.sites, self._node.state
+                note_weights(self._notices, self._swarm, self._recent(), self._rounds_without_mix, self._name)
+                is_founder = state is not None and public_key_of(self._peer_id) in state.keeping.founders
+                note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
+
+    def weights(self) -> tuple[WeightRow, ...]:
+        """Return the recent weights of online members, the largest due first."""
+        rows = (
+            WeightRow(peer=peer, due=one.due, got=one.got, left_out=one.cause.value if one.is_left_out else "")
+            for peer, one in self._recent().items()
+        )
+        return tuple(sorted(rows, key=lambda row: (-row.due, row.peer))[:MAX_WEIGHTS])
+
+    @property
+    def is_apart(self) -> bool:
+        """Whether the local model is unlike those of the online members."""
+        learning, learners = self._learning, self._node.membership.learners()
+        return learning is not None and len(learners) > 1 and learning.sites.influence.is_apart(set(learners))
+
+    def _recent(self) -> dict[PeerId, Recent]:
+        learners = set(self._node.membership.learners())
+        return {} if self._learning is None or len(learners) < 2 else self._learning.sites.influence.among(learners)
+
+    @property
+    def _rounds_without_mix(self) -> int:
+        if self._learning is None or len(self._node.membership.learners()) < 2:
+            return 0
+        return self._learning.sites.influence.rounds_without_mix
+
+    @property
+    def metric(self) -> str:
+        """The name of the task's metric."""
+        return (self._learning.progress if self._learning is not None else self._relay).metric
+
+    def _name(self, peer: PeerId) -> str:
+        """Return the name that a member gives itself, or the end of its peer id."""
+        state = self._node.state
+        text = None if state is None else state.documents.entries(public_key_of(peer)).get(("member", "name"))
+        return short(peer) if text is None else str(read("member", "name", text))
+
+    def status(self) -> Status:
+        now = trio.current_time()
+        node = self._node
+        progress = self._learning.progress if self._learning is not None else self._relay
+        held_back = self._breaks.reason if self._breaks is not None and progress.state != "stopping" else ""
+        neighbours = self._neighbours(now, progress)
+        saved_round = progress.saved_round // self._gossip_steps if progress.saved_round is not None else None
+        mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
+        site_gain = None if self._site_gain is None else self._site_gain.newest
+        members_apart = max(self._common.num_apart, self.is_apart)
+        return Status(
+            peer=self._peer_id,
+            name=self._peer.identity.name,
+            swarm=self._swarm.name,
+            swarm_id=self._swarm_id,
+            agent=AGENT,
+            pid=os.getpid(),
+            uptime_s=now - self._started,
+            state="waiting" if held_back else progress.state,
+            waiting_for=held_back or progress.waiting_for,
+            held_back=bool(held_back),
+            not_judged=self._breaks.unknown if self._breaks is not None else (),
+            round=(self._learning.round if self._learning is not None else 0) or saved_round or 0,
+            total_rounds=self._swarm.rounds.total,
+            metric=progress.metric,
+            accuracy_local=progress.trained.accuracy if progress.trained is not None else None,
+            accuracy_mixed=self._accuracy_mixed(progress),
+            is_mixed=self._num_mixed > 0 or (progress.mixed is not None and progress.mixed.num_mixed > 0),
+            accuracy_own=progress.own_accuracy.value if progress.own_accuracy is not None else None,
+            ranked=progress.own_accuracy.ranked if progress.own_accuracy is not None else None,
+            has_common_test=progress.opened is None or progress.opened.has_common_test,
+            common=None if members_apart else self._common.newest,
+            gain=None if members_apart else self._common.gain or site_gain,
+            members_apart=int(members_apart),
+            sites_count=how_sites_count(self._swarm),
+            weights=self.weights(),
+            rounds_without_mix=self._rounds_without_mix,
+            why_not_common=self._common.why_off,
+            loss=progress.trained.loss if progress.trained is not None else None,
+            learning_rate=progress.trained.learning_rate if progress.trained is not None else None,
+            data=progress.opened.data if progress.opened is not None else None,
+            disagreement=progress.mixed.disagreement if progress.mixed is not None else None,
+            num_neighbours_linked=sum(row.linked for row in neighbours),
+            num_neighbours=len(neighbours),
+            num_links=len(node.links.peers()),
+            num_members=len(node.membership.members()),
+            neighbours=neighbours,
+            bytes_in=self._transport.traffic.bytes_in,
+            bytes_out=self._transport.traffic.bytes_out,
+            mixed_age_mean_s=sum(mixed_ages) / len(mixed_ages) if mixed_ages else None,
+            mixed_age_max_s=max(mixed_ages, default=None),
+            trainer=self._trainer(progress),
+            saved=SavedStatus(
+                round=saved_round,
+                age_s=now - progress.saved_at if progress.saved_at is not None else None,
+                error=progress.save_error,
+            ),
+            events=self._events(),
+            faults=dict(self._faults()),
+            versions=self._versions(),
+            addresses=tuple(self._transport.addresses()),
+            reach=self._reach() if self._reach is not None else None,
+            dht_mode=self._dht.mode if self._dht is not None else "",
+            dht_peers=len(self._dht.table) if self._dht is not None else None,
+            shared=self._shared(),
+            discovery=self._sources(),
+            clock_behind_s=self._clock_behind_s(),
+            privacy=(progress.trained or progress.opened).privacy if progress.opened is not None else None,
+            labels_unchecked=why_labels_are_unchecked(self._swarm),
+            notices=self._notices.all(),
+            http=self.http,
+        )
+
+    def _accuracy_mixed(self, progress: Progress) -> float | None:
+        """Return the model's accuracy after the last exchange."""
+        if progress.mixed is not None:
+            return progress.mixed.accuracy
+        if not isinstance(self._learning, RoundLearning):  # steps and exchanges all change one model
+            return progress.accuracy
+        opened = progress.opened
+        return opened.accuracy if opened is not None and opened.round > 0 else None
+
+    @property
+    def _exchange(self) -> ExchangeCore | None:
+        """The exchange's state machine, if the swarm learns in rounds."""
+        exchange = self._learning.exchange if isinstance(self._learning, RoundLearning) else None
+        return exchange.core if exchange is not None else None
+
+    def _neighbours(self, now: float, progress: Progress) -> tuple[NeighbourRow, ...]:
+        exchange = self._exchange
+        if exchange is None:
+            return self._partners(now)
+        linked, awaited = set(exchange.linked_neighbours()), exchange.awaited(now)
+        slots: dict[PeerId, MixSlot] = {s.peer: s for s in progress.ready.slots} if progress.ready is not None else {}
+        rows = []
+        for peer in exchange.neighbours:
+            entry = exchange.newest_of(peer)
+            round = entry.manifest.round // self._gossip_steps if entry is not None else None
+            rows.append(
+                NeighbourRow(
+                    peer=peer,
+                    linked=peer in linked,
+                    path=self._transport.path(peer) or "",
+                    round=round,
+                    lag_rounds=exchange.round // self._gossip_steps - round if round is not None else None,
+                    age_s=now - entry.offered_at if entry is not None else None,
+                    mixed_last=peer in slots,
+                    awaited=peer in awaited,
+                )
+            )
+        return tuple(rows)
+
+    def _partners(self, now: float) -> tuple[NeighbourRow, ...]:
+        """Return the neighbours in a protocol without common rounds. `age_s` is the time since the last exchange."""
+        learning = self._learning
+        if not isinstance(learning, EventLearning) or self._peer_id not in self._node.graph:
+            return ()
+        rows = []
+        for peer in self._node.graph.neighbours(self._peer_id):
+            met = learning.last_met.get(peer)
+            path = self._transport.path(peer) or ""
+            age_s = now - met if met is not None else None
+            rows.append(NeighbourRow(peer=peer, linked=self._node.links.is_linked(peer), path=path, age_s=age_s))
+        return tuple(rows)
+
+    def _shared(self) -> SharedStatus:
+        state = self._node.state
+        if state is None:
+            return SharedStatus()
+        return SharedStatus(
+            documents=len(list(state.documents.authors())),
+            keys=len(state.values.all()),
+            own_entries=len(state.own_entries),
+            is_banned=public_key_of(self._peer_id) in state.liars(),
+            refused_by=dict(Counter(self._node.links.refused_by.values())),
+            is_founder=public_key_of(self._peer_id) in state.keeping.founders,
+        )
+
+    def _sources(self) -> dict[str, SourceStatus]:
+        candidates = self._node.links.candidates
+        named = candidates.num_named()
+        return {
+            source: SourceStatus(num_named=named[source], num_linked=candidates.num_linked[source])
+            for source in SOURCES
+        }
+
+    def _clock_behind_s(self) -> float | None:
+        """Return how far this clock is behind the members' clocks: 0 within a minute, None without a link."""
+        state = self._node.state
+        if state is None or not self._node.links.peers():
+            return None
+        fault = state.clock.fault()
+        return -fault.ahead_ms / 1000 if fault is not None else 0.0
+
+    def _versions(self) -> dict[str, int]:
+        """Return the number of linked members for each of the most common versions."""
+        if not isinstance(self._transport, Libp2pTransport):
+            return {}
+        agents = (self._transport.agent_of(peer) for peer in self._node.links.peers())
+        return dict(Counter(version for agent in agents if (version := version_in(agent))).most_common(MAX_VERSIONS))
+
+    def _trainer(self, progress: Progress) -> TrainerStatus:
+        executor = self._executor
+        if executor is None:
+            return TrainerStatus()
+        device = progress.opened.device if progress.opened is not None else ""
+        if not isinstance(executor, ProcessExecutor):
+            return TrainerStatus(state="ready", device=device, last_error=progress.last_error)
+        waits = progress.waiting_for.startswith("trainer")
+        return TrainerStatus(
+            state="backoff" if waits else executor.state,
+            pid=executor.pid,
+            device=device,
+            restarts=max(0, executor.num_starts - 1),
+            failures=progress.num_failures,
+            last_error=progress.last_error,
+            resident_bytes=executor.resident_bytes(),
+        )
+
+    def _faults(self) -> Counter[str]:
+        node = self._node
+        counts = node.faults.counts + node.server.faults + node.links.faults + self._transport.faults
+        return counts + self._discovery.faults if self._discovery is not None else counts
+
+    def _events(self) -> dict[str, int]:
+        counters: Counter[str] = Counter(self._node.membership.counters)
+        if self._learning is not None:
+            counters += self._learning.counters
+        if self._node.state is not None:
+            counters.update(self._node.state.events())
+        counters["models_mixed"] += self._num_mixed
+        counters["rounds_deadline"] += self._num_by_deadline
+        counters["mixings_refused"] += self._num_held_back
+        return dict(counters)

@@ -1,0 +1,125 @@
+"""Warns the operator when the model learns from less data than it seems to, with the cause and a remedy.
+
+    left out     a member gets less than half of its due weight (`peer.core.rounds.influence`)
+    no mix       nothing was mixed for ten rounds
+    site sizes   sites differ much in size, and the swarm ignores that; shown to founders
+
+The texts contain no changing figures, because each new text is logged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+
+from peer.config.sites import why_not_by_rows
+from peer.config.swarm_file import SwarmFile
+from peer.core.messages import PeerId
+from peer.core.rounds.influence import LEAST_ROUNDS, Cause, Recent
+from peer.notices import Notices
+from peer.planning.checks import least_members
+from peer.quoting import listed
+
+UNEQUAL = 4  # the ratio of the largest size to the smallest, from which sizes differ much
+LEAST_WAIT_S = 600.0  # the `rounds.max_wait_s` that is advised
+
+TOPICS = {
+    Cause.LATE: "left out",
+    Cause.UNLINKED: "not linked",
+    Cause.TOO_FEW: "too few models",
+    Cause.REJECTED: "rejected",
+    Cause.BEHIND: "too slow",
+    Cause.ENDED: "script ended",
+}
+NO_MIX, SIZES = "no mix", "site sizes"
+
+
+def note_weights(
+    notices: Notices,
+    swarm: SwarmFile,
+    recent: Mapping[PeerId, Recent],
+    rounds_without_mix: int,
+    name: Callable[[PeerId], str],
+) -> None:
+    """Show a notice for each cause that leaves members out. `recent` has the members that are online."""
+    has_left_out = False
+    for cause, topic in TOPICS.items():
+        names = sorted(name(peer) for peer, one in recent.items() if one.is_left_out and one.cause is cause)
+        if names:
+            notices.say(topic, _problem(cause, listed(names), swarm), _remedy(cause, swarm))
+            has_left_out = True
+        else:
+            notices.end(topic)
+    if rounds_without_mix < LEAST_ROUNDS:
+        notices.end(NO_MIX)
+        return
+    says = f"No model was mixed in the last {LEAST_ROUNDS} rounds, so this device learns only from its local data."
+    notices.say(NO_MIX, says, "" if has_left_out else _remedy(Cause.LATE, swarm))
+
+
+def note_sizes(notices: Notices, swarm: SwarmFile, rows: Collection[int], *, is_founder: bool) -> None:
+    """Show a founder a notice if the sites differ much in size, and could count by their rows but do not."""
+    sizes = [size for size in rows if size]
+    could_count = swarm.method.site_weights == "off" and not why_not_by_rows(swarm)
+    if not (is_founder and could_count and sizes and max(sizes) >= UNEQUAL * min(sizes)):
+        notices.end(SIZES)
+        return
+    notices.say(
+        SIZES,
+        f"The largest site has at least {UNEQUAL} times the rows of the smallest, but both have the same weight.",
+        "Update all members to version 0.4.0. Then `murmuration swarm set method.site_weights rows` makes each site "
+        "count by its rows, and `murmuration swarm set method.site_weights equal` keeps equal weights.",
+    )
+
+
+def how_sites_count(swarm: SwarmFile) -> str:
+    """Describe the setting `method.site_weights` and its effect in this swarm."""
+    method = swarm.method
+    if method.site_weights == "off":
+        return "regardless of size"
+    if method.site_weights == "equal":
+        return "equally"
+    if reason := why_not_by_rows(swarm):
+        return f"equally, because {reason}"
+    return "by their rows" + (f", each at most {100 * method.max_share:g} %" if method.max_share < 1 else "")
+
+
+def _problem(cause: Cause, names: str, swarm: SwarmFile) -> str:
+    if cause is Cause.BEHIND:
+        return "This device is slower than its neighbours, so it often discards its local steps to catch up."
+    if cause is Cause.ENDED:
+        return "This device's script ended long before those of its neighbours, so the model may forget its data."
+    reasons = {
+        Cause.LATE: "they arrive too late or not at all",
+        Cause.UNLINKED: "there is no link",
+        Cause.TOO_FEW: f"too few models arrive for the mixer {swarm.method.mixer.name!r}",
+        Cause.REJECTED: f"the mixer {swarm.method.mixer.name!r} rejects them as unlike the others",
+    }
+    return f"The models of {names} get less than half of their due weight, because {reasons[cause]}."
+
+
+def _remedy(cause: Cause, swarm: SwarmFile) -> str:
+    plain_mean = "`murmuration swarm set method.mixer linear`"
+    if cause is Cause.UNLINKED:
+        return "Run `murmuration doctor` on both devices."
+    if cause is Cause.ENDED:
+        return "Give all scripts the same number of steps. If they count epochs, pass `by_epochs=True` to `join`."
+    if cause is Cause.TOO_FEW:
+        needs = f"This mixer needs at least {least_members(swarm.method)} members in each mix."
+        return f"{needs} Invite more devices, or let a founder choose the plain mean with {plain_mean}."
+    if cause is Cause.REJECTED:
+        return (
+            f"Ask the owner to check its data. If all sites are honest, a founder can mix them all with {plain_mean}."
+        )
+    check = "Check with `status` on that device that it trains. " if cause is Cause.LATE else ""
+    return check + _waiting_longer(swarm)
+
+
+def _waiting_longer(swarm: SwarmFile) -> str:
+    """Return how a founder makes the swarm wait for a slow member."""
+    if swarm.protocol.name != "rounds":
+        return f"Protocol {swarm.protocol.name!r} does not wait for slow devices; a swarm with the default method does."
+    wait_s = max(LEAST_WAIT_S, 4 * swarm.rounds.max_wait_s)
+    commands = [f"`murmuration swarm set rounds.max_wait_s {wait_s:.0f}`"]
+    if swarm.rounds.quorum < 1:
+        commands.append("`murmuration swarm set rounds.quorum 1`")
+    return f"A founder can make all rounds wait for slow devices with {' and '.join(commands)}."

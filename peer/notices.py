@@ -1,0 +1,72 @@
+"""Notices: the problems that an operator should know about, which `status` shows until they end."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import structlog
+
+from peer.atomic import set_aside_in
+from peer.status.device import Notice
+
+MAX_NOTICES = 32
+
+log = structlog.get_logger()
+
+
+class Notices:
+    """Current problems that need the operator's attention, one for each topic. Thread-safe.
+
+    A notice is logged once. `murmuration status` and `doctor` show it until it ends.
+    """
+
+    def __init__(self, wall_s: Callable[[], float] = time.time) -> None:
+        self._wall_s = wall_s
+        self._lock = threading.Lock()
+        self._notices: dict[str, Notice] = {}
+        self._set_aside: dict[str, Path] = {}  # by topic
+
+    def say(self, topic: str, says: str, do: str = "") -> None:
+        """Set the notice of `topic`. A repeated notice is not logged again.
+
+        `says` is one sentence with the cause. `do` is one sentence with the command or setting that helps.
+        """
+        with self._lock:
+            known = self._notices.get(topic)
+            if known is not None and (known.says, known.do) == (says, do):
+                return
+            if known is None and len(self._notices) >= MAX_NOTICES:
+                del self._notices[next(iter(self._notices))]
+            self._notices[topic] = Notice(topic=topic, says=says, do=do, since_s=self._wall_s())
+        log.warning("notice", topic=topic, says=says, do=do)
+
+    def end(self, topic: str) -> None:
+        """Remove the notice of `topic`, if there is one."""
+        with self._lock:
+            ended = self._notices.pop(topic, None)
+        if ended is not None:
+            log.info("notice_ended", topic=topic, said=ended.says)
+
+    def all(self) -> tuple[Notice, ...]:
+        """Return the notices, the oldest first. The notice of a damaged file ends when the user deletes the file."""
+        for topic, path in self._set_aside.copy().items():
+            if not os.path.lexists(path):
+                self._set_aside.pop(topic, None)
+                self.end(topic)
+        with self._lock:
+            return tuple(self._notices.values())
+
+    def find_set_aside(self, folder: Path) -> None:
+        """Add a notice for each damaged file that an earlier run has set aside in `folder`."""
+        for path in set_aside_in(folder):
+            name = str(path.relative_to(folder))
+            if path.name.startswith("checkpoint-"):
+                says = "This saved model is damaged. The device uses an earlier one, or catches up with the members."
+            else:
+                says = "This file is damaged, so the device has renamed it and continues without it."
+            self.say(name, says, f"Delete {path} to end this notice. If more files are damaged, check the disk.")
+            self._set_aside[name] = path

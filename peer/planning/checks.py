@@ -1,0 +1,236 @@
+"""Checks the components in a swarm file, as far as that is possible without torch.
+
+A relay checks only the topology, because it computes the graph but does not train. For a component from another
+package, only the name is checked, because its module may import torch. The trainer checks its parameters later.
+The combinations that do not work are listed in `peer.config.components`.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from aggregation.algorithms import registry as algorithms
+from aggregation.codecs import registry as codecs
+from aggregation.contribution import check_judging
+from aggregation.contribution import registry as contribution
+from aggregation.errors import ConditionError
+from aggregation.mixers import registry as mixers
+from aggregation.outer import registry as outer
+from aggregation.selectors import registry as selectors
+from aggregation.step_counts import registry as step_counts
+from aggregation.steps import check_schedule
+from aggregation.steps import registry as steps
+from aggregation.weights import registry as weights
+from peer.config.components import SCRIPT_TASK, Choice, check_codec, check_conflicts, check_privacy, check_profiles
+from peer.config.peer_file import AttackerSettings, check_attack
+from peer.config.protocols import Pairs, Rounds, check_channels, check_secret, protocols, unused_setting
+from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
+from peer.errors import ConfigError, need, not_installed
+from peer.train.local_task import LocalTask
+from peer.train.task import tasks
+from topology.errors import BadParameterError, PieceError
+from topology.families import registry as families
+from topology.registry import Piece, Registry
+from topology.samplers import registry as samplers
+
+LIVE = ("modest", "pairs", "pushes", "rounds")
+"""The protocols that the daemon implements."""
+
+MANY_MEMBERS = 65
+"""The size of the swarm for checks of the graph. A degree that grows with the swarm is large at this size."""
+
+
+def check_pieces(swarm: SwarmFile, path: Path, *, trains: bool = True) -> None:
+    """Raise `ConfigError` for an unusable component. The message names the swarm file `path` and the setting."""
+    for setting, check in _checks(swarm, trains=trains):
+        try:
+            check()
+        except (PieceError, ConditionError) as error:
+            cause = f" (see recipe {swarm.recipe!r})" if swarm.recipe and setting.startswith("method.") else ""
+            raise ConfigError(f"{path}: {setting}: {error}{cause}") from error
+
+
+def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[], object]]]:
+    """Yield each check with the setting that it blames. A check may assume that the earlier ones have passed."""
+    task, protocol, method = swarm.task, swarm.protocol, swarm.method
+    yield "topology", lambda: families.check(swarm.topology.name, swarm.topology.params)
+    if not trains:
+        return
+    yield "protocol", lambda: _check_protocol(swarm)
+    yield "task", lambda: tasks.check(task.name, task.params)
+    if task.name == SCRIPT_TASK:
+        yield "method", lambda: check_conflicts("script", Choice(method))
+    yield "method.step", lambda: _check(steps, method.step)
+    yield "method.step", lambda: check_schedule(method.step, swarm.rounds.total)
+    yield "method.mixer", lambda: _check(mixers, method.mixer)
+    yield "method.weights", lambda: _check(weights, method.weights)
+    yield "method.algorithm", lambda: _check(algorithms, method.algorithm)
+    if algorithms.is_builtin(method.algorithm.name):
+        yield "method.algorithm", lambda: check_channels(protocol, method.algorithm)
+    yield "method.algorithm", lambda: check_algorithm(method, task)
+    yield "protocol", lambda: check_overlap(task, protocol, method, swarm.privacy)
+    yield "protocol", lambda: check_secret(protocol, method, swarm.rounds.start_members)
+    yield "sampler", lambda: _check(samplers, swarm.sampler)
+    yield "sampler", lambda: _check_sampler(swarm)
+    yield "sampler", lambda: check_profiles(swarm.sampler, protocol, swarm.privacy)
+    yield "method.outer", lambda: _check(outer, method.outer)
+    yield "method.step_count", lambda: _check(step_counts, method.step_count)
+    yield "method.selector", lambda: _check(selectors, method.selector)
+    yield "method.selector", lambda: check_selector(method.selector)
+    yield "method.codec", lambda: _check(codecs, method.codec)
+    yield "method.codec", lambda: check_codec(method, protocol.name)
+    yield "method.first_weights", lambda: check_first_weights(task, protocol, method)
+    yield "method.contribution", lambda: check_contribution(method)
+    if unused := unused_setting(protocol, method):
+        yield f"method.{unused}", lambda: _reject(f"protocol {protocol.name!r} makes no use of it: leave it out")
+    if swarm.rounds.patience and protocol.name != "rounds":
+        yield (
+            "rounds.patience",
+            lambda: _reject(f"only protocol 'rounds' can rest, not {protocol.name!r}: leave it out"),
+        )
+    yield "privacy", lambda: check_privacy(swarm.privacy, task, protocol, method)
+    if swarm.privacy.is_on:
+        need("opacus")
+    yield "method.mixer", lambda: _check_neighbourhoods(swarm)
+
+
+def _reject(reason: str) -> None:
+    raise BadParameterError(reason)
+
+
+def check_first_weights(task: Piece, protocol: Piece, method: MethodSettings) -> None:
+    """Raise `BadParameterError` if devices start from different weights, but a component needs common ones."""
+    if method.first_weights != "common":
+        check_conflicts("own first weights", Choice(method, protocol.name, task.name), "{}: leave first_weights out")
+
+
+def overlap_of(protocol: Piece) -> float:
+    """Return the parameter `overlap` of protocol `rounds`, or 0 for other protocols."""
+    return float(protocol.params.get("overlap", 0.0)) if protocol.name == "rounds" else 0.0
+
+
+def has_plain_rounds(protocol: Piece) -> bool:
+    """Return whether local steps and the mixing of visible models take turns."""
+    return protocol.name == "rounds" and not (overlap_of(protocol) or protocol.params.get("secret"))
+
+
+def check_overlap(task: Piece, protocol: Piece, method: MethodSettings, privacy: PrivacySettings) -> None:
+    """Raise `BadParameterError` if local steps overlap the exchange, but need the result of its mix."""
+    if overlap_of(protocol):
+        check_conflicts("overlap", Choice(method, protocol.name, task.name, privacy), "{}: leave overlap out")
+
+
+def check_contribution(method: MethodSettings) -> None:
+    """Raise `PieceError` for an unknown contribution score, or for weights that need a score and have none."""
+    algorithm, weighing, score = method.algorithm, method.weights, method.contribution
+    _check(contribution, score)
+    if algorithms.is_builtin(algorithm.name) and weights.is_builtin(weighing.name):
+        channels = algorithms.build(algorithm.name, algorithm.params).channels
+        check_judging(channels, weights.build(weighing.name, weighing.params), has_score=score is not None)
+
+
+def check_attacker(settings: AttackerSettings, path: Path) -> None:
+    """Raise `ConfigError` for an attack that a device cannot make. The message names the device's file `path`."""
+    try:
+        if settings.attack is not None:
+            check_attack(settings.attack)
+    except PieceError as error:
+        raise ConfigError(f"{path}: attack.attack: {error}") from error
+
+
+def _check_sampler(swarm: SwarmFile) -> None:
+    if samplers.piece(swarm.sampler.name).changes:
+        check_conflicts("changing neighbours", Choice(swarm.method, swarm.protocol.name))
+
+
+def _check_protocol(swarm: SwarmFile) -> None:
+    protocol = swarm.protocol
+    built = protocols.build(protocol.name, protocol.params)
+    if isinstance(built, Rounds):
+        built.check(swarm.method.codec, swarm.rounds.total)
+    if protocol.name not in LIVE:
+        raise BadParameterError(f"protocol {protocol.name!r} runs in simulation only so far; write one of {LIVE}")
+    if isinstance(built, Pairs):
+        _check_pairs(built, swarm.method)
+
+
+def _check_pairs(protocol: Pairs, method: MethodSettings) -> None:
+    if protocol.config.gradients_at != "start":
+        raise BadParameterError(
+            "gradients_at: a device computes its steps from the model that they begin with; leave it out"
+        )
+    if protocol.config.rates == "optimal" and importlib.util.find_spec("cvxpy") is None:
+        raise BadParameterError(
+            f"rates: optimal ones need a solver on each device; {not_installed(['cvxpy', 'clarabel'])}"
+        )
+    if method.algorithm.name == "dadao" and method.local_steps != 1:
+        raise BadParameterError("algorithm 'dadao' counts time in gradients: set method.local_steps = 1")
+
+
+def check_selector(piece: Piece) -> None:
+    """Raise `BadParameterError` for a selector that only works in the library."""
+    if selectors.is_builtin(piece.name) and (reason := selectors.piece(piece.name).library_only):
+        raise BadParameterError(f"selector {piece.name!r} is for programs that use the library: {reason}")
+
+
+def least_members(method: MethodSettings) -> int:
+    """Return the number of members that the mixing rule needs before it mixes at all; 1 if it is unknown."""
+    if not mixers.is_builtin(method.mixer.name):
+        return 1
+    rule = mixers.build(method.mixer.name, method.mixer.params)
+
+    def suffices(count: int) -> bool:
+        try:
+            rule.require(count)
+        except ConditionError:
+            return False
+        return True
+
+    return 1 if suffices(2) else next(filter(suffices, range(3, MANY_MEMBERS)), MANY_MEMBERS)
+
+
+def _check_neighbourhoods(swarm: SwarmFile) -> None:
+    """Reject a mixing rule that needs more neighbours than this graph gives, even in a large swarm."""
+    if not mixers.is_builtin(swarm.method.mixer.name):
+        return
+    family = families.build(swarm.topology.name, swarm.topology.params)
+    given = getattr(family, "graph", None)  # from a file, which may have fewer nodes
+    graph = family.build(range(MANY_MEMBERS if given is None else min(MANY_MEMBERS, len(given))), swarm.seed)
+    least = min(graph.degree(node) for node in graph.nodes)
+    mixers.build(swarm.method.mixer.name, swarm.method.mixer.params).require(least + 1)
+
+
+def _check(registry: Registry[Any], piece: Piece | None) -> None:
+    """Check a built-in component with its parameters, and any other only by its name."""
+    if piece is not None and (registry.is_builtin(piece.name) or piece.name not in registry.names()):
+        registry.check(piece.name, piece.params)
+
+
+def check_algorithm(method: MethodSettings, task: Piece) -> None:
+    """Raise `PieceError` or `ConditionError` if a built-in algorithm conflicts with the local step or the task."""
+    name = method.algorithm.name
+    if not algorithms.is_builtin(name):
+        return
+    algorithm = algorithms.build(name, method.algorithm.params)
+    algorithm.require(method.step, method.outer)
+    if method.gossip_steps > 1 and name in ("dgc", "one-bit-adam", "vra-dgt"):
+        raise BadParameterError(f"algorithm {name!r} sends one message in each round: leave method.gossip_steps out")
+    if name == "dadao" and task.name == "table" and (ridge := task.params.get("ridge")):
+        convexity = ridge + method.step.params.get("weight_decay", 0.0)
+        if method.algorithm.params["mu"] > convexity:
+            raise BadParameterError(f"mu must be at most {convexity:g} with this ridge; `--method dadao` derives it")
+    reads_files = tasks.is_builtin(task.name) and issubclass(tasks.piece(task.name), LocalTask)
+    if algorithm.public is None or not reads_files:
+        return
+    if not task.params.get("public"):
+        raise BadParameterError(
+            f"algorithm {name!r} compares models on public samples: name a file with --param public=FILE (task.public)"
+        )
+    classes = task.params.get("classes")
+    if isinstance(classes, list) and classes and len(classes) != algorithm.public[1]:
+        raise BadParameterError(
+            f"algorithm {name!r}: the task has {len(classes)} classes: set classes = {len(classes)}"
+        )

@@ -1,0 +1,117 @@
+"""Fits the parameters that a paper chose for its experiment to the task and the size of a new swarm.
+
+The results are written into `swarm.toml`. The recipes stay as they are, because they are part of released swarm ids.
+`benchmarks/hospitals.py` tries each recipe with these settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, cast
+
+from peer.errors import ConfigError
+from peer.train.task import tasks
+from peer.train.tasks.table.config import ROUNDED, TableConfig
+from topology.errors import PieceError
+from topology.registry import Piece
+
+Settings = Mapping[str, Any]
+
+RIDGE = 0.1
+
+WITH_NETWORK = ("d-psgd", "epidemic-learning", "fedau", "g-rank")
+"""Recipes that average, and leave the local steps open. A table's network needs Adam and short rounds."""
+
+_CONSTANT_SCALES: Settings = {"scales": ROUNDED, "sends_scales": False}
+_MEASURE_DISTANCES = ("balance", "clipped-gossip", "fixing-by-mixing", "ubar", "update-clustering")
+_MIX_NO_STATISTICS = ("demo", "dgc", "distributed-lion", "knfu", "one-bit-adam", "one-byte-zo")
+
+TABLE_MODELS: Mapping[str, Settings] = {
+    **dict.fromkeys(_MEASURE_DISTANCES, _CONSTANT_SCALES),  # the columns' variances would outweigh all weights
+    **dict.fromkeys(_MIX_NO_STATISTICS, _CONSTANT_SCALES),  # each device would scale its columns differently
+    "dadao": {"ridge": RIDGE},
+    "frl": {**_CONSTANT_SCALES, "with_linear": False},  # it selects among random weights, and `Blend` begins with zeros
+    "monna": {**_CONSTANT_SCALES, "ridge": RIDGE},  # it drops the most unusual site, which a perceptron misses more
+    "prototypes": {**_CONSTANT_SCALES, "with_linear": False, "hidden": []},  # the columns are the embedding
+}
+"""Recipe -> the parameters of the task `table` that it needs."""
+
+_OFTEN_WHOLE: Settings = {"model_every": 10}  # a table's model is small, and a newcomer needs it
+
+TABLE_METHODS: Mapping[str, Settings] = {
+    "demo": {"step": {"lr": 0.01}, "algorithm": {"ratio": 0.1, **_OFTEN_WHOLE}},
+    "dgc": {"algorithm": {"ratio": 0.01, **_OFTEN_WHOLE}},
+    "distributed-lion": {"step": {"lr": 0.003}, "algorithm": _OFTEN_WHOLE},
+    "eager-diloco": {"local_steps": 100},
+    "monna": {"step": {"lr": 0.2, "beta": 0.9}, "batch_size": 128},
+    "one-bit-adam": {"algorithm": _OFTEN_WHOLE},
+    "qsr": {"step_count": {"most": 200}},
+    "ubar": {"mixer": {"rho": 0.7}},  # with fewer candidates, four sites form two pairs
+}
+"""Recipe -> its changes to `[method]` for a table. Their papers train far larger models for far more steps."""
+
+NOT_FOR_TABLES = {
+    "bristle": "sends only the last layer of a pretrained model, and a table has none. Against attackers, use"
+    " --method monna",
+    "pbt": "never averages models, so sites with different rows learn no more than alone. Use --method d-psgd",
+}
+NEED_CLASSES = ("knfu", "prototypes")
+
+FOLLOWING_F: Settings = {"f": 0, "neighbours_per_f": 3}
+"""The largest f with n ≥ 3f + 1, for the n members that are online."""
+
+DADAO_BATCH = 4096  # the paper uses all samples; the gradient of this many rows has little noise
+DADAO_INTERVAL_S = 0.25  # a round is one gradient, and a model needs more than a hundred
+
+
+def limits_of(recipe: str, task: Piece) -> Iterator[str]:
+    """Yield the facts that a founder must know about a fitted recipe."""
+    if recipe == "monna":
+        yield "MoNNA withstands 1 attacker among 4 members, 2 among 7, and so on, if the honest ones have similar data."
+    if recipe == "modest":
+        yield "Training begins when a second device has joined."
+    if task.name == "table" and any(task.params.get("quantiles", {}).values()) and not task.params.get("start"):
+        yield "Members see rounded quantiles of numbers, unless --param embeds=false."
+    if task.name == "table" and task.params.get("ridge"):
+        yield "The model is linear. Its ridge draws predictions to the middle, so rare classes seem too likely."
+        if recipe == "monna":
+            yield "For a large table, --param ridge=0 adds a perceptron."
+
+
+def needed_of_task(recipe: str, task: Piece, given: Settings) -> Settings:
+    """Return the parameters that `task` needs for the recipe. Those that the founder has `given` take precedence."""
+    if task.name != "table" or task.params.get("start"):  # a model that exists already cannot change
+        return {}
+    settled = {*given, "ridge"} if given.get("hidden") or given.get("with_linear") else set(given)
+    needed = {**({} if recipe in WITH_NETWORK else {"embeds": False}), **TABLE_MODELS.get(recipe, {})}
+    return {name: value for name, value in needed.items() if name not in settled}
+
+
+def fit(recipe: str, task: Piece) -> Settings:
+    """Return tables of a swarm file that override the recipe. Raises `ConfigError` if it cannot learn the task."""
+    if recipe == "dadao":
+        return _dadao(task)
+    method = {"mixer": FOLLOWING_F} if recipe == "monna" else {}
+    rounds = {"start_members": 2} if recipe == "modest" else {}  # its rounds have no pause, so one device would overfit
+    if task.name != "table":
+        return {"method": method, "rounds": rounds}
+    if recipe in NOT_FOR_TABLES:
+        raise ConfigError(f"--method {recipe} {NOT_FOR_TABLES[recipe]}")
+    if recipe in NEED_CLASSES and not task.params.get("classes"):
+        raise ConfigError(f"--method {recipe} predicts classes, but the target is an amount. Use --method d-psgd")
+    return {"method": {**method, **TABLE_METHODS.get(recipe, {})}, "rounds": rounds}
+
+
+def _dadao(task: Piece) -> Settings:
+    """Derive μ and L. Both are valid for the data of every device, because the model bounds its inputs."""
+    if task.name != "table" or not task.params.get("ridge"):
+        raise ConfigError(
+            "--method dadao needs a strongly convex loss, which only the linear model of a table with `ridge` has. "
+            "Use --method a2cid2, which trains any model in random pairs"
+        )
+    try:
+        config = cast(TableConfig, tasks.check(task.name, task.params))
+    except PieceError as error:
+        raise ConfigError(str(error)) from error
+    constants = {"mu": config.ridge, "smoothness": float(f"{1.05 * config.smoothness:.2g}")}  # rounded up
+    return {"method": {"algorithm": constants, "batch_size": DADAO_BATCH}, "rounds": {"interval_s": DADAO_INTERVAL_S}}

@@ -1,0 +1,38 @@
+"""The result of `murmuration audit`."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+
+class Attempt(msgspec.Struct, frozen=True, kw_only=True):
+    """One reconstruction attack. `error` is the mean squared error, in the units of the model's inputs."""
+
+    name: str
+    error: float
+    closest: float  # error of the best reconstructed sample
+    by_chance: float  # error of the same number of unrelated samples, matched in the same way
+
+
+class Audited(msgspec.Struct, frozen=True, kw_only=True):
+    """The best of all attacks on one message. For texts, `error` is the share of guessed words that are in the data."""
+
+    kind: Literal["image", "table", "numbers", "text"]
+    round: int
+    steps: int
+    samples: int  # in the round that produced the message
+    searched: int  # how many of them the attack tried to reconstruct
+    attempts: tuple[Attempt, ...] = ()
+    error: float  # of the best attempt
+    by_chance: float  # the same figure for an attacker without the message
+    is_private: bool  # the swarm adds privacy noise
+    words: tuple[str, ...] = ()  # that were guessed correctly
+
+    @property
+    def found(self) -> float:
+        """The attack's success, from 0 (no better than chance) to 1 (exact)."""
+        if self.kind == "text":
+            return max(0.0, (self.error - self.by_chance) / (1 - self.by_chance)) if self.by_chance < 1 else 0.0
+        return max(0.0, 1 - self.error / self.by_chance) if self.by_chance else 0.0

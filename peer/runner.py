@@ -1,0 +1,219 @@
+"""Runs the learning loop under the swarm's current settings, and restarts it when a founder changes them.
+
+    new settings take effect ─▶ the loop is cancelled ─▶ graph, membership and trainer are updated ─▶ a new loop starts
+
+The model is kept, and usually the trainer process too.
+`until_key_is_free` runs instead of the loop while another device uses this device's key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import structlog
+import trio
+
+from peer.admission.settings import RoundPace, Settings, told_round
+from peer.config.changes import differing
+from peer.config.peer_file import PeerFile
+from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.core.layouts import Layout
+from peer.core.timers import Uniform
+from peer.identity import Identity
+from peer.learning.factory import LearningFactory
+from peer.learning.gain import SiteGain
+from peer.learning.held_out import HeldOutMetric
+from peer.learning.new_data import NewData
+from peer.learning.pauses import TrainingPauses
+from peer.learning.protocols.rounds import RoundLearning
+from peer.learning.shell import Learning
+from peer.learning.trainer_setup import OF_THE_SWARM, newest_checkpoint, saved_round, train_config
+from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.monitoring.notices import end_column_notices, note_graph
+from peer.node.content import SwarmContent
+from peer.node.net_options import membership_config
+from peer.node.node import Node
+from peer.notices import Notices
+from peer.state.shared_state import SharedState
+from peer.store.incarnation import Incarnation
+from peer.train.client.requests import Executor
+from topology.errors import PieceError
+from topology.families import registry as families
+from topology.registry import Piece
+
+STUCK_LOOK_S = 15.0
+
+log = structlog.get_logger()
+
+
+class CurrentLearning:
+    """The daemon's current learning loop. `learning` is None if there is no trainer (`executor`).
+
+    `on_round()` is called after each round. `on_change()` is called after `swarm` and `learning` were replaced.
+    """
+
+    def __init__(
+        self,
+        peer: PeerFile,
+        swarm: SwarmFile,
+        identity: Identity,
+        node: Node,
+        content: SwarmContent,
+        executor: Executor | None,
+        *,
+        settings: Settings,
+        state: SharedState,
+        breaks: TrainingPauses | None,
+        incarnation: Incarnation,
+        notices: Notices,
+        rng: Uniform,
+        on_round: Callable[[], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self.swarm = swarm
+        self._peer, self._identity, self._swarm_id = peer, identity, swarm_id(swarm)
+        self._node, self._content, self._executor = node, content, executor
+        self._settings, self._state, self._breaks = settings, state, breaks
+        self._incarnation, self._notices, self._rng = incarnation, notices, rng
+        self._on_round, self._on_change = on_round, on_change
+        self._scope = trio.CancelScope()  # around the current loop
+        self.common = HeldOutMetric(swarm, state, node.membership)
+        self.gain = SiteGain(swarm, node.membership)
+        self._round_s, self._round_ended_at = 0.0, trio.current_time()  # the last round's duration includes its pause
+        self._new_data = NewData(peer.data, peer.store.folder, notices, node.offload, self._note_new_data)
+        self._saved_round = saved_round(peer, swarm) if executor is not None else 0
+        self.learning = self._new_learning(executor) if executor is not None else None
+        if self.learning is not None:  # a paused device starts no trainer, which would otherwise report this
+            self.learning.supervisor.note_saved(newest_checkpoint(peer))
+
+    def _new_learning(self, executor: Executor, *, has_more_rounds: bool = False) -> Learning:
+        factory = LearningFactory(
+            self._peer,
+            self.swarm,
+            self._identity,
+            self._node,
+            self._content,
+            executor,
+            founded_rounds=self._settings.genesis.rounds.total,
+            incarnation=lambda: self._incarnation.number,
+            common=self.common.progress,
+            on_round=self._note_round,
+            notices=self._notices,
+            rng=self._rng,
+        )
+        return factory.learning(has_more_rounds=has_more_rounds)
+
+    def supervisor(self) -> TrainerSupervisor:
+        assert self.learning is not None
+        return self.learning.supervisor
+
+    def layout(self) -> Layout | None:
+        """Return the layout of the local model, or None until a trainer has reported it."""
+        opened = None if self.learning is None else self.learning.progress.opened
+        return None if opened is None else opened.layout
+
+    async def save(self) -> None:
+        """Write a checkpoint now, if there is a trainer. Raises `TrainerError` or `StoreError`."""
+        if self.learning is not None:
+            await self.learning.supervisor.save()
+
+    async def run(self) -> None:
+        """Learn until cancelled."""
+        self.look()
+        try:
+            while True:
+                if self._settings.present is not self.swarm:
+                    self._apply(self._settings.present)
+                with trio.CancelScope() as self._scope:
+                    if self.learning is not None:
+                        if self._breaks is not None:
+                            await self._breaks.settle(self.learning.supervisor)
+                        async with trio.open_nursery() as nursery:
+                            nursery.start_soon(self._new_data.run, self.learning.supervisor)
+                            nursery.start_soon(self.gain.run, self.learning)
+                            await self.learning.run()
+                    else:
+                        await trio.sleep_forever()
+        finally:
+            if self._executor is not None:
+                with trio.CancelScope(shield=True):
+                    await self._executor.aclose()  # between two loops, nothing else would close it
+
+    def look(self) -> None:
+        """Cancel the current loop if new settings have taken effect."""
+        if self._settings.look(self.pace().round, is_stuck=self._is_stuck):
+            if self.learning is not None:
+                self.learning.supervisor.hands_over = True
+            self._scope.cancel()
+
+    async def look_while_stuck(self) -> None:
+        """Check for new settings while the trainer fails. No round ends then, and a fix may already be waiting."""
+        while True:
+            await trio.sleep(STUCK_LOOK_S)
+            if self._is_stuck:
+                self.look()
+
+    @property
+    def _is_stuck(self) -> bool:
+        return self.learning is not None and self.learning.progress.num_failures > 0
+
+    def _note_new_data(self) -> None:
+        end_column_notices(self._notices)
+        self.common.progress.begin_anew()
+        if isinstance(self.learning, RoundLearning):
+            self.learning.note_new_data()
+
+    def _note_round(self) -> None:
+        now = trio.current_time()
+        self._round_s, self._round_ended_at = now - self._round_ended_at, now
+        self._on_round()
+        self.look()
+
+    def pace(self) -> RoundPace:
+        """Return this device's estimate of the swarm's round and speed."""
+        learning, learners = self.learning, self._node.membership.learners()
+        round = learning.round if learning is not None else 0
+        busy_s = learning.progress.round_s if learning is not None else 0.0
+        rest_s = learning.progress.rest_s if learning is not None else 0.0
+        measured_s = max(busy_s, self._round_s, rest_s)  # 0: this device has not seen a round
+        round_s = max(measured_s, self.swarm.rounds.interval_s)
+        newest = round or self._saved_round
+        is_paused = self._breaks is not None and bool(self._breaks.reason)
+        if not newest or is_paused:  # the others may be ahead
+            newest = max(newest, told_round(self._state.entries_by_author()))
+        others_learn = learners not in ([], [self._identity.peer_id])
+        return RoundPace(
+            newest,
+            round_s,
+            pause_s=round_s - busy_s,
+            counts_rounds=self.swarm.protocol.name == "rounds" and others_learn and measured_s > 0,
+        )
+
+    def _apply(self, swarm: SwarmFile) -> None:
+        """Switch to new settings. The learning loop starts a new incarnation, as after a restart."""
+        changes = differing(self.swarm, swarm)
+        log.info("settings_changed", **{path: value for path, (_, value) in changes.items()})
+        were_over = self.learning is not None and 0 < self.swarm.rounds.total <= self.learning.round
+        self.swarm = swarm
+        self.common.follow(swarm)
+        self._follow_graph(swarm.topology)
+        self._node.membership.set_pace(membership_config(self._swarm_id, swarm))
+        if self._executor is not None:
+            self._node.unhang()
+            self._node.membership.update_own(incarnation=self._incarnation.renew())
+            config = train_config(self._peer, swarm, self._identity)
+            self._executor.configure({name: getattr(config, name) for name in OF_THE_SWARM})
+            if self.learning is not None:
+                self.learning.supervisor.retire()
+            self.learning = self._new_learning(self._executor, has_more_rounds=were_over)
+        self._on_change()
+        self._node.flush()
+
+    def _follow_graph(self, piece: Piece) -> None:
+        try:
+            family = families.build(piece.name, piece.params)
+        except PieceError as error:  # its package is missing here, or has another version
+            note_graph(self._notices, error)
+        else:
+            note_graph(self._notices, None)
+            self._node.follow_graph(family)

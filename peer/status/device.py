@@ -1,0 +1,258 @@
+"""The daemon's status document, and the HTTP client that commands use to reach the daemon.
+
+Fields may be added. `schema` increases when a field changes its meaning or is removed. The document has one row for
+each neighbour, and a remote peer cannot make it long.
+
+The client uses only the standard library, so that `murmuration status` starts quickly.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from peer.core.routing.reachability import ReachStatus
+from peer.results.histograms import Ranked
+from peer.results.metrics import ACCURACY, likely, shown
+
+SCHEMA = 1
+
+
+State = Literal["starting", "training", "gathering", "mixing", "waiting", "done", "relay", "stopping"]
+"""The daemon's current activity.
+
+    starting   the network or the trainer is not up yet
+    training   local steps run
+    gathering  waits for the neighbours' models, until quorum or deadline
+    mixing     mixes the received models
+    waiting    is blocked by missing members, a crashed trainer, a full disk or bad data; see `waiting_for`
+    done       has finished all rounds, and still serves its model
+    relay      has no trainer (`train.enabled = false`)
+    stopping   saves and closes
+"""
+
+CORRECTION = "a correction of this device's data: "
+"""The prefix of `waiting_for` if the trainer cannot use the data. The rest describes the fault."""
+
+PAUSED = "the end of the pause "
+"""The prefix of `waiting_for` if the user has paused this device."""
+
+
+class NeighbourRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One neighbour in the swarm's graph."""
+
+    peer: str  # full peer id
+    linked: bool
+    path: str = ""  # "direct", "quic" (direct, but slow) or "relayed"; "" if not connected
+    round: int | None = None  # of the newest model received from it
+    lag_rounds: int | None = None  # the local round minus `round`
+    age_s: float | None = None  # since that model was received
+    mixed_last: bool = False  # its model was in the last mix
+    awaited: bool = False  # this round waits for it beyond the deadline, because it still works
+
+
+class WeightRow(msgspec.Struct, frozen=True, kw_only=True):
+    """The mean weight, 0..1, that was due to a member's models in this device's recent mixes, and the one they got."""
+
+    peer: str
+    due: float
+    got: float
+    left_out: str = ""  # if it got less than half, the cause (`peer.core.rounds.influence.Cause`)
+
+
+class TrainerStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The trainer process."""
+
+    state: Literal["off", "starting", "ready", "busy", "backoff", "stopped"] = "off"
+    pid: int | None = None
+    device: str = ""
+    restarts: int = 0
+    failures: int = 0  # in a row, since its last success
+    last_error: str = ""
+    resident_bytes: int | None = None
+
+
+class DataStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The data that this device trains on."""
+
+    samples: int  # in the training set; for a stream, those of one round
+    held_out: int | None = None  # None: there are none, or their number is unknown
+    is_stream: bool = False
+    since_s: float | None = None  # Unix time at which these files were first loaded; None: the trainer reads no files
+    version: str = ""  # a hash of the names, sizes and times of these files
+
+
+class SharedStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """This device's copy of the swarm's shared state."""
+
+    documents: int = 0  # one for each author
+    keys: int = 0  # written with `murmuration kv`
+    own_entries: int = 0  # keys in this device's document
+    is_banned: bool = False  # this device signed two conflicting entries
+    refused_by: dict[str, int] = {}  # reason -> number of members that reject this device for it
+    is_founder: bool = False
+
+
+class SavedStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The newest checkpoint that is on disk."""
+
+    round: int | None = None
+    age_s: float | None = None
+    error: str = ""  # why the last try failed; empty after a success
+
+
+class SourceStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The results of one source of discovery."""
+
+    num_named: int = 0  # peers that it lists now
+    num_linked: int = 0  # peers that it has listed and that were then linked
+
+
+class PrivacyStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The privacy spent so far: (ε, δ)-differential privacy of all of this device's data."""
+
+    epsilon: float
+    delta: float
+    rounds: int
+
+
+class CommonStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The metric of the mixed model on the held-out rows of all members that share their sums."""
+
+    value: float
+    members: int
+    rows: int  # for texts: tokens
+    rounds_without_progress: int = 0  # 0: the metric improves, or there are too few rounds to judge
+    ranked: Ranked | None = None  # None: the classes are about equally common, or members share no histograms
+    effective_rows: int = 0  # as many rows of equal weight would be as certain; 0: all rows have the same weight
+    num_missing: int = 0  # online members that train, and are not in these figures
+    missing: tuple[str, ...] = ()  # the names of some of them
+
+
+class GainStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The benefit of the swarm for this device: two models, measured on the same rows that neither was trained on.
+
+    For a table, the model alone is the best of scikit-learn's, and the rows are `data`. For other tasks, it is this
+    device's last model before it first mixed, and the rows are those that several members hold out.
+    """
+
+    together: float  # the mixed model
+    alone: float
+    rounds_alone: int = 0  # the rounds that trained that model
+    members: int = 0  # that have measured both, this device included
+    rows: int = 0  # for texts: tokens
+    alternative: str = ""  # the kind of scikit-learn's model; "": the task is not a table
+    metric: str = ""  # "": that of the status
+    data: str = ""
+    margin: float = 0.0  # with an `alternative`: a smaller difference may be chance (95 %)
+
+    @property
+    def basis(self) -> str:
+        """With an `alternative`: what was compared, and what follows from it."""
+        basis = f"on {self.rows:,} rows of {self.data}. Alone is {self.alternative} on this site's rows."
+        if abs(self.together - self.alone) <= self.margin:
+            return f"{basis} These rows show no clear difference."
+        return basis if self.together > self.alone else f"{basis} This site does better alone, so far."
+
+
+class Notice(msgspec.Struct, frozen=True, kw_only=True):
+    """A current problem that needs the operator's attention."""
+
+    topic: str  # a file, "clock", "identity", ...; each topic has one notice at most
+    says: str  # the cause
+    do: str = ""  # the remedy
+    since_s: float = 0.0  # Unix time
+
+
+class Status(msgspec.Struct, frozen=True, kw_only=True):
+    """The whole document. `None` means not known (yet). Accuracy is 0..1, ages and durations are seconds."""
+
+    schema: int = SCHEMA
+    peer: str
+    name: str = ""  # of this device; "": it has none
+    swarm: str  # name
+    swarm_id: str  # hex
+    agent: str
+    pid: int
+    uptime_s: float
+    state: State
+    waiting_for: str = ""
+    held_back: bool = False  # paused by the user or by a condition of `[when]`; see `waiting_for`
+    not_judged: tuple[str, ...] = ()  # conditions of `[when]` that this system cannot check; they are ignored
+    round: int = 0
+    total_rounds: int = 0  # 0: unlimited
+    metric: str = ACCURACY  # the metric in the `accuracy` fields; only accuracy itself must be 0..1
+    accuracy_local: float | None = None  # after local steps, before mixing; see `method.evaluate_local_every`
+    accuracy_mixed: float | None = None  # None: before the first exchange
+    is_mixed: bool = True  # False: no model has been received since the daemon started
+    accuracy_own: float | None = None  # of the mixed model on this device's held-out data; None: it has none
+    ranked: Ranked | None = None  # on the same rows as `accuracy_own`, if their classes are unequal
+    has_common_test: bool = True  # False: members measure only on local data; the figures above are `accuracy_own`
+    common: CommonStatus | None = None  # None: no member shares sums
+    gain: GainStatus | None = None  # None: not measured
+    why_not_common: str = ""  # why devices must not share sums; "": they may
+    members_apart: int = 0  # above 0: this many have models unlike the others', so `common` and `gain` are None
+    sites_count: str = ""  # how sites of unequal size count, in words
+    weights: tuple[WeightRow, ...] = ()  # of this device and its recent neighbours, the largest due first
+    rounds_without_mix: int = 0  # in a row, although this device had neighbours
+    loss: float | None = None
+    learning_rate: float | None = None  # of the local steps that gave `loss`; None: a script sets it
+    data: DataStatus | None = None  # None: the trainer has not loaded any
+    disagreement: float | None = None  # mean of ||v_j - x|| / ||x|| over the models in the last mix
+    num_neighbours_linked: int = 0
+    num_neighbours: int = 0
+    num_links: int = 0
+    num_members: int = 0
+    neighbours: tuple[NeighbourRow, ...] = ()
+    bytes_in: int = 0
+    bytes_out: int = 0
+    mixed_age_mean_s: float | None = None  # age of the models that were mixed last
+    mixed_age_max_s: float | None = None
+    trainer: TrainerStatus = TrainerStatus()
+    saved: SavedStatus = SavedStatus()
+    events: dict[str, int] = {}  # counts, by the names in `peer.status.prometheus.EVENTS`
+    faults: dict[str, int] = {}  # protocol violations of all peers, by kind
+    versions: dict[str, int] = {}  # version of Murmuration -> number of linked members that report it
+    addresses: tuple[str, ...] = ()
+    reach: ReachStatus | None = None  # None: a network without routers (tests)
+    dht_mode: Literal["", "client", "server"] = ""  # "": off
+    dht_peers: int | None = None  # that are known to serve the DHT
+    shared: SharedStatus = SharedStatus()
+    discovery: dict[str, SourceStatus] = {}  # by source: bootstrap, mdns, rendezvous, dht, swarm, address_book
+    clock_behind_s: float | None = None  # the neighbours' clocks are ahead of ours by at least this
+    privacy: PrivacyStatus | None = None  # None: the swarm adds no noise
+    labels_unchecked: str = ""  # why labels are not compared with the models of others; "": they are
+    notices: tuple[Notice, ...] = ()  # the oldest first
+    http: str = ""  # where the loopback HTTP listens, "" when it is off
+
+
+def common_figure(status: Status) -> tuple[str, str]:
+    """Describe the metric on the held-out rows of all members, and any lack of progress. Each part may be empty."""
+    common = status.common
+    if status.members_apart:
+        return "no figure, because members have different models", ""
+    if common is None:
+        return "", ""
+    members = "one member" if common.members == 1 else f"{common.members} members"
+    flat = common.rounds_without_progress
+    between = likely(status.metric, common.value, common.effective_rows or common.rows)
+    figure = f"{shown(status.metric, common.value)} on {common.rows:,} held-out rows of {members}{between}"
+    if common.ranked is not None:
+        figure = f"{common.ranked}; {status.metric} {figure}"
+    if common.num_missing:
+        more = common.num_missing - len(common.missing)
+        figure += f"; without {', '.join(common.missing)}{f' and {more} more' if more else ''}"
+    return figure, f"no progress for {flat:,} rounds" if flat else ""
+
+
+Level = Literal["fine", "note", "problem"]
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """The result of one rule: `says` describes the situation, and `do` recommends an action."""
+
+    topic: str
+    level: Level
+    says: str
+    do: str = ""

@@ -1,0 +1,158 @@
+"""The data of the status page and of `murmuration top`: the current `View`, and the `History` of the metric."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+import msgspec
+import structlog
+
+from peer.results.metrics import ACCURACY, shown
+from peer.status.device import PAUSED, Finding, GainStatus, State, Status, common_figure
+from peer.status.history import Point, finite
+from peer.status.members import PeerRow
+from peer.store.daily_totals import Day
+
+log = structlog.get_logger()
+
+
+MAX_MEMBERS_SHOWN = 200
+HOUR_S = 3600
+FRESH = 0.9  # a member's figures are shown if they are from at least this share of its rounds
+
+HEADLINES: dict[State, str] = {
+    "starting": "Starting",
+    "training": "Learning",
+    "gathering": "Learning",
+    "mixing": "Learning",
+    "waiting": "Waiting",
+    "done": "Done",
+    "relay": "Relaying",
+    "stopping": "Stopping",
+}
+
+
+class View(msgspec.Struct, frozen=True, kw_only=True):
+    """A summary of the swarm for people. `None` means not known. Ages are seconds."""
+
+    swarm: str  # name
+    swarm_id: str  # hex
+    agent: str
+    at_s: float  # Unix time
+    state: State
+    headline: str
+    metric: str = ACCURACY  # the metric in `accuracy`
+    accuracy: float | None = None
+    explains: str = ""
+    auc: float | None = None  # replaces `accuracy` in the headline, if the classes are unequal
+    gain: GainStatus | None = None
+    gain_basis: str = ""  # for a table
+    is_paused: bool = False  # by the user
+    round: int = 0
+    total_rounds: int = 0  # 0: unlimited
+    cares: tuple[Finding, ...] = ()  # current problems
+    members: tuple[PeerRow, ...] = ()  # this device first
+    num_members: int = 0  # all known members, also those that are not listed
+    day: Day | None = None
+    saved_round: int | None = None
+    saved_age_s: float | None = None
+
+
+def view_of(
+    status: Status,
+    members: Sequence[PeerRow],
+    findings: Sequence[Finding],
+    day: Day | None,
+    history: Sequence[Point],
+    now_s: float,
+) -> View:
+    """Return the view at Unix time `now_s`. For this device and its neighbours, the status has the newest figures."""
+    known = {row.peer: row.round for row in status.neighbours if row.round is not None}
+    shown = [_fresh(row, known, status) for row in members[:MAX_MEMBERS_SHOWN]]
+    accuracy = finite(status.accuracy_mixed)
+    trend = _trend(status.metric, accuracy, history, now_s)
+    has_all = status.common is not None and status.common.members > 1
+    ranked = status.common.ranked if status.common is not None and has_all else status.ranked
+    if shown and status.state != "relay":
+        shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy)
+    return View(
+        swarm=status.swarm,
+        swarm_id=status.swarm_id,
+        agent=status.agent,
+        at_s=now_s,
+        state=status.state,
+        headline=HEADLINES[status.state],
+        metric=status.metric,
+        accuracy=accuracy,
+        explains=" ".join(filter(None, (_doing(status), trend, _common(status), _company(status)))),
+        auc=None if ranked is None else ranked.auc.value,
+        gain=status.gain,
+        gain_basis=status.gain.basis if status.gain is not None and status.gain.alternative else "",
+        is_paused=status.waiting_for.startswith(PAUSED),
+        round=status.round,
+        total_rounds=status.total_rounds,
+        cares=tuple(finding for finding in findings if finding.level == "problem"),
+        members=tuple(shown),
+        num_members=len(members),
+        day=day,
+        saved_round=status.saved.round,
+        saved_age_s=status.saved.age_s,
+    )
+
+
+def _fresh(row: PeerRow, known: Mapping[str, int], status: Status) -> PeerRow:
+    """Leave out the outdated figures of a member that trains. `known` has the newest round of each neighbour.
+
+    Members publish figures about once a minute. Other members than neighbours are assumed to be in the local round.
+    """
+    published = row.round or 0
+    is_in_step = bool(known) and row.state == "alive" and row.trains
+    newest = max(published, known.get(row.peer, status.round if is_in_step else 0))
+    is_over = 0 < status.total_rounds <= newest
+    if published < (status.total_rounds if is_over else math.floor(FRESH * newest)):
+        row = msgspec.structs.replace(row, round=None, accuracy=None, loss=None)
+    return msgspec.structs.replace(row, round=newest) if row.peer in known else row
+
+
+def _doing(status: Status) -> str:
+    match status.state:
+        case "starting":
+            return "The network and the trainer are starting."
+        case "waiting":
+            return f"This device waits for {status.waiting_for}."
+        case "done":
+            return "All rounds are over. Others can still get the model from this device."
+        case "relay":
+            return "This device does not train. It helps the others to find and reach each other."
+        case "stopping":
+            return "The model is saved, then the daemon ends."
+    return ""
+
+
+def _trend(metric: str, accuracy: float | None, history: Sequence[Point], now_s: float) -> str:
+    """Describe the metric of an hour ago, or of this device's start if that was later."""
+    earlier = [point for point in history if point.accuracy is not None and point.at_s <= now_s - 60]
+    if accuracy is None or not earlier:
+        return ""
+    then = min(earlier, key=lambda point: abs(now_s - HOUR_S - point.at_s))
+    minutes = round((now_s - then.at_s) / 60)
+    if minutes < 55:
+        ago = "a minute ago" if minutes == 1 else f"{minutes} minutes ago"
+    else:
+        ago = "an hour ago" if minutes < 90 else f"{round(minutes / 60)} hours ago"
+    assert then.accuracy is not None
+    return f"{metric[:1].upper()}{metric[1:]} was {shown(metric, then.accuracy)} {ago}."
+
+
+def _common(status: Status) -> str:
+    measured, flat = common_figure(status)
+    return f"All together: {measured}.{flat and f' {flat.capitalize()}.'}" if measured else ""
+
+
+def _company(status: Status) -> str:
+    if status.num_members <= 1:
+        return "No other member is online."
+    if not status.num_neighbours:
+        return f"Other members: {status.num_members - 1}."
+    return f"Neighbours linked: {status.num_neighbours_linked} of {status.num_neighbours}."

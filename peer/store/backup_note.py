@@ -1,0 +1,35 @@
+"""The note of when a device was last backed up."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import msgspec
+
+from peer.atomic import atomic_write
+
+BACKUP_NOTE_FILE = "backup.json"  # the date of the newest backup; the backup contains the same note
+
+
+class _Note(msgspec.Struct, frozen=True, kw_only=True):
+    made_s: float  # Unix time
+
+
+def note_of(made_s: float) -> bytes:
+    """Return the content of the note on a backup that was made at this Unix time."""
+    return msgspec.json.encode(_Note(made_s=made_s)) + b"\n"
+
+
+def note_backup(state: Path, note: bytes) -> None:
+    """Save the date of a backup in the state folder. Raises `StoreError` if the disk fails."""
+    state.mkdir(mode=0o700, parents=True, exist_ok=True)
+    atomic_write(state / BACKUP_NOTE_FILE, note)
+
+
+def backup_age_s(state: Path) -> float | None:
+    """Return the age of the newest backup, or None if none is known."""
+    try:
+        return time.time() - msgspec.json.decode((state / BACKUP_NOTE_FILE).read_bytes(), type=_Note).made_s
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return None

@@ -1,0 +1,179 @@
+"""The messages between daemon and trainer process, and one-line descriptions of failures. Imports no torch.
+
+    frame = 4 bytes length (big-endian) + MessagePack;   at most MAX_FRAME_BYTES
+
+    daemon:  Open | Do | Close                           one at a time, numbered by `id`; Hurry, Over at any time
+    worker:  Progress* Notice*  then  Done | Failed      with the `id` of the command; a script may also send LoopEnded
+
+Messages name model files and never contain models. The worker runs a team's code, so the daemon treats its frames like
+those from the network: it limits their size and checks their types.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+
+from peer.errors import TrainerError
+from peer.train.client.requests import AnyRequest
+from peer.train.client.settings import TrainConfig
+
+MAX_FRAME_BYTES = 1 << 21  # the longest answer has the hashes of 32,768 chunks
+MAX_TEXT = 4000
+_LENGTH = struct.Struct(">I")
+
+
+class Command(msgspec.Struct, frozen=True, tag=True):
+    """Base class of the daemon's messages. `id` increases with each command to a worker."""
+
+    id: int
+
+
+class Open(Command, frozen=True, tag=True):
+    """Open the trainer, or switch an open one to other settings. The answer is `Opened`."""
+
+    config: TrainConfig
+
+
+class Do(Command, frozen=True, tag=True):
+    """Run `request`."""
+
+    request: AnyRequest
+
+
+class Hurry(Command, frozen=True, tag=True):
+    """End the current or the next slice of local steps early. It has no answer."""
+
+
+class Over(Command, frozen=True, tag=True):
+    """All rounds are done, so no more local steps follow. It has no answer."""
+
+
+class Close(Command, frozen=True, tag=True):
+    """Save a checkpoint and exit. It has no answer."""
+
+
+AnyCommand = Open | Do | Hurry | Over | Close
+
+
+class Report(msgspec.Struct, frozen=True, tag=True):
+    """Base class of the worker's messages."""
+
+
+class Progress(Report, frozen=True, tag=True):
+    """A heartbeat during a long command. `total` is 0 if it is unknown."""
+
+    stage: Annotated[str, msgspec.Meta(max_length=64)]
+    done: int = 0
+    total: int = 0
+
+
+class Notice(Report, frozen=True, tag=True):
+    """An event for the daemon's log, such as a damaged checkpoint."""
+
+    event: Annotated[str, msgspec.Meta(max_length=64)]
+    detail: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)] = ""
+
+
+class LoopEnded(Report, frozen=True, tag=True):
+    """A script has left its training loop after `steps` steps. It answers all further commands without local steps."""
+
+    steps: int
+
+
+class Done(Report, frozen=True, tag=True):
+    """The answer to command `id`. `result` is encoded separately."""
+
+    id: int
+    result: msgspec.Raw
+
+
+class Failed(Report, frozen=True, tag=True):
+    """Command `id` failed."""
+
+    id: int
+    message: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)]
+    is_disk: bool = False  # a write failed, and the worker is still usable; any other failure ends it
+    traceback: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)] = ""
+    is_unfit: bool = False  # the operator has to correct a local file
+
+
+AnyReport = Progress | Notice | LoopEnded | Done | Failed
+
+
+def _from_path(value: Any) -> Any:
+    if isinstance(value, Path):
+        return os.fsencode(value)  # not every path is valid text
+    raise NotImplementedError
+
+
+def _to_path(kind: type, value: Any) -> Any:
+    if kind is Path and isinstance(value, bytes):
+        return Path(os.fsdecode(value))
+    raise NotImplementedError
+
+
+_encoder = msgspec.msgpack.Encoder(enc_hook=_from_path)
+_commands = msgspec.msgpack.Decoder(AnyCommand, dec_hook=_to_path)
+_reports = msgspec.msgpack.Decoder(AnyReport, dec_hook=_to_path)
+
+
+def encode_frame(message: Command | Report) -> bytes:
+    """Return `message` as one frame. Raises `ValueError` if it is too long."""
+    body = _encoder.encode(message)
+    if len(body) > MAX_FRAME_BYTES:
+        raise ValueError(f"a frame of {len(body)} bytes; at most {MAX_FRAME_BYTES} are allowed")
+    return _LENGTH.pack(len(body)) + body
+
+
+def encode_result(result: msgspec.Struct) -> msgspec.Raw:
+    """Encode an answer for `Done`."""
+    return msgspec.Raw(_encoder.encode(result))
+
+
+def decode_result(raw: msgspec.Raw, kind: Any) -> Any:
+    """Decode the answer in `Done` as a `kind`. Raises `TrainerError` for another type."""
+    return _decode(msgspec.msgpack.Decoder(kind, dec_hook=_to_path), bytes(raw))
+
+
+def decode_command(body: bytes) -> AnyCommand:
+    """Decode the body of a frame in the worker. Raises `TrainerError`."""
+    return _decode(_commands, body)  # type: ignore[no-any-return]  # the decoder's type is erased by the union
+
+
+def decode_report(body: bytes) -> AnyReport:
+    """Decode the body of a frame in the daemon. Raises `TrainerError`."""
+    return _decode(_reports, body)  # type: ignore[no-any-return]  # ditto
+
+
+def _decode(decoder: msgspec.msgpack.Decoder[Any], body: bytes) -> Any:
+    try:
+        return decoder.decode(body)
+    except (msgspec.DecodeError, NotImplementedError) as error:
+        raise TrainerError(f"the trainer's pipe carries an invalid message: {error}") from error
+
+
+class Frames:
+    """Splits a byte stream into frame bodies. It buffers at most one frame."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[bytes]:
+        """Add bytes and yield each complete body. Raises `TrainerError` for a frame that is too long."""
+        self._buffer += data
+        while len(self._buffer) >= _LENGTH.size:
+            (size,) = _LENGTH.unpack_from(self._buffer)
+            if size > MAX_FRAME_BYTES:
+                raise TrainerError(f"the trainer's pipe carries a frame of {size} bytes")
+            end = _LENGTH.size + size
+            if len(self._buffer) < end:
+                return
+            body = bytes(self._buffer[_LENGTH.size : end])
+            del self._buffer[:end]
+            yield body

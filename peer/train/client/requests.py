@@ -1,0 +1,481 @@
+"""The interface between daemon and trainer: the requests, their answers, and the `Executor` that runs them.
+
+    rounds           Train ─▶ Mix ─▶ Train ─▶ ...                 Admit checks each received model
+    local steps      Begin ─▶ GoOn ─▶ GoOn ─▶ ... ─▶ Finish       in time slices, with exchanges in between
+    pairs            Freeze ─▶ Compare ─▶ (both devices commit) ─▶ Apply
+    push-sum         Split ─▶ (the daemon records the transfer) ─▶ HandOver
+    public copies    Follow                                       in rounds that send differences
+    gain             Measure                                      a model that a member trained alone
+                     CompareWithAlone                             for tables
+    new data         Reload                                       between any two requests
+    secret merge     Mask ─▶ (all members get all masked models) ─▶ Unmask
+
+To add a request, define a struct here and add a handler to `Trainer.handlers`. The handler gets the fields as
+arguments. Models are passed as files, never as bytes. Any request may raise `peer.errors.StoreError` if a write fails,
+and the trainer remains usable after that. The daemon imports this module, so it must not import torch.
+
+`site` is how this site counts beside the others (`aggregation.sites`).
+
+`at` is the time of continuous-time algorithms, in units of one round of local steps. It never decreases while a trainer
+runs. A `Name` identifies an exchange.
+
+A *change* is the effect of one exchange on the trainer's state. It is written to disk before the neighbour gets a
+confirmation. Changes are numbered, and each checkpoint records the last one that it contains. So each change is applied
+exactly once, even if the daemon or the trainer crashes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, TypeVar, Union, get_args
+
+import msgspec
+
+from aggregation.sites import Weighting
+from peer.core.layouts import Layout
+from peer.core.merge.secret_member import Masks
+from peer.core.messages import Digest, Manifest, PeerId
+from peer.core.rounds.influence import Weighed
+from peer.results.metrics import Measured, Sums
+from peer.status.device import DataStatus, GainStatus, PrivacyStatus
+from topology.registry import Piece
+
+A = TypeVar("A")
+Name = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z-]{1,160}$")]
+
+
+class Request(msgspec.Struct, Generic[A], frozen=True, tag=True):
+    """Base class of all requests. `A` is the type of the answer."""
+
+    @classmethod
+    def answer_type(cls) -> Any:
+        return get_args(cls.__orig_bases__[0])[0]  # type: ignore[attr-defined]  # every generic class has them
+
+
+Handlers = dict[type[Request[Any]], Callable[..., Any]]  # the handler for each type of request
+
+
+# Rounds -------------------------------------------------------------------------------------------------------------
+
+
+class Saved(msgspec.Struct, frozen=True):
+    """The newest checkpoint on disk. It was taken at the start of `round`."""
+
+    round: int
+    error: str = ""  # why a later checkpoint could not be written, such as a full disk
+    age_s: float = 0.0
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """A file with the latest update of a public copy. The next difference overwrites it."""
+
+    path: Path
+    size_bytes: int
+    base: Digest  # SHA-256 of the copy before the update
+    state: Digest  # and after it
+
+
+class Trained(msgspec.Struct, frozen=True):
+    """A snapshot file that the trainer has written."""
+
+    path: Path
+    sha256: Digest  # of `chunks`; the daemon stores the file under this name
+    size_bytes: int
+    steps: int
+    loss: float
+    accuracy: float  # of the model in the file, so after `Train` it is the accuracy before mixing
+    chunks: bytes = b""  # the SHA-256 of each chunk of the file, concatenated
+    saved: Saved | None = None  # None: no checkpoint was due since the previous answer
+    difference: Difference | None = None  # set if the swarm sends differences; `path` is then the public copy
+    own_accuracy: Measured | None = None  # on local held-out data, if there is any
+    privacy: PrivacyStatus | None = None
+    is_alone: bool = False  # the model has learned only from this device's data, and other members can `Measure` it
+    learning_rate: float | None = None  # of the last local steps; None: unknown
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """The result of `Admit`. `reason` is empty for a valid model. Otherwise the daemon disconnects the sender.
+
+    Reasons: `bad_file`, `wrong_shape`, `not_finite`, `norm_too_large`, `negative_variance`, `bad_weight`.
+    """
+
+    reason: str = ""
+
+
+class Slot(msgspec.Struct, frozen=True):
+    """A neighbour's admitted snapshot, as an input of `Mix`."""
+
+    path: Path
+    manifest: Manifest
+    age_rounds: int
+
+
+class LabelDoubts(msgspec.Struct, frozen=True):
+    """Devices whose labels may be wrong, judged by how well the neighbours' models predict the local labels."""
+
+    own: bool = False
+    members: tuple[PeerId, ...] = ()
+    classes: tuple[str, ...] = ()  # two classes that may be swapped
+
+
+class Mixed(msgspec.Struct, frozen=True):
+    """The result of `Mix`. A due checkpoint is written during the next local steps, and `Trained` reports it."""
+
+    round: int  # the round that starts now
+    num_mixed: int
+    accuracy: float
+    disagreement: float  # mean over slots of ||v_j - x|| / ||x||
+    saved: Saved | None = None
+    heard_enough: bool = True  # False: too few models for the mixing rule's guarantee, so the local model was kept
+    own_accuracy: Measured | None = None
+    standings: dict[PeerId, float] = {}  # scores of the mixed neighbours, 0..1 (`contribution.ledger`)
+    label_doubts: LabelDoubts = LabelDoubts()
+    weights: dict[PeerId, Weighed] = {}  # of the models that the mixing rule has seen
+    rounds_without_progress: int | None = None  # by the held-out loss of all sites; None: no best model is kept
+
+
+class Train(Request[Trained], frozen=True, tag=True):
+    """Run the local steps of `round` and write a snapshot. If the write fails, the model keeps the steps."""
+
+    round: int
+    site: Weighting = Weighting()
+
+
+class Admit(Request[Verdict], frozen=True, tag=True):
+    """Check the format, shape, finiteness and norm of a received file. The daemon has verified its hash."""
+
+    path: Path
+    manifest: Manifest | None = None  # the author's description of the file, if the protocol sends one
+
+
+class Mix(Request[Mixed], frozen=True, tag=True):
+    """Mix `slots` into the local model, and start `next_round`. `degree` is the degree that this device published."""
+
+    round: int
+    next_round: int
+    degree: int
+    slots: tuple[Slot, ...] = ()
+    site: Weighting = Weighting()
+
+
+class Adopt(Request[Mixed], frozen=True, tag=True):
+    """Replace the model with an admitted snapshot, and start `round`.
+
+    This is allowed only before the first local step or after the last round.
+    """
+
+    path: Path
+    round: int
+
+
+class TrainFrom(Request[Trained], frozen=True, tag=True):
+    """Replace the model with an admitted snapshot, then do the same as `Train`. Sampled members use this.
+
+    If the request is cancelled, its local steps are undone and the next request starts at once.
+    """
+
+    path: Path
+    round: int
+    site: Weighting = Weighting()
+
+
+class Average(Request[Trained], frozen=True, tag=True):
+    """Write the mean of admitted snapshots. The local model is unchanged, and `loss` has no meaning."""
+
+    paths: tuple[Path, ...]
+    weights: tuple[float, ...] = ()  # with sum 1; empty: the same for all
+
+
+class Snapshot(Request[Trained], frozen=True, tag=True):
+    """Write a snapshot of the current model without training. `loss` is that of the last local steps."""
+
+
+class Score(msgspec.Struct, frozen=True):
+    """The result of `Measure`. `sums` is None if the file is invalid, or if this trainer cannot measure it."""
+
+    sums: Sums | None = None
+
+
+class Measure(Request[Score], frozen=True, tag=True):
+    """Check a snapshot, and evaluate it on the local held-out data. The local model is unchanged."""
+
+    path: Path
+
+
+class Gain(msgspec.Struct, frozen=True):
+    """The result of `CompareWithAlone`. `found` is None if there are no rows to test on."""
+
+    found: GainStatus | None = None
+
+
+class CompareWithAlone(Request[Gain], frozen=True, tag=True):
+    """Compare the mixed model of a table with scikit-learn's. The first request for a data set trains those."""
+
+
+class LabelCounts(msgspec.Struct, frozen=True):
+    """The result of `CountLabels`: the training samples of each class. It is empty if samples have no labels."""
+
+    counts: dict[int, int] = {}
+
+
+class CountLabels(Request[LabelCounts], frozen=True, tag=True):
+    """Count the labels of the local training samples, for the sampler `affinity`."""
+
+
+class Reloaded(msgspec.Struct, frozen=True):
+    """The result of `Reload`. If `data` is None, the trainer keeps its earlier samples."""
+
+    data: DataStatus | None = None
+    error: str = ""  # why the files are unusable; "" if they have only changed again
+    changes: tuple[str, ...] = ()  # sharp differences from the earlier samples
+
+
+class Reload(Request[Reloaded], frozen=True, tag=True):
+    """Read the data again, if its files have `version` before and after that. Sliced local steps are dropped."""
+
+    version: str
+
+
+# Asynchronous exchanges ---------------------------------------------------------------------------------------------
+
+
+class Standing(msgspec.Struct, frozen=True, tag=True):
+    """The trainer's status after a request that has no other result."""
+
+    is_done: bool = True  # the local steps that were begun have finished
+    num_safe: int = 0  # changes up to this number are in the two newest checkpoints, so the daemon can forget them
+    is_known: bool = True  # False: the trainer has restarted and lost the local steps or the frozen copy
+
+
+class Frozen(msgspec.Struct, frozen=True, tag=True):
+    """A file to send to neighbours. The caller removes it. `chunks` is as in `Trained`."""
+
+    path: Path
+    size_bytes: int
+    chunks: bytes = b""
+
+
+class Compared(msgspec.Struct, frozen=True, tag=True):
+    """The file with the change. `path` is None if the trainer has restarted and lost the frozen copy."""
+
+    path: Path | None
+
+
+class Finished(msgspec.Struct, frozen=True, tag=True):
+    """The result of `Finish`. `round` is the next round. The other fields are as in `Trained` and `Standing`."""
+
+    round: int
+    steps: int
+    loss: float
+    accuracy: float
+    saved: Saved | None = None
+    num_safe: int = 0
+    own_accuracy: Measured | None = None
+    learning_rate: float | None = None
+
+
+class Evaluated(msgspec.Struct, frozen=True, tag=True):
+    """The accuracy of the current model."""
+
+    accuracy: float
+
+
+class Followed(msgspec.Struct, frozen=True, tag=True):
+    """A neighbour's updated public copy. The caller removes the file. It is invalid if `reason` is set (`Verdict`)."""
+
+    path: Path
+    sha256: bytes
+    reason: str = ""
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True):
+    """The change of the exchange `name`, committed at time `at`. A device numbers its changes from 1."""
+
+    number: int
+    name: Name
+    at: float = 0.0
+
+
+class Handover(msgspec.Struct, frozen=True, array_like=True):
+    """A change under push-sum. Shares are identified by their digests.
+
+    The trainer first takes back the `returned` shares, then mixes all `taken` ones, then gives `num_given` away.
+    """
+
+    number: int
+    at: float = 0.0
+    returned: tuple[Digest, ...] = ()
+    taken: tuple[Digest, ...] = ()
+    num_given: int = 0
+
+
+class Save(Request[Standing], frozen=True, tag=True):
+    """Write a checkpoint now, unless the newest one is up to date. Unfinished sliced local steps are dropped."""
+
+
+class Begin(Request[Standing], frozen=True, tag=True):
+    """Begin the local steps of `round` on a copy of the state at time `at`."""
+
+    round: int
+    at: float
+    site: Weighting = Weighting()
+
+
+class GoOn(Request[Standing], frozen=True, tag=True):
+    """Continue the local steps for `budget_s` seconds, and run at least one step."""
+
+    budget_s: float
+
+
+class Finish(Request[Finished | Standing], frozen=True, tag=True):
+    """Add the result of the local steps to the state at time `at`. Write a checkpoint if one is due."""
+
+    at: float
+
+
+class Freeze(Request[Frozen], frozen=True, tag=True):
+    """Keep a copy of the state at time `at` under `name`, and write the message for the neighbour."""
+
+    name: Name
+    at: float
+
+
+class Compare(Request[Compared], frozen=True, tag=True):
+    """Mix the neighbour's message into the frozen copy `name`, and write the resulting change.
+
+    The caller syncs the file to disk, so that the trainer does not have to wait.
+    """
+
+    name: Name
+    theirs: Path
+
+
+class Apply(Request[Standing], frozen=True, tag=True):
+    """Apply, in order, the changes that are not in the state yet."""
+
+    changes: tuple[Change, ...]
+
+
+class Split(Request[Frozen], frozen=True, tag=True):
+    """Write the share that each of `count` receivers would get at time `at`. Only `HandOver` changes the state."""
+
+    count: Annotated[int, msgspec.Meta(ge=1)]
+    at: float
+
+
+class HandOver(Request[Standing], frozen=True, tag=True):
+    """Apply, in order, the handovers that are not in the state yet. `files` contains their shares."""
+
+    changes: tuple[Handover, ...]
+    files: dict[Digest, Path]
+
+
+class Evaluate(Request[Evaluated], frozen=True, tag=True):
+    """Evaluate the current model."""
+
+
+class Adapt(Request[Standing], frozen=True, tag=True):
+    """Change the parameters of the algorithm, and keep its state."""
+
+    algorithm: Piece
+
+
+class Keep(Request[Standing], frozen=True, tag=True):
+    """Delete the frozen copies and the changes of all exchanges except `names`."""
+
+    names: tuple[Name, ...]
+
+
+class Follow(Request[Followed], frozen=True, tag=True):
+    """Add the differences in `steps` to a neighbour's public copy `base`, and write the result under `name`.
+
+    If `base` is None, the copy starts from the initial model. A copy that was received whole has no `steps`.
+    """
+
+    name: Name
+    base: Path | None
+    steps: tuple[Path, ...] = ()
+
+
+class Masked(msgspec.Struct, frozen=True):
+    """The masked model. The caller removes the file. `path` is None if an entry is too large to be summed."""
+
+    path: Path | None
+    chunks: bytes = b""  # as in `Trained`
+
+
+class Mask(Request[Masked], frozen=True, tag=True):
+    """Write the current model with `masks` added."""
+
+    masks: Masks
+
+
+class Unmask(Request[Frozen], frozen=True, tag=True):
+    """Sum masked models, apply `masks` to the sum, and write the mean as a snapshot. The local model is unchanged."""
+
+    paths: tuple[Path, ...]
+    masks: Masks
+
+
+if TYPE_CHECKING:
+    AnyRequest = Request[Any]
+else:
+    AnyRequest = Union[tuple(Request.__subclasses__())]  # noqa: UP007  the decoder needs all request types
+
+
+# The executor -------------------------------------------------------------------------------------------------------
+
+
+class Opened(msgspec.Struct, frozen=True):
+    """The result of `Executor.open`. The model is at the start of `round`: 0, or the round of the checkpoint."""
+
+    space: Digest  # hash of the ParamSpace
+    width: int  # D, the number of exchanged parameters
+    model_bytes: int  # size of a snapshot file, and so the most that a neighbour may send
+    samples: int  # in the local training set
+    round: int
+    steps: int  # local steps so far, including those before a restart
+    device: str
+    resumed: bool
+    accuracy: float
+    is_whole: bool = True  # a snapshot contains the whole model, so a new member can start from one
+    initial: bytes = b""  # SHA-256 of the initial public copy, if the swarm sends differences
+    own_accuracy: Measured | None = None  # on local held-out data, if there is any
+    has_common_test: bool = True  # `accuracy` in all answers is on the common test set; False: on held-out data
+    privacy: PrivacyStatus | None = None  # None: the swarm adds no privacy noise
+    saved: Saved | None = None  # the checkpoint that the trainer resumed from
+    metric: str = "accuracy"  # name of the metric in all `accuracy` fields
+    data: DataStatus | None = None
+    layout: Layout | None = None  # to compare with that of a member
+
+
+class Executor(Protocol):
+    """Runs one device's trainer, one call at a time. Any call may raise `peer.errors.TrainerError`.
+
+    After a `TrainerError`, the caller waits and calls `open` again, which resumes from the newest valid checkpoint.
+    The daemon uses `peer.train.client.process.ProcessExecutor`. Tests use
+    `tests.doubles.inline_executor.InlineExecutor`.
+    """
+
+    def configure(self, changes: Mapping[str, Any]) -> None:
+        """Change fields of `peer.train.client.settings.TrainConfig`. They take effect at the next `open`."""
+
+    async def open(self) -> Opened:
+        """Load the task, the data and the newest valid checkpoint. Without a checkpoint, use the initial model.
+
+        A trainer that is already open switches to the new settings if `peer.train.client.settings.can_take_on` allows
+        it. Otherwise it saves a checkpoint and reopens.
+        """
+
+    async def do(self, request: Request[A]) -> A:
+        """Run `request` and return its answer. May raise `peer.errors.StoreError`."""
+
+    def hurry(self) -> None:
+        """End the current or the next `GoOn` early, because an exchange is waiting."""
+
+    async def over(self) -> None:
+        """Let a training script leave its loop after the last round, and log its output. Other calls may overlap."""
+
+    async def aclose(self) -> None:
+        """Save a checkpoint and stop the trainer. A second call does nothing."""

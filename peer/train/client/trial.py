@@ -1,0 +1,128 @@
+"""Tries a task before a device trains with it: loads its data, runs a few steps and evaluates. Imports no torch.
+
+    command ── TrialRequest on standard input ──▶ spare (`trial_worker`) ── Done | Failed on the socket ──▶ command
+
+The trial runs in a separate process (`peer.train.client.prewarming`), because it runs the team's code and torch. Its
+output goes to the terminal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import msgspec
+
+from peer.errors import ConfigError, TrainerError
+from peer.train.client import protocol
+from peer.train.client.prewarming import Spare
+from peer.train.client.settings import TrainConfig
+from peer.train.failures import describe_exit
+
+STEPS = 2  # the first step is slower, because it allocates memory and compiles kernels
+MIN_STEPS = 50  # steps per round that change a small model enough to be worth an exchange
+LOOK_S = 0.2  # between two checks whether the process has ended; its children may keep the socket open
+EXIT_S = 10.0  # for the exit handlers of the team's code
+
+_prepared: list[Spare] = []
+
+
+class TrialRequest(msgspec.Struct, frozen=True):
+    """The arguments of `tried`."""
+
+    config: TrainConfig
+    fits_batches: bool
+
+
+class Trial(msgspec.Struct, frozen=True):
+    """The result of a trial."""
+
+    samples: int  # for training; for a stream, those of `STEPS` steps
+    is_stream: bool
+    batch_size: int
+    has_own_batches: bool  # the team's DataLoader sets the batch size
+    is_public: bool  # the task provides a public data set
+    parameters: int
+    trained: int
+    model_bytes: int  # of the largest message
+    step_s: float
+    device: str
+    mean_bytes: tuple[tuple[int, int], ...] = ()  # (first exchange, mean message) of each stage; empty: `model_bytes`
+    skipped_gpus: tuple[str, ...] = ()  # the reason for each
+
+    def bytes_in(self, exchanges: float) -> float:
+        """Return the bytes of the messages in the first `exchanges`."""
+        total = 0.0
+        for first, size_bytes in reversed(self.mean_bytes or ((0, self.model_bytes),)):
+            total, exchanges = total + size_bytes * max(0.0, exchanges - first), min(exchanges, first)
+        return total
+
+
+def batch_size_for(samples: int) -> int:
+    """Return the largest batch size, 32 or 16, that gives `MIN_STEPS` steps per epoch, or else 8."""
+    return next((size for size in (32, 16) if samples >= MIN_STEPS * size), 8)
+
+
+@contextlib.contextmanager
+def prepared(threads: int) -> Iterator[Spare]:
+    """Start the process of the next trial now. It stays after that trial, until the end of the block."""
+    with Spare.start(threads) as spare:
+        _prepared.append(spare)
+        try:
+            yield spare
+            if not _prepared:
+                dismiss(spare)
+        finally:
+            _prepared.clear()
+
+
+def dismiss(spare: Spare) -> None:
+    """End the process after its trial. The exit handlers of the team's code run first."""
+    assert isinstance(spare.child, subprocess.Popen), "we have started it"
+    with spare, contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        spare.connection.sendall(protocol.encode_frame(protocol.Close(1)))
+        spare.child.wait(EXIT_S)
+
+
+def tried(config: TrainConfig, *, fits_batches: bool = False) -> Trial:
+    """Try a task in a child process that writes to `config.folder`. Raises `ConfigError` if the task fails.
+
+    If `fits_batches`, the number of samples determines the batch size, unless the team's DataLoader sets it.
+    """
+    config.folder.mkdir(parents=True, exist_ok=True)
+    with contextlib.nullcontext() if _prepared else prepared(config.train.threads):
+        spare = _prepared.pop()
+        try:
+            spare.end_input(bytes(protocol.encode_result(TrialRequest(config, fits_batches))))
+            report = _answer(spare)
+        except BaseException:
+            spare.end()  # before the caller removes the folder
+            raise
+        if isinstance(report, protocol.Failed):
+            dismiss(spare)
+            raise ConfigError("\n".join(filter(None, (report.message, report.traceback.rstrip()))))
+    if not isinstance(report, protocol.Done):
+        raise TrainerError("the trial process sent an unexpected answer")
+    found: Trial = protocol.decode_result(report.result, Trial)
+    return found
+
+
+def _answer(spare: Spare) -> protocol.AnyReport:
+    """Wait for the spare's report. Raises `ConfigError` if the process ends first."""
+    assert isinstance(spare.child, subprocess.Popen), "we have started it"
+    frames = protocol.Frames()
+    while spare.child.poll() is None:
+        if select.select([spare.connection], [], [], LOOK_S)[0]:
+            if not (data := spare.connection.recv(1 << 16)):
+                break
+            for body in frames.feed(data):
+                return protocol.decode_report(body)
+    ending = describe_exit(spare.child.wait())
+    os.set_blocking(spare.output, False)
+    with contextlib.suppress(BlockingIOError):
+        sys.stderr.write(os.read(spare.output, 1 << 16).decode(errors="replace"))  # if it died before the trial
+    raise ConfigError(f"the task ends the process that tries it: {ending}")

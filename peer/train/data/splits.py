@@ -1,0 +1,316 @@
+"""Splits a device's local data into a training set and a held-out set, and loads them in batches. Imports torch.
+
+The trainer loads batches itself or with worker processes (`train.workers`). The number of workers does not change any
+result, because each batch has a separate seed for augmentation. A stream has at most one worker, because every worker
+would yield the whole stream.
+"""
+
+from __future__ import annotations
+
+import array
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from hashlib import blake2b
+from itertools import compress, count
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torch.utils.data.sampler import BatchSampler, RandomSampler, SequentialSampler
+
+from peer.config.peer_file import DataSettings
+from peer.errors import TrainerError
+from peer.store.record import read_record, write_record
+from peer.train.data.loaders import MAX_KEPT_BYTES, bytes_of
+from peer.train.data.partition import split
+from peer.train.local_task import LocalTask, targets_of
+from peer.train.readers.sample_lists import sample_numbers
+
+HASHED_AT_ONCE = 4096
+WANTED = "a Dataset, an IterableDataset, a list of samples or a DataLoader"
+
+
+SPLIT_FILE = "split"  # in the folder of snapshots
+MAX_HASHED = 100_000  # samples that are read one by one to recognise them later
+MIN_REMEMBERED = 1 << 20  # samples of earlier versions of the data; large sets keep twice their size
+
+
+class Split(msgspec.Struct, frozen=True, array_like=True):
+    """The saved split of a device's data. It keeps each sample in its set, even if the files are sorted anew."""
+
+    version: str = ""  # of the files (`peer.train.readers.changes`)
+    since_s: float = 0.0  # Unix time at which that version was first loaded
+    share: float = 0.0  # that is held out; another share discards the rest
+    keys: bytes = b""  # uint64 for each known sample (`sample_keys`), those of the newest version first
+    is_held_out: bytes = b""  # bool for each key
+
+    @classmethod
+    def read(cls, folder: Path | None) -> Split:
+        """Return the split that is saved in `folder`, or an empty one. Raises `StoreError`."""
+        return (None if folder is None else read_record(folder / SPLIT_FILE, cls)) or cls()
+
+    def write(self, folder: Path) -> None:
+        """Save the split in `folder`. Raises `StoreError`."""
+        write_record(folder / SPLIT_FILE, self)
+
+    def of_version(self, version: str) -> Split:
+        """Return the split with the version of the files that were just loaded."""
+        return self if version == self.version else msgspec.structs.replace(self, version=version, since_s=time.time())
+
+    def extended(self, keys: NDArray[np.uint64], mask: NDArray[np.bool_], share: float) -> Split:
+        """Put known samples into their earlier set by changing `mask`. Return the split with all samples."""
+        known = np.frombuffer(self.keys if share == self.share else b"", dtype="<u8")
+        was_held_out = np.frombuffer(self.is_held_out, dtype=np.bool_)[: len(known)]
+        _, now, earlier = np.intersect1d(keys, known, return_indices=True)
+        mask[now] = was_held_out[earlier]
+        if mask.all():  # training has priority
+            mask[0] = False
+        gone = np.delete(np.arange(len(known)), earlier)[: max(MIN_REMEMBERED, 2 * len(keys))]
+        return msgspec.structs.replace(
+            self,
+            share=share,
+            keys=np.concatenate([keys, known[gone]]).astype("<u8").tobytes(),
+            is_held_out=np.concatenate([mask, was_held_out[gone]]).tobytes(),
+        )
+
+
+class Sets(NamedTuple):
+    """A device's data. Each set is indexable or a stream."""
+
+    train: Any
+    held_out: Any | None  # for evaluation
+    loader: DataLoader[Any] | None = None  # the team's, whose batch size and collate function apply
+    unseen: Any | None = None  # local samples that are not trained on, for `LocalTask.fit`
+    split: Split = Split()  # the trainer saves it
+
+    @property
+    def is_stream(self) -> bool:
+        return not is_indexable(self.train)
+
+
+def is_indexable(samples: Any) -> bool:
+    """Return whether `samples` has a length and supports indexing."""
+    return hasattr(samples, "__getitem__") and hasattr(samples, "__len__") and not isinstance(samples, IterableDataset)
+
+
+def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = None) -> Sets:
+    """Read `data.path`, and hold out a share of the samples. The `Split` in the trainer's `folder` has priority.
+
+    If `data.test` names a test set, samples are held out only if the task needs them for `fit`. Raises `TrainerError`
+    for unusable data. Exceptions from the team's code propagate.
+    """
+    if settings.path is None:
+        raise TrainerError("data.path is missing in peer.toml; write the file or folder with this device's data there")
+    samples, loader = unwrapped(task.data(str(settings.path)))
+    share = settings.holdout if settings.test is None or task.needs_unseen else 0.0
+    held_out = None if settings.test is None else unwrapped(task.data(str(settings.test)))[0]
+    saved = Split.read(folder)
+    if not is_indexable(samples):
+        if settings.samples is not None or settings.of > 1:
+            raise TrainerError("data.samples and data.of need data with a length; data() returns a stream")
+        if share:
+            own_test: Any = Part(samples, share, held_out=True)
+            part = Part(samples, share, held_out=False)
+            return Sets(part, own_test if held_out is None else held_out, loader, own_test, saved)
+        return Sets(samples, held_out, loader, split=saved)
+    if not len(samples):
+        raise TrainerError(f"{settings.path}: no samples")
+    own, mask = own_numbers(task, samples, settings), held_out_mask(samples, share)
+    if (
+        share
+        and folder is not None
+        and getattr(samples, "is_held_out", None) is None
+        and (keys := sample_keys(samples)) is not None
+    ):
+        saved = saved.extended(keys, mask, share)
+    train, unseen = parted(samples, own, mask[own])
+    return Sets(train, unseen if held_out is None else held_out, loader, unseen, saved)
+
+
+def parted(samples: Any, own: NDArray[np.int64], is_held_out: NDArray[np.bool_]) -> tuple[Any, Any | None]:
+    """Split the samples with the indices `own` into a training set and a held-out set, which may be None."""
+    if is_held_out.all():  # with very few samples, training has priority
+        is_held_out = np.zeros_like(is_held_out)
+    kept = own[~is_held_out]
+    unseen = _subset(samples, own[is_held_out]) if is_held_out.any() else None
+    return samples if len(kept) == len(samples) else _subset(samples, kept), unseen
+
+
+def _subset(samples: Any, numbers: NDArray[np.int64]) -> Subset[Any]:
+    """Return these samples. An array of the standard library needs a fifth of a list's memory, and gives plain ints."""
+    return Subset(samples, array.array("q", numbers.astype(np.int64).tobytes()))
+
+
+def held_out_mask(samples: Any, share: float) -> NDArray[np.bool_]:
+    """Return a mask of the held-out samples. Both parts get at least one sample, if there are two.
+
+    A hash decides: that of the sample's content or file if the set has `hashes()`, else that of its index. So a
+    held-out sample stays held out when others are added, and samples with the same hash stay together. A set may
+    instead have its own mask, `is_held_out`.
+    """
+    if (marks := getattr(samples, "is_held_out", None)) is not None:
+        return np.array(marks, dtype=np.bool_)
+    count = len(samples)
+    if not share or count < 2:
+        return np.zeros(count, dtype=np.bool_)
+    own_hashes: Callable[[], NDArray[np.uint64]] | None = getattr(samples, "hashes", None)
+    rank = mixed_bits(np.arange(count, dtype=np.uint64)) if own_hashes is None else own_hashes()
+    mask: NDArray[np.bool_] = rank < np.uint64(int(share * (2**64 - 1)))
+    if not mask.any():
+        mask = rank == rank.min()
+    if mask.all():
+        mask = rank < rank.max()
+    if not mask.any():  # all samples are equal
+        mask[-1] = True
+    return mask
+
+
+def sample_keys(samples: Any) -> NDArray[np.uint64] | None:
+    """Return a hash of each sample's content. Equal samples are numbered. None: reading all would take too long."""
+    if hasattr(samples, "hashes"):
+        hashes = np.asarray(samples.hashes(), dtype=np.uint64)
+    elif type(samples) is TensorDataset:
+        columns = [_bits(tensor).reshape(len(samples), -1) for tensor in samples.tensors]
+        hashes = hashes_of(b"".join(map(bytes, row)) for row in zip(*columns, strict=True))
+    elif isinstance(files := getattr(samples, "samples", None), list) and len(files) == len(samples):
+        hashes = hashes_of(map(_content, files))  # as in torchvision's ImageFolder
+    else:
+        with torch.random.fork_rng(devices=[]):
+            if len(samples) > MAX_HASHED or len(samples) * bytes_of(samples[0]) > MAX_KEPT_BYTES:
+                return None
+            hashes = hashes_of(_content(_with_fixed_seed(samples, place)) for place in range(len(samples)))
+    order = hashes.argsort(kind="stable")
+    repeats = np.empty(len(hashes), dtype=np.uint64)
+    repeats[order] = np.arange(len(hashes)) - hashes[order].searchsorted(hashes[order])
+    return hashes ^ mixed_bits(repeats)
+
+
+def _with_fixed_seed(samples: Any, place: int) -> Any:
+    torch.default_generator.manual_seed(0)  # for augmentation
+    return samples[place]
+
+
+def _content(sample: Any) -> bytes:
+    if isinstance(sample, Mapping):
+        return _content(list(sample.values()))
+    if isinstance(sample, tuple | list):
+        return b",".join(map(_content, sample))
+    if isinstance(sample, Tensor):
+        return _bits(sample).tobytes()
+    if hasattr(sample, "tobytes"):
+        return bytes(sample.tobytes())
+    text = repr(sample)
+    return b"" if " at 0x" in text else text.encode()  # an address differs in each process
+
+
+def _bits(tensor: Tensor) -> NDArray[np.uint8]:
+    flat = tensor.detach().cpu().to_dense().flatten()
+    return (flat if flat.stride() == (1,) else flat.new_empty(len(flat)).copy_(flat)).view(torch.uint8).numpy()
+
+
+def own_numbers(task: LocalTask, samples: Any, settings: DataSettings) -> NDArray[np.int64]:
+    """Return the sorted indices of this device's samples. These are all, unless the settings select a share."""
+    count = len(samples)
+    if settings.samples is not None:
+        return sample_numbers(settings.samples, count)
+    if settings.of == 1:
+        return np.arange(count)
+    if settings.of > count:
+        raise TrainerError(f"{settings.path}: {count} samples cannot be split into data.of = {settings.of} shares")
+    labels = labels_of(task, samples) if settings.how == "dirichlet" else None
+    labels = np.zeros(count, dtype=np.int64) if labels is None else labels
+    return split(labels, settings.of, how=settings.how, alpha=settings.alpha, seed=settings.seed)[settings.index]
+
+
+def labels_of(task: LocalTask, samples: Any) -> NDArray[np.int64] | None:
+    """Return the label of each sample, or None unless each has a single integer label."""
+    found = np.empty(len(samples), dtype=np.int64)
+    for place in range(len(samples)):
+        label = targets_of(task.collate([samples[place]]))
+        if label is None or label.is_floating_point() or label.numel() != 1:
+            return None
+        found[place] = int(label)
+    return found
+
+
+class Part(IterableDataset[Any]):
+    """The held-out samples of a stream, or the rest. The stream must have the same order each time."""
+
+    def __init__(self, samples: Any, share: float, *, held_out: bool) -> None:
+        self._samples = samples
+        self._least = np.uint64(int(share * (2**64 - 1)))
+        self._held_out = held_out
+
+    def __iter__(self) -> Iterator[Any]:
+        return compress(self._samples, self._selected())
+
+    def _selected(self) -> Iterator[bool]:
+        for begin in count(0, HASHED_AT_ONCE):
+            ranks = mixed_bits(np.arange(begin, begin + HASHED_AT_ONCE, dtype=np.uint64))
+            yield from ((ranks < self._least) == self._held_out).tolist()
+
+
+def unwrapped(given: Any) -> tuple[Any, DataLoader[Any] | None]:
+    """Return the samples in the result of `data()`, and its DataLoader if it is one.
+
+    The trainer rebuilds a loader's batches, so that they repeat after a restart. So a custom sampler raises
+    `TrainerError`, as does a result without samples.
+    """
+    if not isinstance(given, DataLoader):
+        return _checked(given), None
+    has_own_choice = type(given.batch_sampler) not in (BatchSampler, type(None)) or (
+        type(given.sampler) not in (RandomSampler, SequentialSampler) and is_indexable(given.dataset)
+    )
+    if has_own_choice:
+        raise TrainerError(
+            "data() returns a DataLoader with a custom sampler; return its dataset, or an IterableDataset that"
+            " gives the samples in that order"
+        )
+    if given.batch_size is None:  # each sample is already a batch
+        given = DataLoader(given.dataset, batch_size=1, collate_fn=_SingleBatch(given.collate_fn))
+    return _checked(given.dataset), given
+
+
+def _checked(given: Any) -> Any:
+    """Return `given` if it is a set of samples. A tuple of tensors or arrays, such as (x, y), becomes one."""
+    if isinstance(given, tuple) and given and all(isinstance(part, Tensor | np.ndarray) for part in given):
+        if len({len(part) for part in given}) > 1:
+            raise TrainerError(f"data() returns tensors of {' and '.join(str(len(part)) for part in given)} samples")
+        return TensorDataset(*map(torch.as_tensor, given))
+    if isinstance(given, Iterator):
+        raise TrainerError(f"data() returns a {type(given).__name__}, which can be read once only; return {WANTED}")
+    is_table = hasattr(given, "iloc")  # a pandas table, whose [0] is a column
+    has_samples = hasattr(given, "__getitem__") or isinstance(given, Iterable)
+    if is_table or not has_samples or isinstance(given, str | bytes | Mapping):
+        raise TrainerError(f"data() returns a {type(given).__name__}; return {WANTED}")
+    return given
+
+
+class _SingleBatch:
+    """Collates a single sample that is already a batch."""
+
+    def __init__(self, collate: Callable[[Any], Any]) -> None:
+        self._collate = collate
+
+    def __call__(self, samples: list[Any]) -> Any:
+        return self._collate(samples[0])
+
+
+def hashes_of(contents: Iterable[bytes]) -> NDArray[np.uint64]:
+    """Return a 64-bit hash of each sample's content or name."""
+    digests = b"".join(blake2b(content, digest_size=8).digest() for content in contents)
+    return np.frombuffer(digests, dtype="<u8").astype(np.uint64)
+
+
+def mixed_bits(numbers: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """Return a well-mixed 64-bit hash of each number (splitmix64's finaliser)."""
+    with np.errstate(over="ignore"):
+        z = numbers + np.uint64(0x9E3779B97F4A7C15)
+        z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+        z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+        return z ^ (z >> np.uint64(31))

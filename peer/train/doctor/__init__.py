@@ -1,0 +1,4 @@
+"""The check of `murmuration doctor --gpu`.
+
+Read `check.py` first.
+"""

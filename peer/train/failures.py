@@ -1,0 +1,147 @@
+"""Describes in one line why a trainer or a team's code has failed. Imports no torch."""
+
+from __future__ import annotations
+
+import re
+import signal
+import sysconfig
+import traceback
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from peer.errors import PACKAGES, MurmurationError, TrainerError, not_installed
+from peer.train.out_of_memory import describe_shortage
+from topology.errors import TopologyError
+
+_HINTS = {
+    signal.SIGKILL: "out of memory?",
+    signal.SIGBUS: "a mapped file shrank, or the disk under it is full",
+    signal.SIGSEGV: "a fault in native code",
+    signal.SIGABRT: "native code aborted; its last message is in the log",
+    signal.SIGILL: "torch was built for another processor",
+}
+_MAX_LINE = 500
+
+_BROUGHT_BY = {"huggingface_hub": "transformers"}
+_PACKAGES = ("aggregation", "murmuration", "netsim", "peer", "topology")
+_NOT_OF_TEAM = (
+    *(f"{Path(__file__).parents[2] / name}/" for name in _PACKAGES),
+    f"{sysconfig.get_path('stdlib')}/",
+    "<",
+)
+_INSTALLED = ("/site-packages/", "/dist-packages/")
+_COMPILED = (".pyx", ".pxi", ".pxd")  # Cython libraries report source paths from their build machine
+_TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?P<frames>(?:[ \t]+.*\n)+)(?P<error>\S.*)")
+_FRAME = re.compile(r'File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<function>\S+)')
+_RANK = re.compile(r"^\[rank\d+\]: ")
+_KILLED_RANK = re.compile(r"^Root Cause .*(?:\n .*|\n\[.*)*\n +traceback : (Signal \d+ .*)", re.MULTILINE)  # torchrun's
+_CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
+
+
+class Frame(NamedTuple):
+    """One entry of a traceback."""
+
+    file: str
+    line: int
+    function: str
+
+
+def describe_exit(returncode: int) -> str:
+    """Describe how a process ended. A negative `returncode` is the signal that killed it."""
+    if returncode >= 0:
+        return f"exited with code {returncode}"
+    number = -returncode
+    try:
+        name = signal.Signals(number).name
+    except ValueError:
+        return f"killed by signal {number}"
+    hint = _HINTS.get(signal.Signals(number))
+    return f"killed by signal {number} ({name}{'; ' + hint if hint else ''})"
+
+
+def describe_error(error: BaseException) -> str:
+    """Describe an exception in one line, with its place in the team's code. torch's errors are recognised by name."""
+    if isinstance(error, MurmurationError | TopologyError):
+        return _first_line(error)
+    if isinstance(error, ModuleNotFoundError) and (module := _BROUGHT_BY.get(error.name or "", error.name)) in PACKAGES:
+        instead = " (or set train.enabled = false)" if module == "torch" else ""
+        return not_installed([module]) + instead
+    if shortage := describe_shortage(type(error).__name__, str(error)):
+        return shortage
+    if "CUDA error" in str(error):
+        return _first_line(error)
+    if described := _describe_traceback(str(error)):  # from a data loader process
+        return described
+    is_placed = isinstance(error, SyntaxError) and error.filename  # its message has the place
+    return f"{type(error).__name__}: {_first_line(error)}{'' if is_placed else _place(_frames(error))}"
+
+
+def describe_script_end(script: Sequence[str], returncode: int, printed: Iterable[str]) -> str:
+    """Describe why a training script ended without a report, from the lines that it has `printed`."""
+    name = next((Path(word).name for word in script if word.endswith(".py")), script[0])
+    lines = [_RANK.sub("", line) for line in printed]
+    if killed := _KILLED_RANK.search("\n".join(lines)):
+        return f"{name}: {killed[1]}"
+    if returncode > 0 and (described := _describe_traceback("\n".join(lines))):
+        return described
+    if returncode == 0:
+        return f"{name} ended and never called murmuration.join"
+    words = f": {lines[-1][:_MAX_LINE]}" if lines and returncode > 0 else ""
+    return f"{name} {describe_exit(returncode)}{words}"
+
+
+def as_trainer_error(error: Exception) -> MurmurationError:
+    """Return `error` if it is one of ours. Otherwise wrap it in a `TrainerError`."""
+    return error if isinstance(error, MurmurationError) else TrainerError(describe_error(error))
+
+
+def traceback_tail(error: BaseException, max_chars: int) -> str:
+    """Return the end of the traceback. Return "" for our errors, whose message is enough."""
+    if isinstance(error, MurmurationError | TopologyError):
+        return ""
+    return "".join(traceback.format_exception(error))[-max_chars:]
+
+
+def traceback_of_team(error: BaseException, max_chars: int) -> str:
+    """Return only the traceback entries in the team's files."""
+    own = [place for place, frame in enumerate(_frames(error)) if _is_of_team(frame)]
+    stack = traceback.TracebackException.from_exception(error).stack
+    return "".join(traceback.StackSummary.from_list([stack[place] for place in own]).format())[-max_chars:]
+
+
+def _first_line(error: BaseException) -> str:
+    return (str(error).strip() or "no message").splitlines()[0][:_MAX_LINE]
+
+
+def _describe_traceback(text: str) -> str:
+    """Describe the first traceback in `text` that includes team code, or else the first one. "" if there is none."""
+    described: list[tuple[bool, str]] = []
+    end = 0
+    for found in _TRACEBACK.finditer(text):
+        frames = [Frame(at["file"], int(at["line"]), at["function"]) for at in _FRAME.finditer(found["frames"])]
+        if described and any(words in text[end : found.start()] for words in _CHAINED):
+            del described[-1]  # this exception is chained to the previous one and replaces it
+        error = found["error"][:_MAX_LINE].removeprefix("peer.errors.TrainerError: ")  # its message is enough
+        kind, _, message = error.partition(": ")
+        error = describe_shortage(kind, message) or error
+        described.append((any(map(_is_of_team, frames)), f"{error}{_place(frames)}"))
+        end = found.end()
+    return max(described, key=lambda one: one[0], default=(False, ""))[1]
+
+
+def _place(frames: Sequence[Frame]) -> str:
+    """Return the last place in the team's files, or else the place that raised the exception."""
+    if not frames:
+        return ""
+    file, line, function = next(filter(_is_of_team, reversed(frames)), frames[-1])
+    return f" ({Path(file).name}:{line}{'' if function == '<module>' else f' in {function}'})"
+
+
+def _frames(error: BaseException) -> list[Frame]:
+    return [Frame(at.filename, at.lineno or 0, at.name) for at in traceback.extract_tb(error.__traceback__)]
+
+
+def _is_of_team(frame: Frame) -> bool:
+    is_library = any(folder in frame.file for folder in _INSTALLED) or frame.file.endswith(_COMPILED)
+    return not is_library and not frame.file.startswith(_NOT_OF_TEAM)

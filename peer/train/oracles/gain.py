@@ -1,0 +1,42 @@
+"""Compares the swarm's table model with the best one that a site could train alone. Imports torch and scikit-learn."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from peer.status.device import GainStatus
+from peer.train.evaluation.alone import MAX_CELLS, MAX_TESTED, Alternatives, Table
+from peer.train.oracles.local import LocalOracle
+from peer.train.tasks.table.task import TableTask
+
+
+class TableGain:
+    """Trains the alternatives on the rows of `oracle`. `tested` are batches of the test set with the name `data`."""
+
+    def __init__(self, oracle: LocalOracle, data: str, tested: list[Any]) -> None:
+        assert isinstance(oracle.task, TableTask)
+        config = oracle.task.config
+        num_numbers = len(config.numbers) + len(config.dates)
+        train = oracle.training_batches(MAX_CELLS // (num_numbers + len(config.categories)))
+        self.alternatives = Alternatives(_table(train), _table(tested), num_numbers, len(config.classes))
+        self._oracle, self._data, self._tested = oracle, data, tested
+
+    @classmethod
+    def of(cls, oracle: LocalOracle) -> TableGain | None:
+        """Return the comparison on the common test set or the held-out rows, or None if there are none."""
+        data, tested = oracle.test_batches(MAX_TESTED)
+        return cls(oracle, data, tested) if tested and oracle.num_samples else None
+
+    def gain(self, x: Tensor) -> GainStatus | None:
+        """Compare the model `x` [D] with the best alternative."""
+        task = self._oracle.task
+        scores = torch.cat([scores.cpu() for scores, _ in self._oracle.at(x, task.answers, self._tested)]).double()
+        return self.alternatives.gain((scores.softmax(1) if task.classes else scores).numpy(), self._data)
+
+
+def _table(batches: Iterable[Any]) -> Table:
+    return Table(*(torch.cat(parts).cpu().numpy() for parts in zip(*batches, strict=True)))

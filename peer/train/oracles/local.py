@@ -1,0 +1,451 @@
+"""The oracle for a `LocalTask`: gradients and evaluation on a device's local data. Imports torch.
+
+Local steps read batches in order. Some read a batch twice (SAM), so the newest one is kept. An indexable set is
+shuffled by (seed, device, round), so a round gives the same bits after a crash. A stream continues across rounds,
+because otherwise only its first samples would be used. After a crash it restarts from the beginning.
+
+A batch may be computed in micro-batches (`train.micro_batch`). They shrink automatically if memory runs out.
+
+Shapes: D exchanged parameters, M models, P batches for judging, C classes.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Subset, default_collate
+
+from aggregation.param_space import ParamSpace
+from aggregation.selectors import frozen_layers
+from peer.errors import TrainerError
+from peer.results.metrics import COMMON, HELD_OUT, Measured
+from peer.train.client.settings import UNLIKE, TrainConfig
+from peer.train.data.loaders import (
+    CachedBatches,
+    Collate,
+    Pick,
+    batches_of,
+    even_picks,
+    is_float64,
+    moved,
+    picked_loader,
+    stream_loader,
+)
+from peer.train.data.splits import Sets, is_indexable, unwrapped
+from peer.train.evaluation.measuring import Measuring, mixed_picks, samples_at_once, sees_whole_set
+from peer.train.evaluation.micro_batches import computing_in_pieces, pieces_of, terms_of
+from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
+from peer.train.local_task import Answers, LocalStatistics, LocalTask, size_of
+from peer.train.oracles import batch_norm
+from peer.train.oracles.base import (
+    MAX_JUDGED_SAMPLES,
+    Accuracy,
+    Batches,
+    Count,
+    GradientOracle,
+    NoticeHook,
+    ProgressHook,
+    f1_scores,
+    ignore,
+    labels_in,
+)
+from peer.train.out_of_memory import is_out_of_memory
+
+Found = TypeVar("Found")
+
+SHORT_ROUND = 10  # steps; a shorter round fits to a random part of the samples, and compares them only sometimes
+FITTED_IN_SHORT_ROUND = 256
+MAX_SUMMARISED = 10_000  # training samples for `LocalTask.statistics`
+MAX_COMPARED = 4096  # held-out samples for choosing the best model
+
+
+class LocalOracle(GradientOracle):
+    """The oracle of one node. `sets` is its local data, and `common` is the common test set."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        space: ParamSpace,
+        task: LocalTask,
+        sets: Sets,
+        common: Any | None,
+        config: TrainConfig,
+        device: torch.device,
+        on_progress: ProgressHook,
+        on_notice: NoticeHook = ignore,
+    ) -> None:
+        super().__init__(model, space, on_progress)
+        batch_norm.let_single_samples_pass(model)
+        self.task, self._sets, self._config, self._device = task, sets, config, device
+        self._common = None if common is None else unwrapped(common)[0]
+        self._on_notice = on_notice
+        self._uses_bfloat16 = uses_bfloat16(config.train.precision, model, device, suits_task=task.suits_bfloat16)
+        self.is_stream, self.split = sets.is_stream, sets.split
+        held_out: Any = sets.held_out
+        self.num_held_out = len(held_out) if is_indexable(held_out) else None
+        self._still = [layer for _, layer in frozen_layers(model)]
+        team = sets.loader
+        usual = config.batch_size if sets.is_stream else task.batch_size_for(config.batch_size, len(sets.train))
+        self.batch_size = (team.batch_size if team is not None else None) or usual
+        self._collate: Collate = task.collate if team is None else team.collate_fn
+        self._is_stacked = not task.has_own("collate") if team is None else team.collate_fn is default_collate
+        self._at_once = config.train.micro_batch or self.batch_size
+        self._order = _Order()
+        self._stream: Iterator[Any] | None = None
+        self._stream_heads: dict[tuple[int, int, int], CachedBatches] = {}
+        self._kept: dict[tuple[int, int, int], list[Any]] = {}  # batches of tiny samples
+        self._sizes: dict[int, int] = {}
+        self._has_reported_parts = False
+        self._unlike: set[str] = set()
+        self._held_out_losses: list[tuple[Tensor, float]] = []  # of the last two models
+        self._at, self._batch = -1, None
+        if sets.is_stream and not config.local_steps:
+            raise TrainerError("data() returns a stream, which has no end: set method.local_steps")
+        self.num_samples = self.batch_size * config.local_steps if sets.is_stream else len(sets.train)
+        if self._at_once < self.batch_size:
+            self._report_micro_batch("micro_batch")
+
+    def label_counts(self) -> dict[int, int]:
+        try:
+            return dict(Counter(labels_in(self.task, self._sets.train).tolist()))
+        except TrainerError:  # the samples have no labels
+            return {}
+
+    def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:
+        self._newest = self._at = -1
+        if self.is_stream:
+            usual = self._config.local_steps
+            self._num_steps = usual if count is None else count(usual)
+            self._order.seed = permutation(0).initial_seed()
+            return self._num_steps
+        batches = Batches.of(self._config, self.num_samples, self.batch_size, permutation, count)
+        self._order.begin(batches, permutation(0).initial_seed())
+        self._stream = None
+        self._num_steps = len(batches)
+        return self._num_steps
+
+    @torch.no_grad()
+    def _fit(self, x: Tensor) -> None:
+        """Let the task fit buffers of the model `x` [D] to held-out samples, in place."""
+        if self._sets.unseen is None or not self.task.needs_unseen or self._config.hides_data:
+            return
+        self._load_for_eval(x)
+        unseen, count = self._sets.unseen, self._config.data.measured
+        if self._num_steps < SHORT_ROUND:
+            parts = list(self._some(unseen, count, FITTED_IN_SHORT_ROUND))
+            self.task.fit(self._model, [parts[self._order.seed % len(parts)]] if parts else [])
+        else:
+            self.task.fit(self._model, self._some(unseen, count))
+        self._space.read_buffers_(self._model, x)
+
+    @torch.no_grad()
+    def _compare(self, x: Tensor) -> None:
+        """Report, once each, how the local samples differ from those that trained the model `x` [D]."""
+        if not self.task.has_own("unlike") or (self._num_steps < SHORT_ROUND and self._order.seed % 4):
+            return
+        self._load_for_eval(x)
+        for line in self.task.unlike(self._model, self._some(self._sets.train, self._config.data.measured)):
+            if (what := line.partition(":")[0]) not in self._unlike:
+                self._unlike.add(what)
+                self._on_notice(UNLIKE, line)
+
+    def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:
+        if self._newest < 0:  # the first step of a round, so the model is the mixed one
+            self._fit(x[0])
+            self._compare(x[0])
+            if self._statistics is not None:
+                self._statistics.before_steps()
+        self._on_progress("training", h, self._num_steps)
+        while self._at < h:
+            self._batch, self._at = self._next(), self._at + 1
+
+        def passed() -> Tensor:
+            self._space.clear_gradients(self._model, self._gradient if learns else None)
+            self._space.unflatten_(self._model, x[0])
+            if self._newest < 0 or not self._model.training:
+                self._model.train()
+                for layer in self._still:  # they keep the pretrained statistics, which are the same on every device
+                    layer.eval()
+            return self._accumulate(self._batch, learns=learns)
+
+        loss = self._within_memory(passed, self._batch)
+        if h == self._num_steps - 1 and self._statistics is not None:
+            self._statistics.after_steps()
+        return loss
+
+    @cached_property
+    def _statistics(self) -> LocalStatistics | None:
+        return self.task.statistics(self._model, self._some(self._sets.train, MAX_SUMMARISED), self.num_samples)
+
+    def _within_memory(self, compute: Callable[[], Found], batch: Any) -> Found:
+        """Return `compute()`. If memory runs out, halve the micro-batch and try again."""
+        before = self._at_once
+        while True:
+            try:
+                found = compute()
+                break
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error) or min(self._at_once, size_of(batch)) < 2:
+                    raise
+            self._halve(batch)  # outside `except`, because the traceback keeps the tensors alive
+        if self._at_once < before:
+            self._report_micro_batch("memory_short")
+        return found
+
+    def _report_micro_batch(self, event: str) -> None:
+        seen = "; batch normalisation sees no more of a batch" if batch_norm.normalises_batches(self._model) else ""
+        self._on_notice(event, f"{self._at_once} samples are computed at once{seen}")
+
+    def _halve(self, batch: Any) -> None:
+        self._at_once //= 2
+        while self._at_once >= size_of(batch):
+            self._at_once //= 2
+        if give_back := getattr(getattr(torch, self._device.type, None), "empty_cache", None):
+            give_back()
+
+    def _accumulate(self, batch: Any, *, learns: bool) -> Tensor:
+        """Compute the loss and the gradients of a batch by accumulating its micro-batches."""
+        pieces = list(pieces_of(batch, self._at_once)) if self._at_once < self.batch_size else [batch]
+        terms = [terms_of(piece, self._model) for piece in pieces] if len(pieces) > 1 else [1.0]
+        total = torch.zeros((), device=self._device)
+        for piece, count in zip(pieces, terms, strict=True):
+            if not count:  # its mean loss would be NaN
+                continue
+            loss = self._computed(self.task.loss, piece)
+            if len(pieces) > 1:
+                loss = loss * (count / sum(terms))
+            if learns:
+                loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
+            total += loss.detach()
+        return total
+
+    def _next(self) -> Any:
+        """Return the next batch, on the device."""
+        for _ in range(2):  # a stream restarts at its end
+            if self._stream is None:
+                self._stream = batches_of(self._loader)
+            for batch in self._stream:
+                return moved(batch, self._device, keeps_float64=is_float64(self._model))
+            self._stream = None
+        raise TrainerError("data() returns a stream without samples")
+
+    @cached_property
+    def _loader(self) -> DataLoader[Any]:
+        train, workers = self._sets.train, self._config.train.workers
+        is_pinned = self._device.type in ("cuda", "xpu")
+        if self.is_stream:
+            return stream_loader(train, self.batch_size, self._collate, workers=workers, is_pinned=is_pinned)
+        return picked_loader(
+            train, self._order, self._collate, is_stacked=self._is_stacked, workers=workers, is_pinned=is_pinned
+        )
+
+    def _load_for_eval(self, x: Tensor) -> None:
+        """Load `x` [D] into the model, and switch it to evaluation mode."""
+        self._space.unflatten_(self._model, x)
+        self._model.eval()
+
+    @torch.no_grad()
+    def accuracy(self, x: Tensor) -> Accuracy:
+        self._load_for_eval(x)
+        self._fit_statistics()
+        common = self._measured(self._common, COMMON)
+        if common is None and self._common is not None:
+            raise TrainerError(f"{self.task.config.test}: the common test set has no samples; name a file with some")
+        return Accuracy(common, self._measured(self._sets.held_out, HELD_OUT))
+
+    @property
+    def has_own_statistics(self) -> bool:
+        return self._config.train.statistics != "shared" and bool(batch_norm.averaged_layers(self._model, self._space))
+
+    def _fit_statistics(self) -> None:
+        """Give the model the running statistics that suit the local data. `x` keeps the swarm's averages."""
+        if not self.has_own_statistics:
+            return
+        choice, layers = self._config.train.statistics, batch_norm.averaged_layers(self._model, self._space)
+        size = min(self.batch_size, self._at_once)
+        batches = list(self._some(batch_norm.some_of(self._sets.train), batch_norm.NUM_SAMPLES, size))
+        batch_norm.fit_statistics(
+            self._model, layers, batches, lambda _, batch: self._computed(self.task.loss, batch), choice
+        )
+
+    def _measured(self, samples: Any | None, name: str) -> Measured | None:
+        if samples is None:
+            return None
+        measuring = Measuring(self.task)
+        size = self._metric_size(samples) if sees_whole_set(self.task) else 0
+        most = min(size, len(samples)) if is_indexable(samples) else size
+        for batch in self._some(samples, self._config.data.measured, size):
+            measuring.add(self._evaluated(measuring.look, batch, most))
+        found = measuring.found(name)
+        if found is not None and found.parts > 1 and not self._has_reported_parts:
+            self._has_reported_parts = True
+            self._on_notice("measured_in_parts", f"{name} is too large for {found.metric} at once: {found.parts} parts")
+        return found
+
+    @property
+    def _evaluated_at_once(self) -> int:
+        is_short = self._at_once < self.batch_size
+        return self._at_once if is_short else self.task.evaluated_at_once or self.batch_size
+
+    def _metric_size(self, samples: Any) -> int:
+        """Return how many samples the task's custom metric gets at once."""
+        if id(samples) not in self._sizes:
+            for batch in self._some(samples, self.batch_size):
+                look = partial(samples_at_once, self.task)
+                self._sizes[id(samples)] = self._within_memory(partial(self._computed, look, batch), batch)
+                break
+        return self._sizes.get(id(samples), 1)
+
+    def _computed(self, look: Callable[[nn.Module, Any], Found], batch: Any) -> Found:
+        if not self._uses_bfloat16:
+            return look(self._model, batch)
+        with computing_in_bfloat16(self._model, self._device):
+            return look(self._model, batch)
+
+    def _evaluated(self, look: Callable[[nn.Module, Any], Found], batch: Any, most: int = 0) -> Found:
+        """Return `look(model, batch)`. The model is in evaluation mode, and computes pieces that fit into memory.
+
+        `most` is the most samples that the batch can have, if that is not the batch size.
+        """
+        has_samples_first = size_of(batch) <= max(most or self.batch_size, self._evaluated_at_once)  # unlike graphs
+
+        def in_pieces() -> Found:
+            with computing_in_pieces(self._model, self._evaluated_at_once if has_samples_first else sys.maxsize):
+                return self._computed(look, batch)
+
+        return self._within_memory(in_pieces, batch)
+
+    def _some(self, samples: Any, count: int, part: int = 0) -> Iterator[Any]:
+        """Yield batches of `count` evenly spaced samples, or of the first ones of a stream. Every call gives the same.
+
+        If `part` is set, each batch has at most `part` samples from across the set. Otherwise batches are in order.
+        """
+        is_lasting = any(samples is one for one in (*self._sets, self._common))
+        if not (self.task.evaluated_at_once and is_lasting and is_indexable(samples)):
+            return self._loaded(samples, count, part)
+        key = id(samples), count, part
+        if key not in self._kept:
+            self._kept[key] = list(self._loaded(samples, count, part))
+        return iter(self._kept[key])
+
+    def _loaded(self, samples: Any, count: int, part: int) -> Iterator[Any]:
+        size = part or self._evaluated_at_once
+        if is_indexable(samples):
+            picks = (mixed_picks if part else even_picks)(len(samples), count, size)
+            batches = batches_of(picked_loader(samples, picks, self._collate, is_stacked=self._is_stacked))
+        else:
+            batches = self._stream_heads.setdefault(
+                (id(samples), count, part), CachedBatches(samples, count, size, self._collate)
+            ).batches()
+        for done, batch in enumerate(batches):
+            self._on_progress("evaluating", done, 0)
+            yield moved(batch, self._device, keeps_float64=is_float64(self._model))
+
+    @torch.no_grad()
+    def answers(self, x: Tensor) -> Iterator[Answers]:
+        """Yield the outputs for the training set. A stream contributes its first samples, enough for one round."""
+        self._load_for_eval(x)
+        if self.num_samples:
+            for batch in self._some(self._sets.train, self.num_samples):
+                yield self._evaluated(self.task.answers, batch)
+
+    def judge(self, rng: torch.Generator) -> LocalJudge:
+        return LocalJudge(self, rng)
+
+    def judged(self, rng: torch.Generator) -> list[Any]:
+        """Return batches for judging models, drawn with `rng`. A stream contributes its next batches."""
+        train = self._sets.train
+        if self.is_stream:
+            return [self._next() for _ in range(-(-MAX_JUDGED_SAMPLES // self.batch_size))]
+        chosen = torch.randperm(len(train), generator=rng)[:MAX_JUDGED_SAMPLES].tolist()
+        return list(self._some(Subset(train, chosen), MAX_JUDGED_SAMPLES))
+
+    def training_batches(self, count: int) -> Iterator[Any]:
+        """Yield batches with up to `count` training samples."""
+        return self._loaded(self._sets.train, count, 0)
+
+    def test_batches(self, count: int) -> tuple[str, list[Any]]:
+        """Return the name of the common test set, or else of the held-out set, and up to `count` of its samples."""
+        name, samples = (HELD_OUT, self._sets.held_out) if self._common is None else (COMMON, self._common)
+        return name, [] if samples is None else list(self._some(samples, count))
+
+    def held_out_losses(self, models_MD: Tensor) -> list[float]:
+        """Return each model's loss on samples that this device never trains on, then the number of those."""
+        batches = [] if self._sets.unseen is None else list(self._some(self._sets.unseen, MAX_COMPARED))
+        found = []
+        for x_D in models_MD:  # one of them is usually known from the last call
+            known = next((loss for model, loss in self._held_out_losses if model.equal(x_D)), None)
+            found.append((x_D.clone(), self.mean_loss(x_D, batches) if known is None else known))
+        self._held_out_losses = found
+        return [*(loss for _, loss in found), sum(map(size_of, batches))]
+
+    def mean_loss(self, x: Tensor, batches: list[Any]) -> float:
+        """Return the task's loss of the model `x` [D], or NaN without batches."""
+        if not batches:
+            return torch.nan
+        weight_P = torch.tensor([size_of(batch) for batch in batches], dtype=torch.float64)
+        loss_P = torch.tensor([float(loss) for loss in self.at(x, self.task.loss, batches)], dtype=torch.float64)
+        return float((loss_P * weight_P).sum() / weight_P.sum())
+
+    @torch.no_grad()
+    def at(self, x: Tensor, look: Callable[[nn.Module, Any], Found], batches: list[Any]) -> list[Found]:
+        """Return `look(model, batch)` for each batch, with the model at `x` [D]."""
+        self._load_for_eval(x)
+        return [self._evaluated(look, batch) for batch in batches]
+
+
+class LocalJudge:
+    """`aggregation.neighbourhood.Evaluator` for one node. Each round draws new samples."""
+
+    def __init__(self, oracle: LocalOracle, rng: torch.Generator) -> None:
+        self._oracle = oracle
+        self._rng = rng
+
+    @cached_property
+    def _batches(self) -> list[Any]:
+        return self._oracle.judged(self._rng)
+
+    def loss(self, models: Tensor) -> Tensor:
+        """Return the task's loss of each model: [1, M, D] -> [1, M]; NaN on a device without data."""
+        return torch.tensor([[self._oracle.mean_loss(x_D, self._batches) for x_D in models[0]]], dtype=torch.float64)
+
+    def held_out_losses(self, models: Tensor) -> Tensor:
+        """Return the loss of each model on held-out samples, then their number: [1, M, D] -> [1, M + 1]."""
+        return torch.tensor([self._oracle.held_out_losses(models[0])], dtype=torch.float64)
+
+    def per_class_f1(self, models: Tensor) -> Tensor:
+        """Return the F1 scores, [1, M, D] -> [1, M, C]. A class without local samples gets 0. Without data, C is 0."""
+        if not self._batches:
+            return torch.empty(*models.shape[:2], 0, dtype=torch.float64)
+        answers = self._oracle.task.answers
+        return torch.stack([f1_of(self._oracle.at(x_D, answers, self._batches)) for x_D in models[0]]).unsqueeze(0)
+
+
+def f1_of(answers: list[Answers]) -> Tensor:
+    """Return the F1 score of each class, float64 [C]. Raises `TrainerError` unless each sample has one label."""
+    if any(labels is None or labels.ndim != 1 or labels.is_floating_point() for _, labels in answers):
+        raise TrainerError("this mixing rule needs a label for each sample")
+    scores = torch.cat([scores.cpu() for scores, _ in answers])
+    return f1_scores(scores, torch.cat([labels.cpu() for _, labels in answers if labels is not None]))
+
+
+class _Order:
+    """A sampler that yields the batches of the current round."""
+
+    _batches: Batches | None = None
+    seed = 0
+
+    def begin(self, batches: Batches, seed: int) -> None:
+        """Set the batches of the next round. `seed` seeds the augmentation of samples."""
+        self._batches, self.seed = batches, seed
+
+    def __iter__(self) -> Iterator[Pick]:
+        assert self._batches is not None, "a round has begun"
+        for h in range(len(self._batches)):
+            yield Pick(self._batches[h].tolist(), seed=(self.seed + 1 + h) % 2**63)

@@ -1,0 +1,33 @@
+"""Uses the cache of Hugging Face if its hub does not answer."""
+
+from __future__ import annotations
+
+import ssl
+import urllib.error
+import urllib.request
+
+ANSWER_S = 5.0
+
+
+def prefer_cache() -> None:
+    """Use only the cache if the hub is unreachable, because its library would wait for minutes.
+
+    Call this before importing `datasets`, which reads the setting only once.
+    """
+    from huggingface_hub import constants
+
+    constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE or not answers(constants.ENDPOINT)
+
+
+def answers(url: str) -> bool:
+    """Return whether `url` responds within `ANSWER_S` seconds. An HTTP or TLS error counts as a response."""
+    request = urllib.request.Request(url, method="HEAD")  # noqa: S310  # the address is from the hub library's settings
+    try:
+        urllib.request.urlopen(request, timeout=ANSWER_S).close()  # noqa: S310
+    except urllib.error.HTTPError:
+        return True
+    except urllib.error.URLError as error:
+        return isinstance(error.reason, ssl.SSLError)
+    except OSError:
+        return False
+    return True

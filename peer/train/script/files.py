@@ -1,0 +1,85 @@
+"""The files of a training script, beside the checkpoints of its model. Imports no torch.
+
+    state   the script's number of steps, optimizer and schedule; one entry for each process that has a shard
+    end     how far the script has ended (`End`)
+
+Both belong to one script with its arguments. A changed script starts at step 0, from the device's current model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import pickle
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from peer.atomic import atomic_write, is_temporary
+from peer.store.content_folder import refusals
+from peer.store.record import read_record, write_record
+
+FOLDER = "script"  # inside the trainer's folder
+
+
+class End(msgspec.Struct, frozen=True, array_like=True):
+    """How far a script has ended."""
+
+    has_loop_ended: bool = False  # by itself, not because the rounds were over
+    has_exited: bool = False  # its last lines have run without an error
+    total_rounds: int = 0  # the swarm's setting at that time
+    steps: int = 0
+
+
+def script_hash() -> bytes:
+    """Return the hash of the running script's main file and arguments."""
+    digest = hashlib.sha256(os.fsencode("\0".join(sys.argv[1:])))
+    with contextlib.suppress(OSError):  # `python -c` has no file
+        digest.update(Path(getattr(sys.modules["__main__"], "__file__", "")).read_bytes())
+    return digest.digest()
+
+
+class ScriptFiles:
+    """The files of the script with the hash `script`. All methods raise `StoreError` if the disk fails."""
+
+    def __init__(self, trainer_folder: Path, script: bytes) -> None:
+        self.folder = trainer_folder / FOLDER
+        name = script.hex()[:16]
+        self._state, self._end = self.folder / f"{name}.state", self.folder / f"{name}.end"
+
+    def open(self, *, has_checkpoint: bool) -> bool:
+        """Remove the files of other scripts, and return whether there were any. Without a checkpoint, remove all."""
+        kept = (self._state, self._end) if has_checkpoint else ()
+        with refusals(self.folder):
+            self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            removed = [path for path in self.folder.iterdir() if path not in kept]
+            for path in removed:
+                path.unlink()
+        return any(path.stem != self._state.stem and not is_temporary(path.name) for path in removed)
+
+    def read_states(self) -> list[bytes]:
+        """Return the saved states, or an empty list. A damaged file may raise any exception."""
+        if not self._state.exists():
+            return []
+        with refusals(self._state), self._state.open("rb") as file:
+            return list(pickle.load(file))  # noqa: S301  only this device writes to its private folder
+
+    def write_states(self, states: Sequence[bytes]) -> None:
+        self._make_folder()
+        atomic_write(self._state, lambda sink: pickle.dump(states, sink))
+
+    def read_end(self, total_rounds: int) -> End:
+        """Return the saved end. A script that the last round has stopped continues if rounds were added."""
+        end = read_record(self._end, End) or End()
+        return end if end.has_loop_ended or end.total_rounds == total_rounds else End()
+
+    def write_end(self, end: End) -> None:
+        self._make_folder()
+        write_record(self._end, end)
+
+    def _make_folder(self) -> None:
+        with refusals(self.folder):
+            self.folder.mkdir(mode=0o700, exist_ok=True)  # the user may delete it at any time

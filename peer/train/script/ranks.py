@@ -1,0 +1,201 @@
+"""Makes the processes of one `torchrun` act as one member. Imports torch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from aggregation.param_space import is_frozen
+from peer.train.models.layout import thawing_in, unwrapped
+from peer.train.models.master_weights import MasterWeights
+from peer.train.script.trainers import (
+    Evaluate,
+    LoopState,
+    RankCommand,
+    Site,
+    bare,
+    evaluating,
+)
+
+
+class Leader(Site):
+    """Rank 0 of a multi-process script. Its trainer uses a CPU twin of the model, because no rank has all shards."""
+
+    def __init__(self, model: nn.Module, state: LoopState, unfreezes: bool | None) -> None:
+        self.state = state
+        self._group = _Group(model, unfreezes)
+        whole = self._group.gather(frozen_too=True)
+        self.model = _twin(self._group.model, whole, {})
+        frozen = {name for name, tensor in self.model.named_parameters() if is_frozen(tensor)}
+        self._moving = {name: tensor for name, tensor in whole.items() if self._group.thaws or name not in frozen}
+
+    def judged(self, evaluate: Evaluate) -> Evaluate:
+
+        def judge(_twin: nn.Module) -> float:
+            self._group.send(RankCommand.JUDGE)
+            self._group.scatter(self._moving)
+            return self._group.judge(evaluate)
+
+        return judge
+
+    def broadcast(self, command: RankCommand) -> None:
+        self._group.send(command)
+        if command is RankCommand.GIVE:
+            for name, tensor in self._group.gather().items():
+                if name in self._moving:  # the trainer rejects others that are trained
+                    self._moving[name].copy_(tensor)
+        elif command in (RankCommand.START, RankCommand.OVER):
+            self._group.scatter(self._moving)
+
+    def dump_states(self) -> list[bytes]:
+        if not self._group.is_sharded:
+            return super().dump_states()
+        self._group.send(RankCommand.SAVE)
+        return self._group.gather_states(self.state)
+
+    def load_states(self, states: Sequence[bytes]) -> None:
+        num_ranks = dist.get_world_size()
+        if len(states) != (num_ranks if self._group.is_sharded else 1):
+            raise ValueError(f"it has {len(states)} shards, and the script has {num_ranks} processes")
+        self.state.load(states[0])  # first, so that a state that does not fit reaches no other rank
+        self._group.send(RankCommand.RESUME)
+        self._group.scatter_states([states[rank % len(states)] for rank in range(num_ranks)])
+
+    def update_alone(self) -> bool:
+        current = {} if self._group.is_sharded else unwrapped(self._group.model).state_dict()
+        if any(name not in current or current[name].shape != tensor.shape for name, tensor in self._moving.items()):
+            return False
+        for name, tensor in self._moving.items():
+            tensor.copy_(current[name])
+        return True
+
+
+class Follower:
+    """Any rank other than 0."""
+
+    def __init__(self, model: nn.Module, evaluate: Evaluate | None, state: LoopState, unfreezes: bool | None) -> None:
+        self.state = state
+        self._group = _Group(model, unfreezes)
+        self._masters = MasterWeights(model)
+        self._group.gather(frozen_too=True)
+        self._evaluate = evaluate
+
+    def follow(self) -> RankCommand:
+        """Run the commands of rank 0 until one is `GO_ON`, `START`, `OVER` or `LEAVE`. Return that command."""
+        while True:
+            command = self._group.receive()
+            if command is RankCommand.GIVE:
+                self._masters.note_trained()
+                self._group.gather()
+            elif command is RankCommand.SAVE:
+                self._group.gather_states(self.state)
+            elif command is RankCommand.RESUME:
+                self.state.load(self._group.scatter_states(None))
+            elif command is RankCommand.JUDGE:
+                self._group.scatter({})
+                if self._evaluate is not None:
+                    self._group.judge(self._evaluate)
+            else:
+                if command in (RankCommand.START, RankCommand.OVER):
+                    self._group.scatter({})
+                    self._masters.follow()
+                return command
+
+
+class _Group:
+    """The collective operations of a script. All ranks call each method together.
+
+    The FSDP and checkpoint modules of torch are imported late, because they would delay every script by a second.
+    """
+
+    def __init__(self, model: nn.Module, unfreezes: bool | None) -> None:
+        from torch.distributed.fsdp import FSDPModule
+
+        self.model = bare(model)
+        self.thaws = bool(thawing_in(self.model, unfreezes))
+        self.is_sharded = any(isinstance(layer, FSDPModule) for layer in self.model.modules())
+        # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
+        self._commands = dist.new_group(backend="gloo", timeout=timedelta(days=365))
+
+    def send(self, command: RankCommand) -> None:
+        dist.broadcast(torch.tensor(int(command)), src=0, group=self._commands)
+
+    def receive(self) -> RankCommand:
+        command = torch.tensor(0)
+        dist.broadcast(command, src=0, group=self._commands)
+        return RankCommand(int(command))
+
+    def gather(self, *, frozen_too: bool = False) -> dict[str, Tensor]:
+        """Gather the model's tensors on the CPU of rank 0. The other ranks get an empty dict."""
+        from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+
+        self._shard()
+        skips_frozen = not (frozen_too or self.thaws)
+        options = StateDictOptions(full_state_dict=True, cpu_offload=True, ignore_frozen_params=skips_frozen)
+        found = get_model_state_dict(self.model, options=options)
+        return {name: tensor for name, tensor in found.items() if isinstance(tensor, Tensor)}
+
+    def scatter(self, whole: dict[str, Tensor]) -> None:
+        """Load the tensors `whole` of rank 0 into the model. Other tensors are unchanged."""
+        from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
+
+        self._shard()
+        options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True, strict=False)
+        set_model_state_dict(self.model, {**whole}, options=options)  # a copy, because the call changes the dict
+
+    def gather_states(self, state: LoopState) -> list[bytes]:
+        """Return the loop states of all ranks on rank 0."""
+        states = [b""] * dist.get_world_size()
+        dist.gather_object(state.dump(), states if dist.get_rank() == 0 else None, dst=0, group=self._commands)
+        return states
+
+    def scatter_states(self, states: list[bytes] | None) -> bytes:
+        """Return this rank's entry of the `states` of rank 0."""
+        own = [b""]
+        dist.scatter_object_list(own, states, src=0, group=self._commands)
+        return own[0]
+
+    def _shard(self) -> None:
+        """Reshard the model, because an evaluation leaves some layers gathered."""
+        from torch.distributed.fsdp import FSDPModule
+
+        for layer in self.model.modules():
+            if isinstance(layer, FSDPModule):
+                layer.reshard()
+
+    @torch.no_grad()
+    def judge(self, evaluate: Evaluate) -> float:
+        with evaluating(self.model):
+            return float(evaluate(self.model))
+
+
+def _twin(
+    layer: nn.Module, whole: dict[str, Tensor], made: dict[nn.Parameter, nn.Parameter], at: str = ""
+) -> nn.Module:
+    """Return a module tree of the same classes with the tensors in `whole`. It can be inspected but not called."""
+    from torch.distributed.fsdp import FSDPModule
+
+    for name, inner in layer.named_children():
+        if name in ("_orig_mod", "_checkpoint_wrapped_module"):  # torch omits these wrappers from the names in `whole`
+            return _twin(inner, whole, made, at)
+    kind = next(kind for kind in type(layer).__mro__ if not issubclass(kind, FSDPModule))
+    twin = cast("nn.Module", object.__new__(kind))
+    nn.Module.__init__(twin)
+    for name, parameter in layer._parameters.items():
+        twin._parameters[name] = None
+        if parameter is not None:
+            if parameter not in made:
+                made[parameter] = nn.Parameter(whole[at + name], parameter.requires_grad)
+            twin._parameters[name] = made[parameter]
+            whole[at + name] = made[parameter].detach()  # layers may share a parameter
+    for name, buffer in layer._buffers.items():
+        twin._buffers[name] = whole.get(at + name, buffer)
+    twin._non_persistent_buffers_set = set(layer._non_persistent_buffers_set)
+    for name, child in layer._modules.items():
+        twin._modules[name] = None if child is None else _twin(child, whole, made, f"{at}{name}.")
+    return twin

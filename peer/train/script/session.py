@@ -1,0 +1,416 @@
+"""Turns a training script into this device's trainer process, for `murmuration run DIR -- python train.py`.
+
+    join     answers the daemon until it requests local steps, then returns to the script
+    step     counts a step; after the last step of a round, it answers the daemon until the next round starts
+    finish   at the end of the script's loop: answers without local steps until the model is final
+    exit     after the script's last line: answers without local steps until the daemon stops
+
+So the script needs only one thread, and the daemon sees the same protocol as from `peer.train.trainer.worker`. The
+socket is the script's standard input, because launchers such as `torchrun` pass that on.
+
+With several processes, DDP or `fully_shard` runs the steps. Only rank 0 talks to the daemon. The other ranks wait for a
+command from rank 0 in `join` and after each step. They may run on other machines, which have no daemon.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import io
+import math
+import os
+import socket
+import sys
+import warnings
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import NoReturn, Self
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from peer.errors import ConfigError, StoreError, TrainerError
+from peer.results.metrics import name_of
+from peer.train.client import protocol
+from peer.train.client.process import SOCKET_VARIABLE
+from peer.train.client.requests import Opened
+from peer.train.client.settings import TrainConfig
+from peer.train.failures import describe_error
+from peer.train.models.master_weights import MasterWeights
+from peer.train.models.watch import MixWatch
+from peer.train.script.files import End, ScriptFiles, script_hash
+from peer.train.script.ranks import Follower, Leader
+from peer.train.script.trainers import (
+    Evaluate,
+    LoopState,
+    RankCommand,
+    Script,
+    Scripted,
+    Site,
+    Stateful,
+    is_shared,
+    new_script_trainer,
+)
+from peer.train.trainer.checkpoint import heartbeats
+from peer.train.trainer.worker import Channel, InterruptedCommand, Service, end_with_daemon, leave
+
+
+class RoundsOver(SystemExit):
+    """Raised when all rounds are done. It ends the script, or the `with` block of its swarm."""
+
+
+class Joined:
+    """A script's handle on its swarm. This base class only counts steps, and is used when there is no daemon."""
+
+    def __init__(self, state: LoopState) -> None:
+        self._state = state
+
+    @property
+    def steps(self) -> int:
+        """The number of calls of `step` so far. After a restart it continues from the newest checkpoint."""
+        return self._state.steps
+
+    def step(self, loss: Tensor | float = math.nan) -> None:  # noqa: ARG002  subclasses report it
+        """Call this after each step of the optimizer and its schedule, with the loss of the batch."""
+        self._state.steps += 1
+
+    def finish(self) -> None:
+        """End the loop, and return when the model is final. The end of a `with` block calls this."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> bool:
+        """Continue after the block with the final model, unless it has failed."""
+        if error is None:
+            self.finish()
+        return isinstance(error, RoundsOver)
+
+
+class Member(Joined):
+    """The handle of a script that a daemon has started.
+
+    If the script has run its last lines in an earlier process, the constructor answers the daemon and never returns.
+    """
+
+    def __init__(self, script: Script, site: Site, connection: socket.socket) -> None:
+        super().__init__(site.state)
+        self._site = site
+        self._has_ranks = is_shared()
+        model = script.model if script.original is None else script.original
+        self._masters, self._mixes = MasterWeights(model), MixWatch(model)
+        self._channel = Channel(connection)
+        # torch raises RuntimeError if another rank has ended. The launcher then reports the real cause.
+        fatal = (RuntimeError,) if self._has_ranks else ()
+        self._service = Service(self._channel, partial(self._new_trainer, script), fatal, self._resume)
+        self._commands = self._channel.commands()
+        self._pending: protocol.Command | None = None  # the command that waits for the current local steps
+        self._is_over = False  # the script may run its last lines
+        self._has_exited = False  # it has run them
+        self._has_failed = False  # it has exited with an error
+        self._saved_steps, self._saved_end = 0, End()
+        self._watch_exit()
+        self._channel.progress("joining")
+        self._answer()
+        if self._is_over:
+            self._site.broadcast(RankCommand.START)  # the script runs one step, and that `step` call ends it
+
+    def step(self, loss: Tensor | float = math.nan) -> None:
+        if self._pending is not None:
+            super().step()
+            self._count(self._pending, loss)
+        if self._is_over:
+            self._release()
+            raise RoundsOver
+
+    def finish(self) -> None:
+        if self._pending is not None:
+            self._site.broadcast(RankCommand.GIVE)
+            self._end_loop(self._pending, is_current=True)
+            self._answer()
+        self._release()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> bool:
+        self._has_failed |= isinstance(error, SystemExit) and bool(error.code)
+        return super().__exit__(kind, error, at)
+
+    def _count(self, command: protocol.Command, loss: Tensor | float) -> None:
+        trainer = self._trainer
+        try:
+            self._mixes.check()
+            is_needed = trainer.count(loss)
+        except InterruptedCommand:
+            trainer.drop()
+        except ConfigError as error:
+            trainer.drop()
+            self._service.attempt(command, partial(_raise, error))
+        else:
+            if not is_needed:
+                self._site.broadcast(RankCommand.GO_ON)
+                return
+            self._masters.note_trained()
+            self._mixes.note_trained()
+            self._site.broadcast(RankCommand.GIVE)
+            trainer.keep()
+            self._service.answer(command)
+        self._answer()
+
+    def _end_loop(self, command: protocol.Command, *, is_current: bool) -> None:
+        """Answer `command` with the steps so far. Discard them unless the site's model `is_current`."""
+        assert isinstance(command, protocol.Do), "no other command waits for local steps"
+        if not self.steps:
+            raise TrainerError(
+                "the script's loop has ended without a step: call swarm.step(loss) after optimizer.step()"
+            )
+        trainer, self._pending = self._trainer, None
+        self._skip_steps()
+        if is_current and trainer.has_new_steps:
+            trainer.keep()
+        else:
+            trainer.drop()
+            trainer.begin(command.request)
+        self._service.answer(command)
+        self._checkpoint()
+
+    def _skip_steps(self) -> None:
+        """Report the end of the loop to the trainer and the daemon."""
+        trainer = self._trainer
+        trainer.end_loop()
+        self._channel.send(protocol.LoopEnded(self.steps))
+        # Without a last round, this protocol never has a final model to wait for.
+        self._is_over = trainer.config.protocol == "modest" and not trainer.config.total_rounds
+
+    def _release(self) -> None:
+        """Give all processes of the script the final model, which discards any step since the last round."""
+        self._trainer.show()
+        self._site.broadcast(RankCommand.OVER)
+        self._site = Site(self._site.model, self._state)  # the other ranks may exit now
+
+    def _answer(self) -> None:
+        """Answer the daemon until it requests local steps, or until the script may run its last lines."""
+        self._pending = None
+        while self._has_exited or not self._is_over:
+            command = next(self._commands, None)
+            if command is None or isinstance(command, protocol.Close):
+                self._leave()
+            if isinstance(command, protocol.Over):
+                self._checkpoint()
+                self._is_over = True
+                continue
+            if isinstance(command, protocol.Do):
+                begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
+                if begins is None:
+                    continue
+                if begins:
+                    self._pending = command
+                    self._site.broadcast(RankCommand.START)
+                    self._masters.follow()
+                    self._mixes.note_mixed()
+                    return
+            self._service.answer(command)
+        self._trainer.show()
+
+    def _watch_exit(self) -> None:
+        """Serve the daemon after the script's end. An exit handler cannot see the exit code, so wrap `sys.exit`."""
+        sys_exit = sys.exit
+
+        def noting_exit(code: str | int | None = None, /) -> NoReturn:
+            self._has_failed = bool(code)
+            sys_exit(code)
+
+        sys.exit = noting_exit
+        atexit.register(self._serve_after_exit)
+
+    def _serve_after_exit(self) -> None:
+        """Keep answering after the script's last line, because other members may still need the final model."""
+        error = getattr(sys, "last_value", None)
+        self._has_failed |= error is not None
+        command = self._pending
+        if not self._is_over and (command is None or self._has_failed or not self.steps):
+            if command is not None and not self._has_failed:
+                self._service.attempt(command, partial(self._end_loop, command, is_current=False))  # reports the cause
+            elif command is not None and error is not None and not self._has_ranks:
+                self._service.attempt(command, partial(_raise, error))
+            return
+        _flush_files()
+        is_current = command is not None and self._site.update_alone()
+        self._site, self._has_exited = Site(self._site.model, self._state), True
+        self._trainer.note_exit(can_judge=not self._has_ranks)
+        if command is None:
+            self._checkpoint()
+        else:
+            self._end_loop(command, is_current=is_current)
+        self._answer()
+
+    def _leave(self) -> NoReturn:
+        atexit.unregister(self._serve_after_exit)
+        self._service.close()
+        self._site.broadcast(RankCommand.LEAVE)
+        leave()
+
+    def _resume(self, opened: Opened) -> None:
+        """Continue where an earlier process of this script has stopped."""
+        config, notice = self._trainer.config, self._channel.notice
+        files = self._files = ScriptFiles(config.folder, script_hash())
+        if files.open(has_checkpoint=opened.resumed):
+            notice(
+                "script_changed", "the script or its arguments have changed; it starts at step 0 with the saved model"
+            )
+        try:
+            with heartbeats(self._channel.progress, "resuming"):
+                if states := files.read_states():
+                    self._site.load_states(states)
+        except Exception as error:  # a damaged file, or another optimizer
+            notice("script_not_resumed", f"{files.folder}: {describe_error(error)}; the script starts at step 0")
+        self._saved_steps, self._saved_end = self.steps, files.read_end(config.total_rounds)
+        self._has_exited = self._saved_end.has_exited
+        if self._has_exited:
+            self._state.steps = self._saved_end.steps  # the saved state may be older
+        if self._saved_end.has_loop_ended:
+            self._skip_steps()
+        if self._has_exited:
+            self._trainer.end_loop()
+            sys.stdout.write(f"This script has finished before. To run it again, change it or delete {files.folder}\n")
+
+    def _checkpoint(self) -> None:
+        try:
+            self._trainer.checkpoint()
+        except StoreError as error:
+            self._channel.notice("checkpoint_not_saved", str(error))
+
+    def _save(self) -> None:
+        """Save the script's state beside a checkpoint of the model."""
+        trainer = self._trainer
+        has_exited = self._has_exited and not self._has_failed
+        end = End(trainer.has_loop_ended, has_exited, trainer.config.total_rounds, self.steps)
+        try:
+            with heartbeats(self._channel.progress, "saving"):
+                if self.steps != self._saved_steps and not (self._has_exited or self._is_over):
+                    self._files.write_states(self._site.dump_states())
+                    self._saved_steps = self.steps
+                if (end.has_loop_ended or end.has_exited) and end != self._saved_end and not self._saved_end.has_exited:
+                    self._files.write_end(end)
+                    self._saved_end = end
+        except StoreError as error:
+            self._channel.notice("script_not_saved", str(error))
+
+    @property
+    def _trainer(self) -> Scripted:
+        trainer = self._service.trainer
+        assert trainer is not None, "it is open before anything else"
+        return trainer
+
+    def _new_trainer(self, script: Script, config: TrainConfig) -> Scripted:
+        channel = self._channel
+        trainer = new_script_trainer(config, script, on_progress=channel.progress, on_notice=channel.notice)
+        trainer.is_hurried, trainer.on_checkpoint = channel.is_hurried, self._save
+        return trainer
+
+
+class Companion(Joined):
+    """The handle of a script on any rank other than 0."""
+
+    def __init__(self, follower: Follower) -> None:
+        super().__init__(follower.state)
+        self._follower = follower
+        self._is_over = False
+        self._follow()
+
+    def step(self, loss: Tensor | float = math.nan) -> None:
+        super().step(loss)  # only the loss of rank 0 is reported
+        self._follow()
+        if self._is_over:
+            raise RoundsOver
+
+    def finish(self) -> None:
+        self._follow()
+
+    def _follow(self) -> None:
+        if not self._is_over:
+            command = self._follower.follow()
+            if command is RankCommand.LEAVE:
+                leave()
+            self._is_over = command is RankCommand.OVER
+
+
+def join_swarm(
+    model: nn.Module,
+    samples: int,
+    evaluate: Evaluate | None,
+    keep: Sequence[Stateful] = (),
+    *,
+    by_epochs: bool = False,
+    unfreezes: bool | None = None,
+) -> Joined:
+    """Implement `murmuration.join`."""
+    if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
+        raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
+    state = LoopState(keep)
+    has_daemon = SOCKET_VARIABLE in os.environ
+    if not (_has_leader_daemon(has_daemon) if is_shared() else has_daemon):
+        warnings.warn(f"training alone; in a swarm: murmuration run DIR -- python {sys.argv[0]}", stacklevel=3)
+        return Joined(state)
+    if not has_daemon:  # a rank on another machine; it ends when its connection to rank 0 does
+        return Companion(Follower(model, evaluate, state, unfreezes))
+    connection = _take_socket()
+    end_with_daemon(connection)
+    if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_shared():
+        raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
+    site = Site(model, state)
+    if is_shared():
+        if dist.get_rank() > 0:
+            return Companion(Follower(model, evaluate, state, unfreezes))
+        site = Leader(model, state, unfreezes)
+    judged = None if evaluate is None else site.judged(evaluate)
+    original = model if is_shared() else None
+    script = Script(site.model, samples, judged, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
+    return Member(script, site, connection)
+
+
+def _has_leader_daemon(has_daemon: bool) -> bool:
+    """Return whether a daemon has started rank 0. All ranks call this together.
+
+    Raises `TrainerError` on all ranks if a daemon runs on another machine than rank 0, because it would wait forever.
+    """
+    is_elsewhere = os.environ.get("GROUP_RANK", "0") != "0"  # torchrun's number of this machine
+    daemons = torch.tensor([has_daemon and dist.get_rank() == 0, has_daemon and is_elsewhere], dtype=torch.int64)
+    group = dist.new_group(backend="gloo")
+    dist.all_reduce(daemons, group=group)
+    dist.destroy_process_group(group)
+    with_leader, elsewhere = daemons.tolist()
+    if elsewhere:
+        raise TrainerError(
+            "only the machine with --node-rank 0 uses `murmuration run`; start torchrun alone on the others"
+        )
+    return bool(with_leader)
+
+
+def _flush_files() -> None:
+    """Flush the files that the script has left open. Python would do that at the end, which this process delays."""
+    for file in gc.get_objects():
+        if type(file) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with contextlib.suppress(OSError, ValueError):  # it is closed
+                file.flush()
+
+
+def _take_socket() -> socket.socket:
+    """Return the connection to the daemon, and keep later child processes from inheriting it."""
+    number = int(os.environ.pop(SOCKET_VARIABLE))
+    try:
+        connection = socket.socket(fileno=os.dup(number))
+    except OSError as error:
+        raise TrainerError(
+            f"{sys.argv[0]}: its standard input does not lead to the daemon ({error.strerror}): the launcher of the"
+            " script must pass it on"
+        ) from error
+    with Path(os.devnull).open() as nothing:
+        os.dup2(nothing.fileno(), number)
+    return connection
+
+
+def _raise(error: BaseException) -> NoReturn:
+    raise error

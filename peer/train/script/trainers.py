@@ -1,0 +1,533 @@
+"""Trainers whose local steps run in a team's training script. Imports torch.
+
+    begin(request)    load the model that the local steps of `request` start from; the script runs next
+    count(loss)       count an optimizer step, and return whether the trainer needs the model now
+    keep()            accept the script's steps; the trainer can then answer `request` as usual
+    end_loop()        note that the script takes no more steps; `begin` then skips them
+
+The trainer reads and writes the script's model in place, so the script's optimizer stays valid. Mixing does not change
+the optimizer's state, except for master weights (`peer.train.models.master_weights`).
+
+Shapes: D exchanged parameters, M models.
+"""
+
+from __future__ import annotations
+
+import io
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from enum import IntEnum
+from itertools import chain
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, runtime_checkable
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from aggregation.neighbourhood import Ctx
+from aggregation.param_space import ParamSpace
+from aggregation.sites import UNWEIGHTED, Weighting
+from aggregation.steps.gradient_step import Direction, Oracle
+from aggregation.store import Store
+from peer.errors import ConfigError, TrainerError
+from peer.results.metrics import ACCURACY, HELD_OUT, Measured
+from peer.train.client.requests import AnyRequest, GoOn, Mix, Mixed, Opened, Saved, Slot, Train, Trained, TrainFrom
+from peer.train.client.settings import TrainConfig
+from peer.train.models.layout import space_of, thawing_in
+from peer.train.models.local_state import LocalState
+from peer.train.models.watch import FrozenWatch, named
+from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ProgressHook, ignore
+from peer.train.team.plugins import run_plugins
+from peer.train.trainer.checkpoint import CheckpointWriter, State, load_checkpoint
+from peer.train.trainer.events import EventTrainer, PairTrainer, PushTrainer
+from peer.train.trainer.kinds import trainer_kind
+from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.slices import Slices
+from peer.train.trainer.stream import StreamTrainer
+
+Evaluate = Callable[[nn.Module], float]
+"""Scores a model, and larger is better. It runs in evaluation mode, without gradients."""
+
+
+class RankCommand(IntEnum):
+    """The commands that rank 0 broadcasts to the other processes of a script."""
+
+    GO_ON = 0  # run the next step
+    START = 1  # receive the model from rank 0, then run the next step
+    GIVE = 2  # send the model's shards to rank 0
+    JUDGE = 3  # receive the model and evaluate it
+    OVER = 4  # receive the final model and leave the loop
+    LEAVE = 5  # exit
+    SAVE = 6  # send the `LoopState` to rank 0
+    RESUME = 7  # receive a `LoopState` from rank 0
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An optimizer, a schedule, or another object that saves its state as they do."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> Any: ...
+
+
+class LoopState:
+    """What one process of a script needs to resume, besides the model: its number of steps, and `parts`."""
+
+    def __init__(self, parts: Sequence[Stateful] = ()) -> None:
+        self.parts = parts
+        self.steps = 0
+
+    def dump(self) -> bytes:
+        file = io.BytesIO()
+        torch.save((self.steps, [part.state_dict() for part in self.parts]), file)
+        return file.getvalue()
+
+    def load(self, dumped: bytes) -> None:
+        # Schedules save more than tensors. This device has written the bytes itself.
+        steps, states = torch.load(io.BytesIO(dumped), map_location="cpu", weights_only=False)
+        for part, state in zip(self.parts, states, strict=True):
+            part.load_state_dict(state)
+        self.steps = steps
+
+
+class Site:
+    """The process of a single-process script. The trainer reads and writes `model`."""
+
+    def __init__(self, model: nn.Module, state: LoopState) -> None:
+        self.model = bare(model)
+        self.state = state
+
+    def dump_states(self) -> list[bytes]:
+        """Return the different loop states of the script's processes."""
+        return [self.state.dump()]
+
+    def load_states(self, states: Sequence[bytes]) -> None:
+        """Load the result of `dump_states` into all processes."""
+        (dumped,) = states
+        self.state.load(dumped)
+
+    def update_alone(self) -> bool:
+        """Bring `model` up to date without the script's other processes. Return False if that is impossible."""
+        return True
+
+    def judged(self, evaluate: Evaluate) -> Evaluate:
+        """Wrap `evaluate` so that it runs in evaluation mode and returns a float."""
+
+        def judge(model: nn.Module) -> float:
+            with evaluating(model):
+                return float(evaluate(model))
+
+        return judge
+
+    def broadcast(self, command: RankCommand) -> None:
+        """Make all processes of the script run a command. A single process has nothing to do."""
+
+
+def is_shared() -> bool:
+    """Return whether several processes train this script's model."""
+    return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+
+
+def bare(model: nn.Module) -> nn.Module:
+    """Remove the wrappers of DDP and `torch.compile`, so that tensor names match those on other devices."""
+    while True:
+        if isinstance(model, DistributedDataParallel):
+            model = model.module
+        elif isinstance(compiled := getattr(model, "_orig_mod", None), nn.Module):
+            model = compiled
+        else:
+            return model
+
+
+@contextmanager
+def evaluating(model: nn.Module) -> Iterator[None]:
+    """Switch all layers to evaluation mode, and restore each layer's mode afterwards."""
+    modes = {layer: layer.training for layer in model.modules()}
+    model.eval()
+    try:
+        yield
+    finally:
+        for layer, mode in modes.items():
+            layer.training = mode
+
+
+UNFREEZES = "pass unfreezes=True to murmuration.join or its callback, at all sites"
+APART = 0.7  # ||v - x|| / ||x|| is 1.4 for two random models, and below 0.3 after a typical round from a common start
+
+
+class Script(NamedTuple):
+    """The arguments of `murmuration.join`. `metric` is the name of the value that `evaluate` returns."""
+
+    model: nn.Module
+    samples: int
+    evaluate: Evaluate | None = None
+    metric: str = ACCURACY
+    has_parts: bool = False  # its optimizer is saved, too
+    by_epochs: bool = False  # its loop ends after a number of epochs, so a small site has fewer steps in all
+    unfreezes: bool | None = None
+    original: nn.Module | None = None  # the script's model, if `model` is its twin
+
+
+class ScriptLoop(GradientOracle):
+    """Presents a script's loop to the trainer as both the oracle and the local step (`aggregation.steps`)."""
+
+    def __init__(self, script: Script, space: ParamSpace, batch_size: int, on_progress: ProgressHook) -> None:
+        super().__init__(script.model, space, on_progress)
+        self.num_samples, self.batch_size = script.samples, batch_size
+        self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
+        self._evaluate, self._metric = script.evaluate, script.metric
+        self.has_exited = False  # the script's last lines may have changed its model and released its data
+
+    def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:  # noqa: ARG002
+        return self.num_steps
+
+    def rate(self, t: Tensor) -> Tensor:
+        """Return 1, because the script's learning rate is unknown. Algorithms that need it are rejected for scripts."""
+        return torch.ones(len(t), dtype=torch.float64)
+
+    def step(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx, direction: Direction | None = None) -> Tensor:  # noqa: ARG002
+        """Copy the script's model into `st["x"]` [1, D]. Return the mean loss, float64 [1]."""
+        if self.num_steps:
+            self._space.flatten(self._model, out=st["x"][0])
+        return self.sum_of_losses.cpu().double().reshape(1) / max(1, self.num_steps)
+
+    def begin_at(self, x: Tensor) -> None:
+        """Start a round with the model `x` [D]."""
+        self.num_steps, self.sum_of_losses = 0, torch.zeros(())
+        self._space.unflatten_(self._model, x)
+
+    def accuracy(self, x: Tensor) -> Accuracy:
+        if self._evaluate is None:
+            return Accuracy(None)
+        try:
+            value = self.judged(x)
+        except Exception:
+            if not self.has_exited:
+                raise
+            self.stop_judging()
+            return Accuracy(None)
+        return Accuracy(None, Measured(data=HELD_OUT, samples=0, metric=self._metric, value=value))
+
+    def judge(self, rng: torch.Generator) -> ScriptJudge:  # noqa: ARG002  the script chooses its samples
+        return ScriptJudge(self)
+
+    @torch.no_grad()
+    def judged(self, x: Tensor) -> float:
+        """Return the script's score for the model `x` [D]. Raises `TrainerError` if it has no `evaluate`."""
+        if self._evaluate is None:
+            raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
+        self._space.unflatten_(self._model, x)
+        return self._evaluate(self._model)
+
+    def stop_judging(self) -> None:
+        self._evaluate = None
+
+    def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:  # noqa: ARG002  the interface
+        raise TrainerError("the swarm's method needs gradients, which a script does not provide; choose another")
+
+
+class ScriptJudge:
+    """`aggregation.neighbourhood.Evaluator` for one node, based on the script's `evaluate`."""
+
+    def __init__(self, loop: ScriptLoop) -> None:
+        self._loop = loop
+
+    def loss(self, models: Tensor) -> Tensor:
+        """Return -log of each model's score: [1, M, D] -> [1, M]."""
+        return -torch.tensor([[self._loop.judged(x_D) for x_D in models[0]]], dtype=torch.float64).log()
+
+    def per_class_f1(self, models: Tensor) -> Tensor:  # noqa: ARG002  the interface
+        raise TrainerError("the swarm's method judges models class by class, which a script does not")
+
+
+class Scripted(Trainer):
+    """A trainer whose local steps run in a script. It is also a mixin for the other trainer classes.
+
+    `on_checkpoint()` is called with each checkpoint, so that the script's state can be saved too.
+    """
+
+    _has_own_model = False
+    _frozen_space: ParamSpace | None = None  # the layout that the script had without `unfreezes=True`
+    has_loop_ended = False
+
+    def __init__(
+        self, config: TrainConfig, script: Script, *, on_progress: ProgressHook, on_notice: NoticeHook
+    ) -> None:
+        super().__init__(config, on_progress=on_progress, on_notice=on_notice)
+        self._script = script
+        self.on_checkpoint: Callable[[], None] = lambda: None
+
+    @property
+    def _steps_per_round(self) -> int:
+        config, rule = self._config, self._method.step_count
+        own = config.local_epochs * -(-self._script.samples // config.batch_size)
+        usual = config.local_steps or self._site.common_steps(own, config.local_epochs, config.batch_size)
+        steps = usual if rule is None else rule.steps(usual, 1.0, 0.0)
+        return self._site.share_of(steps, self._script.samples) if self._script.by_epochs else steps
+
+    def begin(self, request: AnyRequest) -> bool:
+        """Load the model that the local steps of `request` start from. Return False if it needs no steps."""
+        match request:
+            case TrainFrom(path=path, round=round, site=site):
+                self._copy, self._site = None, site
+                self._x.copy_(self._mean([path]))
+                self._state.begin(round)
+            case Mix(next_round=next_round) if next_round == self._state.round:
+                return False  # already mixed, see `Trainer.mix`
+            case Train(round=round, site=site) | Mix(round=round, site=site):
+                self._site = site
+                self._go_to(round)
+            case _:
+                return False
+        if self.has_loop_ended:
+            self._state.begin(self._state.round, trained=True)
+        if self._state.trained:
+            return False
+        self._before = super()._before_steps()
+        self._loop.begin_at(self._x)
+        return True
+
+    def count(self, loss: Tensor | float) -> bool:
+        """Count an optimizer step, and return whether the trainer needs the model now. `on_progress` may raise."""
+        loop = self._loop
+        loop.num_steps += 1
+        # Sum on the loss's device, because reading the value would synchronise a GPU in every step.
+        loop.sum_of_losses = loop.sum_of_losses + (loss.detach() if isinstance(loss, Tensor) else loss)
+        self._on_progress("training", loop.num_steps, self._steps_per_round)
+        return self.has_done_steps
+
+    @property
+    def has_done_steps(self) -> bool:
+        return self.has_loop_ended or self._loop.num_steps >= self._steps_per_round
+
+    @property
+    def has_new_steps(self) -> bool:
+        """Whether the script has taken steps in this round, and its last lines have left the model's layers intact."""
+        tensors = dict(chain(self._model.named_parameters(), self._model.named_buffers()))
+        shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+        return self._loop.num_steps > 0 and all(shapes.get(one.name) == one.shape for one in self._space.segments)
+
+    @property
+    def config(self) -> TrainConfig:
+        return self._config
+
+    def end_loop(self) -> None:
+        self.has_loop_ended = True
+
+    def note_exit(self, *, can_judge: bool) -> None:
+        """Note that the script has run its last lines. Errors of its `evaluate` no longer count."""
+        self._loop.has_exited = True
+        if not can_judge:
+            self._loop.stop_judging()
+
+    def checkpoint(self) -> None:
+        """Write a checkpoint now, unless that would lose local steps. Raises `StoreError`."""
+        self.close()
+
+    def close(self) -> None:
+        super().close()
+        self.on_checkpoint()
+
+    def _save_if_due(self) -> Saved | None:
+        if not self._saving.is_due(self._state, is_over=self._is_merging(self._state.round)):
+            return self._saving.settled() or (self._saving.status() if self.has_loop_ended else None)
+        saved = super()._save_if_due()
+        if self._script.has_parts or self.has_loop_ended:  # the script's files must not be ahead of the model
+            saved = self._saving.settled() or saved
+        if saved is None or not saved.error:
+            self.on_checkpoint()
+        return saved
+
+    def go_on(self, config: TrainConfig) -> Opened:
+        opened = super().go_on(config)
+        self._method = replace(self._method, step=self._loop)
+        return opened
+
+    def keep(self) -> None:
+        """Save the script's progress, so that exchanges can use its model."""
+
+    def drop(self) -> None:
+        """Undo the script's steps of this round."""
+        self._saving.wait()  # the checkpoint thread may still read `_before`
+        self._state.restore(self._before)
+
+    def show(self) -> None:
+        """Load the trainer's current model into the script's model."""
+        self._space.unflatten_(self._model, self._x)
+
+    def mix(
+        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+    ) -> Mixed:
+        """Mix, and warn if the devices seem to have started from different weights, because their mean is useless."""
+        mixed = super().mix(round, next_round, degree, slots, site)
+        if round == 0 and mixed.disagreement > APART and all(slot.manifest.round == 0 for slot in slots):
+            self._on_notice(
+                "models_far_apart",
+                "after the first round already: all scripts must begin with the same weights; load pretrained ones, or"
+                " call torch.manual_seed before the model is made",
+            )
+        return mixed
+
+    def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> Trained:  # noqa: ARG002  see `begin`
+        return self.train(round, site)
+
+    def _prepare(self) -> None:
+        run_plugins(self._config.plugins)
+        self._device = next(self._script.model.parameters()).device
+        self._speed_up_mixing()
+
+    def _new_model(self) -> nn.Module:
+        return self._script.model
+
+    def _space_of(self, model: nn.Module) -> ParamSpace:
+        config, unfreezes = self._config, self._script.unfreezes
+        if unfreezes is None and config.layout == "written":
+            unfreezes = False
+        thawing = thawing_in(model, unfreezes)
+        if unfreezes and thawing and any(parameter.requires_grad for parameter in model.parameters()):
+            self._frozen_space = space_of(model, config)
+        return space_of(model, config, thawing)
+
+    def _new_watch(self) -> FrozenWatch:
+        script = self._script
+        return self._watch_on(script.model if script.original is None else script.original, UNFREEZES)
+
+    def _check_model(self) -> None:
+        if not self._loop.has_exited:  # the script's last lines may do anything
+            super()._check_model()
+
+    def _keep_changed(self, names: Sequence[str]) -> None:
+        if self._script.original is not None:  # rank 0 gathers only the exchanged tensors
+            raise ConfigError(f"frozen parameters have changed, but no member mixes them: {named(names)}; {UNFREEZES}")
+        super()._keep_changed(names)
+
+    def _resume(self) -> bool:
+        """Load the newest checkpoint. It may be from before the script got `unfreezes=True`."""
+        try:
+            return super()._resume()
+        except TrainerError:
+            if self._frozen_space is None:
+                raise
+        space, model = self._frozen_space, self._model
+        saving = CheckpointWriter(self._config, space.space_hash, on_progress=ignore, on_notice=self._on_notice)
+        snapshot = saving.newest()
+        if snapshot is None:
+            return False
+        before = State(Store(x=space.flatten(model)[None]), LocalState(model, space))
+        load_checkpoint(snapshot, before)
+        space.unflatten_(model, before.store["x"][0])
+        self._space.flatten(model, out=self._x)
+        self._state.begin(before.round, trained=before.trained)
+        self._state.steps = before.steps
+        self._init_state(before.round)
+        return True
+
+    def _make_oracle(self) -> GradientOracle:
+        self._loop = ScriptLoop(self._script, self._space, self._config.batch_size, self._on_progress)
+        self._method = replace(self._method, step=self._loop)
+        return self._loop
+
+    def _before_steps(self) -> State:
+        return self._before
+
+
+class _Remainder(Slices):
+    """Runs the trainer's work after a script's last local step. The script itself has done the steps in slices."""
+
+    def __init__(self, work: Callable[[], None], is_due: Callable[[], bool]) -> None:
+        super().__init__(work)
+        self._is_due = is_due
+
+    def go_on(self, budget_s: float) -> bool:  # noqa: ARG002  the script has used up the budget
+        """Run the work if it is due. Return whether it is done."""
+        if not self.is_done and self._is_due():
+            self._work()
+            self.is_done = True
+        return self.is_done
+
+    def drop(self) -> None:
+        """Do nothing, because there is no thread to cancel."""
+
+    def pause(self, is_hurried: Callable[[], bool]) -> float:  # noqa: ARG002  the work is too short to pause
+        return 0.0
+
+
+class ScriptedEvents(Scripted, EventTrainer):
+    """Runs a script's local steps in slices. Exchanges may use its model between the slices."""
+
+    _paused: Tensor | None = None  # the script's model [D] while the script is paused
+    _until = 0.0
+
+    def begin(self, request: AnyRequest) -> bool:
+        if not isinstance(request, GoOn) or self._are_steps_done:
+            return False
+        if self.has_loop_ended:
+            self._loop.num_steps = 0
+            return False
+        self._until = time.monotonic() + request.budget_s
+        assert self._begun is not None, "`Begin` came before"
+        if self._paused is None:
+            self._loop.begin_at(self._begun[1]["x"][0])
+        else:
+            self._space.unflatten_(self._model, self._paused)
+        return True
+
+    def count(self, loss: Tensor | float) -> bool:
+        return super().count(loss) or time.monotonic() >= self._until or self.is_hurried()
+
+    def keep(self) -> None:
+        self._paused = self._space.flatten(self._model, out=self._paused)
+
+    def drop(self) -> None:
+        self._slices = self._begun = self._paused = None
+
+    def checkpoint(self) -> None:
+        if self._begun is None:
+            self.close()
+
+    def _sliced(self, work: Callable[[], None]) -> Slices:
+        self._paused = None
+        return _Remainder(work, lambda: self.has_done_steps)
+
+    @property
+    def _are_steps_done(self) -> bool:
+        return self._slices is None or self._slices.is_done
+
+
+class ScriptedPairs(ScriptedEvents, PairTrainer):
+    """A script whose device exchanges in pairs."""
+
+
+class ScriptedPushes(ScriptedEvents, PushTrainer):
+    """A script whose device gives shares of its model away."""
+
+
+class ScriptedStreams(Scripted, StreamTrainer):
+    """A script whose device sends differences of its model."""
+
+    def _build_model(self) -> None:
+        super()._build_model()
+        self._first = self._x.clone()
+
+    def _initial(self) -> Tensor:
+        return self._first
+
+
+_KINDS: dict[type[Trainer], type[Scripted]] = {
+    Trainer: Scripted,
+    PairTrainer: ScriptedPairs,
+    PushTrainer: ScriptedPushes,
+    StreamTrainer: ScriptedStreams,
+}
+
+
+def new_script_trainer(
+    config: TrainConfig, script: Script, *, on_progress: ProgressHook, on_notice: NoticeHook
+) -> Scripted:
+    """Return an unopened trainer whose local steps run in `script`."""
+    return _KINDS[trainer_kind(config)](config, script, on_progress=on_progress, on_notice=on_notice)

@@ -1,0 +1,4 @@
+"""The tasks `images`, `text` and `language`.
+
+Read `tasks.py` first.
+"""

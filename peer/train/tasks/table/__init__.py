@@ -1,0 +1,4 @@
+"""The task `table`.
+
+Read `task.py` first. `network.py` has its default model.
+"""

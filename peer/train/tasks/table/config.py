@@ -1,0 +1,162 @@
+"""The parameters of the task `table`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Annotated
+
+import msgspec
+
+from peer.config.column_map import key
+from peer.train.local_task import LocalConfig
+
+Width = Annotated[int, msgspec.Meta(ge=1, le=65_536)]
+Number = Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)]
+Scale = tuple[Number, Annotated[float, msgspec.Meta(ge=1e-18, le=1e18)]]
+MARGIN = 2.0  # with a ridge, the numbers of a row may be this much longer than usual, in standard deviations
+ROUNDED = "rounded"  # the value of `scales` that `swarm new` replaces
+
+
+class TableConfig(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The agreed columns, and the size of the model."""
+
+    target: Annotated[str, msgspec.Meta(min_length=1, description="Column to predict.")]
+    classes: Annotated[
+        tuple[str, ...], msgspec.Meta(description="The values of `target`. Empty: an amount, not a class.")
+    ] = ()
+    numbers: Annotated[tuple[str, ...], msgspec.Meta(description="Columns with numbers.")] = ()
+    dates: Annotated[tuple[str, ...], msgspec.Meta(description="Columns with dates.")] = ()
+    categories: Annotated[
+        dict[str, tuple[str, ...]],
+        msgspec.Meta(description="Columns with categories, and their names. Others count as one more."),
+    ] = msgspec.field(default_factory=dict)
+    spares: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=1024,
+            description="Further inputs of each column with categories, for those that are not named. A hash of its"
+            " name gives a category the same input on all devices.",
+        ),
+    ] = 0
+    missing: Annotated[
+        dict[str, tuple[str, ...]],
+        msgspec.Meta(description='Further words or numbers that mean a missing value, by column: `{ age = ["999"] }`.'),
+    ] = msgspec.field(default_factory=dict)
+    person: Annotated[
+        str,
+        msgspec.Meta(
+            description="Column that identifies a person. All rows of a person are trained on, or all are held out."
+            " The model does not see it, and a table may lack it."
+        ),
+    ] = ""
+    hidden: Annotated[
+        tuple[Width, ...], msgspec.Meta(description="Units of each hidden layer. Empty: a linear model.")
+    ] = (64, 64)
+    with_linear: Annotated[
+        bool,
+        msgspec.Meta(
+            description="Whether a linear model learns beside the perceptron. Each counts by its loss on held-out"
+            " rows, so small and large tables need no other settings."
+        ),
+    ] = False
+    embeds: Annotated[
+        bool,
+        msgspec.Meta(
+            description="Whether the perceptron gets trained vectors for ranks, categories and the parts of dates."
+            " The device then keeps the best model so far. Needs `with_linear` and `quantiles`."
+        ),
+    ] = False
+    quantiles: Annotated[
+        dict[str, tuple[Number, ...]],
+        msgspec.Meta(
+            description="Rising values of each column with numbers or dates, between which `embeds` interpolates"
+            " ranks. `swarm new` takes rounded quantiles of the founder's rows."
+        ),
+    ] = msgspec.field(default_factory=dict)
+    mean: Annotated[float, msgspec.Meta(description="Approximate mean of an amount.")] = 0.0
+    spread: Annotated[float, msgspec.Meta(gt=0, description="Approximate standard deviation of an amount.")] = 1.0
+    scales: Annotated[
+        dict[str, Scale],
+        msgspec.Meta(
+            description="Fixed mean and standard deviation of each column with numbers or dates (days since 1970),"
+            " as `[privacy]` needs them. Empty: they are learned."
+        ),
+    ] = msgspec.field(default_factory=dict)
+    sends_scales: Annotated[
+        bool,
+        msgspec.Meta(
+            description="Whether `scales` are sent and mixed with the model. Rules that measure the length of"
+            " models need false."
+        ),
+    ] = True
+    ridge: Annotated[
+        float,
+        msgspec.Meta(
+            ge=0,
+            le=1e3,
+            description="Above 0: a linear model whose loss has the penalty ridge/2 · ‖weights‖², as DADAO needs"
+            " it. Needs `scales` that are not sent. Larger: converges sooner, but predictions stay closer to the"
+            " middle.",
+        ),
+    ] = 0.0
+
+    @property
+    def radius(self) -> float:
+        """With `ridge`, the greatest length of an encoded row. K normalised numbers usually have the length √K."""
+        num_numbers = len(self.numbers) + len(self.dates)
+        numbers = math.sqrt(num_numbers) + MARGIN if num_numbers else 0.0
+        return math.sqrt(numbers**2 + len(self.categories))
+
+    @property
+    def smoothness(self) -> float:
+        """With `ridge`, a bound L on the curvature of the loss, for any rows.
+
+        In the model's outputs, cross-entropy has a curvature of at most ½, and the squared error has 2. The bias
+        adds 1 to the squared length of a row.
+        """
+        return (0.5 if self.classes else 2.0) * (self.radius**2 + 1) + self.ridge
+
+    def __post_init__(self) -> None:
+        if not (self.numbers or self.dates or self.categories):
+            raise ValueError("numbers, dates, categories: name a column to learn from; task 'text' learns from texts")
+        if name := _repeated([self.target, *self.numbers, *self.dates, *self.categories], key):
+            raise ValueError(f"column {name!r} is named twice")
+        for column, names in [(self.target, self.classes), *self.categories.items()]:
+            if name := _repeated(names, str.strip):
+                raise ValueError(f"{column}: {name!r} is named twice")
+        if len(self.classes) == 1:
+            raise ValueError("classes: name at least two")
+        scaled = (*self.numbers, *self.dates)
+        if others := [name for name in self.scales if name not in scaled]:
+            raise ValueError(f"scales: {others[0]!r} is not a column in `numbers` or `dates`")
+        if self.scales and (missing := [name for name in scaled if name not in self.scales]):
+            raise ValueError(f"scales: give [mean, standard deviation] also for {', '.join(map(repr, missing))}")
+        if self.ridge and (self.hidden or self.with_linear):
+            raise ValueError("ridge: the model must be linear; write hidden = [], and leave with_linear out")
+        if self.ridge and self.sends_scales:
+            raise ValueError("ridge: write sends_scales = false, because mixed scales would change the loss")
+        if scaled and not self.scales and not self.sends_scales:
+            raise ValueError("scales: give them, because with sends_scales = false they cannot be learned")
+        if self.embeds:
+            self._check_network(scaled)
+
+    def _check_network(self, scaled: Sequence[str]) -> None:
+        if self.scales or not self.sends_scales or not self.with_linear:
+            raise ValueError("embeds: needs with_linear = true and no `scales`; write embeds = false to use those")
+        if missing := [name for name in scaled if name not in self.quantiles]:
+            raise ValueError(f"quantiles: give some rising values also for {', '.join(map(repr, missing))}")
+        for name, values in self.quantiles.items():
+            if list(values) != sorted(set(values)):
+                raise ValueError(f"quantiles: the values of {name!r} must rise")
+
+
+def _repeated(names: Iterable[str], normalised: Callable[[str], str]) -> str:
+    """Return the first name that occurs twice, or ""."""
+    seen: set[str] = set()
+    for name in names:
+        if normalised(name) in seen:
+            return name
+        seen.add(normalised(name))
+    return ""

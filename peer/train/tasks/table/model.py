@@ -1,0 +1,302 @@
+"""The model and the data set of the task `table`. Imports torch.
+
+Shapes: N rows, K columns, P parts of a model, C outputs, D exchanged parameters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import Dataset
+
+from aggregation.param_space import ParamSpace
+from peer.train.data.splits import HASHED_AT_ONCE, mixed_bits
+from peer.train.readers.spill import joined
+
+if TYPE_CHECKING:
+    from peer.train.tasks.table.rows import Rows
+
+FARTHEST = 10.0  # normalised numbers are clipped at this number of standard deviations
+MIN_RATIO, MAX_RATIO = 1 / 4, 16.0  # of the swarm's variance to a site's; beyond them, the site corrects it
+SETTLING_BATCHES = 20  # before that, the cumulative average still moves quickly
+ADAPTATION = 0.3  # the part of the way towards a site's statistics that the model's go in one round
+SPEED = 2.0  # in each round, the share of the worse part is multiplied by exp(-SPEED * difference of the losses)
+MISSING_RIDGE = 0.01  # the penalty on the squared weights of missing numbers
+LEAST_SHARE = 1e-3  # the minimum share of a part, so that it can recover when there are more rows
+
+
+class Columns(nn.Module):
+    """Encodes rows [N, K] as features [N, width]. A row has `num_numbers` numbers, then category codes.
+
+    Numbers are normalised by running statistics, which are mixed with the rest of the model. Training also uses the
+    running statistics. Otherwise a device with only old patients would treat them as average. A missing number (NaN)
+    becomes the mean, and sets an indicator feature.
+
+    Categories are one-hot encoded, with one extra feature for unknown ones. A missing category (negative code) sets no
+    feature.
+    """
+
+    def __init__(self, num_numbers: int, sizes: Sequence[int]) -> None:
+        super().__init__()
+        self._num_numbers = num_numbers
+        # torch's default `eps` would hide columns that vary by less than 0.003.
+        self.norm = nn.BatchNorm1d(num_numbers, eps=1e-12, momentum=None, affine=False) if num_numbers else None
+        pairs = [(place, code) for place, size in enumerate(sizes) for code in range(size + 1)]
+        self.register_buffer("_places", torch.tensor([place for place, _ in pairs]).long(), persistent=False)
+        self.register_buffer("_codes", torch.tensor([code for _, code in pairs]).long(), persistent=False)
+        self.width = 2 * num_numbers + len(pairs)
+        self.missing = slice(num_numbers, 2 * num_numbers)  # the features that indicate missing numbers
+        self._is_fixed = False
+        self.register_buffer("_usual", torch.tensor([[-torch.inf], [torch.inf]]), persistent=False)
+
+    _places: Tensor
+    _codes: Tensor
+    _usual: Tensor  # the lowest and the highest numbers that count in the running statistics, [2, K]
+
+    def fix(self, scales: Sequence[tuple[float, float]]) -> None:
+        """Set the mean and the standard deviation of each number. Training no longer changes them."""
+        assert self.norm is not None, "there are numbers"
+        self.norm.running_mean = torch.tensor([float(mean) for mean, _ in scales])
+        self.norm.running_var = torch.tensor([float(spread) ** 2 for _, spread in scales])
+        self._is_fixed = True
+
+    def forward(self, rows: Tensor) -> Tensor:
+        numbers, categories = rows[:, : self._num_numbers], rows[:, self._num_numbers :]
+        chosen = (categories[:, self._places] == self._codes).to(rows.dtype)
+        if self.norm is None:
+            return chosen
+        is_missing = numbers.isnan()
+        if self.training and not self._is_fixed:
+            is_unusual = (numbers < self._usual[0]) | (numbers > self._usual[1])
+            self.norm(self._filled_by_batch(numbers, is_missing | is_unusual))  # updates the running statistics
+        mean, variance = self.norm.running_mean, self.norm.running_var
+        assert mean is not None, "it is tracked"
+        normal = functional.batch_norm(torch.where(is_missing, mean, numbers), mean, variance, eps=self.norm.eps)
+        return torch.cat([normal.clamp(-FARTHEST, FARTHEST), is_missing.to(rows.dtype), chosen], dim=1)
+
+    def count_only(self, low_K: Tensor, high_K: Tensor) -> None:
+        """Leave numbers beyond these bounds out of the running statistics, because they are probably wrong cells."""
+        self._usual = torch.stack([low_K, high_K])
+
+    @torch.no_grad()
+    def correct(self, mean_K: Tensor, variance_K: Tensor) -> None:
+        """Move the running statistics towards the local ones where the variances are far apart.
+
+        A cumulative average would never forget wrong cells or units. A variance that no site has now falls. If the
+        sites really differ, those with a large variance raise it again.
+        """
+        if self.norm is None or self._is_fixed:
+            return
+        assert self.norm.running_mean is not None, "it is tracked"
+        assert self.norm.running_var is not None, "it is tracked"
+        ratio_K = self.norm.running_var / variance_K
+        assert self.norm.num_batches_tracked is not None, "it is tracked"
+        is_settled = self.norm.num_batches_tracked > SETTLING_BATCHES
+        is_off_K = is_settled & (variance_K > 0) & ((ratio_K > MAX_RATIO) | (ratio_K < MIN_RATIO))
+        for running_K, local_K in ((self.norm.running_mean, mean_K), (self.norm.running_var, variance_K)):
+            running_K.copy_(torch.where(is_off_K, running_K.lerp(local_K, ADAPTATION), running_K))
+
+    def _filled_by_batch(self, numbers: Tensor, is_missing: Tensor) -> Tensor:
+        """Replace missing numbers with the batch mean, so that they do not shift the running mean."""
+        assert self.norm is not None, "there are numbers"
+        assert self.norm.running_mean is not None, "it is tracked"
+        present = torch.where(is_missing, 0.0, numbers).sum(dim=0) / (~is_missing).sum(dim=0)
+        return torch.where(is_missing, torch.where(is_missing.all(dim=0), self.norm.running_mean, present), numbers)
+
+
+class ConstantColumns(Columns):
+    """`Columns` whose `scales` are not part of the model's state, so no mixing rule measures or moves them.
+
+    With a `radius` above 0, longer rows are shortened to that length. This bounds the curvature of a linear model's
+    loss on any device's data.
+    """
+
+    def __init__(self, sizes: Sequence[int], scales: Sequence[tuple[float, float]], radius: float) -> None:
+        super().__init__(len(scales), sizes)
+        self._radius = radius
+        if self.norm is not None:
+            self.fix(scales)
+            for name in ("running_mean", "running_var"):
+                self.norm.register_buffer(name, self.norm.get_buffer(name), persistent=False)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        features = super().forward(rows)
+        if not self._radius:
+            return features
+        length = features.square().sum(dim=1, keepdim=True).sqrt()
+        return features * (self._radius / length.clamp_min(self._radius))
+
+
+class Amount(nn.Module):
+    """Scales the last layer's output [N, 1] to an amount [N] with the agreed mean and spread."""
+
+    def __init__(self, mean: float, spread: float) -> None:
+        super().__init__()
+        self._mean, self._spread = mean, spread
+
+    def forward(self, output: Tensor) -> Tensor:
+        return output.squeeze(-1).float() * self._spread + self._mean  # bfloat16 has too few digits
+
+
+class Blend(nn.Module):
+    """A linear model and a perceptron on the same columns, each with a separate loss.
+
+    The output is the weighted mean of their probabilities or amounts. Small tables suit the linear model, and large
+    ones the perceptron. The weights, `shares`, are fitted on held-out rows. They are a buffer, so members average them
+    with the rest of the model. `amount` is the last layer for regression, and None for classification.
+    """
+
+    def __init__(self, columns: Columns, linear: nn.Linear, perceptron: nn.Sequential, amount: Amount | None) -> None:
+        super().__init__()
+        self.columns = columns
+        self.linear = linear
+        self.perceptron = perceptron
+        self._amount = amount
+        for last in (self.linear, self.perceptron[-1]):  # both parts start with a neutral output
+            for parameter in last.parameters():
+                nn.init.zeros_(parameter)
+        self.register_buffer("shares", torch.full((2,), 0.5))
+
+    shares: Tensor
+
+    def parts(self, rows: Tensor) -> Tensor:
+        """Return the scores [P, N, C] or the amounts [P, N] of the linear model and of the perceptron."""
+        return self.parts_from(self.columns(rows))
+
+    def parts_from(self, columns: Tensor) -> Tensor:
+        """Return `parts` for rows that `self.columns` has encoded."""
+        return self._outputs(self.linear(columns), self.perceptron(columns))
+
+    def _outputs(self, linear_NC: Tensor, perceptron_NC: Tensor) -> Tensor:
+        outputs = torch.stack([linear_NC, perceptron_NC])
+        return outputs if self._amount is None else self._amount(outputs)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        """Return the logarithms of probabilities [N, C], or amounts [N]."""
+        outputs = self.parts(rows)
+        shares = self.shares.clamp_min(1e-12)  # mixing rules and codecs may change their sum
+        shares = shares / shares.sum()
+        if self._amount is not None:
+            return (shares[:, None] * outputs).sum(dim=0)  # autocast would round a matrix product
+        return (outputs.log_softmax(-1) + shares.log()[:, None, None]).logsumexp(dim=0)
+
+    def penalty(self) -> Tensor:
+        """Return the ridge penalty on the linear model's weights of missing numbers.
+
+        A number that is missing in three rows of the founder may be missing in all rows of the next site. Without the
+        penalty, its weight grows in every round that the founder trains alone.
+        """
+        return MISSING_RIDGE * self.linear.weight[:, self.columns.missing].square().sum()
+
+    @torch.no_grad()
+    def fit_shares(self, loss_P: Tensor) -> None:
+        """Lower the share of the part with the greater loss on held-out rows."""
+        fitted = (self.shares.clamp_min(LEAST_SHARE).log() - SPEED * loss_P.to(self.shares)).softmax(0)
+        if fitted.isfinite().all():
+            fitted = fitted.clamp_min(LEAST_SHARE)
+            self.shares.copy_(fitted / fitted.sum())
+
+
+def table_model(
+    *,
+    num_numbers: int,
+    sizes: Sequence[int],
+    hidden: Sequence[int],
+    num_classes: int,
+    scale: tuple[float, float],
+    with_linear: bool,
+    constant_scales: Sequence[tuple[float, float]] | None = None,
+    radius: float = 0.0,
+) -> nn.Module:
+    """Return a new model. Without classes, it predicts an amount whose mean and spread are `scale`.
+
+    `constant_scales` and `radius` are for `ConstantColumns`.
+    """
+    columns = (
+        Columns(num_numbers, sizes) if constant_scales is None else ConstantColumns(sizes, constant_scales, radius)
+    )
+    amount = None if num_classes else Amount(*scale)
+    if with_linear:
+        linear = nn.Linear(columns.width, num_classes or 1)
+        return Blend(
+            columns, linear, nn.Sequential(*perceptron_layers(columns.width, hidden, num_classes or 1)), amount
+        )
+    model = perceptron(columns, hidden, num_classes or 1)
+    if radius:  # a convex loss needs no random start
+        for parameter in model.parameters():
+            nn.init.zeros_(parameter)
+    return model if amount is None else model.append(amount)
+
+
+def perceptron(columns: Columns, hidden: Sequence[int], num_outputs: int) -> nn.Sequential:
+    """Return `columns`, then a layer with ReLU for each of `hidden`, then a linear one."""
+    return nn.Sequential(columns, *perceptron_layers(columns.width, hidden, num_outputs))
+
+
+def perceptron_layers(
+    width: int, hidden: Sequence[int], num_outputs: int, activation: type[nn.Module] = nn.ReLU
+) -> list[nn.Module]:
+    """Return a linear layer and an `activation` for each of `hidden`, then a linear layer."""
+    layers: list[nn.Module] = []
+    for units in hidden:
+        layers += [nn.Linear(width, units), activation()]
+        width = units
+    return [*layers, nn.Linear(width, num_outputs)]
+
+
+def sorted_places(num_numbers: int, written: Mapping[str, Sequence[str]], space: ParamSpace) -> Tensor | None:
+    """Return the permutation, int64 [D], from a model with categories in the order `written` to one with sorted ones.
+
+    None if the orders are equal, or if the model is not a plain perceptron. Versions before 0.3.0 used the order in
+    swarm.toml, which differed between the founder and the other members.
+    """
+    first = next((segment for segment in space.segments if segment.name == "1.weight"), None)
+    if first is None or list(written) == sorted(written):
+        return None
+    begin = 2 * num_numbers
+    spans = {}
+    for name, numbers in written.items():
+        spans[name] = range(begin, begin + len(numbers) + 1)
+        begin += len(numbers) + 1
+    columns = [*range(2 * num_numbers), *(place for name in sorted(written) for place in spans[name])]
+    places = torch.arange(space.width)
+    weights = places[first.span].view(first.shape)
+    weights.copy_(weights[:, columns].clone())
+    return places
+
+
+class RowSet(Dataset[Any]):
+    """Rows [N, K], with targets [N] or without, in memory or mapped into it."""
+
+    def __init__(self, pieces: Iterable[Rows]) -> None:
+        inputs, targets, self._persons = joined(pieces) or [None] * 3
+        self._parts = [torch.from_numpy(part) for part in (inputs, targets) if part is not None]
+
+    def __len__(self) -> int:
+        return len(self._parts[0]) if self._parts else 0
+
+    def hashes(self) -> NDArray[np.uint64]:
+        """Return a hash of each row's person, or else of its content, [N]."""
+        found = np.zeros(len(self), dtype=np.uint64)
+        for begin in range(0, len(self), HASHED_AT_ONCE):
+            some = slice(begin, begin + HASHED_AT_ONCE)
+            for part in self._parts:
+                for word in part[some].numpy().reshape(len(found[some]), -1).view(np.uint32).T:
+                    found[some] = mixed_bits(found[some] ^ word)
+        if self._persons is not None and len(np.unique(self._persons)) > 1:
+            return np.where(self._persons > 0, self._persons, found)
+        return found
+
+    def __getitem__(self, place: Any) -> Any:
+        """Return a row, or a row and its target. A list of indices gives a batch."""
+        chosen = tuple(part[place] for part in self._parts)
+        return chosen if len(chosen) > 1 else chosen[0]
+
+    def __getitems__(self, places: Sequence[int]) -> Any:
+        return self[torch.from_numpy(np.asarray(places, dtype=np.int64))]  # torch converts a list more slowly

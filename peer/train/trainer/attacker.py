@@ -1,0 +1,77 @@
+"""Makes a device attack its swarm, for experiments. Imports torch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from aggregation.attacks import registry as attacks
+from aggregation.attacks.base import Attack, AttackView
+from aggregation.neighbourhood import Ctx, Values
+from aggregation.seeding import Rng
+from aggregation.store import Store
+from peer.config.peer_file import AttackerSettings
+from peer.core.messages import PeerId
+from peer.identity import public_key_of
+from topology.registry import Piece
+
+KEPT = 8
+"""Models that an attacker remembers if each exchange brings at most one. This is about a small neighbourhood."""
+
+
+class Attacker:
+    """Makes a device hostile for experiments: it forges its messages or its labels with the attack `piece`.
+
+    In the simulator, attacks (`aggregation.attacks`) see the messages of all peers. A real attacker sees only its
+    neighbours, so it uses their latest models as the whole honest population.
+    """
+
+    def __init__(self, piece: Piece, settings: AttackerSettings) -> None:
+        self._attack = attacks.build(piece.name, piece.params)
+        self._accomplices = {public_key_of(PeerId(peer)) for peer in settings.accomplices}
+        self._state = Store(x=torch.zeros(1 + len(self._accomplices), 1))
+        self._observed: dict[str, list[Tensor]] = {}
+
+    @property
+    def changes_labels(self) -> bool:
+        return type(self._attack).labels is not Attack.labels
+
+    def labels(self, targets: Tensor) -> Tensor:
+        """Return the labels that the attacker trains on, given those of the whole data set."""
+        if targets.is_floating_point():
+            return targets
+        return self._attack.labels(targets, int(targets.max()) + 1)
+
+    def observe(self, channel: str, models: Values, authors: Sequence[bytes] | None = None) -> None:
+        """Remember the `models` [1, K, W] of one exchange, except those of accomplices.
+
+        Several models replace all earlier ones. `authors` are their public keys, if known.
+        """
+        _, num_models, _ = models.shape
+        honest = [k for k in range(num_models) if authors is None or authors[k] not in self._accomplices]
+        here = self._state["x"].device
+        vectors = [models.slot(k, slice(None), here)[0].clone() for k in honest]
+        known = [*self._observed.get(channel, ()), *vectors]
+        self._observed[channel] = known[-(len(vectors) if len(vectors) > 1 else KEPT) :]
+
+    def sent(self, channel: str, own: Tensor, ctx: Ctx) -> Tensor:
+        """Return the forged message [1, W] for `own` [1, W]. Accomplices are assumed to have the same model."""
+        num_bad = len(self._state["x"])
+        honest = [vector[None].to(own) for vector in self._observed.get(channel, ())]
+        view = AttackView(
+            channel,
+            torch.cat([own.expand(num_bad, -1), *(honest or [own])]),
+            torch.arange(num_bad),
+            torch.zeros(num_bad, 1, dtype=torch.int64),
+            torch.ones(num_bad, 1, dtype=torch.bool),
+        )
+        crafted = self._attack.craft(view, replace(ctx, rng=_of_first(ctx.rng)), self._state)
+        return crafted[0].clone()
+
+
+def _of_first(rng: Rng) -> Rng:
+    """Give all accomplices this device's generator. Their results are not used."""
+    return lambda _row, purpose: rng(0, purpose)

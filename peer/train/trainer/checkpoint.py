@@ -1,0 +1,328 @@
+"""A trainer's state in memory, and the checkpoints and snapshots that it writes. Imports torch.
+
+A checkpoint contains these tensors. Its header has the round and the steps (`peer.store.snapshots`).
+
+    store.<name>    every tensor of the `aggregation.Store`: x, and the state of optimizers and mixing rules
+    local.<name>    tensors of the model that are not exchanged (`peer.train.models.local_state`)
+    trainer.loss    the mean loss of the round's local steps, if they are done
+    trainer.mixed   the model before these steps, as the last exchange left it
+    trainer.alone   no model of another device has been mixed in or adopted
+    trainer.sorted  the task's parameters were sorted by name; versions before 0.3.0 used the order in swarm.toml
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import safetensors.torch
+import torch
+from torch import Tensor, nn
+
+from aggregation.store import Store
+from peer.errors import StoreError, TrainerError
+from peer.store.content_folder import MAX_BYTES
+from peer.store.dag import chunk_bytes_for
+from peer.store.snapshots import Origin, Snapshot, SnapshotStore
+from peer.store.tensor_file import TensorFile
+from peer.train.client.requests import Saved
+from peer.train.client.settings import TrainConfig
+from peer.train.failures import describe_error
+from peer.train.models.local_state import LocalState
+from peer.train.oracles.base import NoticeHook, ProgressHook
+from peer.train.tensors import copy_to_file, map_copies, tensor_file
+
+INTERVAL_S = 0.5  # shorter than any hang timeout
+LARGE_STATE_BYTES = 64 << 20  # from this size on, the copy of a state is a file
+FREE_STATES = 4  # free disk space for such a file, so that the next checkpoint and snapshots still fit
+
+
+@contextlib.contextmanager
+def heartbeats(on_progress: ProgressHook, stage: str) -> Iterator[None]:
+    """Call `on_progress(stage, 0, 0)` regularly from a thread while the block runs, for example during a slow write.
+
+    Use this only around our code, because it would hide a hang in a team's code. The block must not call `on_progress`.
+    An interruption from `on_progress` is ignored here, and is raised again by its next regular call.
+    """
+    is_over = threading.Event()
+
+    def beat() -> None:
+        while not is_over.wait(INTERVAL_S):
+            with contextlib.suppress(Exception):
+                on_progress(stage, 0, 0)
+
+    thread = threading.Thread(target=beat, name="signs-of-life", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+STORE = "store."
+LOCAL = "local."
+SORTED = "trainer.sorted"
+MIXED = "trainer.mixed"
+_LOSS = "trainer.loss"
+_ALONE = "trainer.alone"
+
+
+@dataclass
+class State:
+    """A trainer's state. `local` is the model's `LocalState`, or a copy of it. Every tensor in `store` has one row."""
+
+    store: Store
+    local: Mapping[str, Tensor]
+    round: int = 0  # counts exchanges, and a round of the method may have several
+    steps: int = 0  # total, across restarts
+    trained: bool = False  # the local steps of `round` are done, or it has none
+    loss: float = 0.0  # their mean loss
+    mixed: Tensor | None = None  # x before them, as the last exchange left it; None before the first exchange
+    is_alone: bool = False  # x has learned only from this device's data
+    is_mapped: bool = False  # this is the copy of a large state, and `store` is in a file
+
+    def begin(self, round: int, *, trained: bool = False) -> None:
+        self.round = round
+        self.trained = trained
+        self.mixed = None
+
+    def copy(self, into: State | None = None, *, mapped: Store | None = None) -> State:
+        """Return a copy that later steps do not change. It shares the parameters that are not exchanged.
+
+        Local steps start with a copy, so this also records the copied model as `mixed`. `into` is an old copy whose
+        memory is reused, because allocating memory takes longer than copying. `mapped` is a finished copy of
+        `store` in a file.
+        """
+        old = {} if into is None or into.is_mapped else into.store
+        store = mapped or Store({name: _copied(tensor, old.get(name)) for name, tensor in self.store.items()})
+        local = {name: t if isinstance(t, nn.Parameter) else t.clone() for name, t in self.local.items()}
+        if not self.trained and self.round:
+            self.mixed = store["x"]
+        return State(store, local, self.round, self.steps, self.trained, self.loss, None, self.is_alone, bool(mapped))
+
+    def restore(self, before: State) -> None:
+        """Return to a state from `copy`. That copy must not be used again."""
+        self.store = before.store.copied() if before.is_mapped else before.store
+        self.restore_local(before)
+        self.round, self.steps, self.trained, self.loss = before.round, before.steps, before.trained, before.loss
+        self.mixed, self.is_alone = before.mixed, before.is_alone
+
+    def restore_local(self, before: State) -> None:
+        """Restore only the tensors that are not exchanged."""
+        assert isinstance(self.local, LocalState), "a copy is never restored"
+        self.local.load(before.local)
+
+
+def _copied(tensor: Tensor, old: Tensor | None) -> Tensor:
+    if old is None or (old.shape, old.dtype, old.device) != (tensor.shape, tensor.dtype, tensor.device):
+        return tensor.clone()
+    return old.copy_(tensor)
+
+
+def checkpoint_file(state: State) -> TensorFile:
+    """Return the content of a checkpoint; `state` must not change until it is written."""
+    tensors = {STORE + name: tensor for name, tensor in state.store.items()}
+    tensors |= {LOCAL + name: tensor for name, tensor in state.local.items()}
+    tensors[_LOSS] = torch.tensor(state.loss, dtype=torch.float64)
+    if state.trained and state.mixed is not None:
+        tensors[MIXED] = state.mixed
+    if state.is_alone:
+        tensors[_ALONE] = torch.tensor(True)
+    tensors[SORTED] = torch.tensor(True)
+    return tensor_file(tensors)
+
+
+def _is_large(state: State) -> bool:
+    """Return whether a copy of `state` would take much main memory."""
+    return _size_bytes(state) >= LARGE_STATE_BYTES
+
+
+def _size_bytes(state: State) -> int:
+    return sum(tensor.nbytes for tensor in state.store.values())
+
+
+def load_checkpoint(snapshot: Snapshot, state: State) -> bool:
+    """Load `snapshot` into a fresh `state`, and return whether it has the `SORTED` mark.
+
+    Raises `TrainerError` if it belongs to another model.
+    """
+    tensors = safetensors.torch.load_file(snapshot.path)
+    x = state.store["x"]
+    # Copy the tensors out of the mapped file, because the last bits of a sum depend on memory alignment.
+    store = {n.removeprefix(STORE): t.clone() for n, t in tensors.items() if n.startswith(STORE)}
+    local = {name.removeprefix(LOCAL): t for name, t in tensors.items() if name.startswith(LOCAL)}
+    assert isinstance(state.local, LocalState)
+    fits = "x" in store and store["x"].shape == x.shape and state.local.fits(local)
+    if not fits or _LOSS not in tensors:
+        raise TrainerError(f"{snapshot.path} does not fit the task's model; has its code or a package changed?")
+    header = snapshot.header
+    mixed = tensors[MIXED].clone() if MIXED in tensors else None
+    loss = float(tensors[_LOSS])
+    state.restore(
+        State(Store(store), local, header.round, header.steps, header.trained, loss, mixed, _ALONE in tensors)
+    )
+    return SORTED in tensors
+
+
+class Place(NamedTuple):
+    """Identifies the state in a checkpoint."""
+
+    round: int = 0
+    trained: bool = False
+    num_changes: int = 0
+
+
+class CheckpointWriter:
+    """Writes one trainer's snapshots and checkpoints into `config.folder`. `space` is the hash of its model's layout.
+
+        mix ─▶ copy of the state ─▶ a thread writes the copy ──────────────────▶ `settled`
+                      └─▶ the local steps of the next round meanwhile ─▶ snapshot ─┘
+
+    So a checkpoint does not delay training, and a crash during the write loses only the newest mix. A snapshot is sent
+    only after its starting state is on disk. Methods raise `StoreError` on disk errors, unless noted otherwise.
+
+    The copy of a large state is the checkpoint's file itself, so the thread only hashes and flushes it.
+    """
+
+    def __init__(self, config: TrainConfig, space: bytes, *, on_progress: ProgressHook, on_notice: NoticeHook) -> None:
+        self.clock: Callable[[], float] = time.monotonic
+        self.saved = self.saved_before = Place()  # the newest checkpoint on disk, and the one before it
+        self._config = config
+        self._space = space
+        self._on_progress = on_progress
+        self._snapshots = SnapshotStore(
+            config.folder,
+            max_bytes=config.max_bytes,
+            keep=config.keep,
+            on_damaged=lambda name, reason: on_notice("snapshot_damaged", f"{name}: {reason}"),
+        )
+        if num_removed := self._snapshots.clean():
+            on_notice("unfinished_files_removed", f"{num_removed} that have no header or no tensors")
+        self._in_memory: SnapshotStore | None = None
+        if config.memory is not None:
+            with contextlib.suppress(StoreError):  # the memory folder has filled up since the daemon started
+                in_memory = SnapshotStore(config.memory / "snapshots", max_bytes=config.max_bytes, keep=config.keep)
+                in_memory.clean()
+                self._in_memory = in_memory
+        self._thread: threading.Thread | None = None
+        self._error = ""
+        self._begun_s = -math.inf  # when the last checkpoint was started
+        self._written_s = -math.inf  # when the newest checkpoint was completed
+
+    def newest(self) -> Snapshot | None:
+        """Return the newest valid checkpoint. Raises `TrainerError` if it belongs to another swarm or model."""
+        found = self._snapshots.newest_sound("checkpoint")
+        if found is None:
+            return None
+        if found.header.swarm != self._config.swarm.hex():
+            raise TrainerError(f"{self._config.folder} holds the model of another swarm; choose another `store.folder`")
+        if found.header.space != self._space.hex():
+            raise TrainerError(
+                f"{found.path} does not fit the task's model; has its code or a package changed? "
+                f"To discard the saved model, delete {self._config.folder}"
+            )
+        self.saved = Place(found.header.round, found.header.trained)
+        self._written_s = self.clock() - max(0.0, time.time() - found.path.stat().st_mtime)
+        return found
+
+    def write_snapshot(self, content: TensorFile, state: State) -> Snapshot:
+        """Write a snapshot and hash its chunks. It goes to the memory folder if it fits, and to disk otherwise."""
+        origin, chunk_bytes = self._origin(state), chunk_bytes_for(content.size_bytes)
+        with heartbeats(self._on_progress, "writing"):
+            if self._in_memory is not None and content.size_bytes <= MAX_BYTES:
+                with contextlib.suppress(StoreError):
+                    return self._in_memory.commit("snapshot", content, origin, chunk_bytes=chunk_bytes)
+            return self._snapshots.commit("snapshot", content, origin, chunk_bytes=chunk_bytes)
+
+    def copy(self, state: State, into: State | None) -> State:
+        """Return `state.copy(into)`. The copy of a large state in main memory is a file, if the disk has room.
+
+        The copy is rarely read, so it need not double the memory of the state. A file that is replaced within seconds
+        usually never reaches the disk. Never raises for the disk.
+        """
+        if _is_large(state):
+            with contextlib.suppress(OSError), heartbeats(self._on_progress, "saving"):
+                if shutil.disk_usage(self._config.folder).free >= FREE_STATES * _size_bytes(state):
+                    return state.copy(mapped=copy_to_file(state.store, self._config.folder))
+        return state.copy(into)
+
+    def begin_with_copy(self, state: State, into: State | None, num_changes: int) -> State:
+        """Start a checkpoint, and return a copy as `copy` does. `state` may change at once. Never raises for the disk.
+
+        Long rounds each have a checkpoint. It serves as their copy, so a large state is written once a round.
+        """
+        self.wait()
+        if _is_large(state):
+            content = checkpoint_file(state)
+            with contextlib.suppress(StoreError), heartbeats(self._on_progress, "saving"):  # `begin` reports errors
+                draft = self._snapshots.draft(content.pieces(), content.size_bytes, self._origin(state))
+                try:
+                    with draft.path.open("rb") as file:
+                        return state.copy(mapped=map_copies(state.store, file, content.layout, STORE))
+                except OSError:
+                    return state.copy(into)
+                finally:
+                    self._start(draft.commit, Place(state.round, state.trained, num_changes))
+        copy = self.copy(state, into)
+        self.begin(copy, num_changes)
+        return copy
+
+    def is_due(self, state: State, *, is_over: bool) -> bool:
+        """Return whether `state`, at the start of a round, needs a checkpoint.
+
+        After the last round (`is_over`) every new state needs one, because it may be the final state.
+        """
+        config = self._config
+        if is_over:
+            return state.round > self.saved.round
+        has_time = self.clock() - self._begun_s >= config.train.checkpoint_every_s
+        return has_time and state.round - self.saved.round >= config.checkpoint_every_rounds * config.gossip_steps
+
+    def begin(self, state: State, num_changes: int = 0) -> None:
+        """Start a thread that writes a checkpoint. `state` must not change until `wait` returns. Never raises."""
+        self.wait()
+        commit = partial(self._snapshots.commit, "checkpoint", checkpoint_file(state), self._origin(state))
+        self._start(commit, Place(state.round, state.trained, num_changes))
+
+    def _start(self, commit: Callable[[], Snapshot], place: Place) -> None:
+        self._begun_s = self.clock()
+
+        def write() -> None:
+            try:
+                commit()
+            except Exception as error:  # an exception in a thread would be lost
+                self._error, self._begun_s = describe_error(error), -math.inf
+            else:
+                self._error, self._written_s = "", self.clock()
+                self.saved_before, self.saved = self.saved, place
+
+        self._thread = threading.Thread(target=write, name="checkpoint")
+        self._thread.start()
+
+    def wait(self) -> None:
+        """Wait until the running write has ended. Never raises."""
+        if self._thread is not None and self._thread.is_alive():
+            with heartbeats(self._on_progress, "saving"):
+                self._thread.join()
+
+    def settled(self) -> Saved | None:
+        """Wait for the last started checkpoint, and return its result once. Later calls return None."""
+        self.wait()
+        thread, self._thread = self._thread, None
+        return None if thread is None else self.status()
+
+    def status(self) -> Saved:
+        """Return the newest checkpoint on disk, and the error of the last write."""
+        age_s = self.clock() - self._written_s
+        return Saved(self.saved.round, self._error, age_s if math.isfinite(age_s) else 0.0)
+
+    def _origin(self, state: State) -> Origin:
+        return Origin(self._config.swarm, self._space, state.round, state.steps, state.trained)

@@ -1,0 +1,45 @@
+"""Variants of the trainer for synchronous rounds, the choice of a trainer, and `InlineExecutor`. Imports torch."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import structlog
+
+from aggregation.algorithms import registry as algorithms
+from aggregation.store import public_copy_alone
+from peer.train.client.settings import TrainConfig
+from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
+from peer.train.trainer.events import PairTrainer, PushTrainer
+from peer.train.trainer.overlap import OverlapTrainer
+from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.stream import StreamTrainer
+from topology.errors import PieceError
+from topology.registry import Piece
+
+_BY_EVENTS: dict[str, type[Trainer]] = {"pairs": PairTrainer, "pushes": PushTrainer}
+
+
+def new_trainer(config: TrainConfig, *, on_progress: ProgressHook = ignore, on_notice: NoticeHook = ignore) -> Trainer:
+    """Return an unopened trainer for the protocol and the algorithm of `config`."""
+    return trainer_kind(config)(config, on_progress=on_progress, on_notice=on_notice)
+
+
+def trainer_kind(config: TrainConfig) -> type[Trainer]:
+    """Return the trainer class for the protocol and the algorithm of `config`."""
+    if config.protocol in _BY_EVENTS:
+        return _BY_EVENTS[config.protocol]
+    if config.overlap:
+        return OverlapTrainer
+    return StreamTrainer if _sends_differences(config.algorithm) else Trainer
+
+
+def _sends_differences(algorithm: Piece) -> bool:
+    try:
+        return public_copy_alone(algorithms.build(algorithm.name, algorithm.params).channels)
+    except PieceError:  # `open` reports the error
+        return False
+
+
+T = TypeVar("T")
+log = structlog.get_logger()

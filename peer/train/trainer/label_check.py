@@ -1,0 +1,100 @@
+"""The check for wrong labels, and the masking of models for a secret merge. Imports torch.
+
+A masked entry is an integer multiple of 2^-32, modulo 2^64. So masks cancel exactly, and the sum is the same in any
+order and on any device. The only errors of the mean are each model's rounding (at most 2^-33) and the last digit of
+float32. Entries must be below 2^23, and a sum may have up to 256 models. For a model of D entries:
+
+    file of D · 8 bytes, little endian  =  round(x · 2^32) + Σ keystream(added) − Σ keystream(subtracted)
+
+The keystreams are ChaCha20. Files are processed in pieces, so memory does not grow with the number of models.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+
+from aggregation.contribution import Agreement, agreement, filled, suspect_labels
+from aggregation.neighbourhood import Neighbourhood
+from peer.core.messages import Manifest, PeerId
+from peer.identity import peer_id_of
+from peer.store.incarnation import SEQ_PER_INCARNATION
+from peer.train.client.requests import LabelDoubts
+from peer.train.oracles.local import LocalOracle
+
+EARLY, LATE = 2, 5
+"""The second and the fifth model of each neighbour are checked.
+
+The first model may know only one class. A new member's early models reflect the model that it adopted. Late models have
+memorised their device's wrong labels, but not those of this device. So late models judge the local labels, and early
+models judge the neighbours' labels.
+"""
+MOST_NEIGHBOURS = 64  # the number of neighbours that are remembered
+
+
+@dataclass
+class _Neighbour:
+    start: int  # the daemon's incarnation; the labels may have been corrected before a restart
+    is_newcomer: bool  # it started from another member's model
+    num_models: int = 0
+    early: Agreement | None = None
+    late: Agreement | None = None
+
+
+class LabelCheck:
+    """Finds wrong labels by comparing the predictions of the neighbours' models with the local labels."""
+
+    def __init__(self, oracle: LocalOracle) -> None:
+        self._oracle = oracle
+        self._neighbours: dict[PeerId, _Neighbour] = {}
+        self._has_classes = True  # False once the samples have shown several labels each, as texts and masks have
+        self.doubts = LabelDoubts()
+
+    def look(self, neighbours: Neighbourhood, manifests: Sequence[Manifest], rng: torch.Generator) -> None:
+        """Check the models that are due, and update `suspect_labels`. Other models cost nothing."""
+        met = [self._meet(manifest) for manifest in manifests]
+        due = [(slot, one) for slot, one in enumerate(met) if one.num_models in (EARLY, LATE)]
+        if not due or not self._has_classes or self._oracle.is_stream:  # training needs all samples of a stream
+            return
+        batches = self._oracle.judged(rng)
+        if not all(self._oracle.at(filled(neighbours, due[0][0])[0], self._oracle.task.gives_answers, batches[:1])):
+            self._has_classes = False
+            return
+        for slot, one in due:
+            answers = self._oracle.at(filled(neighbours, slot)[0], self._oracle.task.answers, batches)
+            self._has_classes = not any(labels is not None and labels.ndim != 1 for _, labels in answers[:1])
+            one.late = _agreement([(scores, labels) for scores, labels in answers if labels is not None])
+            if one.num_models == EARLY and not one.is_newcomer:
+                one.early = one.late
+        if all(one.num_models >= LATE for one in met):  # the first few neighbours may all be wrong
+            self.doubts = self._judged()
+
+    def _judged(self) -> LabelDoubts:
+        late = {peer: one.late for peer, one in self._neighbours.items() if one.late is not None}
+        early = {peer: one.early for peer, one in self._neighbours.items() if one.early and one.early.contradicts}
+        found = late if suspect_labels(late)[0] else {**late, **early}
+        own, members = suspect_labels(late)[0], suspect_labels(found)[1]
+        classes = next((one.classes for one in found.values() if one.contradicts), ()) if own or members else ()
+        names = self._oracle.task.classes
+        return LabelDoubts(own, members, tuple(names[c] if c < len(names) else str(c) for c in classes))
+
+    def _meet(self, manifest: Manifest) -> _Neighbour:
+        """Count this model, and return the record of its author."""
+        peer, start = peer_id_of(manifest.author), manifest.seq // SEQ_PER_INCARNATION
+        known = self._neighbours.pop(peer, None)
+        if known is None or known.start != start:
+            known = _Neighbour(start, is_newcomer=manifest.round > 0)
+        known.num_models += 1
+        self._neighbours[peer] = known  # now the most recent entry
+        if len(self._neighbours) > MOST_NEIGHBOURS:
+            del self._neighbours[next(iter(self._neighbours))]
+        return known
+
+
+def _agreement(answers: list[tuple[torch.Tensor, torch.Tensor]]) -> Agreement | None:
+    if not answers or answers[0][1].ndim != 1:
+        return None
+    scores, labels = (torch.cat(parts).cpu() for parts in zip(*answers, strict=True))
+    return agreement(scores.double(), labels)

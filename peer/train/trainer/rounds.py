@@ -1,0 +1,648 @@
+"""The trainer: runs one device's local steps and mixes the neighbours' models. Imports torch.
+
+    train(r)        run the local steps of round r, unless they are done; write a snapshot for the neighbours
+    admit(file)     check a neighbour's snapshot
+    mix(r, next)    mix the admitted snapshots into the model x; write a checkpoint for the start of `next`
+
+The trainer is synchronous and knows nothing about processes or the network. Its public methods answer the requests in
+`peer.train.client.requests`. `Learner` builds the model, the data and the method. The subclasses for other protocols
+are in `peer.train.trainer.kinds` and `peer.train.trainer.events`.
+
+If a round has several exchanges (`gossip_steps`), r counts exchanges. The local steps precede the first of them.
+
+Every random number is derived from (seed, swarm, node, round, purpose). So a trainer that resumes from a checkpoint
+gives the same bits as one that never stopped. After a crash between `train` and `mix`, it can repeat the local steps
+whose result it has already sent.
+
+Shapes: D exchanged parameters, W entries of a message.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import weakref
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+import torch
+from torch import Tensor, nn
+
+from aggregation.algorithms import Algorithm
+from aggregation.algorithms import registry as algorithms
+from aggregation.best_model import rounds_without_progress
+from aggregation.contribution import standings
+from aggregation.neighbourhood import Ctx, Inbox, Meta, block
+from aggregation.seeding import derived_seed, peer_number, rows_rng
+from aggregation.sites import UNWEIGHTED, Weighting
+from aggregation.steps import registry as step_registry
+from aggregation.steps.gradient_step import LocalStep
+from aggregation.store import Store
+from aggregation.vector_pool import empty_like
+from peer.core.merge.secret_member import Masks
+from peer.core.messages import Manifest, PeerId
+from peer.core.rounds.influence import Weighed
+from peer.errors import StoreError, TrainerError
+from peer.identity import peer_id_of
+from peer.results.metrics import ACCURACY
+from peer.train.client import requests
+from peer.train.client.requests import (
+    A,
+    Frozen,
+    Handlers,
+    Masked,
+    Mixed,
+    Opened,
+    Saved,
+    Slot,
+    Standing,
+    Trained,
+    Verdict,
+)
+from peer.train.client.settings import TrainConfig
+from peer.train.hardware.devices import has_float64
+from peer.train.hardware.steps import StepsOnGpu
+from peer.train.local_task import LocalTask
+from peer.train.models.layout import described
+from peer.train.models.watch import named
+from peer.train.oracles.local import LocalOracle
+from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
+from peer.train.trainer.checkpoint import CheckpointWriter, Place, State, heartbeats, load_checkpoint
+from peer.train.trainer.label_check import LabelCheck
+from peer.train.trainer.learner import Learner
+from peer.train.trainer.masking import mean_without, write_masked
+from peer.train.trainer.snapshots import PublicCopy, Received
+
+if TYPE_CHECKING:
+    from peer.train.oracles.gain import TableGain
+
+VIEW = "trainer.view"  # store key: a hash of the neighbours in the previous exchange, int64 [1]
+STEP_S = "trainer.step_s"
+"""Store key: seconds per local step in the previous round, float64 [1]. Only timed step counts use it."""
+EXACT = ("identity", "half")  # codecs whose rounding is too small to distort the gain
+
+
+class _Norm(NamedTuple):
+    """The cached norm of a tensor, valid while the tensor has `version`."""
+
+    of: weakref.ref[Tensor]
+    version: int
+    value: float
+
+
+class Trainer(Learner):
+    """Trains one device's model in synchronous rounds. Call `open` first.
+
+    `on_progress(stage, done, total)` is called before every local step and after the last one. It may raise to
+    interrupt the steps, and the trainer then returns to the start of the round. `on_notice(event, detail)` receives log
+    events.
+    """
+
+    _normed: _Norm | None = None
+    _copy: State | None = None  # a copy of the current state, if one was made for a checkpoint
+    _spare: State | None = None  # an outdated copy whose memory can be reused
+    _rate: float | None = None  # the learning rate of the last local steps
+    _unmixed: tuple[int, float] | None = None  # the round and the accuracy of the last evaluation before mixing
+    _table_gain: TableGain | None = None
+    _is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
+
+    def open(self) -> Opened:
+        """Build the model, load the data, and resume from the newest checkpoint. Raises `TrainerError`."""
+        self._prepare()
+        self._build_pieces()
+        self._build_model()
+        self._state.is_alone = self._can_measure_others  # a checkpoint overrides this
+        try:
+            resumed = self._resume()
+        except StoreError as error:
+            raise TrainerError(str(error)) from error
+        self._privacy = self._private_rounds()
+        self._labels = self._label_check()
+        self._save_split()
+        return self._opened(resumed=resumed)
+
+    def reload(self, version: str) -> requests.Reloaded:
+        """Train on the data files of `version` from now on. The model and the optimizer are kept."""
+        before = self._data
+        answer = self._reload(version)
+        if self._data is not before:
+            self._labels = self._label_check()
+            self._table_gain = None
+            gc.collect()  # frees the earlier samples, and ends their loader processes
+        return answer
+
+    def go_on(self, config: TrainConfig) -> Opened:
+        """Switch to `config` and keep the state. `peer.train.client.settings.can_take_on` must allow the change."""
+        self._saving.wait()
+        were_over = self._is_merging(self._state.round)
+        self._config = config
+        if were_over:
+            self._begin(self._state.round)  # so that local steps resume if rounds were added
+        self._build_pieces()
+        return self._opened(resumed=bool(self._state.round or self._state.steps))
+
+    def _opened(self, *, resumed: bool) -> Opened:
+        accuracy = self._accuracy()
+        found = self._measured.common or self._measured.own
+        return Opened(
+            space=self._space.space_hash,
+            width=self._space.width,
+            model_bytes=self._form.size_bytes,
+            samples=self._oracle.num_samples,
+            round=self._state.round,
+            steps=self._state.steps,
+            device=str(self._device),
+            resumed=resumed,
+            accuracy=accuracy,
+            metric=ACCURACY if found is None else found.metric,
+            is_whole=self._form.is_whole,
+            own_accuracy=self._own_accuracy,
+            has_common_test=self._has_common_test,
+            privacy=None if self._privacy is None else self._privacy.status(),
+            saved=self._saving.status() if resumed and self._saving.saved != Place() else None,
+            data=self._data,
+            layout=described(self._model, self._space),
+        )
+
+    def train(self, round: int, site: Weighting = UNWEIGHTED) -> Trained:
+        """Run the local steps of `round`, unless they are done, and write a snapshot.
+
+        A due checkpoint of the round's start is on disk when this returns, so the snapshot can be reproduced.
+        """
+        self._site = site
+        self._train_once(round)
+        trained = self._written(*self._outgoing(), self._unmixed_accuracy(round // self._config.gossip_steps))
+        return msgspec.structs.replace(trained, saved=self._saving.settled())
+
+    def _unmixed_accuracy(self, round: int) -> float:
+        """Evaluate the model after its local steps if that is due, or else return the last such result."""
+        every = self._config.evaluate_local_every
+        if every == 1 or self._state.is_alone or self._unmixed is None or not 0 <= round - self._unmixed[0] < every:
+            self._unmixed = round, self._accuracy()
+        return self._unmixed[1]
+
+    def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> Trained:
+        """Load the model in `path`, then do the same as `train`."""
+        self._copy = None
+        self._x.copy_(self._mean([path]))
+        self._state.begin(round)
+        return self.train(round, site)
+
+    def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> Trained:
+        """Write the mean of the models in `paths` as a snapshot. Without `weights` it is uniform."""
+        mean = self._mean(paths, weights)
+        return self._written(mean.unsqueeze(0), self._ctx(self._state.round, 0), self._accuracy(mean))
+
+    def snapshot(self) -> Trained:
+        """Write a snapshot of the current model."""
+        return self._written(*self._outgoing(), self._accuracy())
+
+    def _written(self, x: Tensor, ctx: Ctx, accuracy: float) -> Trained:
+        """Write the message `x` [1, W] as a snapshot."""
+        x = self._forged(x, ctx)
+        snapshot = self._saving.write_snapshot(self._form.written(self._state.store, x, ctx), self._state)
+        return Trained(
+            path=snapshot.path,
+            sha256=bytes.fromhex(snapshot.header.sha256),
+            size_bytes=snapshot.header.size_bytes,
+            steps=self._state.steps,
+            loss=self._state.loss,
+            accuracy=accuracy,
+            chunks=snapshot.chunks,
+            own_accuracy=self._own_accuracy,
+            privacy=None if self._privacy is None else self._privacy.status(),
+            is_alone=self._state.is_alone and self._can_measure_others and self._config.task.name != "table",
+            learning_rate=self._rate,
+        )
+
+    def measure(self, path: Path) -> requests.Score:
+        """Check the snapshot in `path`, and evaluate it on the held-out data."""
+        if not self._can_measure_others or self.admit(path).reason:
+            return requests.Score()
+        own = self._oracle.accuracy(self._mean([path])).own
+        return requests.Score(None if own is None else own.sums)
+
+    def compare_with_alone(self) -> requests.Gain:
+        """Compare the table model of the last mix with the best one that this site could train alone."""
+        from peer.train.oracles.gain import TableGain
+
+        assert isinstance(self._oracle, LocalOracle), "the task is a table"
+        if self._table_gain is None:
+            with heartbeats(self._heartbeat, "training the model alone"):
+                self._table_gain = TableGain.of(self._oracle)
+        mixed = self._x if self._state.mixed is None else self._state.mixed[0]
+        return requests.Gain(None if self._table_gain is None else self._table_gain.gain(mixed))
+
+    @property
+    def _can_measure_others(self) -> bool:
+        """Whether a snapshot is its author's exact model, and measuring it can neither disturb training nor leak."""
+        config = self._config
+        is_plain = config.protocol == "rounds" and not (config.overlap or config.hides_data)
+        is_shared = self._form.is_whole and not any(t.is_floating_point() for t in self._state.local.values())
+        is_exact = not isinstance(self._form, PublicCopy) and (config.codec is None or config.codec.name in EXACT)
+        return is_plain and is_shared and is_exact and self._has_own_model and isinstance(self._oracle, LocalOracle)
+
+    def _forged(self, x: Tensor, ctx: Ctx) -> Tensor:
+        """Return the message `x` [1, W]. A simulated attacker returns a forged one."""
+        if self._attacker is None:
+            return x
+        parts = {name: self._attacker.sent(name, x[:, span], ctx) for name, span in self._message.spans.items()}
+        return self._message.pack(parts)
+
+    def mask(self, masks: Masks) -> Masked:
+        """Write the current model with masks, for a secret merge."""
+        path = self._config.folder / "model-under-masks"
+        with heartbeats(self._heartbeat, "masking"):
+            written = write_masked(path, self._forged(*self._outgoing())[0], masks)
+        return Masked(None) if written is None else Masked(path, written.chunks)
+
+    def unmask(self, paths: Sequence[Path], masks: Masks) -> Frozen:
+        """Write the mean of masked models as a snapshot."""
+        mean = torch.empty(self._space.width)
+        with heartbeats(self._heartbeat, "unmasking"):
+            mean_without(paths, masks, mean)
+        content = self._form.written(self._state.store, mean.unsqueeze(0), self._ctx(self._state.round, 0))
+        snapshot = self._saving.write_snapshot(content, self._state)
+        return Frozen(snapshot.path, snapshot.header.size_bytes, snapshot.chunks)
+
+    def admit(self, path: Path, manifest: Manifest | None = None) -> Verdict:
+        """Check a received file. Invalid content gives a `Verdict` with a reason, never an exception."""
+        del manifest  # the daemon has checked its signature, swarm, space, age and hash
+        with heartbeats(self._heartbeat, "looking at a model"):
+            return self._verdict(path)
+
+    def _verdict(self, path: Path) -> Verdict:
+        reason, received = self._form.look(path, self._space)
+        return Verdict(reason or ("norm_too_large" if received > self._norm_cap else ""))
+
+    @property
+    def _norm_cap(self) -> float:
+        """The largest norm that a received model may have."""
+        return self._config.norm_cap_factor * max(self._own_norm, 1.0)
+
+    @property
+    def _own_norm(self) -> float:
+        """The norm of the model's parameters, cached until they change."""
+        x = self._state.store["x"]
+        if self._normed is None or self._normed.of() is not x or self._normed.version != x._version:
+            self._normed = _Norm(weakref.ref(x), x._version, norm(self._x, self._space.parameters))
+        return self._normed.value
+
+    def mix(
+        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+    ) -> Mixed:
+        """Mix `slots` into the model and start `next_round`. A due checkpoint is written in the background.
+
+        If this device skipped rounds or lost them in a crash, the neighbours' models replace the local one. If the
+        trainer is already at `next_round`, the previous answer was lost in a pause, and it only answers again.
+        """
+        if self._state.round == next_round:
+            return self._mixed(slots)
+        self._site = site
+        self._train_once(round)  # does nothing, unless the trainer has crashed since `train`
+        slots = sorted(slots, key=lambda slot: slot.manifest.author)  # the sum must not depend on the order of arrival
+        own = self._x
+        received = self._form.read([slot.path for slot in slots], own)
+        channels = self._message.unpack(received.models)
+        if self._attacker is not None:
+            for name, vectors in channels.items():
+                self._attacker.observe(name, vectors, [slot.manifest.author for slot in slots])
+        with heartbeats(self._heartbeat, "comparing models"):
+            apart = _mean_distance(own, received, self._space.parameters) if self._message.has_model else 0.0
+        disagreement = apart / max(self._own_norm, torch.finfo(own.dtype).tiny)
+        self._form.note_sent(self._state.store, *self._outgoing())
+        catching_up = self._is_behind or next_round > round + 1
+        weights = self._mix(round, degree, slots, received, catching_up=catching_up)
+        heard_enough = len(weights) == len(slots)
+        self._is_behind = self._is_behind and not (slots and heard_enough)
+        self._state.is_alone &= not (slots and heard_enough)
+        self._begin(next_round)
+        return msgspec.structs.replace(self._mixed(slots, disagreement, heard_enough=heard_enough), weights=weights)
+
+    def _mixed(self, slots: Sequence[Slot], disagreement: float = 0.0, *, heard_enough: bool = True) -> Mixed:
+        """Evaluate the mixed model, start a due checkpoint, and return the answer to `Mix`."""
+        return Mixed(
+            round=self._state.round,
+            num_mixed=len(slots) if heard_enough else 0,
+            accuracy=self._accuracy(),
+            disagreement=disagreement,
+            saved=self._save_if_due(),
+            heard_enough=heard_enough,
+            own_accuracy=self._own_accuracy,
+            standings=self._standings(slots),
+            label_doubts=requests.LabelDoubts() if self._labels is None else self._labels.doubts,
+            rounds_without_progress=rounds_without_progress(self._state.store),
+        )
+
+    def adopt(self, path: Path, round: int) -> Mixed:
+        """Replace the model with the one in `path`, start `round`, and write a checkpoint.
+
+        A new member does this before its first local step, and all members do it after the final merge. The rest of the
+        method's state, such as momentum, is reset.
+        """
+        if (self._state.steps or self._state.trained) and not self._is_merging(round):
+            raise TrainerError("a model that was trained is not replaced before the rounds are over")
+        self._x.copy_(self._mean([path]))
+        self._state.is_alone = False
+        self._begin(round)
+        self._init_state(round)
+        self._copy = None
+        self._saving.begin(self._state, self._num_changes)
+        return Mixed(
+            round=round,
+            num_mixed=1,
+            accuracy=self._accuracy(),
+            disagreement=0.0,
+            saved=self._saving.settled(),
+            own_accuracy=self._own_accuracy,
+        )
+
+    def do(self, request: requests.Request[A]) -> A:
+        """Answer `request`. Raises `TrainerError` if this protocol does not use such requests."""
+        handler = self.handlers().get(type(request))
+        if handler is None:
+            raise TrainerError(f"protocol {self._config.protocol!r} does not use the request {type(request).__name__}")
+        answer: A = handler(*msgspec.structs.astuple(request))
+        return answer
+
+    def handlers(self) -> Handlers:
+        """Return the handler for each type of request. Subclasses add the requests of their protocol."""
+        return {
+            requests.Train: self.train,
+            requests.Admit: self.admit,
+            requests.Mix: self.mix,
+            requests.Adopt: self.adopt,
+            requests.TrainFrom: self.train_from,
+            requests.Average: self.average,
+            requests.Snapshot: self.snapshot,
+            requests.Measure: self.measure,
+            requests.CompareWithAlone: self.compare_with_alone,
+            requests.CountLabels: lambda: requests.LabelCounts(self._oracle.label_counts()),
+            requests.Mask: self.mask,
+            requests.Unmask: self.unmask,
+            requests.Save: self.save,
+            requests.Reload: self.reload,
+        }
+
+    def save(self) -> Standing:
+        """Write a checkpoint now. The trainer stays usable."""
+        self.close()
+        return Standing()
+
+    def close(self) -> None:
+        """Write a checkpoint, unless the newest one is up to date. Raises `StoreError`."""
+        self._saving.wait()
+        if self._saving.saved[:2] != (self._state.round, self._state.trained):
+            self._save()
+
+    def _mean(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> Tensor:
+        """Return the mean [D] of the models in `paths`, as `mean_of` computes it."""
+        if not self._form.is_whole:
+            raise TrainerError("this swarm sends only parts of models, so a device cannot begin with one")
+        mean = empty_like(self._x)
+        models = self._message.unpack(self._form.read(paths, self._x).models)["x"]
+        if self._attacker is not None:
+            self._attacker.observe("x", models)
+        for start in range(0, len(mean), PIECE_ENTRIES):
+            piece = slice(start, min(start + PIECE_ENTRIES, len(mean)))
+            mean[piece] = mean_of(block(models, piece, mean.device)[0], weights)
+        return mean
+
+    def _resume(self) -> bool:
+        """Load the newest valid checkpoint. Return whether there is one."""
+        space = self._space.space_hash
+        self._saving = CheckpointWriter(self._config, space, on_progress=self._heartbeat, on_notice=self._on_notice)
+        snapshot = self._saving.newest()
+        if snapshot is not None and not load_checkpoint(snapshot, self._state):
+            self._sort_inputs()
+        return snapshot is not None
+
+    def _sort_inputs(self) -> None:
+        """Reorder the inputs of a model from before version 0.3.0.
+
+        In those versions the founder used the order in swarm.toml, and other members sorted the inputs. A mixed model
+        may have either order, so the order with the lower loss on local samples wins.
+        """
+        task, config = self._task, self._config
+        places = task.sorted_places(config.task.params, self._space) if isinstance(task, LocalTask) else None
+        if places is None or config.privacy.is_on:  # the choice depends on local data, and noise would not hide it
+            return
+        judge = self._oracle.judge(self._ctx(self._state.round, degree=0).rng(0, "order of inputs"))
+        as_it_is, sorted_ = judge.loss(torch.stack([self._x, self._x[places]])[None])[0].tolist()
+        if as_it_is <= sorted_:
+            return
+        for name, tensor in self._state.store.items():
+            if tensor.shape[-1:] == places.shape:
+                self._state.store[name] = tensor[..., places]
+
+    def _save(self) -> None:
+        """Write a checkpoint and wait for it. Raises `StoreError`."""
+        self._saving.begin(self._state, self._num_changes)
+        if (saved := self._saving.settled()) and saved.error:
+            raise StoreError(saved.error)
+
+    @property
+    def _num_changes(self) -> int:
+        """The number of changes in the state. Only asynchronous protocols have any."""
+        return 0
+
+    def _save_if_due(self) -> Saved | None:
+        """Start a checkpoint if one is due, and return the result of the previous one.
+
+        The next local steps need a copy of the state anyway, so a thread writes that copy while they run. The copy
+        lacks layers that a script trains but does not exchange. With such layers, this waits for the write.
+        """
+        saved, is_over = self._saving.settled(), self._is_merging(self._state.round)
+        if not self._saving.is_due(self._state, is_over=is_over):
+            return saved
+        has_moving_layers = not self._has_own_model and any(
+            isinstance(tensor, nn.Parameter) for tensor in self._state.local.values()
+        )
+        if is_over or self._state.trained or has_moving_layers:
+            self._saving.begin(self._state, self._num_changes)
+            return self._saving.settled()
+        self._copy = self._saving.begin_with_copy(self._state, self._copy or self._spare, self._num_changes)
+        self._spare = None
+        return saved
+
+    def _begin(self, round: int) -> None:
+        """Start an exchange. Only the first one of a round has local steps, so a device that joins later skips them."""
+        self._state.begin(round, trained=round % self._config.gossip_steps > 0 or self._is_merging(round))
+
+    def _is_merging(self, round: int) -> bool:
+        """Return whether this exchange comes after the last round, and so belongs to the final merge."""
+        config = self._config
+        return 0 < config.total_rounds * config.gossip_steps <= round
+
+    def _go_to(self, round: int) -> None:
+        state, steps = self._state, self._config.gossip_steps
+        if round != state.round:  # the trainer has crashed since the checkpoint, and the daemon has continued
+            self._is_behind = round > state.round + steps
+            was_trained = state.trained and round // steps == state.round // steps
+            state.begin(round, trained=was_trained or self._is_merging(round))
+
+    def _before_steps(self) -> State:
+        """Return a copy of the state, to restore if the local steps fail."""
+        before, self._copy, self._spare = self._copy or self._saving.copy(self._state, self._spare), None, None
+        before.begin(self._state.round, trained=self._state.trained)
+        if before.is_mapped:  # the local steps of a large model need the most memory
+            trim_heap()
+        return before
+
+    def _train_once(self, round: int) -> None:
+        """Run the local steps of `round`, unless they are done. Undo them if they fail or diverge."""
+        self._go_to(round)
+        state = self._state
+        if state.trained:
+            return
+        before = self._before_steps()
+        try:
+            state.loss, num_steps = self._steps_of(round)
+            state.steps += num_steps
+            if not (math.isfinite(self._own_norm) and math.isfinite(norm(self._x, self._space.spans("buffer")))):
+                # Neighbours would reject this model, and it would never recover. The next mix may help.
+                wrong = [one.name for one in self._space.segments if not self._x[one.span].isfinite().all()]
+                detail = f"round {round}: the model is not finite; its steps are undone ({named(wrong)})"
+                self._on_notice("training_diverged", detail)
+                self._saving.wait()
+                state.restore(before)
+                state.loss = math.nan
+            if self._privacy is not None and num_steps:
+                self._privacy.hide(before.store["x"], state.store["x"], self._ctx(round, degree=0))
+        except BaseException:
+            self._saving.wait()  # the checkpoint thread may still read `before`
+            state.restore(before)
+            raise
+        state.trained = True
+        if state.store is not before.store and not before.is_mapped:
+            self._spare = before
+
+    def _steps_of(self, round: int) -> tuple[float, int]:
+        """Apply the local steps of `round` to the state. Return their mean loss and their number."""
+        return self._local_steps(round, self._state.store)
+
+    def _local_steps(self, round: int, store: Store) -> tuple[float, int]:
+        """Run the local steps of `round` on `store`. Return their mean loss and their number."""
+        config = self._config
+        ctx = self._ctx(round, degree=0)
+        rule = self._method.step_count
+        self._rate = float(ctx.lr[0]) if self._has_own_model else None
+        stretch = 1.0
+
+        def count(usual: int) -> int:
+            nonlocal stretch
+            if not config.local_steps:
+                usual = self._site.common_steps(usual, config.local_epochs, self._oracle.batch_size)
+            usual = self._method.algorithm.local_steps(store, int(ctx.t[0]), usual, self._space)
+            if rule is not None:
+                usual = rule.steps(usual, float(ctx.lr[0]), float(store.get(STEP_S, [0.0])[0]))
+            fewer, stretch = self._site.shortened(usual)
+            return fewer
+
+        num_steps = self._oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), count)
+        method = replace(self._method, step=self._step_on_device())
+        began = self._worked_s()
+        with self._seeded("training", round=round // config.gossip_steps):  # for dropout and similar layers
+            loss = method.train(store, self._oracle, torch.tensor([num_steps]), replace(ctx, lr=stretch * ctx.lr))
+        is_timed = rule is not None and getattr(rule, "is_timed", True)
+        if is_timed and num_steps:  # saved in the checkpoint, so that a repeated round has the same number of steps
+            store[STEP_S] = torch.tensor([(self._worked_s() - began) / num_steps], dtype=torch.float64)
+        self._oracle.end_round()
+        self._check_model()
+        self._on_progress("training", num_steps, num_steps)
+        return float(loss[0]), num_steps
+
+    def _step_on_device(self) -> LocalStep:
+        """Return the local step. It stays on the CPU if it may need float64 and the GPU lacks that."""
+        config, step = self._config, self._method.step
+        if self._device.type == "cpu" or not self._has_own_model:
+            return step
+        is_ours = step_registry.is_builtin(config.step.name) and algorithms.is_builtin(config.algorithm.name)
+        return StepsOnGpu(step, self._device, uses_state=is_ours) if is_ours or has_float64(self._device) else step
+
+    def _worked_s(self) -> float:
+        """Return the clock that times local steps. Subclasses subtract pauses."""
+        return self.clock()
+
+    def _outgoing(self) -> tuple[Tensor, Ctx]:
+        """Return the message [1, W] for the neighbours, and the context for encoding it.
+
+        The context has new random numbers in each exchange, so that a sparse codec sends other entries each time.
+        """
+        config, number = self._config, self._state.round
+        ctx = self._ctx(number, degree=0)
+        sent = self._sent(ctx)
+        drawn = rows_rng(config.seed, config.swarm, [config.node], [number])
+        return sent, replace(ctx, t=torch.tensor([number]), rng=drawn)
+
+    def _sent(self, ctx: Ctx) -> Tensor:
+        sent = self._message.pack(self._method.outbox(self._state.store, ctx, torch.tensor([1])))
+        level = self._message.level(self._state.round, self._config.total_rounds * self._config.gossip_steps)
+        self._message.shorten(sent, torch.tensor([level]))
+        return sent
+
+    def _mix(
+        self, round: int, degree: int, slots: Sequence[Slot], received: Received, *, catching_up: bool
+    ) -> dict[PeerId, Weighed]:
+        """Apply the mixing rule, and return the weights. With too few models for its guarantee, there are none."""
+        ctx = self._ctx(round, degree)
+        manifests = [slot.manifest for slot in slots]
+        authors = [peer_id_of(manifest.author) for manifest in manifests]
+        meta = Meta.single(
+            [peer_number(author) for author in authors],
+            degree=[m.degree for m in manifests],
+            age=[slot.age_rounds for slot in slots],
+            steps=[m.steps for m in manifests],
+            samples=[m.samples for m in manifests],
+            origin_version=[m.seq for m in manifests],
+        )
+        self._notice_view([manifest.author for manifest in manifests], ctx)
+        # A judge reads local data without noise, so private swarms have none.
+        judge = None if self._privacy else self._oracle.judge(ctx.rng(0, "samples to judge by"))
+        arrived = {} if received.arrived is None else {"x": received.arrived}
+        inbox = Inbox(meta, self._message.unpack(received.models), arrived)
+        if self._labels is not None and slots:
+            neighbours = inbox.hood("x", self._state.store["x"])
+            self._labels.look(neighbours, manifests, ctx.rng(0, "samples to compare labels by"))
+            if self._device.type == "cpu":  # the module has borrowed a neighbour's model, and mixing needs that memory
+                self._space.unflatten_(self._model, self._x)
+        last = (round + 1) % self._config.gossip_steps == 0 and not self._is_merging(round)
+        given = self._method.mix(self._state.store, inbox, replace(ctx, eval=judge), last=last, catching_up=catching_up)
+        if not self._method.has_enough_models(meta).all():
+            return {}
+        return dict(zip(authors, map(Weighed, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
+
+    def _label_check(self) -> LabelCheck | None:
+        """Return the check for wrong labels. It needs local data, models in the messages, and no privacy noise."""
+        oracle = self._oracle
+        is_rare = any(channel.name == "x" for channel in self._message.rare)  # NaN in most messages
+        has_models = self._message.has_model and not is_rare and self._privacy is None
+        return LabelCheck(oracle) if isinstance(oracle, LocalOracle) and has_models else None
+
+    def _standings(self, slots: Sequence[Slot]) -> dict[PeerId, float]:
+        """Return the contribution score of each author in `slots` that has one."""
+        if self._method.ledger is None or not slots:
+            return {}
+        authors = [peer_id_of(slot.manifest.author) for slot in slots]
+        found = standings(self._state.store, Meta.single([peer_number(author) for author in authors]))[0].tolist()
+        return {author: one for author, one in zip(authors, found, strict=True) if not math.isnan(one)}
+
+    def _notice_view(self, authors: Sequence[bytes], ctx: Ctx) -> None:
+        """Call the algorithm's `on_view` if the neighbours differ from those of the previous exchange."""
+        algorithm = self._method.algorithm
+        if type(algorithm).on_view is Algorithm.on_view:
+            return
+        view = torch.tensor([derived_seed(0, b"".join(authors), "", 0, "view") >> 1])
+        before = self._state.store.get(VIEW, view)
+        self._state.store[VIEW] = view
+        if not torch.equal(before, view):
+            algorithm.on_view(self._state.store, ctx)
+
+
+def _mean_distance(own: Tensor, received: Received, parameters: Sequence[slice]) -> float:
+    """Return the mean distance between `own` and the received models, or 0 if there are none."""
+    finite = [distance for distance in distances(own, received.models, parameters) if math.isfinite(distance)]
+    return sum(finite) / len(finite) if finite else 0.0

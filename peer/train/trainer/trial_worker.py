@@ -1,0 +1,105 @@
+"""The work behind `peer.train.client.trial`: the real trainer runs a few steps. Imports torch."""
+
+from __future__ import annotations
+
+import time
+
+import msgspec
+
+from aggregation.algorithms import registry as algorithms
+from aggregation.algorithms.base import PublicCopies
+from aggregation.store import MessageForm
+from peer.train.client import protocol
+from peer.train.client.settings import TrainConfig
+from peer.train.client.trial import Trial, TrialRequest, batch_size_for
+from peer.train.data.splits import split_data
+from peer.train.failures import describe_error, traceback_of_team
+from peer.train.local_task import LocalTask
+from peer.train.oracles.base import GradientOracle
+from peer.train.oracles.local import LocalOracle
+from peer.train.tensors import packet_layout
+from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.snapshots import snapshot_form
+from topology.registry import Piece
+
+
+class TrialTrainer(Trainer):
+    """Records its stage, the time per step, the model's size and the message size.
+
+    It trains with plain gossip, because the real algorithm may need neighbours or run no steps.
+    """
+
+    def __init__(self, config: TrainConfig, *, fits_batches: bool = False) -> None:
+        self._algorithm = config.algorithm
+        self._fits_batches, self._has_own_batches = fits_batches, False
+        super().__init__(
+            msgspec.structs.replace(config, algorithm=Piece("gossip")), on_progress=self._note, on_notice=self._notice
+        )
+        self.stage = ""
+        self._step_times: list[float] = []
+        self._skipped_gpus: list[str] = []
+
+    def _notice(self, event: str, detail: str) -> None:
+        if event == "gpu_not_used":
+            self._skipped_gpus.append(detail)
+
+    def _note(self, stage: str, _done: int, _total: int) -> None:
+        self.stage = stage
+        if stage == "training":
+            self._step_times.append(time.perf_counter())
+
+    def _make_oracle(self) -> GradientOracle:
+        task = self._task
+        if not isinstance(task, LocalTask):
+            return super()._make_oracle()
+        sets, common = split_data(task, self._config.data), task.common_test()
+        self._has_own_batches = sets.loader is not None and sets.loader.batch_size is not None
+        if self._fits_batches and not sets.is_stream:
+            batch_size = batch_size_for(len(sets.train))
+            self._config = msgspec.structs.replace(self._config, batch_size=batch_size)
+        return LocalOracle(
+            self._model, self._space, task, sets, common, self._config, self._device, self._on_progress, self._on_notice
+        )
+
+    def result(self) -> Trial:
+        """Load the task, run one round and evaluate. Exceptions from the team's code propagate."""
+        opened = self.open()
+        trained = self.train(0)
+        own = self._oracle if isinstance(self._oracle, LocalOracle) else None
+        parameters = list(self._model.parameters())
+        return Trial(
+            samples=opened.samples,
+            is_stream=own is not None and own.is_stream,
+            batch_size=own.batch_size if own else self._config.batch_size,
+            has_own_batches=self._has_own_batches,
+            is_public=own is None,
+            parameters=sum(parameter.numel() for parameter in parameters),
+            trained=sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
+            model_bytes=max(trained.size_bytes, self._message_bytes()),
+            step_s=self._step_times[-1] - self._step_times[-2],
+            device=opened.device,
+            mean_bytes=self._mean_bytes(),
+            skipped_gpus=tuple(self._skipped_gpus),
+        )
+
+    def _mean_bytes(self) -> tuple[tuple[int, int], ...]:
+        """Return `Trial.mean_bytes`. Many algorithms send their largest channels rarely, or only in a warm-up."""
+        algorithm = algorithms.build(self._algorithm.name, self._algorithm.params)
+        message = MessageForm(algorithm.channels, self._space)
+        if isinstance(algorithm, PublicCopies):
+            return ((0, packet_layout(algorithm.codec(self._ctx(0, degree=0)).layout(message.width)).size_bytes),)
+        return () if message.is_model else message.means(snapshot_form(None, message).sizes_bytes)
+
+    def _message_bytes(self) -> int:
+        channels = algorithms.build(self._algorithm.name, self._algorithm.params).channels
+        return snapshot_form(self._model_codec(), MessageForm(channels, self._space)).size_bytes
+
+
+def report_on(request: TrialRequest) -> protocol.Done | protocol.Failed:
+    """Run a trial, and return its result or the cause of its failure."""
+    tryout = TrialTrainer(request.config, fits_batches=request.fits_batches)
+    try:
+        return protocol.Done(1, protocol.encode_result(tryout.result()))
+    except Exception as error:  # the team's code may raise anything
+        message = f"{describe_error(error)}{tryout.stage and f', while {tryout.stage}'}"[: protocol.MAX_TEXT]
+        return protocol.Failed(1, message, traceback=traceback_of_team(error, protocol.MAX_TEXT))

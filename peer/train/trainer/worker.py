@@ -1,0 +1,299 @@
+"""The trainer process, `python -m peer.train.trainer.worker <fd>`. It answers the daemon's commands.
+
+Standard output and error belong to the team's code, and the daemon logs them. SIGINT is ignored, because the daemon
+handles Ctrl-C. If the daemon dies, its socket closes, and this process ends together with its children.
+
+torch is imported after the first command, when the number of threads is known. A spare (`peer.train.client.prewarming`)
+imports it at once. It has a second argument: the descriptor for the output of a trial.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import importlib
+import os
+import select
+import shutil
+import signal
+import socket
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Generic, NoReturn, TypeVar
+
+import msgspec
+
+from peer.errors import ConfigError, StoreError
+from peer.imports import import_structlog, lasting_objects
+from peer.train.client import protocol
+from peer.train.client.prewarming import environment_for
+from peer.train.client.trial import TrialRequest
+from peer.train.failures import describe_error, traceback_tail
+
+if TYPE_CHECKING:
+    from peer.train.client.requests import Opened
+    from peer.train.client.settings import TrainConfig
+    from peer.train.trainer.rounds import Trainer
+
+T = TypeVar("T", bound="Trainer")
+R = TypeVar("R")
+
+PROGRESS_INTERVAL_S = 0.2  # frequent enough for any hang timeout, and rare enough to cost nothing
+
+
+class InterruptedCommand(Exception):  # noqa: N818  not an error
+    """The daemon has stopped waiting for the answer and has sent another command, usually `Close`."""
+
+
+class Channel:
+    """The worker's blocking end of the socket pair."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
+        self._sending = threading.Lock()  # another thread may send heartbeats
+        self._next_progress_at = 0.0
+        self._stage = ""
+        self._in_command = False
+        self._frames = protocol.Frames()
+        self._waiting: deque[protocol.AnyCommand] = deque()
+        self._is_hurried = False
+
+    def commands(self) -> Iterator[protocol.AnyCommand]:
+        """Yield commands until the daemon closes its end."""
+        while self._waiting or self._read():
+            while self._waiting:
+                self._in_command = True
+                yield self._waiting.popleft()
+                self._in_command = False
+
+    def _read(self) -> bool:
+        """Wait for data from the daemon, and queue its commands. Return False if it has closed the socket."""
+        data = self._socket.recv(1 << 16)
+        for body in self._frames.feed(data):
+            command = protocol.decode_command(body)
+            if isinstance(command, protocol.Hurry):
+                self._is_hurried = True
+            else:
+                self._waiting.append(command)
+        return bool(data)
+
+    def _poll(self) -> None:
+        while select.select([self._socket], [], [], 0)[0] and self._read():
+            pass
+
+    def is_hurried(self) -> bool:
+        """Return whether the daemon has sent `Hurry` since the previous call."""
+        self._poll()
+        is_hurried, self._is_hurried = self._is_hurried, False
+        return is_hurried
+
+    def send(self, report: protocol.Report) -> None:
+        with self._sending:
+            self._socket.sendall(protocol.encode_frame(report))
+
+    def notice(self, event: str, detail: str) -> None:
+        self.send(protocol.Notice(event, detail[: protocol.MAX_TEXT]))
+
+    def progress(self, stage: str, done: int = 0, total: int = 0) -> None:
+        """Send a heartbeat, at most one per `PROGRESS_INTERVAL_S` and stage. Raises `InterruptedCommand`."""
+        now = time.monotonic()
+        if now < self._next_progress_at and stage == self._stage:
+            return
+        self._stage = stage
+        self._next_progress_at = now + PROGRESS_INTERVAL_S
+        self.send(protocol.Progress(stage, done, total))
+        if self._in_command:
+            self._poll()
+            if not all(isinstance(command, protocol.Over) for command in self._waiting):
+                raise InterruptedCommand
+
+
+def main(arguments: list[str]) -> int:
+    """Serve the daemon at the other end of the descriptor in `arguments`; return the exit code."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    connection = socket.socket(fileno=int(arguments[0]))
+    connection.set_inheritable(False)
+    temporary: list[Path] = []
+    end_with_daemon(connection, temporary)
+    channel = Channel(connection)
+    try:
+        if len(arguments) > 1:
+            _start_as_spare(channel, int(arguments[1]), temporary)
+        _serve(channel)
+    except (BrokenPipeError, ConnectionResetError):
+        return 0  # the daemon has ended while we were answering
+    else:
+        leave()
+
+
+def leave() -> NoReturn:
+    """Run the exit handlers and exit at once. A normal shutdown of torch takes another 0.4 s."""
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(0)
+
+
+def end_with_daemon(connection: socket.socket, temporary: Sequence[Path] = ()) -> None:
+    """End this process and its children when the daemon closes its end of `connection`, and remove `temporary` folders.
+
+    A thread waits for that, because the main thread may be inside a training step. PR_SET_PDEATHSIG does not work here:
+    it fires when the parent *thread* ends, and the daemon starts processes from trio's thread pool.
+    """
+    threading.Thread(target=_wait_and_end, args=(connection.fileno(), temporary), daemon=True).start()
+
+
+def _wait_and_end(fd: int, temporary: Sequence[Path]) -> None:
+    poller = select.poll()
+    poller.register(fd, 0)  # POLLHUP and POLLERR are always reported
+    while not poller.poll():
+        pass
+    for folder in temporary:
+        shutil.rmtree(folder, ignore_errors=True)
+    if os.getpgrp() == os.getpid():
+        os.killpg(os.getpid(), signal.SIGKILL)
+    os._exit(1)
+
+
+class Service(Generic[T]):
+    """Answers the daemon's commands. The first command creates the trainer with `new_trainer`.
+
+    Exceptions of the types in `fatal` are not reported. They end this process. `on_open` is called once, when the
+    trainer is open.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        new_trainer: Callable[[TrainConfig], T],
+        fatal: tuple[type[Exception], ...] = (),
+        on_open: Callable[[Opened], None] = lambda _: None,
+    ) -> None:
+        self.trainer: T | None = None  # set when it is open
+        self._channel = channel
+        self._new_trainer = new_trainer
+        self._fatal = fatal
+        self._on_open = on_open
+
+    def answer(self, command: protocol.Command) -> None:
+        """Run `command` and send the answer, unless the daemon has stopped waiting for it."""
+        result = self.attempt(command, partial(self._result, command))
+        if result is not None:
+            self._channel.send(protocol.Done(command.id, protocol.encode_result(result)))
+
+    def attempt(self, command: protocol.Command, operation: Callable[[], R]) -> R | None:
+        """Return the result of `operation`. If it fails, report that as the answer to `command` and return None."""
+        try:
+            return operation()
+        except InterruptedCommand:
+            return None
+        except self._fatal:
+            raise
+        except StoreError as error:
+            failed = protocol.Failed(command.id, describe_error(error)[: protocol.MAX_TEXT], is_disk=True)
+        except ConfigError as error:
+            failed = protocol.Failed(command.id, describe_error(error)[: protocol.MAX_TEXT], is_unfit=True)
+        except Exception as error:  # the team's code may raise anything; the daemon then ends this process
+            message = describe_error(error)[: protocol.MAX_TEXT]
+            failed = protocol.Failed(command.id, message, traceback=traceback_tail(error, protocol.MAX_TEXT))
+        self._channel.send(failed)
+        return None
+
+    def close(self) -> None:
+        """Save a checkpoint, and report a failure as a log event."""
+        if self.trainer is not None:
+            self._channel.progress("saving")
+            try:
+                self.trainer.close()
+            except StoreError as error:
+                self._channel.notice("checkpoint_not_saved", str(error))
+
+    def _result(self, command: protocol.Command) -> msgspec.Struct:
+        if isinstance(command, protocol.Open) and self.trainer is not None:
+            return self.trainer.go_on(command.config)
+        if isinstance(command, protocol.Open):
+            opening = self._new_trainer(command.config)
+            opened = opening.open()
+            self.trainer = opening
+            self._on_open(opened)
+            return opened
+        assert self.trainer is not None, "the first command is Open"
+        assert isinstance(command, protocol.Do), f"no answer to {command!r}"
+        answer: msgspec.Struct = self.trainer.do(command.request)
+        return answer
+
+
+@cache
+def _import_torch() -> Exception | None:
+    """Import torch and the trainer. Return the error, if any, because a second attempt would fail in another way."""
+    try:
+        with lasting_objects():
+            import_structlog()
+            importlib.import_module("peer.train.trainer.kinds")
+    except Exception as error:  # a broken installation may raise anything
+        return error
+    return None
+
+
+def _start_as_spare(channel: Channel, terminal: int, temporary: list[Path]) -> None:
+    """Import torch, and run the trial on standard input if there is one. Its folder is in `temporary` meanwhile."""
+    os.set_inheritable(terminal, False)
+    _import_torch()
+    if given := sys.stdin.buffer.read():
+        request: TrialRequest = protocol.decode_result(msgspec.Raw(given), TrialRequest)
+        temporary.append(request.config.folder)
+        pipe = os.dup(1)
+        _print_to(terminal)
+        report = _tried(request)
+        _print_to(pipe)
+        channel.send(report)
+        temporary.clear()
+        gc.collect()  # frees the trial's model and data
+    else:
+        os.close(terminal)
+
+
+def _tried(request: TrialRequest) -> protocol.Report:
+    if (error := _import_torch()) is not None:
+        return protocol.Failed(1, describe_error(error)[: protocol.MAX_TEXT])
+    from peer.train.trainer.trial_worker import report_on
+
+    return report_on(request)
+
+
+def _print_to(descriptor: int) -> None:
+    """Move `descriptor` to standard output and error."""
+    for stream in (1, 2):
+        os.dup2(descriptor, stream)
+    os.close(descriptor)
+
+
+def _serve(channel: Channel) -> None:
+    service = Service(channel, partial(_new_trainer, channel))
+    channel.progress("starting")
+    for command in channel.commands():
+        if isinstance(command, protocol.Close):
+            service.close()
+            return
+        if not isinstance(command, protocol.Over):
+            service.answer(command)
+
+
+def _new_trainer(channel: Channel, config: TrainConfig) -> Trainer:
+    os.environ.update(environment_for(config.train.threads))
+    if (error := _import_torch()) is not None:
+        raise error
+    from peer.train.trainer.kinds import new_trainer
+
+    trainer = new_trainer(config, on_progress=channel.progress, on_notice=channel.notice)
+    trainer.is_hurried = channel.is_hurried
+    return trainer
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

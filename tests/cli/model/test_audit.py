@@ -1,0 +1,160 @@
+"""`murmuration audit`: what comes out of a device's next message, while nothing of the device changes."""
+
+import json
+import re
+import stat
+from pathlib import Path
+
+import pytest
+
+from peer.cli.model.audit import meaning
+from peer.config.swarm_file import MethodSettings, PrivacySettings
+from peer.results.audits import Audited
+from tests.cli.trained_device import file_task, make_device, trained
+from tests.wording import mentions
+from topology.registry import Piece
+
+ONE_SAMPLE = MethodSettings(local_steps=1, batch_size=1)
+DIGITS = Piece("digits-mlp", {"hidden": 8})
+WORDS = """
+import torch
+from types import SimpleNamespace
+from torch import nn
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words, self.last = nn.Embedding(50, 4), nn.Linear(4, 2)
+
+    def forward(self, input_ids, labels=None):
+        logits = self.last(self.words(input_ids).mean(dim=1))
+        loss = None if labels is None else nn.functional.cross_entropy(logits, labels)
+        return SimpleNamespace(loss=loss, logits=logits)
+
+def model():
+    return Model()
+
+def data(path):
+    return [{"input_ids": [i % 9, 20 + i % 5, 7], "labels": i % 2} for i in range(40)]
+"""
+
+IMAGES = """
+import torch
+from torch import nn
+
+def model():
+    return nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.Sigmoid(), nn.Flatten(), nn.Linear(72, 2))
+
+def data(path):
+    return [(torch.full((1, 8, 8), i / 40), i % 2) for i in range(40)]
+"""
+
+
+def files(folder):
+    return {path: (path.stat().st_mtime_ns, path.read_bytes()) for path in folder.rglob("*") if path.is_file()}
+
+
+def audited(says, folder, *words):
+    return json.loads(says("audit", str(folder), "--seconds", "1", "--json", *words))
+
+
+def test_a_single_sample_comes_back_as_it_is(says):
+    trained(make_device(Path("one"), DIGITS, method=ONE_SAMPLE), rounds=2)
+    before = files(Path("one"))
+    found = audited(says, "one")
+    assert (found["round"], found["steps"], found["samples"], found["kind"]) == (2, 1, 1, "image")
+    assert found["error"] < 1e-6 < 0.02 < found["by_chance"]
+    assert files(Path("one")) == before
+
+
+def test_samples_of_all_local_steps_are_counted_where_a_rule_changes_their_number(says):
+    count = Piece("between", {"least": 3})
+    make_device(Path("one"), DIGITS, method=MethodSettings(local_steps=1, batch_size=1, step_count=count))
+    found = audited(says, "one")
+    assert (found["steps"], found["samples"]) == (3, 3)
+
+
+def test_noise_hides_it(says):
+    make_device(Path("one"), DIGITS, method=ONE_SAMPLE, privacy=PrivacySettings(noise=1.0))
+    found = audited(says, "one")
+    assert found["is_private"]
+    assert found["error"] > 0.5 * found["by_chance"]
+
+
+def test_people_see_a_picture_that_others_cannot_read(says):
+    make_device(Path("one"), DIGITS, method=ONE_SAMPLE)
+    said = says("audit", "one", "--seconds", "1")
+    assert mentions(said, "can rebuild … noise")
+    picture = Path("one/audit.png")
+    assert picture.read_bytes().startswith(b"\x89PNG")
+    assert stat.S_IMODE(picture.stat().st_mode) == 0o600
+
+
+def test_rows_of_a_table_are_shown_side_by_side(says):
+    rows = "".join(f"{20 + i},{'fm'[i % 2]},{i % 3 // 2}\n" for i in range(200))
+    Path("ill.csv").write_text(f"age,sex,ill\n{rows}")
+    params = {"target": "ill", "classes": ["0", "1"], "numbers": ["age"], "categories": {"sex": ["f", "m"]}}
+    make_device(Path("clinic"), Piece("table", params), data=Path("ill.csv").absolute(), method=ONE_SAMPLE)
+    lines = [line.split() for line in says("audit", "clinic", "--seconds", "1").splitlines()]
+    assert ["age", "sex"] in lines
+    (real,), (rebuilt,) = ([line[1:] for line in lines if line[:1] == [name]] for name in ("row", "rebuilt"))
+    assert real == rebuilt
+
+
+def test_the_table_model_of_new_swarms_is_audited_although_numbers_are_missing(says):
+    Path("ill.csv").write_text("age,weight,sex,blood,ill\n" + "".join(f"{20 + i},,m,b,{i % 2}\n" for i in range(200)))
+    params = {
+        "target": "ill",
+        "classes": ["0", "1"],
+        "numbers": ["age", "weight"],
+        "categories": {"sex": ["f", "m"], "blood": ["a", "b"]},
+        "spares": 8,
+        "with_linear": True,
+    }
+    make_device(Path("clinic"), Piece("table", params), data=Path("ill.csv").absolute(), method=ONE_SAMPLE)
+    lines = [line.split() for line in says("audit", "clinic", "--seconds", "1").splitlines()]
+    assert ["age", "weight", "blood", "sex"] in lines
+    (real,), (rebuilt,) = ([line[1:] for line in lines if line[:1] == [name]] for name in ("row", "rebuilt"))
+    assert real[1:] == ["-", "b", "m"]
+    assert real == rebuilt
+
+
+def test_images_behind_a_convolution_are_searched_for(says, monkeypatch):
+    monkeypatch.setattr("peer.train.stored.audit.LEAST_ITERATIONS", 1)
+    monkeypatch.setattr("peer.train.stored.audit.MOST_ITERATIONS", 5)
+    task = file_task(Path("images"), IMAGES)
+    Path("none").touch()
+    make_device(Path("images"), task, data=Path("none").absolute(), method=ONE_SAMPLE)
+    found = audited(says, "images", "--seconds", "60")
+    assert found["kind"] == "image"
+    assert [attempt["name"] for attempt in found["attempts"]] == ["dlg", "sme"]
+
+
+def test_words_of_texts_are_named(says):
+    task = file_task(Path("texts"), WORDS)
+    Path("none").touch()
+    make_device(Path("texts"), task, data=Path("none").absolute(), method=MethodSettings(batch_size=8))
+    found = audited(says, "texts")
+    assert found["kind"] == "text"
+    assert found["error"] == 1.0
+    assert found["by_chance"] == pytest.approx(14 / 50)
+
+
+def test_where_audits_do_not_carry_one_line_says_so(says):
+    make_device(Path("copies"), DIGITS, method=MethodSettings(algorithm=Piece("choco")))
+    assert "algorithm 'choco' sends something else" in says("audit", "copies", code=2)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_private", "says"),
+    [
+        (0.001, False, "almost as it is; noise"),
+        (0.05, True, "a good part .* more noise"),
+        (0.1, False, "does not prove"),
+    ],
+)
+def test_what_the_figures_mean(error, is_private, says):
+    found = Audited(
+        kind="image", round=1, steps=1, samples=1, searched=1, error=error, by_chance=0.1, is_private=is_private
+    )
+    assert re.search(says, meaning(found))

@@ -1,0 +1,64 @@
+"""The warnings about members that count too little, with their causes and remedies."""
+
+import pytest
+from msgspec.structs import replace
+
+from peer.config.swarm_file import MethodSettings, example_swarm
+from peer.core.rounds.influence import LEAST_ROUNDS, Cause, Recent
+from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
+from peer.notices import Notices
+from tests.wording import mentions
+from topology.registry import Piece
+
+OLD = example_swarm()
+ROBUST = replace(OLD, method=MethodSettings(mixer=Piece("nna", {"f": 5}), site_weights="rows"))
+
+
+@pytest.mark.parametrize(
+    ("cause", "swarm", "words"),
+    [
+        (Cause.LATE, OLD, ("ZURICH", "too late", "swarm set rounds.max_wait_s 600", "rounds.quorum 1")),
+        (Cause.UNLINKED, OLD, ("ZURICH", "no link", "doctor")),
+        (Cause.TOO_FEW, ROBUST, ("ZURICH", "too few", "Invite")),
+        (Cause.REJECTED, ROBUST, ("ZURICH", "'nna' rejects", "method.mixer linear")),
+        (Cause.ENDED, OLD, ("script ended", "by_epochs=True")),
+        (Cause.BEHIND, OLD, ("This device is slower", "rounds.max_wait_s")),
+    ],
+)
+def test_a_member_that_is_left_out_is_named_until_it_counts(cause, swarm, words):
+    notices, counts = Notices(), Recent(0.25, 0.25, cause, is_left_out=False)
+    note_weights(notices, swarm, {"zurich": Recent(0.25, 0.0, cause, is_left_out=True), "bern": counts}, 0, str.upper)
+    (notice,) = notices.all()
+    assert mentions(f"{notice.says} {notice.do}", " … ".join(words))
+    assert "BERN" not in notice.says
+    note_weights(notices, swarm, {"zurich": counts}, 0, str.upper)
+    assert notices.all() == ()
+
+
+def test_ten_rounds_without_a_mix_are_a_warning():
+    notices = Notices()
+    note_weights(notices, OLD, {}, LEAST_ROUNDS - 1, str)
+    assert notices.all() == ()
+    note_weights(notices, OLD, {}, LEAST_ROUNDS, str)
+    (notice,) = notices.all()
+    assert mentions(notice.says, "No model was mixed")
+    assert mentions(notice.do, "swarm set")
+
+
+@pytest.mark.parametrize(
+    ("swarm", "rows", "is_founder", "is_told"),
+    [
+        (OLD, (190, 17_834), True, True),
+        (OLD, (190, 17_834), False, False),
+        (OLD, (190, 300, 0), True, False),
+        (replace(OLD, method=MethodSettings(site_weights="equal")), (190, 17_834), True, False),
+    ],
+)
+def test_the_founder_of_an_old_swarm_learns_that_sizes_are_ignored(swarm, rows, is_founder, is_told):
+    notices = Notices()
+    note_sizes(notices, swarm, rows, is_founder=is_founder)
+    assert any("swarm set method.site_weights rows" in notice.do for notice in notices.all()) == is_told
+
+
+def test_status_says_why_a_robust_rule_ignores_rows():
+    assert mentions(how_sites_count(ROBUST), "equally … 'nna'")

@@ -1,0 +1,120 @@
+"""Which of the files of a device is its newest model, and what is in it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from peer.cli.terminal import peer_file_in
+from peer.config.reading import read_swarm_file
+from peer.config.swarm_file import MethodSettings
+from peer.errors import TrainerError
+from peer.train.stored.model import Given, StoredModel, load_model
+from peer.train.trainer.kinds import new_trainer
+from tests.cli.trained_device import make_device, trained
+from topology.registry import Piece
+
+DIGITS = Piece("digits-mlp", {"hidden": 4})
+
+
+def load(folder: Path, given: Given | None = None) -> StoredModel:
+    peer = peer_file_in(folder)
+    return load_model(peer, read_swarm_file(peer.swarm.file), given)
+
+
+def vector(found: StoredModel) -> torch.Tensor:
+    return found.space.flatten(found.model)
+
+
+@pytest.mark.parametrize("every", [1, 100])
+def test_the_mixed_model_comes_without_the_local_steps_after_it(every: int, tmp_path: Path) -> None:
+    trainer = trained(make_device(tmp_path, DIGITS), rounds=2, checkpoint_every_rounds=every, keep=1)
+    mixed = trainer._x.clone()
+    trainer.train(2)
+    assert not torch.equal(trainer._x, mixed)
+    trainer.close()
+    found = load(tmp_path)
+    assert found.round == 2
+    assert torch.equal(vector(found), mixed)
+
+    again = new_trainer(trainer._config)
+    assert again.open().resumed
+    assert torch.equal(again._x, trainer._x), "training goes on from the local steps"
+    again.mix(2, 3, 0, [])
+    again.close()
+    assert torch.equal(vector(load(tmp_path)), again._x)
+
+
+def test_an_older_mixed_model_comes_before_newer_local_steps(tmp_path: Path) -> None:
+    """A snapshot has them. Above 1 MiB it lies beside the checkpoints."""
+    config = make_device(tmp_path, DIGITS)
+    trainer = trained(config, rounds=2)
+    mixed = trainer._x.clone()
+    trainer = trained(config, rounds=0, checkpoint_every_rounds=100)
+    for number in (2, 3):
+        trainer.train(number)
+        trainer.mix(number, number + 1, 0, [])
+    found = load(tmp_path)
+    assert found.round == 2
+    assert torch.equal(vector(found), mixed)
+
+
+def test_before_the_first_mix_there_are_local_steps_alone(tmp_path: Path) -> None:
+    trainer = trained(make_device(tmp_path, DIGITS), rounds=0)
+    trainer.train(0)
+    assert torch.equal(vector(load(tmp_path)), trainer._x)
+    trainer.close()
+    assert torch.equal(vector(load(tmp_path)), trainer._x), "nobody has mixed the model that all begin with"
+
+
+def test_a_damaged_file_is_passed_over_and_left_alone(tmp_path: Path) -> None:
+    trained(make_device(tmp_path, DIGITS), rounds=2)
+    newest = max((tmp_path / "state" / "snapshots").glob("checkpoint-*.safetensors"))
+    newest.write_bytes(newest.read_bytes()[:-1] + b"?")
+    before = sorted((tmp_path / "state" / "snapshots").iterdir())
+    assert load(tmp_path).round == 1
+    assert sorted((tmp_path / "state" / "snapshots").iterdir()) == before
+
+
+def test_rounds_are_those_of_the_method(tmp_path: Path) -> None:
+    trained(make_device(tmp_path, DIGITS, method=MethodSettings(gossip_steps=2)), rounds=4)
+    assert load(tmp_path).round == 2
+
+
+def test_a_snapshot_of_somebody_else_is_completed_from_here(tmp_path: Path) -> None:
+    """A layer that each device keeps to itself is this device's own."""
+    method = MethodSettings(selector=Piece("head", {"layers": ["2"]}))
+    other = trained(make_device(tmp_path / "other", DIGITS, method=method))
+    given = Given(other.snapshot().path, 7)
+    config = make_device(tmp_path / "own", DIGITS, method=method)
+    with pytest.raises(TrainerError, match=r"without 0\.weight"):
+        load(tmp_path / "own", given)
+    own = trained(config)
+    found = load(tmp_path / "own", given)
+    assert found.round == 7
+    assert torch.equal(vector(found), other._x)
+    assert torch.equal(found.model[0].weight, own._state.local["0.weight"])
+
+
+@pytest.mark.parametrize("name", ["pairs", "pushes"])
+def test_devices_without_common_rounds(name: str, tmp_path: Path) -> None:
+    algorithm = {"pairs": "ad-psgd", "pushes": "push-sum"}[name]
+    method = MethodSettings(algorithm=Piece(algorithm))
+    config = make_device(tmp_path, DIGITS, method=method, protocol=Piece(name))
+    trainer = new_trainer(config)
+    trainer.open()
+    trainer.close()
+    assert torch.equal(vector(load(tmp_path)), trainer._x)
+
+
+def test_no_model_and_another_one(tmp_path: Path) -> None:
+    config = make_device(tmp_path, DIGITS)
+    with pytest.raises(TrainerError, match="no model yet"):
+        load(tmp_path)
+    trained(config)
+    swarm = tmp_path / "swarm.toml"
+    swarm.write_text(swarm.read_text().replace("hidden = 4", "hidden = 5"))
+    with pytest.raises(TrainerError, match="the model of another swarm"):
+        load(tmp_path)
