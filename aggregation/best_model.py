@@ -36,9 +36,9 @@ from aggregation.store import Store
 VOTES = "held_out_votes"
 EVERY = 5  # rounds
 PATIENCE = 50  # rounds
-LEAST_RATE = 0.08  # r
+MIN_RATE = 0.08  # r
 TOLERANCE = 0.5  # of the summed loss of one site's held-out rows
-LEAST_GAIN = 1e-5  # a smaller fall of the loss is no progress
+MIN_GAIN = 1e-5  # a smaller fall of the loss is no progress
 
 ITERATE, MEAN, CANDIDATE, BEST = "best.iterate", "best.mean", "best.candidate", "best.model"
 MIXES = "best.mixes"  # k, int64 [B]
@@ -73,7 +73,7 @@ def keep(st: Store, ctx: Ctx) -> None:
     if votes is None:
         return
     st[ITERATE].copy_(st["x"])
-    rate_B = (2 / (st[MIXES] + 2)).clamp_min(LEAST_RATE)
+    rate_B = (2 / (st[MIXES] + 2)).clamp_min(MIN_RATE)
     st[MEAN].lerp_(st[ITERATE], rate_B[:, None])
     st[MIXES] += 1
     is_due_B = (ctx.t + 1) % EVERY == 0
@@ -101,7 +101,7 @@ def _decide(st: Store, votes: slice) -> None:
     st[EXCESS] = torch.where(wins_B, excess_B.clamp_min(0.0), st[EXCESS])
     st[HAS_WON] |= wins_B
     st[LOSING] = (st[LOSING] + EVERY) * ~wins_B
-    st[FLAT] = (st[FLAT] + EVERY) * (excess_B > -LEAST_GAIN)
+    st[FLAT] = (st[FLAT] + EVERY) * (excess_B > -MIN_GAIN)
     returns_B1 = ((st[LOSING] % PATIENCE == 0) & ~wins_B)[:, None]
     st[ITERATE] = torch.where(returns_B1, st[BEST], st[ITERATE])
     st[MEAN] = torch.where(returns_B1, st[BEST], st[MEAN])

@@ -36,7 +36,7 @@ from aggregation.step_counts import registry as step_counts
 from aggregation.steps import registry as steps
 from aggregation.weights import registry as weights
 from aggregation.wrappers import registry as wrappers
-from topology.errors import BrokenPieceError
+from topology.errors import BrokenComponentError
 from topology.families import registry as families
 from topology.registry import Registry
 from topology.schedules import registry as schedules
@@ -74,7 +74,7 @@ class Parameter(msgspec.Struct, frozen=True):
     meaning: str
 
 
-class Entry(msgspec.Struct, frozen=True):
+class CatalogueEntry(msgspec.Struct, frozen=True):
     """The documentation of one component. Texts may be empty for components of other packages."""
 
     kind: str
@@ -91,20 +91,20 @@ class Entry(msgspec.Struct, frozen=True):
     """The reason why only programs can use the component; empty if a setting can select it."""
 
 
-def entries(registry: Registry[Any]) -> Iterator[Entry | BrokenPieceError]:
+def entries(registry: Registry[Any]) -> Iterator[CatalogueEntry | BrokenComponentError]:
     """Yield the entries of one kind, sorted by name. A component that cannot be imported yields its error."""
     for name in registry.names():
         try:
             yield entry_of(registry, name)
-        except BrokenPieceError as error:
+        except BrokenComponentError as error:
             yield error
 
 
-def entry_of(registry: Registry[Any], name: str) -> Entry:
-    """Return the entry of one component. Raises `UnknownPieceError` or `BrokenPieceError`."""
-    piece = registry.piece(name)
-    text = inspect.cleandoc(piece.__dict__.get("__doc__") or "")
-    return Entry(
+def entry_of(registry: Registry[Any], name: str) -> CatalogueEntry:
+    """Return the entry of one component. Raises `UnknownComponentError` or `BrokenComponentError`."""
+    component = registry.piece(name)
+    text = inspect.cleandoc(component.__dict__.get("__doc__") or "")
+    return CatalogueEntry(
         kind=registry.kind,
         name=name,
         summary=_summary(text),
@@ -113,11 +113,11 @@ def entry_of(registry: Registry[Any], name: str) -> Entry:
         text=text,
         parameters=tuple(_parameters(registry.config(name))),
         outside=not registry.is_builtin(name),
-        library_only=getattr(piece, "library_only", ""),
+        library_only=getattr(component, "library_only", ""),
     )
 
 
-def recipe_entries() -> Iterator[Entry]:
+def recipe_entries() -> Iterator[CatalogueEntry]:
     """Yield an entry for each recipe, with its composition as the formula."""
     for name, recipe in sorted(RECIPES.items()):
         formula = tuple(_composed(recipe))
@@ -125,7 +125,7 @@ def recipe_entries() -> Iterator[Entry]:
             [recipe.summary, "", *(f"    {line}" for line in formula), "", f"Source: {recipe.source}."]
             + ([f"\nAssumes: {recipe.hint}."] if recipe.hint else [])
         )
-        yield Entry(RECIPE, name, recipe.summary, formula, recipe.source, text, parameters=(), outside=False)
+        yield CatalogueEntry(RECIPE, name, recipe.summary, formula, recipe.source, text, parameters=(), outside=False)
 
 
 def _composed(recipe: Recipe) -> Iterator[str]:
@@ -138,9 +138,9 @@ def _composed(recipe: Recipe) -> Iterator[str]:
         "outer": composition.outer,
         "step_count": composition.step_count,
     }
-    for part, piece in parts.items():
-        if piece is not None:
-            yield f"{part} = {_piece({'name': piece.name, **piece.params})}"
+    for part, component in parts.items():
+        if component is not None:
+            yield f"{part} = {_piece({'name': component.name, **component.params})}"
     if composition.gossip_steps > 1:
         yield f"gossip steps = {composition.gossip_steps}"
     if recipe.protocol is not None:

@@ -2,7 +2,7 @@
 
 A node scores the models that it receives with its local data and model. `Ledger` turns these scores into smoothed
 standings, which may set mixing weights or guide the choice of neighbours. Standings from other members are only advice
-(`median_standings`), because a peer that lies about models also lies about scores. `agreement` finds swapped labels.
+(`median_reputations`), because a peer that lies about models also lies about scores. `agreement` finds swapped labels.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from aggregation.neighbourhood import Ctx, Evaluator, Inbox, Meta, Neighbourhood
 from aggregation.store import Channel, Store, assign_columns, find_columns
 from aggregation.weights.base import Weights, follows_scores
 from topology.errors import BadParameterError
-from topology.registry import Piece, Registry
+from topology.registry import ComponentSpec, Registry
 
 if TYPE_CHECKING:
     from aggregation.method import Method
@@ -60,19 +60,19 @@ class Contribution(ABC):
     def _score(self, h: Neighbourhood, origin: Tensor, ctx: Ctx) -> Tensor:
         """Compute the scores. NaN or infinity in a model must show in its score."""
 
-    def _judge(self, ctx: Ctx) -> Evaluator:
+    def _evaluator(self, ctx: Ctx) -> Evaluator:
         if ctx.eval is None:
             raise NeedsError(f"{type(self).__name__} judges models on data; the runtime has no evaluator")
         return ctx.eval
 
 
-def losses(judge: Evaluator, h: Neighbourhood) -> Tensor:
+def losses(evaluator: Evaluator, h: Neighbourhood) -> Tensor:
     """Return the loss of each slot's model on local data, float64 [B, K]. Evaluates one model at a time."""
     b, k, _ = h.shape
     loss_BK = torch.zeros(b, k, dtype=torch.float64)
     for j in range(k):
         model_BW = filled(h, j)
-        loss_BK[:, j] = judge.loss(model_BW[:, None])[:, 0].to(loss_BK)
+        loss_BK[:, j] = evaluator.loss(model_BW[:, None])[:, 0].to(loss_BK)
     return loss_BK.masked_fill_(~h.meta.ok.cpu(), 0.0).to(h.meta.ok.device)
 
 
@@ -155,7 +155,7 @@ class SoloLoss(Contribution, Component):
     needs_origin = False
 
     def _score(self, h: Neighbourhood, origin: Tensor, ctx: Ctx) -> Tensor:
-        return -losses(self._judge(ctx), h)
+        return -losses(self._evaluator(ctx), h)
 
 
 class FedCE(Contribution, Component):
@@ -171,7 +171,7 @@ class FedCE(Contribution, Component):
     """
 
     def _score(self, h: Neighbourhood, origin: Tensor, ctx: Ctx) -> Tensor:
-        return -(1.0 - cosines(h, origin)) * losses(self._judge(ctx), h)
+        return -(1.0 - cosines(h, origin)) * losses(self._evaluator(ctx), h)
 
 
 class LeaveOneOut(Contribution, Component):
@@ -190,33 +190,33 @@ class LeaveOneOut(Contribution, Component):
     needs_origin = False
 
     def _score(self, h: Neighbourhood, origin: Tensor, ctx: Ctx) -> Tensor:
-        judge = self._judge(ctx)
+        evaluator = self._evaluator(ctx)
         b, k, _ = h.shape
         w_BK = h.meta.w.masked_fill(~h.meta.ok, 0.0).to(h.own.device, h.own.dtype)
         sum_BW = torch.zeros_like(h.own)
         for j in range(k):
             sum_BW += w_BK[:, j, None] * (filled(h, j) - h.own)
-        whole_B = judge.loss((h.own + sum_BW)[:, None])[:, 0].double()
+        whole_B = evaluator.loss((h.own + sum_BW)[:, None])[:, 0].double()
         score_BK = torch.zeros(b, k, dtype=torch.float64, device=whole_B.device)
         for j in range(k):
             rest_BW = sum_BW - w_BK[:, j, None] * (filled(h, j) - h.own)
             left_B1 = 1.0 - w_BK[:, j, None]
             scale_B1 = torch.where(left_B1 > 1e-6, 1.0 / left_B1.clamp_min(1e-6), 0.0)
-            score_BK[:, j] = judge.loss((h.own + scale_B1 * rest_BW)[:, None])[:, 0].double() - whole_B
+            score_BK[:, j] = evaluator.loss((h.own + scale_B1 * rest_BW)[:, None])[:, 0].double() - whole_B
         return score_BK.to(h.meta.ok.device).masked_fill_(~h.meta.ok, 0.0)
 
 
 Peer = TypeVar("Peer", bound=str)
 
-LEAST_SAMPLES = 5
+MIN_SAMPLES = 5
 """Local samples that a class needs to be compared with other classes."""
-MOST_CLASSES = 20
+MAX_CLASSES = 20
 """Number of classes that are compared, the most frequent local ones."""
 CHANCE = 0.01
 """Probability that a random model seems to fit the labels, or to contradict them."""
 
 
-class Agreement(NamedTuple):
+class LabelAgreement(NamedTuple):
     """Kendall's S between a model and labels, in standard errors: 0 for labels drawn at random."""
 
     errors: float
@@ -241,7 +241,7 @@ class Agreement(NamedTuple):
         return self.errors < -self.limit
 
 
-def agreement(scores_NC: Tensor, labels_N: Tensor) -> Agreement | None:
+def agreement(scores_NC: Tensor, labels_N: Tensor) -> LabelAgreement | None:
     """Return how well a model's scores agree with the labels, or None if there is nothing to compare.
 
     For each pair of classes a and b, the samples are sorted by score_a − score_b. A good model puts the samples of a
@@ -253,10 +253,10 @@ def agreement(scores_NC: Tensor, labels_N: Tensor) -> Agreement | None:
     if not found:
         return None
     errors, classes = min(found)
-    return Agreement(errors, classes, len(found))
+    return LabelAgreement(errors, classes, len(found))
 
 
-def suspect_labels(found: Mapping[Peer, Agreement]) -> tuple[bool, tuple[Peer, ...]]:
+def suspect_labels(found: Mapping[Peer, LabelAgreement]) -> tuple[bool, tuple[Peer, ...]]:
     """Return whether the local labels may be wrong, and which neighbours' labels may be wrong.
 
     The local labels are suspect if most of the neighbours' models contradict them. Otherwise each contradicting
@@ -274,13 +274,13 @@ def suspect_labels(found: Mapping[Peer, Agreement]) -> tuple[bool, tuple[Peer, .
 def _orders(scores_NC: Tensor, labels_N: Tensor) -> Iterator[tuple[tuple[int, ...], Tensor, Tensor]]:
     """Yield each comparison: its classes, the samples' values by the model, and their values by the labels."""
     if labels_N.is_floating_point():
-        if len(labels_N) >= 2 * LEAST_SAMPLES and labels_N.min() < labels_N.max():
+        if len(labels_N) >= 2 * MIN_SAMPLES and labels_N.min() < labels_N.max():
             yield (), scores_NC.reshape(len(labels_N)), labels_N
         return
     labels_N = labels_N.long()
     counts_C = labels_N[labels_N >= 0].bincount()
-    common = [c for c in counts_C.argsort(descending=True, stable=True).tolist() if counts_C[c] >= LEAST_SAMPLES]
-    for a, b in combinations(sorted(common[:MOST_CLASSES]), 2):
+    common = [c for c in counts_C.argsort(descending=True, stable=True).tolist() if counts_C[c] >= MIN_SAMPLES]
+    for a, b in combinations(sorted(common[:MAX_CLASSES]), 2):
         rows_N = (labels_N == a) | (labels_N == b)
         yield (a, b), scores_NC[rows_N, a] - scores_NC[rows_N, b], labels_N[rows_N] == a
 
@@ -295,25 +295,25 @@ def _kendall(given_N: Tensor, truth_N: Tensor) -> float:
 
 
 ENOUGH = 4
-"""A judge has its full weight once this number of members have scored it."""
+"""A rater has its full weight once this number of members have scored it."""
 
 
-def median_standings(opinions: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
+def median_reputations(opinions: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
     """Return, for each member, the weighted median of the standings that other members give it.
 
-        worth_j = median of s_ij over judges i ≠ j, i with weight 1 + min(4, number of others that judge i)
+        worth_j = median of s_ij over raters i ≠ j, i with weight 1 + min(4, number of others that score i)
 
     `opinions[i][j]` is the standing s_ij in [0, 1] that i gives to j (see `Ledger`). Judges with less than half of the
-    weight cannot move a median out of the range of the other judges. An unscored judge has a fifth of the full weight.
+    weight cannot move a median out of the range of the other raters. An unscored rater has a fifth of the full weight.
     This does not help in an open swarm where most members are fake.
     Cost O(n log n) for n opinions.
     """
-    known = Counter(peer for judge, given in opinions.items() for peer in given if peer != judge)
+    known = Counter(peer for rater, given in opinions.items() for peer in given if peer != rater)
     received: dict[str, list[tuple[float, int]]] = {}
-    for judge, given in opinions.items():
+    for rater, given in opinions.items():
         for peer, standing in given.items():
-            if peer != judge:
-                received.setdefault(peer, []).append((standing, 1 + min(ENOUGH, known[judge])))
+            if peer != rater:
+                received.setdefault(peer, []).append((standing, 1 + min(ENOUGH, known[rater])))
     return {peer: _median(weighted) for peer, weighted in received.items()}
 
 
@@ -368,7 +368,7 @@ class ContributionWeights(Component):
     def factor(self, meta: Meta, st: Store | None, ctx: Ctx) -> Tensor:
         if st is None:
             return torch.ones(meta.shape, dtype=torch.float64, device=meta.ok.device)
-        return (2.0 * standings(st, meta).nan_to_num(0.5)).pow(self.config.exponent).clamp_min(LEAST)
+        return (2.0 * slot_reputations(st, meta).nan_to_num(0.5)).pow(self.config.exponent).clamp_min(LEAST)
 
 
 registry: Registry[Contribution] = Registry(
@@ -384,7 +384,7 @@ registry: Registry[Contribution] = Registry(
 
 
 TABLE = "contribution"
-ORIGIN, DUE, STANDING, COUNT = f"{TABLE}.origin", f"{TABLE}.due", f"{TABLE}.standing", f"{TABLE}.count"
+ORIGIN, DUE, REPUTATION, COUNT = f"{TABLE}.origin", f"{TABLE}.due", f"{TABLE}.standing", f"{TABLE}.count"
 PEERS = 64
 """P: roughly the number of peers that a node mixes with over some time. Each takes 32 bytes of state."""
 NEWEST = 0.2
@@ -410,7 +410,7 @@ class Ledger:
         if self.score.needs_origin:
             st[ORIGIN] = st["x"].clone()
 
-    def judge(self, st: Store, inbox: Inbox, ctx: Ctx) -> None:
+    def update(self, st: Store, inbox: Inbox, ctx: Ctx) -> None:
         """Score the received models, for the nodes whose next scoring is due."""
         ok_BK = inbox.meta.ok
         t_B = ctx.t.to(ok_BK.device)
@@ -420,9 +420,9 @@ class Ledger:
         if not bool(judges_B.any()):
             return
         w_BK = (1.0 / (1.0 + num_received_B.double()))[:, None].where(ok_BK, 0.0)
-        hood = replace(inbox, meta=inbox.meta.weighed(w_BK)).hood("x", st["x"])
+        neighbourhood = replace(inbox, meta=inbox.meta.weighed(w_BK)).neighbourhood("x", st["x"])
         origin_BD = st.state(ORIGIN, st["x"]) if self.score.needs_origin else st["x"]
-        score_BK = self.score.score(hood, origin_BD, ctx).masked_fill(~ok_BK, torch.nan)
+        score_BK = self.score.score(neighbourhood, origin_BD, ctx).masked_fill(~ok_BK, torch.nan)
         judges_B &= score_BK.isfinite().any(dim=1)  # a node without local data cannot score
         due_B[judges_B] = t_B[judges_B] + self.every
         self._note(st, replace(inbox.meta, ok=ok_BK & judges_B[:, None]), _ranked(score_BK, ok_BK), t_B)
@@ -430,7 +430,7 @@ class Ledger:
     def _note(self, st: Store, meta: Meta, rank_BK: Tensor, t_B: Tensor) -> None:
         column_BK, known_BK, new_BK = assign_columns(st, TABLE, meta, t_B, PEERS)
         like_BP = rank_BK.new_zeros(len(rank_BK), PEERS)
-        standing_BP, count_BP = st.state(STANDING, like_BP), st.state(COUNT, like_BP.long())
+        standing_BP, count_BP = st.state(REPUTATION, like_BP), st.state(COUNT, like_BP.long())
         row, slot = known_BK.nonzero(as_tuple=True)
         where = (row, column_BK[row, slot])
         count = count_BP[where].masked_fill(new_BK[row, slot], 0) + 1
@@ -439,13 +439,13 @@ class Ledger:
         count_BP[where] = count
 
 
-def judging(method: Method, score: Piece | None, every: int) -> Method:
-    """Return `method` with a ledger for `score`, if one is given. Raises `PieceError`, as `check_judging` does."""
-    check_judging(method.algorithm.channels, method.weights, has_score=score is not None)
+def with_scoring(method: Method, score: ComponentSpec | None, every: int) -> Method:
+    """Return `method` with a ledger for `score`, if one is given. Raises `ComponentError`, as `check_scoring` does."""
+    check_scoring(method.algorithm.channels, method.weights, has_score=score is not None)
     return method if score is None else replace(method, ledger=Ledger(registry.build(score.name, score.params), every))
 
 
-def check_judging(channels: Sequence[Channel], weights: Weights, *, has_score: bool) -> None:
+def check_scoring(channels: Sequence[Channel], weights: Weights, *, has_score: bool) -> None:
     """Raise `BadParameterError` if the weights need a missing score, or if messages have no model to score."""
     if follows_scores(weights) and not has_score:
         raise BadParameterError("these weights follow contribution scores: name one in method.contribution")
@@ -453,11 +453,11 @@ def check_judging(channels: Sequence[Channel], weights: Weights, *, has_score: b
         raise BadParameterError("contribution scores judge models, and the algorithm does not send any each time")
 
 
-def standings(st: Store, meta: Meta) -> Tensor:
+def slot_reputations(st: Store, meta: Meta) -> Tensor:
     """Return the standing of the peer in each slot, float64 [B, K] in [0, 1]; NaN if it has none yet."""
     like_BP = torch.empty(len(meta.ok), PEERS, dtype=torch.float64, device=meta.ok.device)
     column_BK, known_BK, _ = find_columns(st, TABLE, meta, PEERS)
-    return st.state(STANDING, like_BP).gather(1, column_BK).masked_fill(~known_BK, torch.nan)
+    return st.state(REPUTATION, like_BP).gather(1, column_BK).masked_fill(~known_BK, torch.nan)
 
 
 def _ranked(score_BK: Tensor, ok_BK: Tensor) -> Tensor:

@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 
 def check_nested(registry: Registry[Any], table: Mapping[str, Any]) -> None:
-    """Raise `PieceError` unless a table such as `{ name = "krum", f = 2 }` is a valid component. Loads no torch."""
+    """Raise `ComponentError` unless a table such as `{ name = "krum", f = 2 }` is a valid component. Loads no torch."""
     registry.check(*_split(registry, table))
 
 

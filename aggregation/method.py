@@ -2,7 +2,7 @@
 
     train     advance → local steps along direction(gradient) → the site's share of the progress → local_done
     outbox    the tensor to send on each channel
-    mix       judge → weights → rule of each channel; after the last gossip step: finish → outer optimizer
+    mix       score → weights → rule of each channel; after the last gossip step: finish → outer optimizer
 
 The daemon calls a method with one row, and the simulator with all rows that act at one instant. Both get the same
 results. Sending bytes, timing and the choice of receivers are left to them.
@@ -20,7 +20,7 @@ from aggregation import best_model
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
 from aggregation.codecs.base import Codec, Field, Packet
-from aggregation.codecs.composite import sparing_buffers
+from aggregation.codecs.composite import with_exact_buffers
 from aggregation.errors import ConditionError, NeedsError
 from aggregation.lazy_torch import Tensor
 from aggregation.mixers import registry as mixers
@@ -38,7 +38,7 @@ from aggregation.store import ANCHOR, Channel, Delivery, Store
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, weigh
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
     from aggregation.contribution import Ledger
@@ -78,7 +78,7 @@ class ModelCodec:
     def __init__(self, codec: Codec, space: ParamSpace) -> None:
         if not codec.carries:
             raise NeedsError(needs_memory_message(type(codec).__name__))
-        self._codec = sparing_buffers(codec, space)
+        self._codec = with_exact_buffers(codec, space)
         self.width = space.width
         self.sends_part = codec.carries == "part"
         self.by_piece = codec.by_piece
@@ -280,7 +280,7 @@ class Method:
         usable_BK = inbox.meta.ok & self.has_enough_models(inbox.meta)[:, None]
         inbox = replace(inbox, meta=replace(inbox.meta, ok=usable_BK))
         if self.ledger is not None and not catching_up:
-            self.ledger.judge(st, inbox, ctx)
+            self.ledger.update(st, inbox, ctx)
         weighed = weigh(self.weights, inbox.meta, st, ctx, catching_up=catching_up)
         mix = self.algorithm.catch_up if catching_up else self.algorithm.mix
         reported: list[Tensor] = []
@@ -345,13 +345,13 @@ def _first_fitting(reported: Sequence[Tensor], meta: Meta) -> Tensor:
 class Composition(msgspec.Struct, frozen=True, kw_only=True):
     """A method by the names of its components, as in a swarm file. `mixer` serves channels missing in `mixers`."""
 
-    algorithm: Piece = Piece("gossip")
-    step: Piece = Piece("sgd", {"lr": 0.1})
-    mixer: Piece = Piece("linear")
-    mixers: dict[str, Piece] = {}
-    weights: Piece = Piece("metropolis")
-    outer: Piece | None = None
-    step_count: Piece | None = None
+    algorithm: ComponentSpec = ComponentSpec("gossip")
+    step: ComponentSpec = ComponentSpec("sgd", {"lr": 0.1})
+    mixer: ComponentSpec = ComponentSpec("linear")
+    mixers: dict[str, ComponentSpec] = {}
+    weights: ComponentSpec = ComponentSpec("metropolis")
+    outer: ComponentSpec | None = None
+    step_count: ComponentSpec | None = None
     gossip_steps: int = 1
 
     def build(self, total_rounds: int = 0, *, may_keep_best: bool = False) -> Method:
@@ -359,7 +359,7 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
 
         `may_keep_best` means that steps and mixing take turns, and that held-out losses may leave a device.
 
-        Raises `PieceError` for unknown names, parameters, and rules for unknown channels.
+        Raises `ComponentError` for unknown names, parameters, and rules for unknown channels.
         """
         algorithm = algorithms.build(self.algorithm.name, self.algorithm.params)
         count = self.step_count

@@ -66,7 +66,7 @@ class Dense:
         return Dense(self.tensor[:, :, columns])
 
 
-class Rows:
+class VectorValues:
     """Values of one node (B = 1), one vector [W] per slot, such as a memory-mapped snapshot. Copies only pieces.
 
     C code reads short `vectors` directly, so `slot` of a subclass must return their values.
@@ -91,8 +91,11 @@ class Rows:
         everything = torch.stack(self.vectors) if self.vectors else torch.empty(0, self.shape[2])
         return Dense(everything.expand(1, -1, -1)[rows])
 
-    def columns(self, columns: slice) -> Rows:
-        return Rows([v[columns] for v in self.vectors], len(range(*columns.indices(self.shape[2]))))
+    def columns(self, columns: slice) -> VectorValues:
+        return VectorValues([v[columns] for v in self.vectors], len(range(*columns.indices(self.shape[2]))))
+
+
+Rows = VectorValues  # the released name
 
 
 class Gathered:
@@ -242,7 +245,7 @@ class Neighbourhood:
     @classmethod
     def single(cls, own: Tensor, vectors: Sequence[Tensor], meta: Meta) -> Neighbourhood:
         """Build for one node from its local vector [W] and K vectors [W], which may be memory-mapped."""
-        return cls(own.unsqueeze(0), Rows(vectors, own.shape[0]), meta)
+        return cls(own.unsqueeze(0), VectorValues(vectors, own.shape[0]), meta)
 
     @property
     def shape(self) -> tuple[int, int, int]:
@@ -287,9 +290,11 @@ class Inbox:
         """Return the first entry of channel `name` in each slot, [B, K]; NaN where the message came without it."""
         return block(self.channels[name], slice(0, 1), self.meta.ok.device)[:, :, 0]
 
-    def hood(self, name: str, own: Tensor) -> Neighbourhood:
+    def neighbourhood(self, name: str, own: Tensor) -> Neighbourhood:
         """Return the neighbourhoods of channel `name` around `own` [B, W]."""
         return Neighbourhood(own, self.channels[name], self.meta, self.cov.get(name))
+
+    hood = neighbourhood  # the released name
 
 
 class Evaluator(Protocol):

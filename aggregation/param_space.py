@@ -399,7 +399,7 @@ _TINY, _HUGE = 1e-15, 1e15
 """For a norm between these, float32 squares neither underflow significantly nor overflow."""
 
 
-def norm_of_piece(piece: Tensor) -> float:
+def chunk_norm(piece: Tensor) -> float:
     """Return the Euclidean norm of up to some 100,000 entries. It is not finite if an entry is not.
 
     The sum is a float32 dot product if possible, which is several times faster. The relative error is below 1e-4.

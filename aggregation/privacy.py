@@ -35,7 +35,7 @@ NOISE_PER_DISTANCE = 0.5
 PIECE_ENTRIES = 1 << 20
 
 
-class Noise(NamedTuple):
+class GaussianMechanism(NamedTuple):
     """The parameters of the mechanism. `secret` has at most 64 bytes and never leaves the device."""
 
     clip: float
@@ -51,7 +51,7 @@ class Noise(NamedTuple):
 
     def _hide(self, x0_D: Tensor, x_D: Tensor, space: ParamSpace, public: bytes) -> bytes:
         steps, squares = hashlib.blake2b(public, digest_size=32), []
-        for piece in _pieces(space.trained):
+        for piece in _chunks(space.trained):
             before, after = _float64(x0_D[piece]), _float64(x_D[piece])
             squares.append(float(np.square(after - before).sum()))
             steps.update(before.data)
@@ -60,7 +60,7 @@ class Noise(NamedTuple):
         factor = min(1.0, self.clip / length) if length else 1.0
         source = steps.digest() if self.secret else public  # simulated peers have no secret, so their noise repeats
         seed = hashlib.blake2b(source, key=self.secret, person=b"privacy/noise/1").digest()
-        for number, piece in enumerate(_pieces(space.trained)):
+        for number, piece in enumerate(_chunks(space.trained)):
             before, after = _float64(x0_D[piece]), _float64(x_D[piece])
             noise = normal(seed + number.to_bytes(8), len(before))
             hidden = before + (after - before) * factor + noise * (self.noise * self.clip)
@@ -83,7 +83,7 @@ def _public_part(ctx: Ctx, row: int) -> bytes:
     return ctx.rng(row, "privacy").initial_seed().to_bytes(8, signed=False)
 
 
-def _pieces(spans: Sequence[slice]) -> Iterator[slice]:
+def _chunks(spans: Sequence[slice]) -> Iterator[slice]:
     for span in spans:
         for start in range(span.start, span.stop, PIECE_ENTRIES):
             yield slice(start, min(start + PIECE_ENTRIES, span.stop))

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 from aggregation.method import Composition
-from topology.errors import BadParameterError, UnknownPieceError
-from topology.registry import Piece
+from topology.errors import BadParameterError, UnknownComponentError
+from topology.registry import ComponentSpec
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,7 +28,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     """The paper's assumptions about graph, rounds, data or peers."""
     to_give: tuple[str, ...] = ()
     """Parameters without a default: "algorithm.mu"."""
-    protocol: Piece | None = None
+    protocol: ComponentSpec | None = None
     """The exchange protocol, if it is part of the method. None: the algorithm's default."""
     further: Mapping[str, Any] = {}
     """Further settings of the paper, by path: "sampler", "topology", "rounds.quorum", "method.local_steps".
@@ -42,36 +42,36 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
 
         Raises `BadParameterError` for a part that the recipe does not have.
         """
-        parts: dict[str, Piece] = {}
+        parts: dict[str, ComponentSpec] = {}
         for part, changes in params.items():
             piece = getattr(self.composition, part, None)
-            if not isinstance(piece, Piece):
+            if not isinstance(piece, ComponentSpec):
                 raise BadParameterError(f"the recipe has no {part!r} to set parameters of")
-            parts[part] = Piece(piece.name, {**piece.params, **changes})
+            parts[part] = ComponentSpec(piece.name, {**piece.params, **changes})
         return msgspec.structs.replace(self.composition, **parts)
 
 
 def recipe(name: str) -> Recipe:
-    """Return the recipe `name`. Raises `UnknownPieceError` with the nearest spelling."""
+    """Return the recipe `name`. Raises `UnknownComponentError` with the nearest spelling."""
     if name not in RECIPES:
         close = difflib.get_close_matches(name, RECIPES, n=1, cutoff=0.5)
         hint = f"; did you mean {close[0]!r}?" if close else ""
-        raise UnknownPieceError(f"unknown recipe {name!r}{hint} (known: {', '.join(sorted(RECIPES))})")
+        raise UnknownComponentError(f"unknown recipe {name!r}{hint} (known: {', '.join(sorted(RECIPES))})")
     return RECIPES[name]
 
 
-def _sgd(lr: float, momentum: float = 0.0, **more: float) -> Piece:
-    return Piece("sgd", {"lr": lr, "momentum": momentum, **more})
+def _sgd(lr: float, momentum: float = 0.0, **more: float) -> ComponentSpec:
+    return ComponentSpec("sgd", {"lr": lr, "momentum": momentum, **more})
 
 
 _ONE_STEP = {"method.local_steps": 1}
 _IN_STEP = {**_ONE_STEP, "rounds.quorum": 1.0}
 """For methods whose errors accumulate if only one end of an edge receives the other's message."""
 _ALL_WITH_ALL = {"topology": {"name": "complete"}}
-_ONE_ROUND_LATE = Piece("rounds", {"overlap": 1.0})
+_ONE_ROUND_LATE = ComponentSpec("rounds", {"overlap": 1.0})
 _FIVE_EPOCHS = {"method.local_epochs": 5, "method.batch_size": 128}
 _DFEDAVGM = {"lr": 0.1, "momentum": 0.9, "weight_decay": 5e-4, "decay": 0.998}
-_EMA = Piece("momentum", {"lr": 0.75, "beta": 0.99, "hold": 50, "weight_decay": 1e-4})
+_EMA = ComponentSpec("momentum", {"lr": 0.75, "beta": 0.99, "hold": 50, "weight_decay": 1e-4})
 
 RECIPES: Mapping[str, Recipe] = {
     "d-psgd": Recipe(
@@ -82,47 +82,47 @@ RECIPES: Mapping[str, Recipe] = {
     "gossip-learning": Recipe(
         summary="Send to one random peer; merge by age, then train.",
         source="[Hegedűs, Danner & Jelasity 2021, Decentralized Learning Works]",
-        composition=Composition(algorithm=Piece("gossip-learning")),
+        composition=Composition(algorithm=ComponentSpec("gossip-learning")),
         further={"sampler": {"name": "epidemic-local", "count": 1}},
     ),
     "epidemic-learning": Recipe(
         summary="Push to random peers, average what arrived.",
         source="[de Vos et al. 2023, Epidemic Learning: Boosting Decentralized Learning with Randomized Communication]",
-        composition=Composition(weights=Piece("uniform")),
+        composition=Composition(weights=ComponentSpec("uniform")),
         further={"sampler": {"name": "epidemic-local"}},
     ),
     "modest": Recipe(
         summary="In each round a small sample of the peers trains, one of them averages, and all others are idle.",
         source="[de Vos et al. 2023, MoDeST: Bridging the Gap between Federated and Decentralized Learning with "
         "Decentralized Sampling]",
-        protocol=Piece("modest"),
+        protocol=ComponentSpec("modest"),
         further={"method.local_steps": 5, "method.batch_size": 20},
         hint="samples of 10",
     ),
     "dfedavgm": Recipe(
         summary="Local momentum SGD that restarts in every round, then the mean with the neighbours.",
         source="[Sun, Li & Wang 2021, Decentralized Federated Averaging]",
-        composition=Composition(step=Piece("sgd", _DFEDAVGM)),
+        composition=Composition(step=ComponentSpec("sgd", _DFEDAVGM)),
         further=_FIVE_EPOCHS,
     ),
     "dfedsam": Recipe(
         summary="Sharpness-aware local steps, then the mean with the neighbours.",
         source="[Shi et al. 2023, Improving the Model Consistency of Decentralized Federated Learning]",
-        composition=Composition(step=Piece("sam", {**_DFEDAVGM, "rho": 0.05})),
+        composition=Composition(step=ComponentSpec("sam", {**_DFEDAVGM, "rho": 0.05})),
         further=_FIVE_EPOCHS,
         hint="rho = 0.01 for ResNet-18 on CIFAR-10 in code of others",
     ),
     "dfedsam-mgs": Recipe(
         summary="DFedSAM with several gossip steps per round.",
         source="[Shi et al. 2023, Improving the Model Consistency of Decentralized Federated Learning]",
-        composition=Composition(step=Piece("sam", {**_DFEDAVGM, "rho": 0.05}), gossip_steps=4),
+        composition=Composition(step=ComponentSpec("sam", {**_DFEDAVGM, "rho": 0.05}), gossip_steps=4),
         further=_FIVE_EPOCHS,
         hint="as DFedSAM; sparse graphs gain most",
     ),
     "monna": Recipe(
         summary="Averaged momentum, and the mean of the nearest neighbours.",
         source="[Farhadkhani et al. 2023, Robust Collaborative Learning with Linear Gradient Overhead]",
-        composition=Composition(step=_EMA, mixer=Piece("nna", {"f": 5})),
+        composition=Composition(step=_EMA, mixer=ComponentSpec("nna", {"f": 5})),
         further={**_ONE_STEP, **_ALL_WITH_ALL, "method.batch_size": 25},
         hint="26 peers, f = 5 of them Byzantine; fewer than 11 mix nothing",
     ),
@@ -130,7 +130,9 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Averaging that restores the variance of each weight tensor afterwards.",
         source="[Tian et al. 2024, Vanishing Variance Problem in Fully Decentralized Neural-Network Systems]",
         composition=Composition(
-            step=_sgd(0.01, 0.9, weight_decay=1e-4), mixer=Piece("variance-corrected"), weights=Piece("uniform")
+            step=_sgd(0.01, 0.9, weight_decay=1e-4),
+            mixer=ComponentSpec("variance-corrected"),
+            weights=ComponentSpec("uniform"),
         ),
         further={
             **_ONE_STEP,
@@ -144,7 +146,7 @@ RECIPES: Mapping[str, Recipe] = {
     "dadao": Recipe(
         summary="Accelerated, asynchronous and decoupled: two Poisson clocks, pairwise exchange. Convex problems only.",
         source="[Nabli & Oyallon 2023, DADAO: Decoupled Accelerated Decentralized Asynchronous Optimization]",
-        composition=Composition(algorithm=Piece("dadao")),
+        composition=Composition(algorithm=ComponentSpec("dadao")),
         to_give=("algorithm.mu", "algorithm.smoothness"),
         further=_ONE_STEP,
         hint="batches of all samples; where 30 % fewer exchanges happen than the graph needs, it diverges",
@@ -153,98 +155,100 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Random pairs average while training goes on, with a continuous momentum between events.",
         source="[Nabli, Belilovsky & Oyallon 2023, A²CiD²: Accelerating Asynchronous Communication in Decentralized "
         "Deep Learning]",
-        composition=Composition(algorithm=Piece("acid"), step=_sgd(0.1, 0.9, weight_decay=5e-4)),
+        composition=Composition(algorithm=ComponentSpec("acid"), step=_sgd(0.1, 0.9, weight_decay=5e-4)),
         further={**_ONE_STEP, "method.step.keep": True, "method.batch_size": 128},
         hint="gains where χ1 is much larger than χ2: rings, grids; protocol pairs",
     ),
     "ad-psgd": Recipe(
         summary="Peers that are free average with a random neighbour, while training goes on.",
         source="[Lian et al. 2018, Asynchronous Decentralized Parallel Stochastic Gradient Descent]",
-        composition=Composition(algorithm=Piece("ad-psgd"), step=_sgd(0.1, 0.9, weight_decay=1e-4)),
+        composition=Composition(algorithm=ComponentSpec("ad-psgd"), step=_sgd(0.1, 0.9, weight_decay=1e-4)),
         further={**_ONE_STEP, "method.step.keep": True},
     ),
     "gradient-tracking": Recipe(
         summary="Follow an estimate of the mean gradient of all peers, so that different data do no harm.",
         source="[Pu & Nedić 2021, Distributed stochastic gradient tracking methods]",
-        composition=Composition(algorithm=Piece("gradient-tracking"), step=_sgd(0.05)),
+        composition=Composition(algorithm=ComponentSpec("gradient-tracking"), step=_sgd(0.05)),
         further=_IN_STEP,
         hint="twice the traffic",
     ),
     "d2": Recipe(
         summary="Decentralized SGD that remembers its last step, so that different data do no harm.",
         source="[Tang et al. 2018, D²: Decentralized Training over Decentralized Data]",
-        composition=Composition(algorithm=Piece("d2"), step=_sgd(0.05)),
+        composition=Composition(algorithm=ComponentSpec("d2"), step=_sgd(0.05)),
         further=_IN_STEP,
         hint="fixed graph, symmetric weights",
     ),
     "extra": Recipe(
         summary="Exact first-order consensus optimization with a constant step.",
         source="[Shi et al. 2015, EXTRA: An Exact First-Order Algorithm for Decentralized Consensus Optimization]",
-        composition=Composition(algorithm=Piece("extra"), step=_sgd(0.05)),
+        composition=Composition(algorithm=ComponentSpec("extra"), step=_sgd(0.05)),
         further=_IN_STEP,
         hint="fixed graph, symmetric weights",
     ),
     "sgp": Recipe(
         summary="Stochastic gradient push: one-way messages that conserve mass.",
         source="[Assran et al. 2019, Stochastic Gradient Push for Distributed Deep Learning]",
-        composition=Composition(algorithm=Piece("push-sum"), step=_sgd(0.1, 0.9, weight_decay=1e-4)),
+        composition=Composition(algorithm=ComponentSpec("push-sum"), step=_sgd(0.1, 0.9, weight_decay=1e-4)),
         further={**_ONE_STEP, "sampler": {"name": "one-peer-exponential"}, "method.step.keep": True},
     ),
     "clipped-gossip": Recipe(
         summary="Clip each difference to a radius, then average.",
         source="[He, Karimireddy & Jaggi 2022, Byzantine-Robust Decentralized Learning via ClippedGossip]",
-        composition=Composition(step=Piece("momentum", {"lr": 0.1, "beta": 0.9}), mixer=Piece("self-centred-clipping")),
+        composition=Composition(
+            step=ComponentSpec("momentum", {"lr": 0.1, "beta": 0.9}), mixer=ComponentSpec("self-centred-clipping")
+        ),
         further=_ONE_STEP,
     ),
     "bridge": Recipe(
         summary="Coordinate-wise trimmed mean of the neighbourhood.",
         source="[Fang, Yang & Bajwa 2022, BRIDGE: Byzantine-resilient Decentralized Gradient Descent]",
-        composition=Composition(mixer=Piece("trimmed-mean", {"f": 1})),
+        composition=Composition(mixer=ComponentSpec("trimmed-mean", {"f": 1})),
         further=_ONE_STEP,
         hint="every neighbourhood has at least 2f + 1 vectors",
     ),
     "balance": Recipe(
         summary="Average with the neighbours within a distance that shrinks during training.",
         source="[Fang et al. 2024, Byzantine-Robust Decentralized Federated Learning]",
-        composition=Composition(mixer=Piece("balance")),
+        composition=Composition(mixer=ComponentSpec("balance")),
         further=_ONE_STEP,
         hint="the number of rounds must be known",
     ),
     "ubar": Recipe(
         summary="Shortlist neighbours by distance, then keep those that do no worse on local samples.",
         source="[Guo et al. 2021, Byzantine-Resilient Decentralized Stochastic Gradient Descent]",
-        composition=Composition(mixer=Piece("ubar")),
+        composition=Composition(mixer=ComponentSpec("ubar")),
         further=_ONE_STEP,
         hint="local validation samples",
     ),
     "apfl": Recipe(
         summary="A shared and a private model, mixed by a share that is learned.",
         source="[Deng, Kamani & Mahdavi 2020, Adaptive Personalized Federated Learning]",
-        composition=Composition(step=Piece("apfl")),
+        composition=Composition(step=ComponentSpec("apfl")),
     ),
     "update-clustering": Recipe(
         summary="Average with the neighbours whose recent updates point the same way.",
         source="[Sattler, Müller & Samek 2020, Clustered Federated Learning]",
-        composition=Composition(mixer=Piece("update-clustering")),
+        composition=Composition(mixer=ComponentSpec("update-clustering")),
         hint="a common first model",
     ),
     "fedspeed": Recipe(
         summary="Sharpness-aware local steps with a bias-corrected pull towards the last mixed model.",
         source="[Sun et al. 2023, FedSpeed: Larger Local Interval, Less Communication Round, and Higher Generalization "
         "Accuracy]",
-        composition=Composition(step=Piece("fedspeed")),
+        composition=Composition(step=ComponentSpec("fedspeed")),
     ),
     "accelerated-gossip": Recipe(
         summary="Averaging with momentum, for faster agreement.",
         source="[Liu & Morse 2011, Accelerated linear iterations for distributed averaging]",
-        composition=Composition(algorithm=Piece("accelerated-gossip")),
+        composition=Composition(algorithm=ComponentSpec("accelerated-gossip")),
         hint="a graph that changes slowly; second_eigenvalue is that of its W",
     ),
     "choco-sgd": Recipe(
         summary="Decentralized SGD that sends a tenth of each change, without losing the rest.",
         source="[Koloskova, Stich & Jaggi 2019, Decentralized Stochastic Optimization and Gossip Algorithms with "
         "Compressed Communication]",
-        composition=Composition(algorithm=Piece("choco", {"codec": {"name": "top-k", "ratio": 0.1}})),
+        composition=Composition(algorithm=ComponentSpec("choco", {"codec": {"name": "top-k", "ratio": 0.1}})),
         further=_ONE_STEP,
         hint="replicas at the receivers must not miss a packet",
     ),
@@ -252,7 +256,9 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Gradient tracking that sends a tenth of each change: different data do no harm, nor does compression.",
         source="[Zhao et al. 2022, BEER: Fast O(1/T) Rate for Decentralized Nonconvex Optimization with Communication "
         "Compression]",
-        composition=Composition(algorithm=Piece("beer", {"codec": {"name": "top-k", "ratio": 0.1}}), step=_sgd(0.05)),
+        composition=Composition(
+            algorithm=ComponentSpec("beer", {"codec": {"name": "top-k", "ratio": 0.1}}), step=_sgd(0.05)
+        ),
         further=_IN_STEP,
         hint="fixed graph, symmetric weights",
     ),
@@ -261,23 +267,23 @@ RECIPES: Mapping[str, Recipe] = {
         source="[Kutuzov et al. 2025, AdLoCo: Adaptive Batching Significantly Improves Communications Efficiency and "
         "Convergence for Large Language Models]",
         composition=Composition(
-            step=Piece("growing-batches", {"step": {"name": "adam", "lr": 4e-4, "weight_decay": 0.1}}),
-            weights=Piece("uniform"),
-            outer=Piece("diloco", {"lr": 0.7, "momentum": 0.9}),
+            step=ComponentSpec("growing-batches", {"step": {"name": "adam", "lr": 4e-4, "weight_decay": 0.1}}),
+            weights=ComponentSpec("uniform"),
+            outer=ComponentSpec("diloco", {"lr": 0.7, "momentum": 0.9}),
         ),
         further={"method.local_steps": 500, **_ALL_WITH_ALL},
     ),
     "network-lasso": Recipe(
         summary="Each group of peers with similar data ends with one common model.",
         source="[Hallac, Leskovec & Boyd 2015, Network Lasso: Clustering and Optimization in Large Graphs]",
-        composition=Composition(algorithm=Piece("network-lasso")),
+        composition=Composition(algorithm=ComponentSpec("network-lasso")),
         further=_ONE_STEP,
         hint="convex losses; of deep networks the last layers only",
     ),
     "pbt": Recipe(
         summary="Devices try learning rates, and adopt a neighbour's model and rate if it does better on local data.",
         source="[Jaderberg et al. 2017, Population Based Training of Neural Networks]",
-        composition=Composition(algorithm=Piece("pbt")),
+        composition=Composition(algorithm=ComponentSpec("pbt")),
         hint="data of one kind; no differential privacy",
     ),
     "qgm": Recipe(
@@ -285,14 +291,14 @@ RECIPES: Mapping[str, Recipe] = {
         " harm.",
         source="[Lin et al. 2021, Quasi-Global Momentum: Accelerating Decentralized Deep Learning on Heterogeneous "
         "Data]",
-        composition=Composition(algorithm=Piece("qgm", {"momentum": 0.9}), step=_sgd(0.1)),
+        composition=Composition(algorithm=ComponentSpec("qgm", {"momentum": 0.9}), step=_sgd(0.1)),
         further=_ONE_STEP,
     ),
     "noloco": Recipe(
         summary="Low-communication training without all-reduce: random pairs exchange anchor and progress.",
         source="[Kolehmainen et al. 2025, NoLoCo: No-all-reduce Low Communication Training Method for Large Models]",
         composition=Composition(
-            algorithm=Piece("noloco", {"alpha": 0.5, "beta": 0.7, "gamma": 0.7}), step=Piece("adam")
+            algorithm=ComponentSpec("noloco", {"alpha": 0.5, "beta": 0.7, "gamma": 0.7}), step=ComponentSpec("adam")
         ),
         further={"method.local_steps": 50},
         hint="any two peers may meet",
@@ -301,9 +307,9 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Many local steps, then Nesterov momentum over the mean progress.",
         source="[Douillard et al. 2023, DiLoCo: Distributed Low-Communication Training of Language Models]",
         composition=Composition(
-            step=Piece("adam", {"lr": 4e-4, "weight_decay": 0.1}),
-            weights=Piece("uniform"),
-            outer=Piece("diloco", {"lr": 0.7, "momentum": 0.9}),
+            step=ComponentSpec("adam", {"lr": 4e-4, "weight_decay": 0.1}),
+            weights=ComponentSpec("uniform"),
+            outer=ComponentSpec("diloco", {"lr": 0.7, "momentum": 0.9}),
         ),
         further={"method.local_steps": 500, **_ALL_WITH_ALL},
     ),
@@ -311,10 +317,10 @@ RECIPES: Mapping[str, Recipe] = {
         summary="DiLoCo without waiting: local progress counts at once, that of other peers a round later.",
         source="[Kale, Douillard & Donchev 2025, Eager Updates for Overlapped Communication and Computation in DiLoCo]",
         composition=Composition(
-            algorithm=Piece("eager"),
-            step=Piece("adam", {"lr": 4e-4, "weight_decay": 0.1}),
-            weights=Piece("uniform"),
-            outer=Piece("diloco", {"lr": 0.3, "momentum": 0.8}),
+            algorithm=ComponentSpec("eager"),
+            step=ComponentSpec("adam", {"lr": 4e-4, "weight_decay": 0.1}),
+            weights=ComponentSpec("uniform"),
+            outer=ComponentSpec("diloco", {"lr": 0.3, "momentum": 0.8}),
         ),
         further={"method.local_steps": 500, "rounds.quorum": 0.0, **_ALL_WITH_ALL},
         hint="sending a model takes less time than a round of local steps",
@@ -324,10 +330,10 @@ RECIPES: Mapping[str, Recipe] = {
         source="[Qi et al. 2025, DiLoCoX: A Low-Communication Large-Scale Training Framework for Decentralized "
         "Cluster]",
         composition=Composition(
-            algorithm=Piece("dilocox", {"rank": 32, "bits": 4, "model_every": 50}),
-            step=Piece("adam", {"lr": 4e-4, "weight_decay": 0.1}),
-            weights=Piece("uniform"),
-            outer=Piece("diloco", {"lr": 0.2, "momentum": 0.8}),
+            algorithm=ComponentSpec("dilocox", {"rank": 32, "bits": 4, "model_every": 50}),
+            step=ComponentSpec("adam", {"lr": 4e-4, "weight_decay": 0.1}),
+            weights=ComponentSpec("uniform"),
+            outer=ComponentSpec("diloco", {"lr": 0.2, "momentum": 0.8}),
         ),
         protocol=_ONE_ROUND_LATE,
         further={"method.local_steps": 125, "rounds.quorum": 1.0, **_ALL_WITH_ALL},
@@ -337,10 +343,10 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Progress is sent during the next local steps, and applied a round late with a damped momentum.",
         source="[Sun et al. 2024, CO2: Efficient Distributed Training with Full Communication-Computation Overlap]",
         composition=Composition(
-            algorithm=Piece("shared-progress", {"model_every": 10}),
-            step=Piece("adam"),
-            weights=Piece("uniform"),
-            outer=Piece("co2", {"lr": 0.5, "momentum": 0.5, "clip": 1.0}),
+            algorithm=ComponentSpec("shared-progress", {"model_every": 10}),
+            step=ComponentSpec("adam"),
+            weights=ComponentSpec("uniform"),
+            outer=ComponentSpec("co2", {"lr": 0.5, "momentum": 0.5, "clip": 1.0}),
         ),
         protocol=_ONE_ROUND_LATE,
         further={"method.local_steps": 48, "rounds.quorum": 1.0, **_ALL_WITH_ALL},
@@ -350,9 +356,9 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Local Adam with a slow momentum that all peers average, so that they drift less between exchanges.",
         source="[Iacob et al. 2025, MT-DAO: Multi-Timescale Distributed Adaptive Optimizers with Local Updates]",
         composition=Composition(
-            algorithm=Piece("des-loc", {"mean_every": 1, "squares_every": 1}),
-            step=Piece("qh-adam", {"beta1": 0.999, "omega": 0.9}),
-            weights=Piece("uniform"),
+            algorithm=ComponentSpec("des-loc", {"mean_every": 1, "squares_every": 1}),
+            step=ComponentSpec("qh-adam", {"beta1": 0.999, "omega": 0.9}),
+            weights=ComponentSpec("uniform"),
         ),
         further={"method.local_steps": 32, **_ALL_WITH_ALL},
         hint="three times the traffic",
@@ -362,10 +368,12 @@ RECIPES: Mapping[str, Recipe] = {
         source="[Li et al. 2024, FedCompass: Efficient Cross-Silo Federated Learning on Heterogeneous Client Devices "
         "Using a Computing Power-Aware Scheduler]",
         composition=Composition(
-            step=Piece("adam"),
-            weights=Piece("product", {"factors": [{"name": "uniform"}, {"name": "staleness", "exponent": 0.5}]}),
-            outer=Piece("average", {"lr": 0.9}),
-            step_count=Piece("compass", {"round_s": 10.0, "least_share": 0.2}),
+            step=ComponentSpec("adam"),
+            weights=ComponentSpec(
+                "product", {"factors": [{"name": "uniform"}, {"name": "staleness", "exponent": 0.5}]}
+            ),
+            outer=ComponentSpec("average", {"lr": 0.9}),
+            step_count=ComponentSpec("compass", {"round_s": 10.0, "least_share": 0.2}),
         ),
         further={
             "method.local_steps": 100,
@@ -379,7 +387,7 @@ RECIPES: Mapping[str, Recipe] = {
     "demo": Recipe(
         summary="DeMo: peers send the few strongest patterns in their momentum, and keep the rest for later.",
         source="[Peng, Quesnelle & Kingma 2024, DeMo: Decoupled Momentum Optimization]",
-        composition=Composition(algorithm=Piece("decoupled-momentum"), step=_sgd(1e-3)),
+        composition=Composition(algorithm=ComponentSpec("decoupled-momentum"), step=_sgd(1e-3)),
         further={**_ONE_STEP, **_ALL_WITH_ALL, "rounds.quorum": 1.0},
         hint="large models; a peer that misses messages drifts apart from the rest until models are compared",
     ),
@@ -388,9 +396,9 @@ RECIPES: Mapping[str, Recipe] = {
         source="[Iacob et al. 2025, DES-LOC: Desynced Low Communication Adaptive Optimizers for Training Foundation "
         "Models]",
         composition=Composition(
-            algorithm=Piece("des-loc", {"mean_every": 3, "squares_every": 6}),
-            step=Piece("adam"),
-            weights=Piece("uniform"),
+            algorithm=ComponentSpec("des-loc", {"mean_every": 3, "squares_every": 6}),
+            step=ComponentSpec("adam"),
+            weights=ComponentSpec("uniform"),
         ),
         further={"method.local_steps": 50, **_ALL_WITH_ALL},
     ),
@@ -398,23 +406,25 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Local SGD whose rounds grow with the inverse square of the learning rate.",
         source="[Gu et al. 2024, A Quadratic Synchronization Rule for Distributed Deep Learning]",
         composition=Composition(
-            step=_sgd(0.1, 0.9, weight_decay=1e-4, decay=0.98), weights=Piece("uniform"), step_count=Piece("qsr")
+            step=_sgd(0.1, 0.9, weight_decay=1e-4, decay=0.98),
+            weights=ComponentSpec("uniform"),
+            step_count=ComponentSpec("qsr"),
         ),
         further={"method.local_steps": 4, **_ALL_WITH_ALL},
     ),
     "slowmo": Recipe(
         summary="A slow momentum over the progress of rounds.",
         source="[Wang et al. 2020, SlowMo: Improving Communication-Efficient Distributed SGD with Slow Momentum]",
-        composition=Composition(step=_sgd(0.1, 0.9), outer=Piece("slowmo", {"lr": 1.0, "momentum": 0.5})),
+        composition=Composition(step=_sgd(0.1, 0.9), outer=ComponentSpec("slowmo", {"lr": 1.0, "momentum": 0.5})),
     ),
     "streaming-diloco": Recipe(
         summary="DiLoCo with one fragment of the model after the other: a fraction of the bytes, and of their peak.",
         source="[Douillard et al. 2025, Streaming DiLoCo with overlapping communication]",
         composition=Composition(
-            algorithm=Piece("streaming-diloco", {"lr": 0.4, "momentum": 0.9}),
-            step=Piece("adam", {"lr": 4e-4, "weight_decay": 0.1}),
-            mixer=Piece("coverage-mean"),
-            weights=Piece("uniform"),
+            algorithm=ComponentSpec("streaming-diloco", {"lr": 0.4, "momentum": 0.9}),
+            step=ComponentSpec("adam", {"lr": 4e-4, "weight_decay": 0.1}),
+            mixer=ComponentSpec("coverage-mean"),
+            weights=ComponentSpec("uniform"),
         ),
         further={"method.local_steps": 25, "method.codec": {"name": "fragments", "count": 4}, **_ALL_WITH_ALL},
         hint="each fragment is exchanged every 100 local steps",
@@ -422,7 +432,9 @@ RECIPES: Mapping[str, Recipe] = {
     "fedadam": Recipe(
         summary="Adam over the mean progress of rounds.",
         source="[Reddi et al. 2021, Adaptive Federated Optimization]",
-        composition=Composition(weights=Piece("uniform"), outer=Piece("fedopt", {"rule": "adam", "tau": 1e-3})),
+        composition=Composition(
+            weights=ComponentSpec("uniform"), outer=ComponentSpec("fedopt", {"rule": "adam", "tau": 1e-3})
+        ),
         further=_ALL_WITH_ALL,
     ),
     "fedau": Recipe(
@@ -430,15 +442,15 @@ RECIPES: Mapping[str, Recipe] = {
         source="[Wang & Ji 2024, A Lightweight Method for Tackling Unknown Participation Statistics in Federated "
         "Averaging]",
         composition=Composition(
-            weights=Piece("product", {"factors": [{"name": "uniform"}, {"name": "interval", "cut_off": 50}]})
+            weights=ComponentSpec("product", {"factors": [{"name": "uniform"}, {"name": "interval", "cut_off": 50}]})
         ),
     ),
     "fixing-by-mixing": Recipe(
         summary="Nearest-neighbour mixing, then the geometric median.",
         source="[Allouah et al. 2023, Fixing by Mixing: A Recipe for Optimal Byzantine ML under Heterogeneity]",
         composition=Composition(
-            step=Piece("momentum", {"lr": 0.75, "beta": 0.99, "hold": 50, "weight_decay": 1e-4}),
-            mixer=Piece("premixed", {"pre": [{"name": "nnm", "f": 1}], "rule": {"name": "geometric-median"}}),
+            step=ComponentSpec("momentum", {"lr": 0.75, "beta": 0.99, "hold": 50, "weight_decay": 1e-4}),
+            mixer=ComponentSpec("premixed", {"pre": [{"name": "nnm", "f": 1}], "rule": {"name": "geometric-median"}}),
         ),
         further={**_ONE_STEP, "method.batch_size": 25},
         hint="every neighbourhood has at least 2f + 1 vectors",
@@ -447,39 +459,41 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Only output layers are sent, and averaged class by class according to their F1 scores.",
         source="[Verbraeken, de Vos & Pouwelse 2021, Bristle: Decentralized Federated Learning in Byzantine, "
         "Non-i.i.d. Environments]",
-        composition=Composition(mixer=Piece("bristle")),
+        composition=Composition(mixer=ComponentSpec("bristle")),
         hint="the body comes from transfer learning and does not change; some i.i.d. samples to judge by",
     ),
     "fedcac": Recipe(
         summary="The parameters that matter most to a peer are mixed only with similar peers.",
         source="[Wu et al. 2023, Bold but Cautious: Unlocking the Potential of Personalized Federated Learning]",
-        composition=Composition(algorithm=Piece("fedcac")),
+        composition=Composition(algorithm=ComponentSpec("fedcac")),
     ),
     "knfu": Recipe(
         summary="Peers send their predictions on public samples, and learn from peers with similar labels.",
         source="[Seyedmohammadi, Atapour, Abouei & Mohammadi 2024, KnFu: Effective Knowledge Fusion]",
-        composition=Composition(algorithm=Piece("knfu", {"samples": 200, "classes": 10})),
+        composition=Composition(algorithm=ComponentSpec("knfu", {"samples": 200, "classes": 10})),
         hint="samples without labels that all peers have; labels that differ from peer to peer",
     ),
     "prototypes": Recipe(
         summary="A classifier in one round, without training: peers add up the embeddings of their samples by class.",
         source="[Hendryx, KC, Walls & Morrison 2021, Federated Reconnaissance: Efficient, Distributed, "
         "Class-Incremental Learning]",
-        composition=Composition(algorithm=Piece("prototypes")),
+        composition=Composition(algorithm=ComponentSpec("prototypes")),
         further={"rounds.patience": 5},
         hint="a pretrained model with only its last layer trained; up to 32 devices, or more with `algorithm.peers`",
     ),
     "distributed-lion": Recipe(
         summary="One bit per coordinate; a vote moves the model.",
         source="[Liu et al. 2024, Communication Efficient Distributed Training with Distributed Lion]",
-        composition=Composition(algorithm=Piece("distributed-lion"), step=_sgd(3e-4), mixer=Piece("sign-vote")),
+        composition=Composition(
+            algorithm=ComponentSpec("distributed-lion"), step=_sgd(3e-4), mixer=ComponentSpec("sign-vote")
+        ),
         further={**_ONE_STEP, **_ALL_WITH_ALL, "rounds.quorum": 1.0},
         hint="a peer that misses votes drifts apart from the rest until models are compared",
     ),
     "dgc": Recipe(
         summary="Deep Gradient Compression: peers send a thousandth of their progress, and keep the rest for later.",
         source="[Lin, Han, Mao, Wang & Dally 2018, Deep Gradient Compression]",
-        composition=Composition(algorithm=Piece("dgc"), step=_sgd(0.05)),
+        composition=Composition(algorithm=ComponentSpec("dgc"), step=_sgd(0.05)),
         further={**_IN_STEP, **_ALL_WITH_ALL},
         hint="large models; the first 100 rounds send more; a peer that misses messages drifts apart from the rest"
         " until models are compared",
@@ -488,7 +502,7 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Adam with exact gradients first, then with a frozen variance and one bit per entry of the momentum.",
         source="[Tang et al. 2021, 1-bit Adam: Communication Efficient Large-Scale Training with Adam's Convergence "
         "Speed]",
-        composition=Composition(algorithm=Piece("one-bit-adam"), step=_sgd(1e-3)),
+        composition=Composition(algorithm=ComponentSpec("one-bit-adam"), step=_sgd(1e-3)),
         further={**_IN_STEP, **_ALL_WITH_ALL},
         hint="`algorithm.warmup` is about 15 % of the rounds; a peer that misses messages drifts apart from the rest"
         " until models are compared",
@@ -497,7 +511,7 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Gradient tracking with four bits per entry, whose rounding noise is averaged away.",
         source="[Zhao & Liu 2025, Efficient Gradient Tracking Algorithms for Distributed Optimization Problems with "
         "Inexact Communication]",
-        composition=Composition(algorithm=Piece("vra-dgt"), step=_sgd(0.05)),
+        composition=Composition(algorithm=ComponentSpec("vra-dgt"), step=_sgd(0.05)),
         further=_IN_STEP,
         hint="fixed graph, symmetric weights",
     ),
@@ -505,7 +519,7 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Each peer prefers the models of peers whose data have the same classes.",
         source="[Gold & Pouwelse 2023, G-Rank: Unsupervised Continuous Learn-to-Rank for Edge Devices in a P2P "
         "Network]",
-        composition=Composition(weights=Piece("uniform")),
+        composition=Composition(weights=ComponentSpec("uniform")),
         further={"sampler": {"name": "affinity"}},
         hint="labels that differ from peer to peer; all members learn each device's main classes",
     ),
@@ -513,7 +527,9 @@ RECIPES: Mapping[str, Recipe] = {
         summary="Votes on which weights of a random network to keep.",
         source="[Mozaffari, Shejwalkar & Houmansadr 2023, Every Vote Counts: Ranking-Based Training of Federated "
         "Learning to Resist Poisoning Attacks]",
-        composition=Composition(algorithm=Piece("frl", {"keep": 0.5}), step=_sgd(0.4), weights=Piece("uniform")),
+        composition=Composition(
+            algorithm=ComponentSpec("frl", {"keep": 0.5}), step=_sgd(0.4), weights=ComponentSpec("uniform")
+        ),
         hint="layers without biases, a common first model",
     ),
     "one-byte-zo": Recipe(
@@ -521,8 +537,8 @@ RECIPES: Mapping[str, Recipe] = {
         source="[Zelikman et al. 2023, Just One Byte (per gradient): A Note on Low-Bandwidth Decentralized Language "
         "Model Finetuning Using Shared Randomness]",
         composition=Composition(
-            algorithm=Piece("one-byte-zo", {"lr": 0.01, "directions": 8}),
-            step=Piece("zeroth-order", {"directions": 8}),
+            algorithm=ComponentSpec("one-byte-zo", {"lr": 0.01, "directions": 8}),
+            step=ComponentSpec("zeroth-order", {"directions": 8}),
         ),
         further=_ONE_STEP,
         hint="a common first model, a pretrained one; any connected graph",

@@ -277,7 +277,7 @@ class Fisher(Selector, Component):
         return 4.0 * self.config.fraction
 
 
-class Partition(Selector, Component):
+class PartitionSelector(Selector, Component):
     """Split the model into S interleaved parts, and send a different part in each message of a round.
 
         S_m(x) = {x_d : d mod S = (u + m) mod S},   u ~ uniform{0 .. S − 1} for each node and round
@@ -359,7 +359,7 @@ registry: Registry[Selector] = Registry(
         "fisher": "aggregation.selectors:Fisher",
         "head": "aggregation.selectors:Head",
         "lora": "aggregation.selectors:LoRA",
-        "partition": "aggregation.selectors:Partition",
+        "partition": "aggregation.selectors:PartitionSelector",
         "regex": "aggregation.selectors:Regex",
         "sampled": "aggregation.selectors:Sampled",
         "trained": "aggregation.selectors:Trained",

@@ -27,8 +27,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-LEAST_STEPS = 10  # a small site never shortens its round below this
-MOST_STEPS = 1000  # another site's size causes no more steps than this, because a member can claim any size
+MIN_STEPS = 10  # a small site never shortens its round below this
+MAX_STEPS = 1000  # another site's size causes no more steps than this, because a member can claim any size
 
 Way = Literal["mix", "progress", "gradient", "equal"]
 
@@ -45,7 +45,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
         """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""
-        return min(max(own, MOST_STEPS), epochs * -(-self.typical // batch_size)) or own
+        return min(max(own, MAX_STEPS), epochs * -(-self.typical // batch_size)) or own
 
     def share_of(self, steps: int, rows: int) -> int:
         """Return the steps that cover the same part of `rows` as `steps` cover of the typical size."""
@@ -53,7 +53,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
 
     def shortened(self, steps: int) -> tuple[int, float]:
         """Return the number of steps that replace `steps`, and the factor of their learning rate."""
-        fewer = max(min(steps, LEAST_STEPS), math.ceil(steps / self.stretch))
+        fewer = max(min(steps, MIN_STEPS), math.ceil(steps / self.stretch))
         return fewer, steps / fewer if fewer else 1.0
 
     def counted(self, rows: int) -> float:

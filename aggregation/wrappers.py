@@ -22,12 +22,15 @@ from topology.registry import Registry
 # B nodes, W width of the channel
 
 
-class Sent(NamedTuple):
+class SentPacket(NamedTuple):
     """A packet, and the values that every receiver decodes from it."""
 
     packet: Packet
     values: Tensor
     """[B, W], in the dtype of the input."""
+
+
+Sent = SentPacket  # the released name
 
 
 class Wrapper(ABC):
@@ -41,7 +44,7 @@ class Wrapper(ABC):
     """The reason why only programs can use the wrapper; empty if `method.codec` can select it."""
 
     @abstractmethod
-    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> Sent:
+    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> SentPacket:
         """Compress `v` [B, W] and update the memory. Call it once for each message.
 
         Raises `ConditionError` if the method does not converge with this codec, and the errors of `Codec.encode`. The
@@ -79,14 +82,14 @@ class Streaming(Wrapper):
         counters = torch.empty(len(like), dtype=torch.int64, device=like.device)
         return st.state(f"{self.entry}.{channel}", like), st.state(f"{self.entry}.seq.{channel}", counters)
 
-    def _send_increment(self, st: Store, gap: Tensor, codec: Codec, ctx: Ctx, channel: str) -> Sent:
+    def _send_increment(self, st: Store, gap: Tensor, codec: Codec, ctx: Ctx, channel: str) -> SentPacket:
         """Send C(gap) and move the reference by it."""
         reference_BW, seq_B = self.snapshot(st, gap, channel)
         packet = codec.encode(gap, ctx)
         values = decoded(packet, codec, gap)
         reference_BW += values
         seq_B += 1
-        return Sent(packet, values)
+        return SentPacket(packet, values)
 
 
 def contraction_of(codec: Codec, v: Tensor, wrapper: str) -> float:
@@ -128,14 +131,14 @@ class ErrorFeedback(Wrapper, Component):
 
     config: Config
 
-    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> Sent:
+    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> SentPacket:
         contraction_of(codec, v, "ef")
         e_BW = st.state(f"ef.{channel}", v)
         p_BW = v.add(e_BW, alpha=self.config.decay)
         packet = codec.encode(p_BW, ctx)  # may raise, so it runs before the memory changes
         values = decoded(packet, codec, v)
         e_BW.copy_(p_BW - values)
-        return Sent(packet, values)
+        return SentPacket(packet, values)
 
 
 class Hat(Streaming, Component):
@@ -155,7 +158,7 @@ class Hat(Streaming, Component):
 
     entry: ClassVar[str] = "hat"
 
-    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> Sent:
+    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> SentPacket:
         contraction_of(codec, v, self.entry)
         hat_BW, _ = self.snapshot(st, v, channel)
         return self._send_increment(st, v - hat_BW, codec, ctx, channel)
@@ -217,7 +220,7 @@ class EControl(Streaming, Component):
         super().take_note(st, v, reference, channel)
         st.state(f"{self.entry}.e.{channel}", v).add_(v - reference)
 
-    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> Sent:
+    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> SentPacket:
         delta = contraction_of(codec, v, self.entry)
         eta = delta / 2 if self.config.eta is None else self.config.eta
         h_BW, _ = self.snapshot(st, v, channel)
@@ -227,7 +230,7 @@ class EControl(Streaming, Component):
         return sent
 
 
-class DeepGradientCompression(Wrapper, Component):
+class DGCWrapper(Wrapper, Component):
     """Deep gradient compression: apply momentum before sparsifying, and reset it at the entries that were sent.
 
         u ← m·u + v,   a ← a + u     (Nesterov: u ← m·(u + v),  a ← a + u + v)
@@ -258,7 +261,7 @@ class DeepGradientCompression(Wrapper, Component):
 
     config: Config
 
-    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> Sent:
+    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> SentPacket:
         require_vectors(v)
         kept_u_BW, kept_a_BW = st.state(f"dgc.u.{channel}", v), st.state(f"dgc.a.{channel}", v)
         if self.config.nesterov:
@@ -273,7 +276,7 @@ class DeepGradientCompression(Wrapper, Component):
             raise ConditionError(f"dgc needs a codec that sends a part of the entries; {type(codec).__name__} does not")
         kept_a_BW.copy_(a_BW.masked_fill_(sent_BW, 0.0))
         kept_u_BW.copy_(u_BW.masked_fill_(sent_BW, 0.0) if self.config.masking else u_BW)
-        return Sent(packet, values.to(v.dtype))
+        return SentPacket(packet, values.to(v.dtype))
 
 
 class GlobalMomentumFusion(Streaming, Component):
@@ -321,7 +324,7 @@ class GlobalMomentumFusion(Streaming, Component):
         super().take_note(st, v, reference, channel)
         self._move(st, v, channel)
 
-    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> Sent:
+    def send(self, st: Store, v: Tensor, codec: Codec, ctx: Ctx, channel: str = "x") -> SentPacket:
         contraction_of(codec, v, self.entry)
         if not codec.chooses:
             raise ConditionError(
@@ -335,7 +338,7 @@ class GlobalMomentumFusion(Streaming, Component):
         values = codec.decode(packet)[0].to(v)
         reference_BW += values
         seq_B += 1
-        return Sent(packet, values)
+        return SentPacket(packet, values)
 
     def _motion(self, st: Store, v: Tensor, channel: str) -> tuple[Tensor, Tensor]:
         return st.state(f"{self.entry}.m.{channel}", v), st.state(f"{self.entry}.last.{channel}", v)
@@ -364,7 +367,7 @@ registry: Registry[Wrapper] = Registry(
     "wrapper",
     "murmuration.wrappers",
     {
-        "dgc": "aggregation.wrappers:DeepGradientCompression",
+        "dgc": "aggregation.wrappers:DGCWrapper",
         "econtrol": "aggregation.wrappers:EControl",
         "ef": "aggregation.wrappers:ErrorFeedback",
         "ef21": "aggregation.wrappers:EF21",

@@ -23,7 +23,7 @@ from sklearn import ensemble, metrics
 
 import murmuration
 from benchmarks.real_data import SCENARIO, Table, by_column, founded
-from netsim.experiments.campaign import load_scenario, run_task, tasks_of
+from netsim.experiments.campaign import load_scenario, run_specs, run_task
 
 TEST_SHARE, SMALL_SITE = 0.2, 200
 METRIC = """
@@ -82,7 +82,7 @@ def simulated(folder: Path, settings: dict[str, Any], pattern: str) -> list[floa
     settings["data.how"] = "groups" if count > 1 else "iid"
     scenario = folder / "scenario.toml"
     scenario.write_text(SCENARIO)
-    (run,) = tasks_of(load_scenario(str(scenario)), {key: [value] for key, value in settings.items()}, str(scenario))
+    (run,) = run_specs(load_scenario(str(scenario)), {key: [value] for key, value in settings.items()}, str(scenario))
     begun_s = time.process_time()
     if failure := run_task(run, folder / "runs"):
         raise RuntimeError(failure.error)

@@ -27,10 +27,10 @@ from rich.table import Table
 
 from netsim.local_swarm import LocalDaemon, round_lines
 from netsim.namespaces.daemons import LabSwarm
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, LinkPlan, Plan
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 TARGET = 0.95
 SLOWER = 5
@@ -41,16 +41,16 @@ GUARD_S = 600.0
 class Way:
     """A method, and the local steps of a round."""
 
-    protocol: Piece
-    algorithm: Piece
+    protocol: ComponentSpec
+    algorithm: ComponentSpec
     local_steps: int
 
 
 ASYNCHRONOUS = ("a2cid2", "dadao")
 WAYS = {
-    "rounds": Way(Piece("rounds"), Piece("gossip"), 10),
-    "a2cid2": Way(Piece("pairs", {"rate": 1.0}), Piece("acid"), 10),
-    "dadao": Way(Piece("pairs", {"rate": 1.0}), Piece("dadao", {"mu": 1.0, "smoothness": 100.0}), 1),
+    "rounds": Way(ComponentSpec("rounds"), ComponentSpec("gossip"), 10),
+    "a2cid2": Way(ComponentSpec("pairs", {"rate": 1.0}), ComponentSpec("acid"), 10),
+    "dadao": Way(ComponentSpec("pairs", {"rate": 1.0}), ComponentSpec("dadao", {"mu": 1.0, "smoothness": 100.0}), 1),
 }
 
 
@@ -74,15 +74,15 @@ def plan_of(peers: int, delay_ms: float) -> Plan:
     return Plan(name="busy", hosts=tuple(HostPlan(name=f"h{index}", link=line) for index in range(peers)))
 
 
-def measure(way: Way, network: Network, folder: Path, *, round_s: float, lasts_s: float) -> Share:
+def measure(way: Way, network: LabNetwork, folder: Path, *, round_s: float, lasts_s: float) -> Share:
     """Run a swarm for as long as that, from when the slow device has done a round on."""
     hosts = [host.name for host in network.plan.hosts]
     step_s = round_s / way.local_steps
     steps_s = [step_s] * (len(hosts) - 1) + [SLOWER * step_s]
     swarm = SwarmFile(
         name="busy",
-        task=Piece("digits-mlp"),
-        topology=Piece("ring"),
+        task=ComponentSpec("digits-mlp"),
+        topology=ComponentSpec("ring"),
         protocol=way.protocol,
         method=MethodSettings(algorithm=way.algorithm, local_steps=way.local_steps),
         rounds=RoundSettings(start_members=len(hosts), quorum=1.0, deadline_s=60.0),

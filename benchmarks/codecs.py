@@ -24,7 +24,7 @@ from rich.table import Table
 
 from benchmarks import letters
 from netsim.scenario.reading import scenario_of
-from netsim.virtual.models.learning import Learning
+from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.rounds import PlannedRounds
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
@@ -121,7 +121,7 @@ def measure(setting: Setting, seed: int, learned: dict[str, Any], *, peers: int,
         "codecs",
     )
 
-    def learning(world: World) -> Learning:
+    def learning(world: World) -> RoundModels:
         world.swarm = bytes(32)  # else each codec had random numbers of its own
         return learning_of(world, 1)
 

@@ -38,8 +38,8 @@ from netsim.local_swarm import LocalDaemon, LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import SwarmFile
 from peer.status.device import Status
-from peer.train.client.liveness import work_of
-from topology.registry import Piece
+from peer.train.client.liveness import usage_of
+from topology.registry import ComponentSpec
 
 NUM_DAEMONS = 8
 SETTLE_S = 5.0
@@ -60,7 +60,7 @@ TARGETS = {
 
 def measure_idle(seconds: float, folder: Path) -> dict[str, float]:
     """Run the eight daemons and return the figures by name."""
-    swarm_file = SwarmFile(name="idle", task=Piece("digits-mlp"))
+    swarm_file = SwarmFile(name="idle", task=ComponentSpec("digits-mlp"))
     with LocalSwarm(folder, swarm_file, NUM_DAEMONS, data=DataSettings(), trains=False) as swarm:
         first, *others = swarm.daemons
         starts = [_start(first)]
@@ -186,7 +186,7 @@ def _running(folder: Path, *words: str) -> Iterator[Callable[[Callable[[str], bo
 
 def _children_cpu_s() -> float:
     """Return the processor time of all descendants of this process, also of those that have ended."""
-    return work_of(os.getpid()).cpu_s - time.process_time()
+    return usage_of(os.getpid()).cpu_s - time.process_time()
 
 
 def _print_start(phases: list[Phase]) -> None:

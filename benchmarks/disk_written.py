@@ -24,7 +24,7 @@ from peer.config.peer_file import DataSettings, LogSettings
 from peer.config.swarm_file import RoundSettings, SwarmFile
 from peer.status.device import Status
 from peer.store.daily_totals import counts_of
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 SETTLE_ROUNDS = 40  # the cache of received models is full by then
 DAY_S = 86_400
@@ -34,7 +34,7 @@ TARGET_GB_A_DAY = 1.0
 def measure(seconds: float, folder: Path) -> dict[str, float]:
     """Run the two and return the figures by name."""
     swarm_file = SwarmFile(
-        name="small", task=Piece("digits-mlp"), rounds=RoundSettings(interval_s=1.0, start_members=2)
+        name="small", task=ComponentSpec("digits-mlp"), rounds=RoundSettings(interval_s=1.0, start_members=2)
     )
     with LocalSwarm(folder, swarm_file, 2, data=DataSettings(), checkpoint_every_s=60.0, log=LogSettings()) as swarm:
         swarm.start()

@@ -39,7 +39,7 @@ import numpy.typing as npt
 
 from netsim.local_swarm import die_with_parent, round_lines
 from peer.config.template import change_setting
-from peer.train.client.liveness import work_of
+from peer.train.client.liveness import usage_of
 
 TASK = Path(__file__).with_name("fedavg_task.py")
 FLOWER = Path(__file__).with_name("fedavg_flower.py")
@@ -134,7 +134,7 @@ class Processes:
         for _ in self.looks():
             if all(len(list(round_lines(log))) >= rounds for log in logs):
                 break
-        return sum(work_of(process.pid).cpu_s for process in self.running)
+        return sum(usage_of(process.pid).cpu_s for process in self.running)
 
     def looks(self, every_s: float = LOOK_S) -> Iterator[None]:
         """Yield from time to time. Raises `SystemExit` if a process fails or the deadline passes."""

@@ -27,7 +27,7 @@ from peer.train.client.settings import TrainConfig
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
 from peer.train.trainer.rounds import Trainer
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 BATCH = 16
 STEPS = 4
@@ -117,8 +117,8 @@ def config_in(folder: Path, **changes: Any) -> TrainConfig:
         swarm=bytes(32),
         seed=1,
         node="measured",
-        task=Piece("file", {"file": str(folder / "task.py")}),
-        step=Piece("adam", {"weight_decay": 0.01}),
+        task=ComponentSpec("file", {"file": str(folder / "task.py")}),
+        step=ComponentSpec("adam", {"weight_decay": 0.01}),
         data=DataSettings(path=folder),
         batch_size=BATCH,
         local_steps=STEPS,
@@ -135,7 +135,7 @@ def main() -> None:
         costs = {
             "plain AdamW": plain_cost(config_in(Path(folder, "plain"))),
             "Murmuration": our_cost(config_in(Path(folder, "gossip"))),
-            "with an outer optimizer": our_cost(config_in(Path(folder, "outer"), outer=Piece("diloco"))),
+            "with an outer optimizer": our_cost(config_in(Path(folder, "outer"), outer=ComponentSpec("diloco"))),
         }
     for name, cost in costs.items():
         ratio = cost.peak_bytes / costs["plain AdamW"].peak_bytes

@@ -37,12 +37,12 @@ from peer.cli.main import exit_code_of
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
-from peer.train.team.task_files import located
+from peer.train.team.task_files import with_absolute_paths
 
 HEART = Path(__file__).parents[1] / "examples" / "heart"
 SITES = ("budapest", "cleveland", "long-beach", "zurich")
 FOUNDER = HEART / "cleveland.csv"
-ONE_STEP_ROUNDS, MOST_ROUNDS, LEAST_ROUNDS, MOST_STEPS = 120, 30, 4, 800
+ONE_STEP_ROUNDS, MAX_ROUNDS, MIN_ROUNDS, MAX_STEPS = 120, 30, 4, 800
 
 
 def created(options: Sequence[str], folder: Path) -> SwarmFile:
@@ -53,7 +53,7 @@ def created(options: Sequence[str], folder: Path) -> SwarmFile:
     if code:
         raise ConfigError(errors.getvalue().rpartition("murmuration: ")[2].strip())
     swarm: SwarmFile = read_swarm_file(folder / "swarm.toml")
-    return msgspec.structs.replace(swarm, task=located(swarm.task, folder))
+    return msgspec.structs.replace(swarm, task=with_absolute_paths(swarm.task, folder))
 
 
 def remedy_in(message: str) -> list[str]:
@@ -65,7 +65,7 @@ def remedy_in(message: str) -> list[str]:
 def rounds_of(swarm: SwarmFile) -> int:
     """Return the length of a run: fewer rounds if each has many local steps."""
     steps = swarm.method.local_steps
-    return ONE_STEP_ROUNDS if steps == 1 else max(LEAST_ROUNDS, min(MOST_ROUNDS, MOST_STEPS // max(steps, 1)))
+    return ONE_STEP_ROUNDS if steps == 1 else max(MIN_ROUNDS, min(MAX_ROUNDS, MAX_STEPS // max(steps, 1)))
 
 
 def accuracies(swarm: SwarmFile, files: str, count: int, seed: int, folder: Path) -> list[float]:

@@ -51,7 +51,7 @@ from peer.config.net_settings import DiscoverySettings, NetSettings, ReachSettin
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.template import peer_toml, swarm_toml
 from peer.identity import Identity
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # The floor is the least that a round can cost: the same bytes, moved by as little code as possible.
 #
@@ -247,11 +247,11 @@ def _founded(side: int, count: int, folder: Path, codec: str, sampler: str, ever
     _run(["swarm", "new", str(first), *task, "--admission", "open", "--listen", "/ip4/127.0.0.1/tcp/0", "-y"])
     swarm = read_swarm_file(first / "swarm.toml")
     replace = msgspec.structs.replace
-    method = replace(swarm.method, local_steps=1, batch_size=32, step=Piece("sgd", {"lr": 0.1}))
+    method = replace(swarm.method, local_steps=1, batch_size=32, step=ComponentSpec("sgd", {"lr": 0.1}))
     if codec:
-        method = replace(method, codec=Piece(codec) if codec != "none" else None)
+        method = replace(method, codec=ComponentSpec(codec) if codec != "none" else None)
     rounds = replace(swarm.rounds, start_members=count, quorum=1.0, interval_s=0.0)
-    partners = Piece(sampler) if sampler else swarm.sampler
+    partners = ComponentSpec(sampler) if sampler else swarm.sampler
     (first / "swarm.toml").write_text(swarm_toml(replace(swarm, method=method, rounds=rounds, sampler=partners)))
     for device in others:
         _run(["init", str(device), "--swarm", str(first / "swarm.toml")])
@@ -297,7 +297,7 @@ def _wait_for(daemons: list[LocalDaemon], rounds: int) -> None:
 def _check(daemons: list[LocalDaemon]) -> None:
     for daemon in daemons:
         if daemon.num_starts and not daemon.is_running:
-            raise SystemExit(f"a daemon has ended:\n{daemon.last_words()}")
+            raise SystemExit(f"a daemon has ended:\n{daemon.log_tail()}")
 
 
 def _usage(daemon: LocalDaemon) -> Usage:

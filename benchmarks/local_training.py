@@ -21,7 +21,7 @@ from benchmarks.measuring import forget_peak, peak_bytes, resident_bytes
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.rounds import Trainer
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 ROWS = 64
 STEPS = 300
@@ -44,7 +44,7 @@ KINDS = {
 }
 
 
-def config_of(folder: Path, task: Piece, micro_batch: int = 0, **changes: Any) -> TrainConfig:
+def config_of(folder: Path, task: ComponentSpec, micro_batch: int = 0, **changes: Any) -> TrainConfig:
     """Return the settings of a trainer that is alone."""
     folder.mkdir(parents=True)
     train = TrainSettings(device="cpu", micro_batch=micro_batch, checkpoint_every_s=0.0)
@@ -65,8 +65,8 @@ def memory(folder: Path, batch_size: int) -> dict[str, float]:
     trainer = Trainer(
         config_of(
             folder / "trainer",
-            Piece("text", {"classes": ["0", "1"]}),
-            selector=Piece("trained"),
+            ComponentSpec("text", {"classes": ["0", "1"]}),
+            selector=ComponentSpec("trained"),
             data=DataSettings(path=table),
             batch_size=batch_size,
             local_steps=3,
@@ -84,14 +84,14 @@ def memory(folder: Path, batch_size: int) -> dict[str, float]:
 
 def step_times(folder: Path, repeats: int) -> dict[str, float]:
     """Return CPU time of a local step, as multiples of that on tensors of a public set; the least of `repeats`."""
-    settings: dict[str, Any] = {"local_steps": STEPS, "step": Piece("sgd", {"lr": 0.1})}
+    settings: dict[str, Any] = {"local_steps": STEPS, "step": ComponentSpec("sgd", {"lr": 0.1})}
     folder.mkdir(exist_ok=True)
-    trainers = {"public set": Trainer(config_of(folder / "public", Piece("digits-mlp"), **settings))}
+    trainers = {"public set": Trainer(config_of(folder / "public", ComponentSpec("digits-mlp"), **settings))}
     for name, samples in KINDS.items():
         file = folder / f"{len(trainers)}.py"
         file.write_text(DIGITS.format(samples=samples))
         own: dict[str, Any] = {**settings, "data": DataSettings(path=folder)}
-        task = Piece("file", {"file": str(file)})
+        task = ComponentSpec("file", {"file": str(file)})
         trainers[name] = Trainer(config_of(folder / name, task, **own))
         trainers[f"{name}, in 4 pieces"] = Trainer(config_of(folder / f"{name} 4", task, micro_batch=8, **own))
     for trainer in trainers.values():

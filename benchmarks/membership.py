@@ -45,7 +45,7 @@ from peer.identity import Identity, peer_id_of, signed
 from peer.node.addresses import ADDRESS_BOOK_PAUSE_S
 from tests.doubles.memory_transport import MemoryNetwork
 from topology.families import registry as families
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 DEGREE = 8  # four neighbours in the graph, four others, as daemons have them
 LATENCY_S = 0.05
@@ -151,7 +151,7 @@ async def join_ms(count: int, folder: Path) -> float:
     """Return the processor time of a daemon that knows `count` members, for the record of one more."""
     rarely = MembershipSettings(probe_interval_s=3600)  # the others do not answer pings
     swarm = SwarmFile(
-        name="join", task=Piece("digits-mlp"), membership=rarely, limits=LimitSettings(max_members=2 * count)
+        name="join", task=ComponentSpec("digits-mlp"), membership=rarely, limits=LimitSettings(max_members=2 * count)
     )
     digest = swarm_id(swarm)
     own, *others = (Identity(number.to_bytes(32)) for number in range(count + NUM_JOINS))

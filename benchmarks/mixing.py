@@ -290,13 +290,13 @@ def _measure_rule_on_files(
     reads_s, mixes_s, rises = [], [], []
     for _ in range(repeats):
         reads_s.append(_read(paths))
-        hood = Neighbourhood(own_D[None], Snapshots(paths, width), Meta.single(range(NEIGHBOURS)).weighed(w))
+        neighbourhood = Neighbourhood(own_D[None], Snapshots(paths, width), Meta.single(range(NEIGHBOURS)).weighed(w))
         forget_peak()
         before, began = resident_bytes(), time.process_time()
-        mixed_BW = mixer(hood, ctx)
+        mixed_BW = mixer(neighbourhood, ctx)
         mixes_s.append(time.process_time() - began)
         rises.append(peak_bytes() - before - mixed_BW.nbytes)
-        del mixed_BW, hood
+        del mixed_BW, neighbourhood
     return {
         "rule": name,
         "read_s": min(reads_s),

@@ -34,7 +34,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 import murmuration
-from netsim.experiments.campaign import load_scenario, run_task, tasks_of
+from netsim.experiments.campaign import load_scenario, run_specs, run_task
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 TEST_SHARE = 0.25
@@ -213,7 +213,7 @@ def learned(test: Path, settings: dict[str, Any], rounds: int) -> Learned:
     scenario, out = test.with_name("real-data.toml"), test.with_name("runs")
     scenario.write_text(SCENARIO)
     grid = {key: [value] for key, value in {**settings, "rounds.total": rounds, "data.test": str(test)}.items()}
-    (run,) = tasks_of(load_scenario(str(scenario)), grid, str(scenario))
+    (run,) = run_specs(load_scenario(str(scenario)), grid, str(scenario))
     begun_s = time.process_time()
     if failure := run_task(run, out):
         raise RuntimeError(failure.error)

@@ -72,13 +72,13 @@ def measure(nodes: int, rounds: int, backend: str, is_calm: bool, recipe: str = 
 
     from netsim.virtual.models.work import Evaluation
     from netsim.virtual.native.models import NativeModels
-    from netsim.virtual.protocols import play_fast, why_slow
+    from netsim.virtual.protocols import build_fast_protocol, why_slow
     from netsim.virtual.run import learning_of
     from netsim.virtual.world import World
 
     def made(nodes: int, rounds: int) -> World:
         one = scenario(nodes, rounds, backend=backend, is_calm=is_calm, recipe=recipe)
-        return World(one, 1, lambda world: learning_of(world, 1), make_exchange=play_fast)
+        return World(one, 1, lambda world: learning_of(world, 1), make_exchange=build_fast_protocol)
 
     torch.set_num_threads(1)
     warm = made(16, 2)  # imports, and what is found out once

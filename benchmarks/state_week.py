@@ -18,14 +18,14 @@ import msgspec
 
 from peer.core.hybrid_clock import LOGICAL_BITS, HybridClock
 from peer.core.messages import PeerId
-from peer.core.replication.chains import Accepted, Chain, Entries, Envelope, Header, ReplicaConfig, Superseded
+from peer.core.replication.chains import Accepted, Chain, Entries, EntryHeader, Envelope, ReplicaConfig, Superseded
 from peer.core.replication.replica import ReplicaCore
 from peer.identity import Identity, peer_id_of, verify
-from peer.state.documents import Changes, Documents
-from peer.state.journal import Change, Forgotten, Journal
+from peer.state.documents import Changes, DocumentStore
+from peer.state.journal import ChainDeleted, Change, Journal
 from peer.state.key_values import KeyValues
 from peer.state.member_report import pause_s
-from peer.state.schema import SCHEMA, Dates, Figure, Snapshot, Written, as_text, read
+from peer.state.schema import SCHEMA, MetricValue, OfferedModel, TimestampCorrection, UserValue, as_text, read
 from peer.state.shared_state import Retention
 
 SWARM = b"s" * 32
@@ -39,7 +39,7 @@ START_MS = 1_700_000_000_000
 SOURCE = PeerId("the others")
 
 
-def is_authentic(entry: Envelope | Header) -> bool:
+def is_authentic(entry: Envelope | EntryHeader) -> bool:
     """Check the signature, as daemons do."""
     return verify(entry.author, entry.signed_part(), entry.signature)
 
@@ -85,7 +85,7 @@ class Week:
         self._journal = Journal(self._path)
         self._unsaved: list[Change] = []
         self.values = KeyValues()
-        self.documents = Documents(self._note)
+        self.documents = DocumentStore(self._note)
         own = Identity(self._rng.randbytes(32)).public_key
         self._keeping = Retention(own, self.documents, self.values, self._is_member)
         self.core = ReplicaCore(
@@ -164,17 +164,17 @@ class Week:
         changes: dict[tuple[str, str], str | None] = {
             ("member", "active_round"): as_text(member.round),
             ("member", "capabilities"): as_text(["cpu"]),
-            ("bench", "accuracy"): as_text(Figure(member.round, round(rng.random(), 4))),
-            ("bench", "loss"): as_text(Figure(member.round, round(rng.random(), 4))),
+            ("bench", "accuracy"): as_text(MetricValue(member.round, round(rng.random(), 4))),
+            ("bench", "loss"): as_text(MetricValue(member.round, round(rng.random(), 4))),
         }
         if rng.random() < 1 / MODEL_EVERY:
             old = [entry for entry in self.documents.entries(key) if entry[0] == "snapshots"]
             changes.update(dict.fromkeys(old))
-            changes["snapshots", f"bafyrei{rng.randbytes(26).hex()}"] = as_text(Snapshot(member.round, 10_000_000))
+            changes["snapshots", f"bafyrei{rng.randbytes(26).hex()}"] = as_text(OfferedModel(member.round, 10_000_000))
         if rng.random() < WRITES_PER_DAY * pause_s(SWARM_SIZE) / 86400:
-            value = Written({"text": "x" * rng.randrange(5, 100)}, self._wall_ms() << LOGICAL_BITS)
+            value = UserValue({"text": "x" * rng.randrange(5, 100)}, self._wall_ms() << LOGICAL_BITS)
             changes["kv", f"team/key-{rng.randrange(self._num_keys)}"] = as_text(value)
-        changes.update({("kv", name): None for name in self.values.needless(key, self._wall_ms() << LOGICAL_BITS)})
+        changes.update({("kv", name): None for name in self.values.obsolete(key, self._wall_ms() << LOGICAL_BITS)})
         self._append(member, changes)
         heapq.heappush(self._due, (self.now + self._pause_s(), key))
 
@@ -184,7 +184,7 @@ class Week:
         at = self._wall_ms() << LOGICAL_BITS
         is_checkpoint = chain.is_checkpoint_due
         if is_checkpoint:
-            body = self.documents.draft_checkpoint(key, changes, Dates(at))
+            body = self.documents.draft_checkpoint(key, changes, TimestampCorrection(at))
         else:
             body = self.documents.draft(key, changes)
         entry = Envelope(SWARM, key, chain.seq + 1, chain.digest, at, is_checkpoint, body)
@@ -213,7 +213,7 @@ class Week:
     def _tidy(self) -> None:
         for author in self._keeping.forget():
             self.core.forget(author)
-            self._unsaved.append(Forgotten(author))
+            self._unsaved.append(ChainDeleted(author))
         self._journal.note(self._unsaved)
         self._unsaved.clear()
 

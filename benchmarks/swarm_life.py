@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from netsim.local_swarm import LocalDaemon, log_events
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, Plan
 from peer.config.reading import read_swarm_file
 from peer.identity import peer_id_of, public_key_in
@@ -40,7 +40,7 @@ POLL_S = 0.05
 class Devices:
     """One device on each host of a network."""
 
-    def __init__(self, network: Network, folder: Path, num_peers: int) -> None:
+    def __init__(self, network: LabNetwork, folder: Path, num_peers: int) -> None:
         self.network = network
         self.folder = folder
         self.hosts = [f"host-{index}" for index in range(num_peers)]
@@ -108,10 +108,10 @@ def started_at(daemon: LocalDaemon) -> float:
     """Return when the daemon listened, in Unix time."""
     for event in log_events(daemon.log_path, ("daemon_started",)):
         return datetime.datetime.fromisoformat(str(event["timestamp"])).timestamp()
-    raise SystemExit(f"no start in {daemon.log_path}:\n{daemon.last_words()}")
+    raise SystemExit(f"no start in {daemon.log_path}:\n{daemon.log_tail()}")
 
 
-def life(network: Network, folder: Path, num_peers: int) -> dict[str, float]:
+def life(network: LabNetwork, folder: Path, num_peers: int) -> dict[str, float]:
     """Play it once; return seconds by the words of this module's docstring."""
     devices = Devices(network, folder, num_peers)
     ticket = devices.found()

@@ -41,11 +41,11 @@ from peer.core.hybrid_clock import HybridClock
 from peer.core.interface import Misbehaved
 from peer.core.membership.live_members import LiveMembers
 from peer.core.messages import Message, PeerId, PeerRecord
-from peer.core.replication.chains import OVERHEAD_BYTES, START, Accepted, Envelope, Forked, Header, ReplicaConfig
+from peer.core.replication.chains import OVERHEAD_BYTES, START, Accepted, EntryHeader, Envelope, Forked, ReplicaConfig
 from peer.core.replication.replica import ReplicaCore
 from peer.core.wire import LinkMessage
 from peer.identity import peer_id_of
-from peer.state.documents import Documents
+from peer.state.documents import DocumentStore
 from peer.state.member_report import pause_s
 from topology.families import registry as families
 
@@ -189,7 +189,7 @@ class Replica:
         seq, previous = self.core.head(self.key)
         is_checkpoint = self.core.is_checkpoint_due
         body = bytes(checkpoint_bytes if is_checkpoint else body_bytes)
-        entry = Envelope(SWARM, self.key, seq + 1, previous, self.clock.tell(), is_checkpoint, body, bytes(64))
+        entry = Envelope(SWARM, self.key, seq + 1, previous, self.clock.timestamp(), is_checkpoint, body, bytes(64))
         self.world.arrivals[self.key, seq + 1] = {self.name: now}
         self.core.append_own(entry, now)
         self.flush()
@@ -226,7 +226,7 @@ class Replica:
             queue.at(due, self.wake, due)
 
 
-def _holds(entry: Envelope | Header) -> bool:  # noqa: ARG001  signatures are measured apart
+def _holds(entry: Envelope | EntryHeader) -> bool:  # noqa: ARG001  signatures are measured apart
     return True
 
 
@@ -323,7 +323,7 @@ def newcomer(week: Week) -> Newcomer:
         ReplicaConfig(state_week.SWARM),
         bytes(32),
         is_authentic=state_week.is_authentic,
-        documents=Documents(),
+        documents=DocumentStore(),
         is_member=lambda author: True,  # noqa: ARG005  the membership has told
         peer_id_of=peer_id_of,
         clock=HybridClock(lambda: state_week.START_MS + int(now * 1000)),
@@ -372,7 +372,7 @@ def memory_bytes(week: Week) -> int:
         ReplicaConfig(state_week.SWARM),
         bytes(32),
         is_authentic=state_week.is_authentic,
-        documents=Documents(),
+        documents=DocumentStore(),
         is_member=lambda author: True,  # noqa: ARG005  the journal knows
         peer_id_of=peer_id_of,
         clock=HybridClock(lambda: state_week.START_MS + int(week.now * 1000)),

@@ -19,7 +19,7 @@ from rich.table import Table
 
 from benchmarks.measuring import PeerProcess
 from benchmarks.transfer import MODULE
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, LinkPlan, Plan
 
 WAYS = ("murmuration", "trio TCP")
@@ -33,7 +33,7 @@ def plan_of(options: argparse.Namespace) -> Plan:
     return Plan(name="line", hosts=(HostPlan(name=SENDER), HostPlan(name=RECEIVER, link=line)))
 
 
-def measure(network: Network, options: argparse.Namespace, folder: Path) -> dict[str, float]:
+def measure(network: LabNetwork, options: argparse.Namespace, folder: Path) -> dict[str, float]:
     """Return MB/s of each way, medians."""
     peers = []
     for number, name in enumerate((SENDER, RECEIVER)):

@@ -15,8 +15,8 @@ import structlog
 import trio
 
 from benchmarks.measuring import client_context, server_context
-from peer.core.messages import PeerId, Want
-from peer.net.content.download import Fetcher, Wanted
+from peer.core.messages import FileRequest, PeerId
+from peer.net.content.download import Fetcher, FetchSpec
 from peer.net.content.protocol import ContentServer
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.transport import Stream
@@ -95,7 +95,7 @@ class TransferPeer:
         destination = self._folder / "received"
         began = time.perf_counter()
         if way == "murmuration":
-            wanted = Wanted(digest, size_bytes=size_mb * 1_000_000, durable=False)
+            wanted = FetchSpec(digest, size_bytes=size_mb * 1_000_000, durable=False)
             await self._fetcher.fetch(wanted, [self._other_peer])
         else:
             await self._get_raw(way, sha256, destination)
@@ -195,7 +195,7 @@ async def _echo(stream: Stream) -> None:
         await stream.send_all(data)
 
 
-def _everybody(_peer: PeerId, _want: Want) -> str:
+def _everybody(_peer: PeerId, _want: FileRequest) -> str:
     return ""
 
 

@@ -26,13 +26,13 @@ import torch
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.core.messages import Manifest
 from peer.identity import peer_id_of
-from peer.planning.fitting import drafted
-from peer.train.client.requests import LabelDoubts, Slot
+from peer.planning.fitting import draft_settings
+from peer.train.client.requests import LabelSuspects, Slot
 from peer.train.client.settings import TrainConfig
 from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.label_check import LATE
 from peer.train.trainer.rounds import Trainer
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 ROUNDS = LATE
 Rows = list[list[str]]
@@ -127,14 +127,14 @@ def _accept(question: str, proposed: str, parameter: str = "") -> str:  # noqa: 
 
 def config(path: Path, params: dict[str, Any], seed: int) -> TrainConfig:
     """Return the settings of a device with the data in `path`."""
-    method = drafted("d-psgd", Piece("table", params)).method
+    method = draft_settings("d-psgd", ComponentSpec("table", params)).method
     return TrainConfig(
         swarm=bytes(32),
         seed=seed,
         node=path.stem,
-        task=Piece("table", params),
+        task=ComponentSpec("table", params),
         step=method.step,
-        selector=Piece("trained"),
+        selector=ComponentSpec("trained"),
         data=DataSettings(path=path),
         batch_size=method.batch_size,
         local_steps=method.local_steps,
@@ -143,7 +143,7 @@ def config(path: Path, params: dict[str, Any], seed: int) -> TrainConfig:
     )
 
 
-def rounds(trainers: list[Trainer], authors: list[bytes]) -> Iterator[list[LabelDoubts]]:
+def rounds(trainers: list[Trainer], authors: list[bytes]) -> Iterator[list[LabelSuspects]]:
     """Play rounds on a complete graph. Yield the doubts of each device."""
     opened = [trainer.open() for trainer in trainers]
     for round in range(ROUNDS):

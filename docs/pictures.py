@@ -29,7 +29,7 @@ from matplotlib.figure import Figure
 
 import murmuration
 from docs.recording import screens_of, write_gif
-from netsim.results.histories import State, changes_of, states_at
+from netsim.results.histories import GraphState, changes_of, states_at
 from netsim.results.run_folder import read_run
 from peer.config.template import change_setting
 from tests.manual import ROOT, blocks, text_of
@@ -194,7 +194,7 @@ def blackout(folder: Path) -> None:
         curve.legend(loc="upper left", frameon=False, ncols=3)
 
 
-def _graph(axes: Axes, colours: Colours, places: np.ndarray, state: State) -> None:
+def _graph(axes: Axes, colours: Colours, places: np.ndarray, state: GraphState) -> None:
     is_online = np.isin(np.arange(len(places)), list(state.online))
     lines = LineCollection(places[np.array(sorted(state.edges))], colors=colours.line, linewidths=0.6)
     axes.add_collection(lines)

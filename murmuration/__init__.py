@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from netsim.experiments.running import Runs
-    from peer.train.script.session import Joined
+    from peer.train.script.session import ScriptSession
     from peer.train.script.trainers import Stateful
 
 __all__ = ["callback", "join", "lightning_callback", "results", "simulate"]
@@ -42,7 +42,7 @@ def join(
     keep: Sequence[Stateful] = (),
     by_epochs: bool = False,
     unfreezes: bool | None = None,
-) -> Joined:
+) -> ScriptSession:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
 
     `samples` is the number of local training samples. `evaluate(model)` returns a score, and larger is better. It is

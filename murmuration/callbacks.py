@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from peer.errors import TrainerError
-from peer.train.script.session import Joined, RoundsOver, join_swarm
+from peer.train.script.session import RoundsOver, ScriptSession, join_swarm
 from peer.train.script.trainers import Evaluate, Stateful
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ class SwarmCallback:
 
     def __init__(self, samples: int | None, evaluate: Evaluate | None, unfreezes: bool | None) -> None:
         self._samples, self._evaluate, self._unfreezes = samples, evaluate, unfreezes
-        self._swarm: Joined | None = None  # while the loop runs
+        self._swarm: ScriptSession | None = None  # while the loop runs
 
     @classmethod
     def with_base(cls, base: type, samples: int | None, evaluate: Evaluate | None, unfreezes: bool | None) -> Any:

@@ -34,11 +34,11 @@ from peer.config.peer_file import (
 )
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import peer_toml, swarm_toml
-from peer.control.client import NoAnswerError, ask
+from peer.control.client import NoAnswerError, http_get
 from peer.errors import MurmurationError
 from peer.identity import Identity
 from peer.status.device import Status
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _LIBC = ctypes.CDLL(None)
@@ -199,10 +199,10 @@ class LocalDaemon:
         if not self.is_running:
             return None
         with contextlib.suppress(NoAnswerError, msgspec.DecodeError):
-            return _DECODER.decode(ask(self.folder / "control.sock", "/status"))
+            return _DECODER.decode(http_get(self.folder / "control.sock", "/status"))
         return None
 
-    def last_words(self, num_lines: int = 5) -> str:
+    def log_tail(self, num_lines: int = 5) -> str:
         """Return the end of the log, for error messages."""
         with contextlib.suppress(OSError):
             return "\n".join(self.log_path.read_text(errors="replace").splitlines()[-num_lines:])
@@ -251,7 +251,7 @@ class LocalSwarm:
         deadline = time.monotonic() + timeout_s
         while not (status := first.status()) or not status.addresses:
             if not first.is_running or time.monotonic() > deadline:
-                raise SwarmError(f"the first daemon did not start; its log ends with:\n{first.last_words()}")
+                raise SwarmError(f"the first daemon did not start; its log ends with:\n{first.log_tail()}")
             time.sleep(0.05)
         bootstrap = status.addresses[0]
         for daemon in others:
@@ -263,7 +263,7 @@ class LocalSwarm:
         """Write bootstrap addresses into a daemon's settings, for its next start."""
         self._write_settings(daemon.folder, daemon.index, bootstrap)
 
-    def turn_hostile(self, indices: Sequence[int], attack: Piece) -> None:
+    def make_attacker(self, indices: Sequence[int], attack: ComponentSpec) -> None:
         """Have these daemons attack together, from their next start."""
         names = {index: self.daemons[index].peer_id for index in indices}
         for index in indices:

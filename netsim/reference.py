@@ -19,7 +19,7 @@ from netsim.distributions import registry as distributions
 from netsim.events import registry as happenings
 from netsim.results.run_folder import PEERS_COLUMN_DOCS, TOTALS_COLUMN_DOCS
 from netsim.scenario.scenario_file import Scenario
-from peer.config.declarations import knobs_of
+from peer.config.declarations import declared_settings
 from peer.config.swarm_file import SwarmFile
 from peer.reference import CONVENTIONS, HEAD, file_tables, parameter_list, summary, table_head, table_row, write_pages
 from topology.disruption import registry as targets
@@ -30,8 +30,8 @@ KINDS: tuple[Registry[Any], ...] = (happenings, targets, churns, distributions)
 
 def scenario_page() -> str:
     """Return `docs/scenario.md`."""
-    of_swarms = {knob.section for knob in knobs_of(SwarmFile).values() if knob.section}
-    shared = [name for name, knob in knobs_of(Scenario).items() if knob.section in of_swarms]
+    of_swarms = {setting.section for setting in declared_settings(SwarmFile).values() if setting.section}
+    shared = [name for name, setting in declared_settings(Scenario).items() if setting.section in of_swarms]
     lines = [
         HEAD,
         "# Scenarios",
@@ -47,7 +47,7 @@ def scenario_page() -> str:
         "A scenario also has these tables of `swarm.toml`: "
         + ", ".join(f"[`{name}`](settings.md#{name})" for name in shared)
         + ".",
-        f"Without a table `rounds`, `rounds.total` is {knobs_of(Scenario)['rounds'].default.total}.",
+        f"Without a table `rounds`, `rounds.total` is {declared_settings(Scenario)['rounds'].default.total}.",
         "",
         "## Components",
         "",

@@ -9,7 +9,7 @@ _GOLDEN = 0x9E3779B97F4A7C15
 
 
 class SeededRandom:
-    """Random numbers for one purpose of one peer; implements `peer.core.timers.Uniform`.
+    """Random numbers for one purpose of one peer; implements `peer.core.timers.UniformSource`.
 
     This is SplitMix64 [Steele, Lea & Flood 2014, Fast Splittable Pseudorandom Number Generators], which passes
     BigCrush. Its state has 64 bits, where Python's generator has 2.5 kB, so ten thousand fit in a megabyte.

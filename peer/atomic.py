@@ -49,7 +49,7 @@ _PIECE_BYTES = 1 << 20  # small enough to be still in the CPU cache between hash
 _CANNOT_RESERVE = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
-class Written(NamedTuple):
+class FileDigest(NamedTuple):
     """Size and hashes of a written file."""
 
     size_bytes: int
@@ -111,7 +111,7 @@ class Disk:
             os.close(fd)
 
 
-class Sink:
+class HashingWriter:
     """Writes to an open file, and hashes and counts the bytes. With `chunk_bytes`, each chunk is hashed separately."""
 
     def __init__(self, disk: Disk, fd: int, *, chunk_bytes: int = 0) -> None:
@@ -137,26 +137,26 @@ class Sink:
             while piece:
                 piece = piece[self._disk.write(self._fd, piece) :]
 
-    def written(self) -> Written:
+    def written(self) -> FileDigest:
         """Return size and hashes. Call this after the last `write`."""
         if not self._chunk_bytes:
-            return Written(self._size_bytes, self._hash.digest())
+            return FileDigest(self._size_bytes, self._hash.digest())
         if self._size_bytes % self._chunk_bytes:
             self._end_chunk()
         chunks = b"".join(self._chunks)
-        return Written(self._size_bytes, hashlib.sha256(chunks).digest(), chunks)
+        return FileDigest(self._size_bytes, hashlib.sha256(chunks).digest(), chunks)
 
     def _end_chunk(self) -> None:
         self._chunks.append(self._hash.digest())
         self._hash = hashlib.sha256()
 
 
-Writer = Callable[[Sink], None]
+Writer = Callable[[HashingWriter], None]
 
 
 def atomic_write(
     path: Path, content: bytes | Writer, *, disk: Disk | None = None, durable: bool = True, chunk_bytes: int = 0
-) -> Written:
+) -> FileDigest:
     """Replace `path` with `content`, atomically and durably.
 
     `content` is either bytes or a function that writes them in pieces, which avoids a large copy. On any failure the
@@ -182,7 +182,7 @@ def atomic_write(
     return written
 
 
-def settle(path: Path, *, disk: Disk | None = None) -> None:
+def sync_file(path: Path, *, disk: Disk | None = None) -> None:
     """Flush an existing file and its name to the disk. Raises `StoreError`."""
     disk = disk or Disk()
     try:
@@ -216,10 +216,10 @@ def plain_reason(error: OSError) -> str:
     return _REASONS.get(error.errno or 0, error.strerror or str(error))
 
 
-def _write_new(path: Path, content: bytes | Writer, disk: Disk, durable: bool, chunk_bytes: int) -> Written:
+def _write_new(path: Path, content: bytes | Writer, disk: Disk, durable: bool, chunk_bytes: int) -> FileDigest:
     fd = disk.create(path)
     try:
-        sink = Sink(disk, fd, chunk_bytes=chunk_bytes)
+        sink = HashingWriter(disk, fd, chunk_bytes=chunk_bytes)
         if callable(content):
             content(sink)
         else:
@@ -231,7 +231,7 @@ def _write_new(path: Path, content: bytes | Writer, disk: Disk, durable: bool, c
     return sink.written()
 
 
-def set_aside(path: Path, *, with_suffixes: tuple[str, ...] = ()) -> Path:
+def quarantine(path: Path, *, with_suffixes: tuple[str, ...] = ()) -> Path:
     """Rename a damaged file to `path.damaged`, and return that name. A user may still recover data from it.
 
     Side files named `path` + suffix move with it. An earlier damaged file of that name is replaced.
@@ -249,7 +249,7 @@ def set_aside(path: Path, *, with_suffixes: tuple[str, ...] = ()) -> Path:
     return aside
 
 
-def set_aside_in(folder: Path) -> Iterator[Path]:
+def quarantined_in(folder: Path) -> Iterator[Path]:
     """Return a few of the damaged files in `folder` and its subfolders."""
     return islice(folder.rglob(f"*{DAMAGED}"), _MAX_FOUND)
 
@@ -275,7 +275,7 @@ def atomic_path(target: Path, *, replaces: bool = False) -> Iterator[Path]:
             new, old = staging / target.name, staging / _REPLACED
             yield new
             for path in (new, *new.rglob("*")) if new.is_dir() else (new,):
-                settle(path)
+                sync_file(path)
             if target.is_dir():  # cannot be replaced in one step
                 target.rename(old)
             try:
@@ -284,7 +284,7 @@ def atomic_path(target: Path, *, replaces: bool = False) -> Iterator[Path]:
                 if old.exists():
                     old.rename(target)
                 raise
-            settle(target)
+            sync_file(target)
     except OSError as error:
         raise StoreError(f"cannot write {target}: {plain_reason(error)}") from error
 

@@ -42,7 +42,7 @@ import structlog
 import trio
 from starlette.routing import Route
 
-from peer.admission.settings import check_unchanged, note_file
+from peer.admission.settings import check_unchanged, save_file_copy
 from peer.atomic import free_files
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import is_secret
@@ -57,44 +57,44 @@ from peer.control.handlers import (
 )
 from peer.control.page import Page
 from peer.control.server import ControlAddress, serve_control
-from peer.core.membership.duplicate_key import KeyUse
+from peer.core.membership.duplicate_key import DuplicateKeyDetector
 from peer.core.messages import PeerId
 from peer.identity import Identity, peer_id_of, verify
-from peer.learning.gain import AloneModels
+from peer.learning.gain import SoloBaselines
 from peer.learning.pauses import TrainingPauses
 from peer.learning.trainer_setup import train_config
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.monitoring.metrics_history import LOOK_S, MetricsHistory
 from peer.monitoring.notices import note_damage, note_key_in_use, note_move, note_refusals, note_report
-from peer.monitoring.reporting import StatusReporter, people
-from peer.net.content.protocol import Pace, Uplink
+from peer.monitoring.reporting import StatusReporter, peer_rows
+from peer.net.content.protocol import TransferDeadlines, Uplink
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.links import Links
 from peer.net.nat.reachability import Reachability
 from peer.net.transport import Transport, own_ips
 from peer.node.access_control import AccessControl, leave
-from peer.node.addresses import AddressExchange, relays_in
+from peer.node.addresses import AddressPublisher, relays_in
 from peer.node.content import SwarmContent
 from peer.node.discovery import Discovery
 from peer.node.duplicate_key import until_key_is_free
-from peer.node.layouts import Layouts
+from peer.node.layouts import LayoutChecker
 from peer.node.member_search import MemberSearch
 from peer.node.net_options import link_settings, membership_config, reach_config, relay_limits, transport_limits
 from peer.node.node import Node, new_membership
 from peer.notices import Notices
 from peer.runner import CurrentLearning
-from peer.state.member_report import Facts, publish_facts, published_models
-from peer.state.schema import Snapshot
+from peer.state.member_report import MemberReport, publish_report, published_models
+from peer.state.schema import OfferedModel
 from peer.state.shared_state import SharedState
 from peer.status.device import Finding, Status
 from peer.status.members import PeerList
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 from peer.store.address_book import ADDRESS_BOOK_FILE, AddressBook
 from peer.store.content import ContentStore
 from peer.store.content_folder import memory_folder
 from peer.store.incarnation import Incarnation
 from peer.store.ownership import Owner, claim, only_one_daemon
-from peer.train.client.prewarming import Spare
+from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor
 from peer.train.team.task_files import consent_needed
@@ -107,9 +107,13 @@ log = structlog.get_logger()
 
 
 async def run_daemon(
-    peer: PeerFile, swarm: SwarmFile, identity: Identity, script: Sequence[str] = (), spare: Spare | None = None
+    peer: PeerFile,
+    swarm: SwarmFile,
+    identity: Identity,
+    script: Sequence[str] = (),
+    prewarmed: PrewarmedTrainer | None = None,
 ) -> None:
-    """Run until cancelled. `script` is a command that trains in place of our trainer. `spare` is the first trainer.
+    """Run until cancelled. `script` is a command that trains in place of our trainer. `prewarmed` is the first trainer.
 
     A device only connects and relays until its owner agrees to run the swarm's code.
 
@@ -119,7 +123,7 @@ async def run_daemon(
     with only_one_daemon(peer.store.folder / "daemon.lock", "store.folder"):
         check_unchanged(peer.store.folder, swarm, peer.swarm.file)
         claim(peer.store.folder, Owner(swarm=swarm_id(swarm).hex(), name=swarm.name, peer=identity.peer_id))
-        note_file(peer.store.folder, swarm)
+        save_file_copy(peer.store.folder, swarm)
         if advice := consent_needed(peer, swarm):
             log.warning("no_consent_to_code", advice=advice)
         trains = peer.train.enabled and not advice
@@ -133,7 +137,7 @@ async def run_daemon(
                     hang_timeout_s=peer.train.hang_timeout_s,
                     start_timeout_s=peer.train.start_timeout_s,
                     script=script,
-                    spare=spare,
+                    prewarmed=prewarmed,
                 )
                 daemon = Daemon(peer, swarm, identity, transport, executor if trains else None, reach, memory)
                 await daemon.run()  # returns only if another device uses our key
@@ -162,7 +166,7 @@ class Daemon:
         self._swarm_id = swarm_id(swarm)
         self._rng = random.Random(f"{identity.peer_id}/retries")
         self._started = trio.current_time()
-        self._alone_with_key = trio.CancelScope()  # around the learning; cancelled if another device uses our key
+        self._learning_scope = trio.CancelScope()  # around the learning; cancelled if another device uses our key
         self._links_scope = trio.CancelScope()
         self._links_over: trio.Event | None = None  # None: the links have not started
         self._network_over = trio.Event()
@@ -173,7 +177,7 @@ class Daemon:
         self._incarnation = Incarnation(folder / "incarnation")  # counts the starts of this device
         self._address_book = AddressBook(folder / ADDRESS_BOOK_FILE)
         self.notices = Notices()
-        self.notices.find_set_aside(folder)
+        self.notices.find_quarantined(folder)
         self._access_control = AccessControl(swarm, identity, peer.swarm.card, peer.swarm.file.parent, folder)
         self.store = ContentStore(
             folder / "content",
@@ -193,7 +197,7 @@ class Daemon:
         self.admission.discovery = peer.discovery
         self.settings = self.admission.settings
         self.discovery = self._make_discovery()
-        self._addresses = AddressExchange(
+        self._addresses = AddressPublisher(
             self.node, transport, reach, self.discovery, self._access_control, self.admission, self._address_book
         )
         self._search = (
@@ -206,24 +210,24 @@ class Daemon:
         # Learning
         if isinstance(executor, ProcessExecutor):
             executor.output.notice = partial(note_report, self.notices)
-        self.breaks = TrainingPauses(folder, peer.when) if executor is not None else None
+        self.pauses = TrainingPauses(folder, peer.when) if executor is not None else None
         self.current = self._make_learning(executor)
-        self.node.layouts = Layouts(
+        self.node.layouts = LayoutChecker(
             transport,
             self.notices,
             own=self.current.layout,
             is_linked=self._links.is_linked,
-            on_unlike=self.node.leave_out,
+            on_mismatch=self.node.leave_out,
         )
-        self._alone = AloneModels(self.content, self.current.common, self.current.supervisor)
+        self._alone = SoloBaselines(self.content, self.current.common, self.current.supervisor)
 
         # Output for users
-        self.metrics = Metrics()
+        self.metrics = DaemonMetrics()
         self.reporting = self._make_reporting(executor)
         self._history = MetricsHistory(
             folder / "history.jsonl", self.reporting.status, self.members, self._findings, self.current.common
         )
-        actions = page_actions(peer.swarm.file.parent, swarm, self.admission.ticket, self.breaks)
+        actions = page_actions(peer.swarm.file.parent, swarm, self.admission.ticket, self.pauses)
         self.page = Page(self._history.view, lambda: self._history.history.points, actions)
 
     # Start and stop --------------------------------------------------------------------------------------------
@@ -262,7 +266,7 @@ class Daemon:
                     incarnation=self._incarnation.number,
                 )
                 task_status.started(control)
-                with self._alone_with_key:
+                with self._learning_scope:
                     await self.current.run()
             finally:
                 with trio.CancelScope(shield=True):
@@ -287,15 +291,15 @@ class Daemon:
         await nursery.start(self._transport.run)
         if self._reach is not None:
             await nursery.start(self._reach.run)
-            self._reach.listener = self._addresses.tell_addresses
-        self._addresses.tell_addresses()
+            self._reach.listener = self._addresses.publish_addresses
+        self._addresses.publish_addresses()
         await nursery.start(self._serve_links)
         await nursery.start(self.state.run)
         await nursery.start(self.node.run)
 
         # Admission: apply bans and new keys as they arrive
-        access, update_names = self._access_control, self._addresses.go_by_names
-        nursery.start_soon(access.follow, self.admission, self.node, self.state, self._hear_founders)
+        access, update_names = self._access_control, self._addresses.update_discovery_names
+        nursery.start_soon(access.follow, self.admission, self.node, self.state, self._apply_founder_changes)
         nursery.start_soon(access.tidy, self.admission, partial(update_names, looks_back=True))
         nursery.start_soon(access.ask_for_keys, self.admission, self.node, self._transport, update_names)
 
@@ -307,17 +311,17 @@ class Daemon:
         self._links.add_addresses("address_book", remembered)
         await nursery.start(self.discovery.run)
         self.discovery.bootstrap([*self._peer.swarm.bootstrap, *remembered])
-        self._addresses.tell_addresses()
+        self._addresses.publish_addresses()
         await nursery.start(self.content.run)
 
         # Background tasks
-        nursery.start_soon(self.current.look_while_stuck)
+        nursery.start_soon(self.current.poll_while_stuck)
         nursery.start_soon(self._addresses.keep_address_book)
-        nursery.start_soon(self._publish_facts)
+        nursery.start_soon(self._publish_report)
         nursery.start_soon(self._history.run)
         nursery.start_soon(self.reporting.watch_weights)
-        if self.breaks is not None:
-            nursery.start_soon(self.breaks.run, self.node, self.current.supervisor)
+        if self.pauses is not None:
+            nursery.start_soon(self.pauses.run, self.node, self.current.supervisor)
             nursery.start_soon(self._alone.run)
         await nursery.start(self.page.run)
         nursery.start_soon(self._addresses.follow_relays)
@@ -383,7 +387,7 @@ class Daemon:
         return Node(
             transport=self._transport,
             links=self._links,
-            pace=Pace(stall_s=net.timing.stall_s),
+            pace=TransferDeadlines(stall_s=net.timing.stall_s),
             membership=membership,
             family=families.build(swarm.topology.name, swarm.topology.params),
             seed=swarm.seed,
@@ -416,7 +420,7 @@ class Daemon:
             on_found=self._links.add_addresses,
             relays=lambda: relays_in(self.node.membership),
             is_member=self.node.membership.is_alive,
-            is_lonely=self._links.is_lonely,
+            has_no_links=self._links.has_no_links,
         )
 
     def _make_content(self) -> SwarmContent:
@@ -427,7 +431,7 @@ class Daemon:
             self._identity,
             self._swarm_id,
             self.discovery if self._peer.discovery.dht else None,
-            told=lambda: published_models(self.state, self._swarm_id),
+            member_pointers=lambda: published_models(self.state, self._swarm_id),
             on_whole=self.notices.end,
         )
 
@@ -441,12 +445,12 @@ class Daemon:
             executor,
             settings=self.settings,
             state=self.state,
-            breaks=self.breaks,
+            pauses=self.pauses,
             incarnation=self._incarnation,
             notices=self.notices,
             rng=self._rng,
             on_round=self._on_round,
-            on_change=lambda: self.reporting.begin_anew(self.current.learning, self.current.swarm),
+            on_change=lambda: self.reporting.restart(self.current.learning, self.current.swarm),
         )
 
     def _make_reporting(self, executor: Executor | None) -> StatusReporter:
@@ -464,7 +468,7 @@ class Daemon:
             reach=self._search.status if self._search is not None else None,
             discovery=self.discovery,
             notices=self.notices,
-            breaks=self.breaks,
+            pauses=self.pauses,
         )
 
     # Events from the parts -------------------------------------------------------------------------------------
@@ -478,7 +482,7 @@ class Daemon:
         """Stop, because another device used our key first, and both would sign conflicting entries."""
         assert self._links.other_device is not None
         note_key_in_use(self.notices, self._links.other_device, self._peer.swarm.file.parent)
-        self._alone_with_key.cancel()
+        self._learning_scope.cancel()
 
     def _on_refusal(self) -> None:
         """Show the operator why members reject this device."""
@@ -486,10 +490,10 @@ class Daemon:
         faults, folder = tuple(self._links.refused_by.values()), self._peer.swarm.file.parent
         note_refusals(self.notices, faults, len(self._links.peers()), self._identity.peer_id, folder, is_liar=is_liar)
 
-    def _hear_founders(self) -> None:
+    def _apply_founder_changes(self) -> None:
         """Apply the founders' latest decisions: new settings, new keys, or a move to another swarm."""
         self.current.look()
-        self._addresses.go_by_names()
+        self._addresses.update_discovery_names()
         note_move(self.notices, self._peer.swarm.file.parent, has_moved=bool(self.admission.successor()))
 
     def _on_incarnation_behind(self, seen: int) -> None:
@@ -502,11 +506,11 @@ class Daemon:
 
     def members(self) -> PeerList:
         metric, weights = self.reporting.metric, self.reporting.weights()
-        return people(self.node.membership, self.state, self._transport.path, self._started, metric, weights)
+        return peer_rows(self.node.membership, self.state, self._transport.path, self._started, metric, weights)
 
     async def leave(self) -> PeerId | None:
         """Leave the swarm permanently. Returns a member that keeps our entries, or None if we are alone."""
-        return await leave(self._identity.peer_id, self.admission.judge, self.state, self.node.membership.members())
+        return await leave(self._identity.peer_id, self.admission.policy, self.state, self.node.membership.members())
 
     def _findings(self, status: Status) -> list[Finding]:
         """Run the checks of `murmuration doctor`, for the status page."""
@@ -517,12 +521,12 @@ class Daemon:
         )
         return findings(case)
 
-    async def _publish_facts(self) -> None:
+    async def _publish_report(self) -> None:
         """Keep this device's name and figures up to date in the shared state."""
-        await publish_facts(
+        await publish_report(
             self.state,
             name=self._peer.identity.name,
-            facts=self._facts,
+            report=self._report,
             num_members=lambda: len(self.node.membership.members()),
             rng=self._rng,
             news=self._news,
@@ -548,21 +552,21 @@ class Daemon:
         while urgent() == before:  # noqa: ASYNC110  # there is no event, and polling is cheap
             await trio.sleep(LOOK_S)
 
-    def _facts(self) -> Facts:
+    def _report(self) -> MemberReport:
         """Return the figures for other members. Figures from local data are withheld if the swarm hides such data."""
         status, public, learning = self.reporting.status(), self.content.newest_public, self.current.learning
         if learning is None:
-            return Facts()
+            return MemberReport()
         held_out, mixed = learning.progress.own_accuracy, learning.progress.mixed
         is_comparable = status.has_common_test and not is_secret(self.current.swarm.protocol)
         is_hidden, common = bool(self.current.common.why_off), self.current.common
         held_out = None if is_hidden else held_out
-        return Facts(
+        return MemberReport(
             status.round,
             status.accuracy_mixed if is_comparable else None,
             None if is_hidden else status.loss,
             status.trainer.device,
-            (public.cid, Snapshot(public.root.round, public.root.size_bytes)) if public is not None else None,
+            (public.cid, OfferedModel(public.root.round, public.root.size_bytes)) if public is not None else None,
             mixed.standings if mixed is not None else {},
             None if held_out is None else held_out.sums,
             self._alone.own,
@@ -576,7 +580,7 @@ class Daemon:
 def owner_routes(daemon: Daemon) -> list[Route]:
     """Return all routes that only the device's owner may call."""
     return [
-        *training_routes(daemon.breaks, daemon.current.save),
+        *training_routes(daemon.pauses, daemon.current.save),
         *admission_routes(daemon.admission, daemon.leave),
         *settings_routes(daemon.settings, daemon.current.pace, daemon.members),
         *state_routes(daemon.state, daemon.members),
@@ -585,8 +589,8 @@ def owner_routes(daemon: Daemon) -> list[Route]:
     ]
 
 
-def _key_use(identity: Identity, *, gives_way: bool = False) -> KeyUse:
-    return KeyUse(
+def _key_use(identity: Identity, *, gives_way: bool = False) -> DuplicateKeyDetector:
+    return DuplicateKeyDetector(
         secrets.token_bytes(INSTANCE_BYTES),
         time.time_ns() // 1_000_000,
         sign=None if gives_way else identity.sign,

@@ -96,7 +96,7 @@ class FetchError(NetError):
         self.misbehaved = misbehaved
 
 
-class RefusedEntryError(MurmurationError):
+class JoinRejectedError(MurmurationError):
     """The members of a swarm reject this device. `kind` is a fault from `peer.core.admission.grants`."""
 
     def __init__(self, kind: str, why: str) -> None:

@@ -12,7 +12,7 @@ NEVER = 2**30
 
 
 @contextlib.contextmanager
-def lasting_objects() -> Iterator[None]:
+def long_lived_objects() -> Iterator[None]:
     """Let the garbage collector inspect each object of this block only once, because imported modules stay.
 
     Otherwise it scans all modules repeatedly, which takes a fifth of the time of a large import.

@@ -26,7 +26,7 @@ from peer.atomic import plain_reason
 from peer.config.peer_file import LogSettings
 from peer.errors import UnavailableError
 from peer.log_events import SENTENCES
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 
 MAX_FIELD_CHARACTERS = 2000
 MAX_FILE_BYTES = 10_000_000
@@ -49,7 +49,7 @@ def configure_logs(
     is_console = settings.format == "console" or (settings.format == "auto" and stream.isatty())
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
-        *([SeldomRounds(settings.rounds_every_s)] if settings.level != "debug" else []),
+        *([RoundLogSampler(settings.rounds_every_s)] if settings.level != "debug" else []),
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
         _with_sentence,
@@ -67,7 +67,7 @@ def configure_logs(
     _route_standard_logging(forgiving, shared, rendering)
 
 
-class SeldomRounds:
+class RoundLogSampler:
     """Drops the events of most rounds. At one round a second, they would take 9 GB a year."""
 
     def __init__(self, every_s: float, clock: Callable[[], float] = time.monotonic) -> None:
@@ -177,7 +177,7 @@ def _copy_output(on_output: Callable[[str], None], _logger: WrappedLogger, _meth
 
 def _visible_control_characters(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
     for key, value in event.items():
-        event[key] = visible(value) if isinstance(value, str) else value
+        event[key] = escape_unprintable(value) if isinstance(value, str) else value
     return event
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import structlog
 
-from peer.atomic import set_aside_in
+from peer.atomic import quarantined_in
 from peer.status.device import Notice
 
 MAX_NOTICES = 32
@@ -28,7 +28,7 @@ class Notices:
         self._wall_s = wall_s
         self._lock = threading.Lock()
         self._notices: dict[str, Notice] = {}
-        self._set_aside: dict[str, Path] = {}  # by topic
+        self._quarantined: dict[str, Path] = {}  # by topic
 
     def say(self, topic: str, says: str, do: str = "") -> None:
         """Set the notice of `topic`. A repeated notice is not logged again.
@@ -53,20 +53,20 @@ class Notices:
 
     def all(self) -> tuple[Notice, ...]:
         """Return the notices, the oldest first. The notice of a damaged file ends when the user deletes the file."""
-        for topic, path in self._set_aside.copy().items():
+        for topic, path in self._quarantined.copy().items():
             if not os.path.lexists(path):
-                self._set_aside.pop(topic, None)
+                self._quarantined.pop(topic, None)
                 self.end(topic)
         with self._lock:
             return tuple(self._notices.values())
 
-    def find_set_aside(self, folder: Path) -> None:
+    def find_quarantined(self, folder: Path) -> None:
         """Add a notice for each damaged file that an earlier run has set aside in `folder`."""
-        for path in set_aside_in(folder):
+        for path in quarantined_in(folder):
             name = str(path.relative_to(folder))
             if path.name.startswith("checkpoint-"):
                 says = "This saved model is damaged. The device uses an earlier one, or catches up with the members."
             else:
                 says = "This file is damaged, so the device has renamed it and continues without it."
             self.say(name, says, f"Delete {path} to end this notice. If more files are damaged, check the disk.")
-            self._set_aside[name] = path
+            self._quarantined[name] = path

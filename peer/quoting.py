@@ -53,7 +53,7 @@ def in_markdown(text: str) -> str:
     return html.escape(re.sub(r"([\\`*_\[\]|~$])", r"\\\1", line), quote=False)
 
 
-def short(peer: str) -> str:
+def short_id(peer: str) -> str:
     """Return the end of a peer id, which is enough to identify a member. All ids have the same beginning."""
     return peer[-8:]
 
@@ -64,7 +64,7 @@ def listed(names: Sequence[str], most: int = 5) -> str:
     return ", ".join(names[:most]) + (f" and {more} more" if more > 0 else "")
 
 
-def visible(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     r"""Escape the unprintable characters of `text` (`\x1b`), so that a remote's text cannot control a terminal."""
     if text.isprintable():
         return text

@@ -14,17 +14,17 @@ from pathlib import Path
 import msgspec
 from prometheus_client.metrics_core import Metric
 
-from aggregation.catalogue import Entry, Parameter, entry_of
+from aggregation.catalogue import CatalogueEntry, Parameter, entry_of
 from peer.cli.methods import KINDS
-from peer.config.declarations import Knob, Section, knobs_of
-from peer.config.net_settings import PROFILES, Timing
+from peer.config.declarations import Section, Setting, declared_settings
+from peer.config.net_settings import PROFILES, NetTimeouts
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import protocols
 from peer.config.reading import expected_values
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import toml_value
 from peer.status.device import Status
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 
 HEAD = "<!-- Made by `make docs` from the code: change it there. -->\n"
 
@@ -115,11 +115,11 @@ def pieces_page() -> str:
     return "\n".join(lines)
 
 
-def _piece_line(entry: Entry) -> str:
+def _piece_line(entry: CatalogueEntry) -> str:
     return f"- `{entry.name}`: {summary(entry)}{' Library only.' if entry.library_only else ''}"
 
 
-def summary(entry: Entry) -> str:
+def summary(entry: CatalogueEntry) -> str:
     """Return the summary of a component, and the short citation of its first source."""
     if paper := re.match(r"\[([^\]]+?) (\d{4})\b", entry.source):
         first, more_authors, _ = paper[1].partition(",")
@@ -184,44 +184,46 @@ def file_tables(name: str, whole: type[Section], *, omit: Collection[str] = ()) 
     `omit` names tables to leave out.
     """
     yield from (f"## {name}", "", (sys.modules[whole.__module__].__doc__ or "").strip(), "")
-    yield from _section_tables([knob for knob in knobs_of(whole).values() if knob.name not in omit], "")
+    yield from _section_tables(
+        [setting for setting in declared_settings(whole).values() if setting.name not in omit], ""
+    )
 
 
-def _section_tables(knobs: Collection[Knob], prefix: str) -> Iterable[str]:
-    if single := [knob for knob in knobs if knob.section is None and knob.item_section is None]:
+def _section_tables(knobs: Collection[Setting], prefix: str) -> Iterable[str]:
+    if single := [setting for setting in knobs if setting.section is None and setting.item_section is None]:
         yield from table_head("setting", "default", "meaning")
-        for knob in single:
-            values = f" ({takes})" if (takes := _takes(knob)) else ""
-            yield table_row(f"`{knob.name}`", _default(knob) + values, knob.meaning)
+        for setting in single:
+            values = f" ({takes})" if (takes := _takes(setting)) else ""
+            yield table_row(f"`{setting.name}`", _default(setting) + values, setting.meaning)
         yield ""
-    for knob in knobs:
-        inner = knob.section or knob.item_section
+    for setting in knobs:
+        inner = setting.section or setting.item_section
         if inner is not None:
-            head = f"[{prefix}{knob.name}]" if knob.section else f"[[{prefix}{knob.name}]]"
+            head = f"[{prefix}{setting.name}]" if setting.section else f"[[{prefix}{setting.name}]]"
             yield from (f"### {head}", "", inspect.getdoc(inner) or "", "")
-            yield from _section_tables(knobs_of(inner).values(), f"{prefix}{knob.name}.")
+            yield from _section_tables(declared_settings(inner).values(), f"{prefix}{setting.name}.")
 
 
-def _default(knob: Knob) -> str:
-    if knob.default is msgspec.NODEFAULT:
+def _default(setting: Setting) -> str:
+    if setting.default is msgspec.NODEFAULT:
         return "required"
-    if knob.default is None:
-        return "[profile](#profiles)" if knob.name in Timing.__struct_fields__ else "not set"
-    return f"`{toml_value(knob.default)}`"
+    if setting.default is None:
+        return "[profile](#profiles)" if setting.name in NetTimeouts.__struct_fields__ else "not set"
+    return f"`{toml_value(setting.default)}`"
 
 
-def _takes(knob: Knob) -> str:
+def _takes(setting: Setting) -> str:
     """Return the choices or limits of a setting, or its type if it has no default value."""
-    if values := expected_values(knob):
-        return _choices(values, knob.meaning)
+    if values := expected_values(setting):
+        return _choices(values, setting.meaning)
     signs = {"≥": "ge", ">": "gt", "≤": "le", "<": "lt"}
-    limits = {sign: limit for sign, name in signs.items() if (limit := getattr(knob.kind, name, None)) is not None}
+    limits = {sign: limit for sign, name in signs.items() if (limit := getattr(setting.kind, name, None)) is not None}
     if limits:
         return _range(limits)
-    if isinstance(knob.kind, msgspec.inspect.StrType) and (knob.kind.max_length or HIGH_LIMIT) < 1000:
-        return f"≤ {knob.kind.max_length} characters"
+    if isinstance(setting.kind, msgspec.inspect.StrType) and (setting.kind.max_length or HIGH_LIMIT) < 1000:
+        return f"≤ {setting.kind.max_length} characters"
     kinds = {"StrType": "text", "CustomType": "path", "StructType": "component", "DictType": "table"}
-    return kinds[type(knob.kind).__name__] if knob.default in (None, msgspec.NODEFAULT) else ""
+    return kinds[type(setting.kind).__name__] if setting.default in (None, msgspec.NODEFAULT) else ""
 
 
 def _protocols() -> Iterable[str]:
@@ -237,10 +239,10 @@ def _protocols() -> Iterable[str]:
 
 
 def _profiles() -> Iterable[str]:
-    yield from ("### Profiles", "", inspect.getdoc(Timing) or "", "")
+    yield from ("### Profiles", "", inspect.getdoc(NetTimeouts) or "", "")
     yield "| setting | " + " | ".join(PROFILES) + " |"
     yield "|---|" + "---|" * len(PROFILES)
-    for name in Timing.__struct_fields__:
+    for name in NetTimeouts.__struct_fields__:
         yield f"| `{name}` | " + " | ".join(f"{getattr(timing, name):g}" for timing in PROFILES.values()) + " |"
     yield ""
 
@@ -258,7 +260,7 @@ def _environment() -> Iterable[str]:
 
 
 def _families() -> list[Metric]:
-    metrics = Metrics()
+    metrics = DaemonMetrics()
     nothing = Status(peer="", swarm="", swarm_id="", agent="", pid=0, uptime_s=0.0, state="starting")
     metrics.watch(lambda: nothing)
     return sorted(metrics.registry.collect(), key=lambda family: family.name)

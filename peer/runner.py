@@ -13,21 +13,21 @@ from collections.abc import Callable
 import structlog
 import trio
 
-from peer.admission.settings import RoundPace, Settings, told_round
+from peer.admission.settings import LiveSettings, RoundPace, median_round
 from peer.config.changes import differing
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.core.layouts import Layout
-from peer.core.timers import Uniform
+from peer.core.layouts import ModelLayout
+from peer.core.timers import UniformSource
 from peer.identity import Identity
 from peer.learning.factory import LearningFactory
 from peer.learning.gain import SiteGain
 from peer.learning.held_out import HeldOutMetric
-from peer.learning.new_data import NewData
+from peer.learning.new_data import DataWatcher
 from peer.learning.pauses import TrainingPauses
 from peer.learning.protocols.rounds import RoundLearning
-from peer.learning.shell import Learning
-from peer.learning.trainer_setup import OF_THE_SWARM, newest_checkpoint, saved_round, train_config
+from peer.learning.shell import LearningLoop
+from peer.learning.trainer_setup import SWARM_FIELDS, newest_checkpoint, saved_round, train_config
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.monitoring.notices import end_column_notices, note_graph
 from peer.node.content import SwarmContent
@@ -37,9 +37,9 @@ from peer.notices import Notices
 from peer.state.shared_state import SharedState
 from peer.store.incarnation import Incarnation
 from peer.train.client.requests import Executor
-from topology.errors import PieceError
+from topology.errors import ComponentError
 from topology.families import registry as families
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 STUCK_LOOK_S = 15.0
 
@@ -61,32 +61,32 @@ class CurrentLearning:
         content: SwarmContent,
         executor: Executor | None,
         *,
-        settings: Settings,
+        settings: LiveSettings,
         state: SharedState,
-        breaks: TrainingPauses | None,
+        pauses: TrainingPauses | None,
         incarnation: Incarnation,
         notices: Notices,
-        rng: Uniform,
+        rng: UniformSource,
         on_round: Callable[[], None],
         on_change: Callable[[], None],
     ) -> None:
         self.swarm = swarm
         self._peer, self._identity, self._swarm_id = peer, identity, swarm_id(swarm)
         self._node, self._content, self._executor = node, content, executor
-        self._settings, self._state, self._breaks = settings, state, breaks
+        self._settings, self._state, self._pauses = settings, state, pauses
         self._incarnation, self._notices, self._rng = incarnation, notices, rng
         self._on_round, self._on_change = on_round, on_change
         self._scope = trio.CancelScope()  # around the current loop
         self.common = HeldOutMetric(swarm, state, node.membership)
         self.gain = SiteGain(swarm, node.membership)
         self._round_s, self._round_ended_at = 0.0, trio.current_time()  # the last round's duration includes its pause
-        self._new_data = NewData(peer.data, peer.store.folder, notices, node.offload, self._note_new_data)
+        self._new_data = DataWatcher(peer.data, peer.store.folder, notices, node.offload, self._note_new_data)
         self._saved_round = saved_round(peer, swarm) if executor is not None else 0
         self.learning = self._new_learning(executor) if executor is not None else None
         if self.learning is not None:  # a paused device starts no trainer, which would otherwise report this
             self.learning.supervisor.note_saved(newest_checkpoint(peer))
 
-    def _new_learning(self, executor: Executor, *, has_more_rounds: bool = False) -> Learning:
+    def _new_learning(self, executor: Executor, *, has_more_rounds: bool = False) -> LearningLoop:
         factory = LearningFactory(
             self._peer,
             self.swarm,
@@ -107,7 +107,7 @@ class CurrentLearning:
         assert self.learning is not None
         return self.learning.supervisor
 
-    def layout(self) -> Layout | None:
+    def layout(self) -> ModelLayout | None:
         """Return the layout of the local model, or None until a trainer has reported it."""
         opened = None if self.learning is None else self.learning.progress.opened
         return None if opened is None else opened.layout
@@ -126,8 +126,8 @@ class CurrentLearning:
                     self._apply(self._settings.present)
                 with trio.CancelScope() as self._scope:
                     if self.learning is not None:
-                        if self._breaks is not None:
-                            await self._breaks.settle(self.learning.supervisor)
+                        if self._pauses is not None:
+                            await self._pauses.settle(self.learning.supervisor)
                         async with trio.open_nursery() as nursery:
                             nursery.start_soon(self._new_data.run, self.learning.supervisor)
                             nursery.start_soon(self.gain.run, self.learning)
@@ -146,7 +146,7 @@ class CurrentLearning:
                 self.learning.supervisor.hands_over = True
             self._scope.cancel()
 
-    async def look_while_stuck(self) -> None:
+    async def poll_while_stuck(self) -> None:
         """Check for new settings while the trainer fails. No round ends then, and a fix may already be waiting."""
         while True:
             await trio.sleep(STUCK_LOOK_S)
@@ -159,7 +159,7 @@ class CurrentLearning:
 
     def _note_new_data(self) -> None:
         end_column_notices(self._notices)
-        self.common.progress.begin_anew()
+        self.common.progress.restart()
         if isinstance(self.learning, RoundLearning):
             self.learning.note_new_data()
 
@@ -178,9 +178,9 @@ class CurrentLearning:
         measured_s = max(busy_s, self._round_s, rest_s)  # 0: this device has not seen a round
         round_s = max(measured_s, self.swarm.rounds.interval_s)
         newest = round or self._saved_round
-        is_paused = self._breaks is not None and bool(self._breaks.reason)
+        is_paused = self._pauses is not None and bool(self._pauses.reason)
         if not newest or is_paused:  # the others may be ahead
-            newest = max(newest, told_round(self._state.entries_by_author()))
+            newest = max(newest, median_round(self._state.entries_by_author()))
         others_learn = learners not in ([], [self._identity.peer_id])
         return RoundPace(
             newest,
@@ -197,22 +197,22 @@ class CurrentLearning:
         self.swarm = swarm
         self.common.follow(swarm)
         self._follow_graph(swarm.topology)
-        self._node.membership.set_pace(membership_config(self._swarm_id, swarm))
+        self._node.membership.set_timing(membership_config(self._swarm_id, swarm))
         if self._executor is not None:
-            self._node.unhang()
+            self._node.detach()
             self._node.membership.update_own(incarnation=self._incarnation.renew())
             config = train_config(self._peer, swarm, self._identity)
-            self._executor.configure({name: getattr(config, name) for name in OF_THE_SWARM})
+            self._executor.configure({name: getattr(config, name) for name in SWARM_FIELDS})
             if self.learning is not None:
                 self.learning.supervisor.retire()
             self.learning = self._new_learning(self._executor, has_more_rounds=were_over)
         self._on_change()
         self._node.flush()
 
-    def _follow_graph(self, piece: Piece) -> None:
+    def _follow_graph(self, spec: ComponentSpec) -> None:
         try:
-            family = families.build(piece.name, piece.params)
-        except PieceError as error:  # its package is missing here, or has another version
+            family = families.build(spec.name, spec.params)
+        except ComponentError as error:  # its package is missing here, or has another version
             note_graph(self._notices, error)
         else:
             note_graph(self._notices, None)

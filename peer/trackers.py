@@ -22,7 +22,7 @@ from peer.errors import need
 ROUND = "round"
 
 
-class Row(NamedTuple):
+class CurveRow(NamedTuple):
     """The figures after one round, by the names of their curves."""
 
     round: int
@@ -47,7 +47,7 @@ class Tracker(ABC):
     last_round = -1  # the newest round that the run had when it was opened
 
     @abstractmethod
-    def write(self, rows: Sequence[Row]) -> None:
+    def write(self, rows: Sequence[CurveRow]) -> None:
         """Add rows, oldest first. The tracker can show them at once."""
 
     @abstractmethod
@@ -75,7 +75,7 @@ class TensorBoard(Tracker):
         # `SummaryWriter` writes in a thread, so it can neither report a full disk nor flush what it has queued.
         self._event, self._writer = Event, EventsWriter(str(own / "events"), f".{time.time_ns()}")
 
-    def write(self, rows: Sequence[Row]) -> None:
+    def write(self, rows: Sequence[CurveRow]) -> None:
         from tensorboardX.summary import scalar
 
         for row in rows:
@@ -119,7 +119,7 @@ class MLflow(Tracker):
                 client.log_param(self._id, key, value)
         self.where = f"experiment {name!r}, run {run.name!r}"
 
-    def write(self, rows: Sequence[Row]) -> None:
+    def write(self, rows: Sequence[CurveRow]) -> None:
         from mlflow.entities import Metric
 
         metrics = [
@@ -168,7 +168,7 @@ class WeightsAndBiases(Tracker):
             self._run.url or f"offline; upload with `wandb sync {shlex.quote(str(Path(self._run.dir).parent))}`"
         )
 
-    def write(self, rows: Sequence[Row]) -> None:
+    def write(self, rows: Sequence[CurveRow]) -> None:
         for row in rows:
             self._run.log({**row.values, ROUND: row.round})
 

@@ -91,7 +91,7 @@ def _messages(node: ast.AST, kind: str) -> Iterator[Message]:
         called = _name(node.func)
         if called.startswith("re.") or called == "cast":
             return
-        if called in ("knob", "msgspec.Meta", "Meta"):
+        if called in ("setting", "msgspec.Meta", "Meta"):
             kind = "setting"
         elif node.args and (LOG_CALL.search(called) or INDIRECT_LOG_CALL.search(called)):
             first, fields = node.args[0], ", ".join(field.arg or "..." for field in node.keywords)

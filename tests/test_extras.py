@@ -66,7 +66,7 @@ def test_an_import_that_fails_later_says_the_same(
     hide: Callable[..., None], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("netsim.experiments.running.need_packages", lambda *_, **__: None)
-    monkeypatch.setattr("netsim.experiments.running.run_shown", lambda *_, **__: __import__("pyarrow.parquet"))
+    monkeypatch.setattr("netsim.experiments.running.run_with_progress", lambda *_, **__: __import__("pyarrow.parquet"))
     hide("pyarrow")
     assert exit_code_of(["sim", "demo"]) == 2
     assert mentions(capsys.readouterr().err, "murmuration: pyarrow … not installed … run:")

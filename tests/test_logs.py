@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 import structlog
 
-from peer.atomic import set_aside
+from peer.atomic import quarantine
 from peer.config.peer_file import LogSettings, PeerFile
 from peer.errors import ConfigError
-from peer.logs import RotatingFile, SeldomRounds, configure_logs
+from peer.logs import RotatingFile, RoundLogSampler, configure_logs
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.notices import MAX_NOTICES, Notices
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 from tests.control.a_status import a_status
 
 
@@ -135,13 +135,13 @@ def test_a_broken_pipe_stops_nobody() -> None:
 
 
 def test_visible() -> None:
-    assert visible("größe – 5") == "größe – 5"  # a text as people write it
-    assert visible("a\tb\x00") == r"a\tb\x00"
+    assert escape_unprintable("größe – 5") == "größe – 5"  # a text as people write it
+    assert escape_unprintable("a\tb\x00") == r"a\tb\x00"
 
 
 def test_of_many_rounds_the_first_and_then_one_a_minute_are_written() -> None:
     now = [0.0]
-    seldom = SeldomRounds(60.0, lambda: now[0])
+    seldom = RoundLogSampler(60.0, lambda: now[0])
     written = []
     for second in range(200):
         now[0] = float(second)
@@ -202,13 +202,13 @@ def test_notices_are_bounded():
 def test_a_damaged_file_is_renamed_with_what_belongs_to_it_and_found_again(tmp_path):
     for name in ("index.sqlite", "index.sqlite-wal"):
         (tmp_path / name).write_text(name)
-    set_aside(tmp_path / "index.sqlite", with_suffixes=("-wal", "-shm"))
+    quarantine(tmp_path / "index.sqlite", with_suffixes=("-wal", "-shm"))
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {
         "index.sqlite.damaged": "index.sqlite",
         "index.sqlite.damaged-wal": "index.sqlite-wal",
     }
     notices = Notices()
-    notices.find_set_aside(tmp_path)
+    notices.find_quarantined(tmp_path)
     assert [notice.topic for notice in notices.all()] == ["index.sqlite.damaged"]
     (tmp_path / "index.sqlite.damaged").unlink()
     assert notices.all() == (), "the user has followed the advice"

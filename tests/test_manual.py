@@ -19,20 +19,20 @@ from netsim.scenario.scenario_file import Scenario
 from peer.cli import main
 from peer.cli.init import PORTS
 from peer.config.changes import IN_PLACE
-from peer.config.declarations import knobs_of
+from peer.config.declarations import declared_settings
 from peer.config.peer_file import DataSettings, PeerFile, TrainSettings
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, example_swarm
 from peer.config.template import swarm_toml
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from peer.planning.fitting import PATIENCE
-from peer.state.held_out import LEAST_TARGETS
+from peer.state.held_out import MIN_TARGETS
 from peer.train.client.settings import TrainConfig
 from peer.train.readers.profile import COMMON
 from peer.train.trainer.rounds import Trainer
 from peer.version import VERSION
 from tests.manual import ROOT, USER_PAGES, blocks, lines_of, spans, text_of
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 GENERATED = ("pieces.md", "results.md", "scenario.md", "settings.md", "metrics.md")
 DETAILS = ("docs/task-details.md", "docs/gpus.md", "docs/device-details.md", "docs/network-details.md")
@@ -76,8 +76,8 @@ def test_the_team_s_file_learns(tmp_path: Path) -> None:
         swarm=bytes(32),
         seed=1,
         node="clinic",
-        task=Piece("file", {"file": str(tmp_path / "wine.py"), "params": {"hidden": 32}}),
-        step=Piece("adam", {"lr": 0.01}),
+        task=ComponentSpec("file", {"file": str(tmp_path / "wine.py"), "params": {"hidden": 32}}),
+        step=ComponentSpec("adam", {"lr": 0.01}),
         data=DataSettings(path=ROOT / "examples/wine/north.csv"),
         local_epochs=20,
         train=TrainSettings(device="cpu", checkpoint_every_s=0.0),
@@ -104,7 +104,7 @@ def test_settings_are_accepted(settings: str, tmp_path: Path) -> None:
     path = tmp_path / "swarm.toml"
     path.write_text(text, encoding="utf-8")
     swarm = read_swarm_file(path)
-    check_pieces(swarm, path)
+    check_components(swarm, path)
     mixer = tomllib.loads(settings)["method"].get("mixer", {"name": "linear"})
     assert msgspec.to_builtins(swarm.method.mixer)["name"] == mixer["name"]
 
@@ -178,9 +178,9 @@ def test_commands_and_options_exist(page: str, known: dict[tuple[str, ...], set[
 def test_settings_exist(page: str) -> None:
     tables: dict[str, set[str]] = {}
     for file in (PeerFile, SwarmFile, Scenario):
-        for name, knob in knobs_of(file).items():
-            if knob.section is not None:
-                tables.setdefault(name, set()).update(knobs_of(knob.section))
+        for name, setting in declared_settings(file).items():
+            if setting.section is not None:
+                tables.setdefault(name, set()).update(declared_settings(setting.section))
     code = " ".join([*spans(page), *blocks(page, "sh")])
     named = set(re.findall(r"(?<![\w/.-])([a-z]+)\.(?!(?:py|toml|jsonl?|csv)\b)([a-z_]+)", code))
     for block in map(tomllib.loads, blocks(page, "toml")):
@@ -207,7 +207,7 @@ def test_ports_and_figures_are_those_of_the_code() -> None:
         ("docs/operations.md", f"{peer.data.reload_after_s:g} seconds after the last change"),
         ("docs/operations.md", f"up to {(peer.store.max_bytes + peer.store.content_bytes) >> 30} GiB"),
         ("docs/data-protection.md", f"about {peer.data.reload_after_s:g} seconds later"),
-        ("docs/data-protection.md", f"need {LEAST_TARGETS} records"),
+        ("docs/data-protection.md", f"need {MIN_TARGETS} records"),
         ("docs/data-protection.md", f"fewer than {COMMON} records"),
         ("docs/questions.md", f"at most {swarm.limits.max_members:,}"),
         ("CHANGELOG.md", f"\n## {VERSION}\n"),

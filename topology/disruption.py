@@ -41,7 +41,7 @@ class Target(Protocol):
         """
 
 
-class Amount(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class HitCount(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How many candidates are hit. Exactly one of the two parameters must be given."""
 
     share: Annotated[
@@ -82,7 +82,7 @@ def rounded_share(share: float, n: int) -> int:
 class _Ranked(ABC):
     """A target that ranks the candidates and hits the first ones."""
 
-    class Config(Amount, frozen=True, forbid_unknown_fields=True):
+    class Config(HitCount, frozen=True, forbid_unknown_fields=True):
         """How many candidates are hit."""
 
     def __init__(self, config: Config) -> None:

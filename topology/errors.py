@@ -19,21 +19,28 @@ class UnsolvedError(TopologyError):
     """A solver or an iteration stopped before it reached the promised accuracy."""
 
 
-class PieceError(TopologyError, ValueError):
+class ComponentError(TopologyError, ValueError):
     """A component's name or settings are wrong. It is a `ValueError`, so that msgspec adds the path when nested."""
 
 
-class UnknownPieceError(PieceError):
+class UnknownComponentError(ComponentError):
     """Nothing is registered under this name."""
 
 
-class BadParameterError(PieceError):
+class BadParameterError(ComponentError):
     """A parameter is unknown, missing, of the wrong type or out of range."""
 
 
-class DuplicatePieceError(PieceError):
+class DuplicateComponentError(ComponentError):
     """Two components claim the same name."""
 
 
-class BrokenPieceError(PieceError):
+class BrokenComponentError(ComponentError):
     """A registered component cannot be imported, or has no usable `Config`."""
+
+
+# The released names, which components of other packages use.
+PieceError = ComponentError
+UnknownPieceError = UnknownComponentError
+DuplicatePieceError = DuplicateComponentError
+BrokenPieceError = BrokenComponentError

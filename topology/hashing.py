@@ -105,11 +105,13 @@ def _scramble(z: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 CAPACITY = 8
-"""The tickets of an `Urn` (a power of two), and its mean number of points per draw. More than 8 windows cover a point
+"""The tickets of a `ConsistentSampler` (a power of two), and its mean number of points per draw.
+
+More than 8 windows cover a point
 with probability 1e-6 (Poisson, mean 1). The surplus members, which depend only on the hashes, then get no ticket."""
 
 
-class Urn(Generic[Node]):
+class ConsistentSampler(Generic[Node]):
     """Draws members uniformly, such that a join or a leave changes only about 1/n of all draws.
 
     Drawing the k-th of n members would change half of all draws at each join. Taking the next member on a hash ring

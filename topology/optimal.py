@@ -60,7 +60,7 @@ GRID = 5  # points of the grid search over log r
 PRECISION = 1e-2  # final width of the interval of log r; the total is flat there, so its error is about the square
 
 
-def modelling() -> ModuleType:
+def import_cvxpy() -> ModuleType:
     """Return the module cvxpy. Raises `MissingSolverError` when it, or Clarabel, is not installed."""
     try:
         import cvxpy
@@ -76,7 +76,7 @@ def solve(problem: cvxpy.Problem, what: str, *, nearly: bool = False) -> None:
 
     `nearly` also accepts Clarabel's "almost solved" (gap 5e-5, constraints 1e-4), for callers that check the result.
     """
-    cp = modelling()
+    cp = import_cvxpy()
     limits = {"tol_gap_abs": TOLERANCE, "tol_gap_rel": TOLERANCE, "tol_feas": TOLERANCE}
     try:
         with warnings.catch_warnings():
@@ -90,7 +90,7 @@ def solve(problem: cvxpy.Problem, what: str, *, nearly: bool = False) -> None:
 
 def laplacian_of(rates: cvxpy.Variable, graph: Graph[Node]) -> cvxpy.Expression:
     """Return Λ = Σ_e rates_e (e_i − e_j)(e_i − e_j)ᵀ, [n, n], linear in `rates`, [E]."""
-    cp = modelling()
+    cp = import_cvxpy()
     sparse = importlib.import_module("scipy.sparse")  # cvxpy brings it
     n, (i, j) = len(graph), edge_indices(graph).T
     entries = np.concatenate([i * n + i, j * n + j, i * n + j, j * n + i])
@@ -158,7 +158,7 @@ def _golden_section(value: Callable[[float], float], low: float, high: float) ->
 
 def _program(graph: Graph[Node]) -> Callable[[float], Vector]:
     """Return r ↦ the μ, [E], that attains F(r)."""
-    cp = modelling()
+    cp = import_cvxpy()
     n, (i, j) = len(graph), edge_indices(graph).T
     mu, bound, ratio = cp.Variable(len(graph.edges), nonneg=True), cp.Variable((n, n), symmetric=True), cp.Parameter()
     mixed = laplacian_of(mu, graph)
@@ -255,7 +255,7 @@ def is_known_edge_transitive(graph: Graph[Node]) -> bool:
 
 
 def _solved(graph: Graph[Node], *, nonnegative: bool) -> Vector:
-    cp = modelling()
+    cp = import_cvxpy()
     n = len(graph)
     weights, slack = cp.Variable(len(graph.edges)), cp.Variable()
     disagreement = centring(n) - laplacian_of(weights, graph)

@@ -23,17 +23,20 @@ from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
-from topology.errors import BadParameterError, BrokenPieceError, DuplicatePieceError, UnknownPieceError
+from topology.errors import BadParameterError, BrokenComponentError, DuplicateComponentError, UnknownComponentError
 
 T = TypeVar("T")
 C = TypeVar("C", bound=type)
 
 
-class Piece(msgspec.Struct, frozen=True):
+class ComponentSpec(msgspec.Struct, frozen=True):
     """A component's name and parameters: `{ name = "regular", degree = 4 }` in TOML. The registry checks them."""
 
     name: str
     params: dict[str, Any] = {}
+
+
+Piece = ComponentSpec  # the released name
 
 
 class Registry(Generic[T]):
@@ -51,11 +54,14 @@ class Registry(Generic[T]):
         self._loaded: dict[str, type[Any]] = {}
 
     def register(self, name: str) -> Callable[[C], C]:
-        """Return a class decorator that registers the class as `name`. A taken name raises `DuplicatePieceError`."""
+        """Return a class decorator that registers the class as `name`.
+
+        A taken name raises `DuplicateComponentError`.
+        """
 
         def decorate(cls: C) -> C:
             if name in self._builtin or self._runtime.get(name, cls) is not cls:
-                raise DuplicatePieceError(f"{self.kind} {name!r} is registered already; choose another name")
+                raise DuplicateComponentError(f"{self.kind} {name!r} is registered already; choose another name")
             self._runtime[name] = self._checked(name, cls)
             return cls
 
@@ -67,7 +73,7 @@ class Registry(Generic[T]):
             self._loaded.pop(name, None)
 
     def names(self) -> tuple[str, ...]:
-        """Return all names, sorted, without importing any component. A duplicate raises `DuplicatePieceError`."""
+        """Return all names, sorted, without importing any component. A duplicate raises `DuplicateComponentError`."""
         claims: dict[str, set[str]] = {name: {reference} for name, reference in self._builtin.items()}
         for name, cls in self._runtime.items():
             claims.setdefault(name, set()).add(f"{cls.__module__}:{cls.__qualname__}")
@@ -75,7 +81,7 @@ class Registry(Generic[T]):
             claims.setdefault(point.name, set()).add(point.value)
         for name, references in sorted(claims.items()):
             if len(references) > 1:
-                raise DuplicatePieceError(
+                raise DuplicateComponentError(
                     f"{self.kind} {name!r} is claimed by {' and '.join(sorted(references))}; only one may have the name"
                 )
         return tuple(sorted(claims))
@@ -101,7 +107,7 @@ class Registry(Generic[T]):
         """Convert `params` to the component's `Config`, with defaults, without building the component.
 
         Nested tables are sorted by key, so their order in a file does not matter. Numbers must be finite and fit into
-        64 bits. Raises `UnknownPieceError` or `BadParameterError`.
+        64 bits. Raises `UnknownComponentError` or `BadParameterError`.
         """
         config = self.config(name)
         given = _sorted(params or {})
@@ -132,22 +138,24 @@ class Registry(Generic[T]):
             return self._checked(name, _import(self._builtin[name]))
         known = self.names()
         if name not in known:
-            raise UnknownPieceError(f"unknown {self.kind} {name!r}{_nearest(name, known)} ({_listing('known', known)})")
+            raise UnknownComponentError(
+                f"unknown {self.kind} {name!r}{_nearest(name, known)} ({_listing('known', known)})"
+            )
         if name in self._runtime:
             return self._runtime[name]
         point = next(iter(importlib.metadata.entry_points(group=self.entry_point_group, name=name)))
         try:
             cls = point.load()
         except Exception as error:  # a foreign module may raise anything, and that breaks only this component
-            raise BrokenPieceError(f"{self.kind} {name!r} ({point.value}) cannot be imported: {error!r}") from error
+            raise BrokenComponentError(f"{self.kind} {name!r} ({point.value}) cannot be imported: {error!r}") from error
         return self._checked(name, cls)
 
     def _checked(self, name: str, cls: Any) -> type[Any]:
         config = getattr(cls, "Config", None)
         if not isinstance(cls, type) or not isinstance(config, type) or not issubclass(config, msgspec.Struct):
-            raise BrokenPieceError(f"{self.kind} {name!r} must be a class with a nested msgspec struct `Config`")
+            raise BrokenComponentError(f"{self.kind} {name!r} must be a class with a nested msgspec struct `Config`")
         if not (config.__struct_config__.frozen and config.__struct_config__.forbid_unknown_fields):
-            raise BrokenPieceError(f"{self.kind} {name!r}: Config must be frozen and forbid_unknown_fields")
+            raise BrokenComponentError(f"{self.kind} {name!r}: Config must be frozen and forbid_unknown_fields")
         return cls
 
 

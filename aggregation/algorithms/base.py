@@ -22,8 +22,8 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Store
-from aggregation.wrappers import Sent
-from topology.registry import Piece
+from aggregation.wrappers import SentPacket
+from topology.registry import ComponentSpec
 
 # B nodes, K slots, D entries of the model, W width of a channel
 
@@ -86,7 +86,7 @@ class Algorithm(ABC):
     def channels(self) -> tuple[Channel, ...]:
         """The channels that the algorithm sends."""
 
-    def require(self, step: Piece, outer: Piece | None) -> None:  # noqa: B027  optional hook
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:  # noqa: B027  optional hook
         """Raise `ConditionError` for a local step or an outer optimizer that the algorithm cannot be used with."""
 
     def init(self, st: Store, ctx: Ctx) -> None:  # noqa: B027  optional hook
@@ -143,7 +143,7 @@ class PublicCopies(Algorithm):
         """Return the codec that receivers need to decode differences, bound to this layout."""
 
     @abstractmethod
-    def send(self, st: Store, ctx: Ctx) -> Sent:
+    def send(self, st: Store, ctx: Ctx) -> SentPacket:
         """Update the local public copy, and return the packet that makes the same update at the receivers."""
 
     @abstractmethod
@@ -154,7 +154,7 @@ class PublicCopies(Algorithm):
         """Return the vector that the public copies follow, [B, W]. By default it is the model."""
         return st["x"]
 
-    def tried(self, st: Store, v: Tensor, ctx: Ctx) -> tuple[Sent, Tensor]:
+    def tried(self, st: Store, v: Tensor, ctx: Ctx) -> tuple[SentPacket, Tensor]:
         """Return the result of `send` for the vector `v` [B, W], and the copies after it. Changes no state."""
 
         trial = Store({**st.copied(), "x": v})
@@ -174,5 +174,5 @@ class PublicCopies(Algorithm):
         """Jump to the mix of the neighbours' copies and restart there, because differences would take too long."""
         hat_BD = self.snapshot(st)[0][:, : st["x"].shape[1]]
         has_any_B1 = inbox.meta.ok.any(dim=1, keepdim=True).to(hat_BD.device)
-        st["x"] = mixers["x"](inbox.hood("x", hat_BD), ctx, st).where(has_any_B1, st["x"])
+        st["x"] = mixers["x"](inbox.neighbourhood("x", hat_BD), ctx, st).where(has_any_B1, st["x"])
         self.begin(st)

@@ -22,7 +22,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.outer.base import row_norms
 from aggregation.store import Channel, Delivery, Store
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # B nodes, K slots, D entries of the model, N entries of a stage's channel
 
@@ -37,7 +37,7 @@ ModelEvery = Annotated[
 ]
 
 
-class Stage(NamedTuple):
+class CompressionStage(NamedTuple):
     """The rounds `begin` to `end` − 1, which send the channel `name`. The last stage has `end` = 0."""
 
     name: str
@@ -83,11 +83,11 @@ class CompressedUpdates(Algorithm):
 
     @property
     @abstractmethod
-    def stages(self) -> tuple[Stage, ...]:
+    def stages(self) -> tuple[CompressionStage, ...]:
         """The stages, in the order of their rounds."""
 
     @abstractmethod
-    def _compress(self, st: Store, v_BD: Tensor, stage: Stage, ctx: Ctx) -> Tensor:
+    def _compress(self, st: Store, v_BD: Tensor, stage: CompressionStage, ctx: Ctx) -> Tensor:
         """Return the message [B, N] for `v_BD`, and update the memory of its error."""
 
     def _channels(self, every: int, *rare: str) -> tuple[Channel, ...]:
@@ -97,7 +97,7 @@ class CompressedUpdates(Algorithm):
         number = Channel("stage", Delivery.LATEST, lambda _: 1, codec=False)
         return *whole, *(stage.channel for stage in self.stages), number
 
-    def _sent(self, st: Store, stage: Stage, ctx: Ctx) -> Tensor:
+    def _sent(self, st: Store, stage: CompressionStage, ctx: Ctx) -> Tensor:
         """Return the live message [B, N] of a stage, on the CPU."""
         dtype = torch.float32 if stage.codec is None else torch.uint8
         like_BN = torch.empty(st.num_nodes, stage.channel.width(ctx.space), dtype=dtype)
@@ -173,7 +173,7 @@ class DeepGradientCompression(CompressedUpdates, Component):
 
     entry: ClassVar[str] = "dgc"
 
-    class Config(wrappers.DeepGradientCompression.Config, frozen=True, forbid_unknown_fields=True):
+    class Config(wrappers.DGCWrapper.Config, frozen=True, forbid_unknown_fields=True):
         ratio: Annotated[
             float,
             msgspec.Meta(
@@ -202,14 +202,16 @@ class DeepGradientCompression(CompressedUpdates, Component):
     config: Config
 
     @property
-    def stages(self) -> tuple[Stage, ...]:
-        found: list[Stage] = []
+    def stages(self) -> tuple[CompressionStage, ...]:
+        found: list[CompressionStage] = []
         ratio, begin = FIRST_RATIO, 0
         while self.config.warmup and ratio > self.config.ratio:
             end = begin + self.config.warmup
-            found.append(Stage(f"warmup{len(found) + 1}", codecs.build("top-k", {"ratio": ratio}), begin, end))
+            found.append(
+                CompressionStage(f"warmup{len(found) + 1}", codecs.build("top-k", {"ratio": ratio}), begin, end)
+            )
             ratio, begin = ratio * FIRST_RATIO, end
-        return *found, Stage("update", codecs.build("top-k", {"ratio": self.config.ratio}), begin, 0)
+        return *found, CompressionStage("update", codecs.build("top-k", {"ratio": self.config.ratio}), begin, 0)
 
     @property
     def channels(self) -> tuple[Channel, ...]:
@@ -226,9 +228,9 @@ class DeepGradientCompression(CompressedUpdates, Component):
             progress_BD *= (clip / row_norms(progress_BD, ctx.space).clamp_min(clip)).to(progress_BD)[:, None]
         self._prepare(st, progress_BD, (H > 0) & is_finite_B1[:, 0].cpu(), ctx)
 
-    def _compress(self, st: Store, v_BD: Tensor, stage: Stage, ctx: Ctx) -> Tensor:
+    def _compress(self, st: Store, v_BD: Tensor, stage: CompressionStage, ctx: Ctx) -> Tensor:
         assert stage.codec is not None
-        return as_bytes(wrappers.DeepGradientCompression(self.config).send(st, v_BD, stage.codec, ctx).packet)
+        return as_bytes(wrappers.DGCWrapper(self.config).send(st, v_BD, stage.codec, ctx).packet)
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         take_median(st["x"], inbox, ctx)
@@ -294,15 +296,15 @@ class OneBitAdam(CompressedUpdates, Component):
     config: Config
 
     @property
-    def stages(self) -> tuple[Stage, ...]:
+    def stages(self) -> tuple[CompressionStage, ...]:
         warmup = self.config.warmup
-        return Stage("gradient", None, 0, warmup), Stage("signs", codecs.build("sign"), warmup, 0)
+        return CompressionStage("gradient", None, 0, warmup), CompressionStage("signs", codecs.build("sign"), warmup, 0)
 
     @property
     def channels(self) -> tuple[Channel, ...]:
         return self._channels(self.config.model_every, "x", "v")
 
-    def require(self, step: Piece, outer: Piece | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
         if step.name != "sgd":
             raise ConditionError(f"algorithm 'one-bit-adam' is an optimizer itself: use step 'sgd', not {step.name!r}")
 
@@ -322,7 +324,7 @@ class OneBitAdam(CompressedUpdates, Component):
         can_send_B = v_BD.isfinite().all(dim=1) & (scale_BD.any(dim=1) | ~is_warm_B1[:, 0])
         self._prepare(st, v_BD, (H > 0) & can_send_B.cpu(), ctx)
 
-    def _compress(self, st: Store, v_BD: Tensor, stage: Stage, ctx: Ctx) -> Tensor:
+    def _compress(self, st: Store, v_BD: Tensor, stage: CompressionStage, ctx: Ctx) -> Tensor:
         if stage.codec is None:
             return v_BD.float()
         return as_bytes(wrappers.registry.build("ef").send(st, v_BD, stage.codec, ctx, stage.name).packet)

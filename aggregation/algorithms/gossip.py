@@ -18,7 +18,7 @@ from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.store import Channel, Store, model_channel
 from topology.errors import GraphError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # Accelerated gossip: with momentum, agreement takes about the square root of the steps that plain averaging needs.
 #
@@ -65,7 +65,7 @@ class Gossip(Algorithm, Component):
         return (model_channel(),)
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
-        st["x"] = mixers["x"](inbox.hood("x", st["x"]), ctx, st)
+        st["x"] = mixers["x"](inbox.neighbourhood("x", st["x"]), ctx, st)
 
 
 MOTION = "accelerated-gossip.s"
@@ -125,7 +125,7 @@ class AcceleratedGossip(Algorithm, Component):
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         """Do a mixing step with momentum. A node that received nothing does not move."""
         x_BD = st["x"]
-        m_BD = mixers["x"](inbox.hood("x", x_BD), ctx, st) - x_BD
+        m_BD = mixers["x"](inbox.neighbourhood("x", x_BD), ctx, st) - x_BD
         if self.config.lazy:
             m_BD *= 0.5
         s_BD = st.state(MOTION, x_BD)
@@ -186,7 +186,7 @@ class QuasiGlobalMomentum(Gossip):
     def direction(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:
         return g.add(st.state(MOMENTUM, st["x"]), alpha=self.config.momentum)
 
-    def require(self, step: Piece, outer: Piece | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
         super().require(step, outer)
         if step.name == "growing-batches":
             raise ConditionError("algorithm 'qgm' counts local steps, and 'growing-batches' makes fewer of them")

@@ -18,7 +18,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Values
 from aggregation.store import Channel, Delivery, Store, model_channel
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # B nodes, K slots, D and W entries of the model
 
@@ -77,7 +77,7 @@ class DesLoc(Algorithm, Component):
             Channel("s", Delivery.LATEST, lambda space: space.width, every=self.config.squares_every),
         )
 
-    def require(self, step: Piece, outer: Piece | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
         if step.name not in ("adam", "qh-adam"):
             raise ConditionError(
                 f"algorithm 'des-loc' averages the moments of local step 'adam' or 'qh-adam', not {step.name!r}"
@@ -87,13 +87,13 @@ class DesLoc(Algorithm, Component):
         return {"x": st["x"]} | {name: st.state(entry, st["x"]) for name, entry in MEMORIES.items()}
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
-        st["x"] = mixers["x"](inbox.hood("x", st["x"]), ctx, st)
+        st["x"] = mixers["x"](inbox.neighbourhood("x", st["x"]), ctx, st)
         m_BD, s_BD = (st.state(entry, st["x"]) for entry in MEMORIES.values())
         largest_B1 = _steps(m_BD, s_BD).amax(dim=1, keepdim=True)
         for name, entry in MEMORIES.items():
             received = inbox.meta.only(inbox.first(name).isfinite())
             if bool(received.ok.any()):
-                st[entry] = mixers[name](replace(inbox.hood(name, st[entry]), meta=received), ctx, st)
+                st[entry] = mixers[name](replace(inbox.neighbourhood(name, st[entry]), meta=received), ctx, st)
                 k_B = st.state(STEPS, torch.zeros(len(m_BD), dtype=torch.int64))
                 most_steps_B = inbox.meta.steps.masked_fill(~received.ok, 0).amax(dim=1)
                 st[STEPS] = torch.maximum(k_B, most_steps_B.to(k_B))
@@ -140,7 +140,7 @@ class Eager(Gossip):
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         is_late_BK = inbox.meta.age > 0
-        moved = Moved(inbox.channels["x"], is_late_BK, st.state(MOVE, st["x"]))
+        moved = ShiftedValues(inbox.channels["x"], is_late_BK, st.state(MOVE, st["x"]))
         super().mix(st, replace(inbox, channels={**inbox.channels, "x": moved}), mixers, ctx)
 
     def catch_up(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
@@ -149,7 +149,7 @@ class Eager(Gossip):
         st[START] = st["x"].clone()
 
 
-class Moved:
+class ShiftedValues:
     """`Values` in which the slots `which` [B, K] are shifted by the receiver's vector `by` [B, W]."""
 
     def __init__(self, values: Values, which: Tensor, by: Tensor) -> None:
@@ -169,11 +169,11 @@ class Moved:
         which_B1 = self._which_BK[:, k, None].to(device, self.dtype)
         return self._values.slot(k, columns, device) + which_B1 * self._by_BW[:, columns].to(device)
 
-    def rows(self, rows: Tensor | slice) -> Moved:
-        return Moved(self._values.rows(rows), self._which_BK[rows], self._by_BW[rows])
+    def rows(self, rows: Tensor | slice) -> ShiftedValues:
+        return ShiftedValues(self._values.rows(rows), self._which_BK[rows], self._by_BW[rows])
 
-    def columns(self, columns: slice) -> Moved:
-        return Moved(self._values.columns(columns), self._which_BK, self._by_BW[:, columns])
+    def columns(self, columns: slice) -> ShiftedValues:
+        return ShiftedValues(self._values.columns(columns), self._which_BK, self._by_BW[:, columns])
 
 
 ANCHOR, NOLOCO_MOMENTUM = "noloco.phi", "noloco.m"
@@ -252,8 +252,8 @@ class NoLoCo(Algorithm, Component):
         c = self.config
         inbox = equal_shares(inbox)
         phi_BD, m_BD = st[ANCHOR], st.state(NOLOCO_MOMENTUM, st["x"])
-        pull_BD = mixers["phi"](inbox.hood("phi", phi_BD), ctx, st) - phi_BD
-        progress_BD = mixers["delta"](inbox.hood("delta", st["x"] - phi_BD), ctx, st)
+        pull_BD = mixers["phi"](inbox.neighbourhood("phi", phi_BD), ctx, st) - phi_BD
+        progress_BD = mixers["delta"](inbox.neighbourhood("delta", st["x"] - phi_BD), ctx, st)
         statistics = ctx.space.spans("buffer")
         plain = [pull_BD[:, span] + progress_BD[:, span] for span in statistics]
         m_BD *= c.alpha
@@ -327,7 +327,7 @@ class StreamingDiLoCo(Algorithm, Component):
         x_BD, own_BD, arrived_BD = st["x"], st.state(OWN, st["x"]), st.state(ARRIVED, st["x"].bool())
         st[OWN] = own_BD.where(arrived_BD, x_BD)
         st[ARRIVED] = arrived_BD | _arrived(inbox, x_BD)
-        st["x"] = mixers["x"](inbox.hood("x", x_BD), ctx, st)
+        st["x"] = mixers["x"](inbox.neighbourhood("x", x_BD), ctx, st)
 
     def finish(self, st: Store, ctx: Ctx) -> None:
         """Do the outer step on the entries that arrived in this round."""
@@ -346,7 +346,7 @@ class StreamingDiLoCo(Algorithm, Component):
 
     def catch_up(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         """Jump to the neighbours' models, and reset the momentum there."""
-        st["x"] = mixers["x"](inbox.hood("x", st["x"]), ctx, st)
+        st["x"] = mixers["x"](inbox.neighbourhood("x", st["x"]), ctx, st)
         arrived_BD = _arrived(inbox, st["x"])
         st[PHI] = st["x"].where(arrived_BD, st[PHI])
         st[STREAMING_MOMENTUM] = st.state(STREAMING_MOMENTUM, st["x"]).masked_fill(arrived_BD, 0.0)

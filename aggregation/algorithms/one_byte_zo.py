@@ -30,7 +30,7 @@ from aggregation.neighbourhood import Ctx, Inbox, block
 from aggregation.seeding import rng
 from aggregation.steps.variants import SEED, SLOPES, directions
 from aggregation.store import Channel, Delivery, Store
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # B nodes, K directions of an entry, S slots, M remembered entries, E = 1 + K, R different entries, D entries of x
 
@@ -127,7 +127,7 @@ class OneByteZO(Algorithm):
             Channel("entries", Delivery.LATEST, lambda _: width, dtype="u8", codec=False),
         )
 
-    def require(self, step: Piece, outer: Piece | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
         directions = step.params.get("directions", type(self.config)().directions)
         if step.name != "zeroth-order" or directions != self.config.directions:
             raise ConditionError(

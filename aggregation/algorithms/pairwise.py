@@ -1,7 +1,7 @@
 """Algorithms in which two peers exchange at a time, without rounds: AD-PSGD, network lasso, A²CiD² and DADAO.
 
-An exchange has one slot. An empty slot is a failed exchange and changes nothing. `fitted` derives the rate of each
-edge, and the constants that an algorithm needs, from the graph.
+An exchange has one slot. An empty slot is a failed exchange and changes nothing. `fit_to_graph` derives the rate of
+each edge, and the constants that an algorithm needs, from the graph.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store
 from topology.errors import BadParameterError
 from topology.graph import Graph, Node
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # B nodes, K slots, D entries of the model
 
@@ -50,7 +50,7 @@ class Fitted(Generic[Node]):
     """
 
     rates: Mapping[tuple[Node, Node], float]
-    algorithm: Piece
+    algorithm: ComponentSpec
     needed: float = 0.0
 
     def least_of(self, node: Node) -> float:
@@ -58,17 +58,17 @@ class Fitted(Generic[Node]):
         return self.needed * math.fsum(rate for edge, rate in self.rates.items() if node in edge)
 
 
-def asks_for_graph(algorithm: Piece) -> bool:
+def asks_for_graph(algorithm: ComponentSpec) -> bool:
     """Return whether the algorithm still needs its constants from the graph."""
     return algorithm.name in ("acid", "dadao") and algorithm.params.get("chi1") is None
 
 
-def needs_exchanges(algorithm: Piece) -> bool:
+def needs_exchanges(algorithm: ComponentSpec) -> bool:
     """Return whether the algorithm diverges with fewer exchanges than its constants assume."""
     return algorithm.name == "dadao"
 
 
-def fitted(algorithm: Piece, graph: Graph[Node], rate: float, *, is_optimal: bool) -> Fitted[Node]:
+def fit_to_graph(algorithm: ComponentSpec, graph: Graph[Node], rate: float, *, is_optimal: bool) -> Fitted[Node]:
     """Fit edge rates and algorithm to `graph`, for a mean of `rate` exchanges per node and unit of time.
 
         λ_e = rate · n / 2 · share_e / Σ share
@@ -94,9 +94,9 @@ def fitted(algorithm: Piece, graph: Graph[Node], rate: float, *, is_optimal: boo
             least = math.sqrt(2 * chi1 * chi2)
             scale = max(scale, SPARE * least)
             needed = least / scale
-            algorithm = Piece(algorithm.name, {**algorithm.params, "chi1": chi1 / least})
+            algorithm = ComponentSpec(algorithm.name, {**algorithm.params, "chi1": chi1 / least})
         else:
-            algorithm = Piece(algorithm.name, {"chi1": chi1 / scale, "chi2": chi2 / scale})
+            algorithm = ComponentSpec(algorithm.name, {"chi1": chi1 / scale, "chi2": chi2 / scale})
     return Fitted({edge: scale * share for edge, share in shares.items()}, algorithm, needed)
 
 
@@ -123,7 +123,7 @@ class AdPsgd(Algorithm, Component):
         return lambda st: st["x"].double()
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
-        st["x"] = mixers["x"](equal_shares(inbox).hood("x", st["x"]), ctx, st)
+        st["x"] = mixers["x"](equal_shares(inbox).neighbourhood("x", st["x"]), ctx, st)
 
 
 class NetworkLasso(AdPsgd):
@@ -158,7 +158,7 @@ class NetworkLasso(AdPsgd):
         length_BK = _lengths(st["x"], inbox, ctx.space.trained)
         w_BK = (self.config.pull / length_BK.clamp_min(1e-300)).clamp_max(0.5 / max(1, inbox.meta.shape[1]))
         meta = inbox.meta.weighed(w_BK.masked_fill(~inbox.meta.ok, 0.0))
-        st["x"] = mixers["x"](replace(inbox, meta=meta).hood("x", st["x"]), ctx, st)
+        st["x"] = mixers["x"](replace(inbox, meta=meta).neighbourhood("x", st["x"]), ctx, st)
 
 
 def _lengths(x_BD: Tensor, inbox: Inbox, spans: tuple[slice, ...]) -> Tensor:
@@ -262,14 +262,14 @@ class Acid(Algorithm, Component):
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         x_BD = st["x"]
-        moved_BD = mixers["x"](equal_shares(inbox).hood("x", x_BD), ctx, st) - x_BD  # −d/2
+        moved_BD = mixers["x"](equal_shares(inbox).neighbourhood("x", x_BD), ctx, st) - x_BD  # −d/2
         st["x"] = x_BD + moved_BD
         u_BD, further = st.state(LEAD, x_BD), 2.0 * self.config.alpha_tilde - 1.0
         for span in ctx.space.trained:  # not running statistics, because extrapolated variances can turn negative
             u_BD[:, span] += further * moved_BD[:, span]
 
 
-class Flow:
+class DadaoFlow:
     """DADAO's flow between events in closed form: exp(M dt) − 1 for the vectors (x, x̃, y, ỹ, z, z̃), float64.
 
     M (see `Dadao.generator`) is block triangular. (x, x̃) and (z, z̃) relax towards each other at the rates 2η and
@@ -396,8 +396,8 @@ class Dadao(Algorithm):
         return (Channel("q", Delivery.PAIR, lambda space: space.width),)
 
     @cached_property
-    def _flow(self) -> Flow:
-        return Flow(eta=self.eta, alpha=self.alpha, alpha_tilde=self.alpha_tilde, theta=self.theta, nu=self.nu)
+    def _flow(self) -> DadaoFlow:
+        return DadaoFlow(eta=self.eta, alpha=self.alpha, alpha_tilde=self.alpha_tilde, theta=self.theta, nu=self.nu)
 
     @property
     def generator(self) -> tuple[tuple[float, ...], ...]:
@@ -439,7 +439,7 @@ class Dadao(Algorithm):
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         q_BD = self._q(st)
-        moved_BD = mixers["q"](equal_shares(inbox).hood("q", q_BD), ctx, st) - q_BD  # −m/2
+        moved_BD = mixers["q"](equal_shares(inbox).neighbourhood("q", q_BD), ctx, st) - q_BD  # −m/2
         st.state(Z, q_BD).add_(moved_BD, alpha=2 * self.beta)
         st.state(Z_TILDE, q_BD).add_(moved_BD, alpha=2 * self.beta_tilde)
 

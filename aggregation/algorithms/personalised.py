@@ -17,7 +17,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Public, Values, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Delivery, Store, model_channel
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # B nodes, K slots, M = K + 1 with the local node first (prototypes: entries), D entries of the model, C classes or
 # columns of a piece, P public samples, R rows of C entries, F numbers of an entry, E numbers of an embedding
@@ -87,16 +87,16 @@ class FedCAC(Algorithm, Component):
         return {"x": st["x"], "mask": st.state(MASK, st["x"].bool())}
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
-        hood = inbox.hood("x", st["x"])
+        neighbourhood = inbox.neighbourhood("x", st["x"])
         mask_BD = st.state(MASK, st["x"].bool())
         similar_BK = self._similar(mask_BD, inbox, ctx)
         w_BK = inbox.meta.w.masked_fill(~inbox.meta.ok, 0.0)
         kept_BK = w_BK.masked_fill(~similar_BK, 0.0)
         share_B1 = 1.0 - (w_BK - kept_BK).sum(dim=1, keepdim=True)
         kept_BK = kept_BK / share_B1.masked_fill(~similar_BK.any(dim=1, keepdim=True), 1.0)
-        few = replace(hood, meta=replace(hood.meta, ok=similar_BK, w=kept_BK))
+        few = replace(neighbourhood, meta=replace(neighbourhood.meta, ok=similar_BK, w=kept_BK))
         # The rule is called twice in a round, so it gets no store.
-        general_BD = mixers["x"](hood, ctx, None)
+        general_BD = mixers["x"](neighbourhood, ctx, None)
         st["x"] = mixers["x"](few, ctx, None).where(mask_BD, general_BD)
 
     def _similar(self, mask_BD: Tensor, inbox: Inbox, ctx: Ctx) -> Tensor:
@@ -177,7 +177,7 @@ class PopulationBasedTraining(Algorithm, Component):
     def channels(self) -> tuple[Channel, ...]:
         return model_channel(), Channel("factor", Delivery.LATEST, lambda _: 1, codec=False, trust=False)
 
-    def require(self, step: Piece, outer: Piece | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
         if step.name in SCALE_FREE:
             raise ConditionError(
                 f"algorithm 'pbt' scales gradients, which changes nothing for local step {step.name!r}"
@@ -425,7 +425,7 @@ class Prototypes(Algorithm, Component):
     def channels(self) -> tuple[Channel, ...]:
         return (Channel("entries", Delivery.LATEST, lambda space: self.config.peers * _length(space), codec=False),)
 
-    def require(self, step: Piece, outer: Piece | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
         if outer is not None:
             raise ConditionError("prototypes are exact as they are: leave method.outer out")
 

@@ -14,7 +14,7 @@ from aggregation import Component
 from aggregation.algorithms.base import Algorithm
 from aggregation.algorithms.shared_updates import as_bytes
 from aggregation.codecs.base import Codec, Field, Packet
-from aggregation.codecs.composite import sparing_buffers
+from aggregation.codecs.composite import with_exact_buffers
 from aggregation.codecs.low_rank import PowerSGD
 from aggregation.codecs.quantizers import BlockQuant
 from aggregation.errors import PacketError
@@ -108,8 +108,8 @@ class SharedProgress(Algorithm, Component):
 
         has_model_BK = counts_BK & inbox.first("x").isfinite()
         if bool(has_model_BK.any()):
-            hood = replace(inbox.hood("x", st["x"]), meta=_among(meta, has_model_BK, own_counts_B))
-            st["x"] = mixers["x"](hood, ctx, st).where(_column(has_model_BK.any(dim=1), st), st["x"])
+            neighbourhood = replace(inbox.neighbourhood("x", st["x"]), meta=_among(meta, has_model_BK, own_counts_B))
+            st["x"] = mixers["x"](neighbourhood, ctx, st).where(_column(has_model_BK.any(dim=1), st), st["x"])
         st[IS_BEHIND] = is_behind_B & ~has_model_BK.any(dim=1)
 
         own_BD, values, is_sent_BK = self._decoded(st, inbox, counts_BK & (inbox.first("has_progress") > 0), ctx)
@@ -278,7 +278,7 @@ class DiLoCoX(SharedProgress):
         return rank_B.masked_fill(rank_B == 0, self.config.rank)
 
     def _codec(self, space: ParamSpace, rank: int) -> Codec:
-        return sparing_buffers(RoundedFactors(rank, self.config.bits), space)
+        return with_exact_buffers(RoundedFactors(rank, self.config.bits), space)
 
     def _sizes(self, space: ParamSpace) -> list[int]:
         """Return the bytes of a packet for the ranks 1 to r₁. Its last byte is its rank, and zeros fill the channel."""

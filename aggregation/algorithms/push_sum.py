@@ -78,12 +78,12 @@ class PushSum(Algorithm, Component):
         p_BK = p_BK.masked_fill(~ok_BK, 0.0)
         total_B1 = p_B1 + p_BK.sum(dim=1, keepdim=True)
         shares_BK = (p_BK / total_B1).to(inbox.meta.w)
-        hood = replace(
+        neighbourhood = replace(
             inbox,
             meta=replace(inbox.meta, ok=ok_BK.to(inbox.meta.ok.device), w=shares_BK),
             channels={"z": Quotients(inbox.channels["z"], p_BK)},
-        ).hood("z", st["x"])
-        st["x"] = mixers["z"](hood, ctx, st)
+        ).neighbourhood("z", st["x"])
+        st["x"] = mixers["z"](neighbourhood, ctx, st)
         st[MASS] = total_B1
 
     def refund(self, st: Store, channel: str, lost: Tensor) -> None:
@@ -162,14 +162,18 @@ class GossipLearning(Algorithm, Component):
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         age_BS = self._age(st)
-        hood = inbox.hood("x", st["x"])
-        ages = inbox.hood("age", age_BS)
+        neighbourhood = inbox.neighbourhood("x", st["x"])
+        ages = inbox.neighbourhood("age", age_BS)
         merged_BW = torch.empty_like(st["x"])
         for p in range(self.config.parts):
             part = slice(p, None, self.config.parts)
-            has_BK = hood.meta.ok if hood.cov is None else hood.meta.ok & hood.cov[:, :, p].to(hood.meta.ok.device)
+            has_BK = (
+                neighbourhood.meta.ok
+                if neighbourhood.cov is None
+                else neighbourhood.meta.ok & neighbourhood.cov[:, :, p].to(neighbourhood.meta.ok.device)
+            )
             own_B, ages_BK = _ages(ages, p, has_BK)
-            merged_BW[:, part] = mixers["x"](_weighed(hood.columns(part), own_B, ages_BK, has_BK), ctx, None)
+            merged_BW[:, part] = mixers["x"](_weighed(neighbourhood.columns(part), own_B, ages_BK, has_BK), ctx, None)
             age_BS[:, p] = torch.maximum(own_B, ages_BK.amax(dim=1) if ages_BK.shape[1] else own_B).to(age_BS)
         st["x"] = merged_BW
 
@@ -185,11 +189,11 @@ def _ages(ages: Neighbourhood, p: int, has_BK: Tensor) -> tuple[Tensor, Tensor]:
     return ages.own[:, p].to(has_BK.device).double(), ages_BK.masked_fill(~has_BK, 0.0).clamp_min(0.0)
 
 
-def _weighed(hood: Neighbourhood, own_B: Tensor, ages_BK: Tensor, has_BK: Tensor) -> Neighbourhood:
+def _weighed(neighbourhood: Neighbourhood, own_B: Tensor, ages_BK: Tensor, has_BK: Tensor) -> Neighbourhood:
 
     total_B = own_B + ages_BK.sum(dim=1)
     is_blank_B = total_B == 0
     share_BK = ages_BK / total_B.masked_fill(is_blank_B, 1.0)[:, None]
     alike_BK = has_BK / (1.0 + has_BK.sum(dim=1, keepdim=True).double())
     w_BK = alike_BK.where(is_blank_B[:, None], share_BK)
-    return replace(hood, meta=replace(hood.meta, ok=has_BK, w=w_BK), cov=None)
+    return replace(neighbourhood, meta=replace(neighbourhood.meta, ok=has_BK, w=w_BK), cov=None)

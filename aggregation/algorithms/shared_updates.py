@@ -261,7 +261,7 @@ class DistributedLion(Algorithm, Component):
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         x_BD, c_BD = st["x"], st.state(VOTE, st["x"])
         take_median(x_BD, inbox, ctx)
-        votes = inbox.hood("sign", c_BD)
+        votes = inbox.neighbourhood("sign", c_BD)
         is_cast_BK = inbox.first("is_cast") > 0
         decided_BD = mixers["sign"](replace(votes, meta=inbox.meta.only(is_cast_BK)), ctx, st)
         rate_B1 = ctx.lr.to(x_BD)[:, None]

@@ -14,15 +14,15 @@ from aggregation import Component
 from aggregation.algorithms.base import Algorithm, PublicCopies
 from aggregation.codecs import registry
 from aggregation.codecs.base import Codec
-from aggregation.codecs.composite import SideBySide, sparing_buffers
+from aggregation.codecs.composite import SideBySide, with_exact_buffers
 from aggregation.errors import ConditionError, build_nested, check_nested
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store, model_channel
-from aggregation.wrappers import Sent, Streaming, contraction_of
+from aggregation.wrappers import SentPacket, Streaming, contraction_of
 from aggregation.wrappers import registry as wrappers
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # B nodes, D entries of the model, E entries of one tensor
 
@@ -85,8 +85,8 @@ class GradientTracking(Algorithm, Component):
         return {"x": st["x"], "y": st.state(TRACKER, st["x"])}
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
-        st["x"] = mixers["x"](inbox.hood("x", st["x"]), ctx, st)
-        st[TRACKER] = mixers["y"](inbox.hood("y", st.state(TRACKER, st["x"])), ctx, st)
+        st["x"] = mixers["x"](inbox.neighbourhood("x", st["x"]), ctx, st)
+        st[TRACKER] = mixers["y"](inbox.neighbourhood("y", st.state(TRACKER, st["x"])), ctx, st)
 
     def finish(self, st: Store, ctx: Ctx) -> None:
         """Reset the estimate every `reseed_every` rounds."""
@@ -141,7 +141,7 @@ class D2(Algorithm, Component):
         st["x"] += st.state(D2_CORRECTION, x0).masked_fill(idle_B[:, None], 0.0)
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
-        moved_BD = mixers["x"](inbox.hood("x", st["x"]), ctx, st) - st["x"]
+        moved_BD = mixers["x"](inbox.neighbourhood("x", st["x"]), ctx, st) - st["x"]
         if self.config.lazy:
             moved_BD *= 0.5
         st["x"] = st["x"] + moved_BD
@@ -188,7 +188,7 @@ class Extra(Algorithm, Component):
             x_BD[:, span] = x0[:, span]
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
-        moved_BD = mixers["x"](inbox.hood("x", st["x"]), ctx, st) - st["x"]
+        moved_BD = mixers["x"](inbox.neighbourhood("x", st["x"]), ctx, st) - st["x"]
         st["x"] = st["x"] + moved_BD
         for span in ctx.space.trained:  # not running statistics, because extrapolated variances can turn negative
             st.state(EXTRA_CORRECTION, moved_BD)[:, span] += 0.5 * moved_BD[:, span]
@@ -267,15 +267,15 @@ class Choco(PublicCopies):
 
     def codec(self, ctx: Ctx) -> Codec:
 
-        return sparing_buffers(self._codec, ctx.space)
+        return with_exact_buffers(self._codec, ctx.space)
 
-    def send(self, st: Store, ctx: Ctx) -> Sent:
+    def send(self, st: Store, ctx: Ctx) -> SentPacket:
         return self._wrapper.send(st, self.followed(st), self.codec(ctx), ctx)
 
     def snapshot(self, st: Store) -> tuple[Tensor, Tensor]:
         return self._wrapper.snapshot(st, self.followed(st))
 
-    def tried(self, st: Store, v: Tensor, ctx: Ctx) -> tuple[Sent, Tensor]:
+    def tried(self, st: Store, v: Tensor, ctx: Ctx) -> tuple[SentPacket, Tensor]:
         """Copy only the wrapper's memory, instead of the whole store."""
 
         trial = Store({name: st[name].clone() for name in self._wrapper.memory() if name in st})
@@ -300,7 +300,7 @@ class Choco(PublicCopies):
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         hat_BD, _ = self.snapshot(st)
-        st["x"] = st["x"] + self.gamma(st, ctx) * (mixers["x"](inbox.hood("x", hat_BD), ctx, st) - hat_BD)
+        st["x"] = st["x"] + self.gamma(st, ctx) * (mixers["x"](inbox.neighbourhood("x", hat_BD), ctx, st) - hat_BD)
 
 
 class Beer(Choco):
@@ -343,7 +343,7 @@ class Beer(Choco):
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
         gamma = self.gamma(st, ctx)
         for name, entry, hat_BD in zip("xy", ("x", TRACKER), self.snapshot(st)[0].chunk(2, dim=1), strict=True):
-            mixed_BD = mixers[name](inbox.hood(name, hat_BD.contiguous()), ctx, st)
+            mixed_BD = mixers[name](inbox.neighbourhood(name, hat_BD.contiguous()), ctx, st)
             st[entry] = st.state(entry, st["x"]) + gamma * (mixed_BD - hat_BD)
 
     def catch_up(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
@@ -378,7 +378,7 @@ class CDProxSGT(Beer):
 
     config: Config
 
-    def require(self, step: Piece, outer: Piece | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
         super().require(step, outer)
         if step.name == "growing-batches":
             raise ConditionError("algorithm 'cdproxsgt' counts local steps, and 'growing-batches' makes fewer of them")

@@ -14,7 +14,7 @@ registry: Registry[Codec] = Registry(
         "fedzip": "aggregation.codecs.sparse:FedZip",
         "fragments": "aggregation.codecs.sparse:Fragments",
         "half": "aggregation.codecs.quantizers:Half",
-        "identity": "aggregation.codecs.quantizers:Identity",
+        "identity": "aggregation.codecs.quantizers:IdentityCodec",
         "l-greco": "aggregation.codecs.composite:LGreCo",
         "lattice": "aggregation.codecs.quantizers:Lattice",
         "powersgd": "aggregation.codecs.low_rank:PowerSGD",

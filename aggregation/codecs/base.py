@@ -19,7 +19,7 @@ from typing import Literal, Self
 from aggregation.errors import NeedsError, NotFiniteError, PacketError, ShapeError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
-from aggregation.param_space import ParamSpace, norm_of_piece
+from aggregation.param_space import ParamSpace, chunk_norm
 
 # B rows (nodes, or links), W width of the channel, C columns of a piece, N bytes of a row
 
@@ -267,7 +267,7 @@ class Codec(ABC):
 
 def require_finite(v_BC: Tensor) -> Tensor:
     """Return `v_BC`, a piece of a vector. Raises `NotFiniteError` unless all of it is finite."""
-    if not math.isfinite(norm_of_piece(v_BC.float())):  # a fast test: the norm is finite if all entries are
+    if not math.isfinite(chunk_norm(v_BC.float())):  # a fast test: the norm is finite if all entries are
         raise NotFiniteError("v holds NaN or infinity")
     return v_BC
 

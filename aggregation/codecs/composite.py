@@ -59,7 +59,7 @@ class SideBySide(Codec):
         return torch.cat(found, dim=1), None
 
 
-def sparing_buffers(codec: Codec, space: ParamSpace) -> Codec:
+def with_exact_buffers(codec: Codec, space: ParamSpace) -> Codec:
     """Return `codec` bound to this layout, with buffers sent exactly.
 
     An approximate running variance may be negative, and its square root is then NaN. Buffers are small, so exact values

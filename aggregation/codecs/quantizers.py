@@ -26,7 +26,7 @@ from aggregation.neighbourhood import Ctx
 # B rows, W width, C columns of a piece, M blocks of a piece, n entries of a block
 
 
-class Identity(Codec):
+class IdentityCodec(Codec):
     """Send every entry, as float32 or rounded to bfloat16.
 
         C(v) = v,    or  C(v)_i = v_i rounded to 8 significant bits,  |C(v)_i − v_i| ≤ 2^−8 |v_i|

@@ -176,7 +176,7 @@ class VarianceCorrected(FullMixer):
         ratio_B = 1.0 + torch.where(var_B > 0, excess_B / var_B, 0.0)
         scale_B = ratio_B.clamp_min(0.0).sqrt().minimum(limit_B)
         stretch_B1 = (self.config.strength * (scale_B - 1.0))[:, None]
-        for piece in self._pieces(b_BC):
+        for piece in self._chunks(b_BC):
             wide_BC = b_BC[:, piece].to(torch.float64)
             b_BC[:, piece] = wide_BC + stretch_B1 * (wide_BC - mean_B[:, None])
 
@@ -184,7 +184,7 @@ class VarianceCorrected(FullMixer):
         """Return mean and population variance over the columns, float64 [B] each, from one pass over pieces."""
         num_seen = 0
         mean_B = m2_B = like_BC.new_zeros(len(like_BC), dtype=torch.float64)
-        for piece in self._pieces(like_BC):
+        for piece in self._chunks(like_BC):
             z_BC = read(piece).to(torch.float64)
             num_new = z_BC.shape[1]
             new_mean_B = z_BC.mean(dim=1)
@@ -196,7 +196,7 @@ class VarianceCorrected(FullMixer):
             num_seen = num_both
         return mean_B, m2_B / num_seen
 
-    def _pieces(self, like_BC: Tensor) -> list[slice]:
+    def _chunks(self, like_BC: Tensor) -> list[slice]:
         b, width = like_BC.shape
         columns = max(1, self.chunk_entries // max(1, b))
         return [slice(start, min(start + columns, width)) for start in range(0, width, columns)]
@@ -210,7 +210,7 @@ def _slot(h: Neighbourhood, k: int, piece: slice) -> Tensor:
 
 FLOOR = 1e-6
 """Smallest singular value of A, relative to its largest. B is multiplied by the inverse."""
-LEAST_LEFT = 0.5
+MIN_LEFT = 0.5
 """Share of each singular value of the local A that is kept even if the averaged adapters are unrelated."""
 FILL = 1e-7
 """Weight, relative to P, with which the mean A fills rows that P leaves undetermined. Below float32 precision."""
@@ -285,7 +285,7 @@ def _average(a_BMRI: Tensor, b_BMOR: Tensor, w_BM: Tensor) -> tuple[Tensor, Tens
 
     v_BQR = _leading_rows(core_BPQ, mean_BRQ)
     u_BRR, s_BR, wt_BRR = torch.linalg.svd(mean_BRQ @ v_BQR)
-    s_BR = s_BR.maximum(LEAST_LEFT * torch.linalg.svdvals(a_BMRQ[:, 0]))
+    s_BR = s_BR.maximum(MIN_LEFT * torch.linalg.svdvals(a_BMRQ[:, 0]))
     s_BR = s_BR.maximum(torch.where(s_BR[:, :1] > 0, FLOOR * s_BR[:, :1], 1.0))
     a_BRI = (u_BRR * s_BR[:, None]) @ wt_BRR @ (n_BIP @ v_BQR).transpose(1, 2)
     b_BOR = l_BOP @ (core_BPQ @ v_BQR) @ wt_BRR.transpose(1, 2) @ (u_BRR / s_BR[:, None]).transpose(1, 2)

@@ -25,7 +25,7 @@ from aggregation import vector_pool
 from aggregation.errors import ConditionError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers import kernels
-from aggregation.mixers.stats import Scratch, Stats, arrived, hide, require_finite, require_fitting, stats_of
+from aggregation.mixers.stats import ScratchBuffer, Stats, arrived, hide, require_finite, require_fitting, stats_of
 from aggregation.neighbourhood import Ctx, Meta, Neighbourhood, pieces
 from aggregation.store import Store
 
@@ -143,7 +143,7 @@ class CoordMixer(Mixer):
         ok_MB = torch.nn.functional.pad(ok_KB, (0, 0, 1, 0), value=True)
         out_BW = vector_pool.empty_like(h.own)
         checked = torch.zeros((), dtype=torch.float64, device=device)
-        scratch = Scratch(h.own.dtype, device)
+        scratch = ScratchBuffer(h.own.dtype, device)
         for rows, columns in pieces(h, max(1, self.chunk_entries // max(16, len(ok_MB)))):
             z_MBC = self._values(h, rows, columns, scratch)
             checked += z_MBC.sum()
@@ -157,7 +157,7 @@ class CoordMixer(Mixer):
             require_finite(h)
         return out_BW
 
-    def _values(self, h: Neighbourhood, rows: slice, columns: slice, scratch: Scratch) -> Tensor:
+    def _values(self, h: Neighbourhood, rows: slice, columns: slice, scratch: ScratchBuffer) -> Tensor:
         """Return this piece of all vectors, [M, B, C], with zeros for missing entries."""
 
         x_BC, v, k = h.own[rows, columns], h.v.rows(rows), h.shape[1]

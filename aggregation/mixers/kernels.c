@@ -27,8 +27,8 @@ enum {
     STRIPE = 16 * BLOCK,  /* columns of one job */
     PER_THREAD = 1 << 20, /* a thread is started for this many entries */
     LONG_ROW = 1 << 18,   /* a result of this many columns often has new pages */
-    MOST_THREADS = 64,
-    MOST_SLOTS = 1024, /* `kernels.MOST_SLOTS` */
+    MAX_THREADS = 64,
+    MAX_SLOTS = 1024, /* `kernels.MAX_SLOTS` */
 };
 
 /* The argument of every pass: a piece of B nodes with K slots of W columns. `kernels._run` writes it. Strides count floats. */
@@ -50,14 +50,14 @@ typedef struct {
     int64_t num_rows, stride, step;
     int64_t is_listed; /* whether `slots` has each slot's matrix. Otherwise they follow the first one, `step` apart */
     const float *slots[];
-} hood;
+} neighbourhood;
 
-static inline const float *own_of(const hood *h, int64_t b) { return h->own + b * h->own_stride; }
-static inline float *out_of(const hood *h, int64_t b) { return (float *)h->out + (h->top + b) * h->width + h->left; }
-static inline int32_t is_ok(const hood *h, int64_t b, int64_t k) { return h->ok[(h->top + b) * h->K + k]; }
+static inline const float *own_of(const neighbourhood *h, int64_t b) { return h->own + b * h->own_stride; }
+static inline float *out_of(const neighbourhood *h, int64_t b) { return (float *)h->out + (h->top + b) * h->width + h->left; }
+static inline int32_t is_ok(const neighbourhood *h, int64_t b, int64_t k) { return h->ok[(h->top + b) * h->K + k]; }
 
 /* An empty slot counts as the local vector. */
-static inline const float *slot_of(const hood *h, int64_t b, int64_t k) {
+static inline const float *slot_of(const neighbourhood *h, int64_t b, int64_t k) {
     if (!is_ok(h, b, k)) return own_of(h, b);
     return h->slots[h->is_listed ? k : 0] + k * h->step + (h->rows ? h->rows[b * h->K + k] : b) * h->stride;
 }
@@ -92,10 +92,10 @@ static inline int32_t is_finite(vec zeros) {
 /* Threads ------------------------------------------------------------------------------------------------------------ */
 
 /* A job is one stripe of one node. Jobs are independent, so the number of threads changes no bit. */
-typedef int32_t (*job)(const hood *h, const void *with, int64_t b, int64_t from, int64_t to);
+typedef int32_t (*job)(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to);
 
 typedef struct {
-    const hood *h;
+    const neighbourhood *h;
     job run;
     const void *with;
     int64_t next;
@@ -112,11 +112,11 @@ static void *work(void *given) {
     return NULL;
 }
 
-static int32_t in_threads(const hood *h, job run, const void *with) {
+static int32_t in_threads(const neighbourhood *h, job run, const void *with) {
     EACH(i, h->rows ? h->B * h->K : 0) if (h->rows[i] < 0 || h->rows[i] >= h->num_rows) return 0;
     jobs j = {h, run, with, 0, 0};
-    pthread_t others[MOST_THREADS];
-    int64_t wanted = fewer(fewer(h->threads, MOST_THREADS), h->B * (h->K + 1) * h->W / PER_THREAD), num = 0;
+    pthread_t others[MAX_THREADS];
+    int64_t wanted = fewer(fewer(h->threads, MAX_THREADS), h->B * (h->K + 1) * h->W / PER_THREAD), num = 0;
     while (num + 1 < wanted && !pthread_create(others + num, NULL, work, &j)) num++;
     work(&j);
     EACH(i, num) pthread_join(others[i], NULL);
@@ -130,10 +130,10 @@ typedef struct {
     const uint8_t *is_read; /* [K] */
 } mean_of;
 
-static int32_t mean_job(const hood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+static int32_t mean_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
     const mean_of *m = with;
-    const float *x = own_of(h, b), *v[MOST_SLOTS];
-    float *out = out_of(h, b), shares[MOST_SLOTS];
+    const float *x = own_of(h, b), *v[MAX_SLOTS];
+    float *out = out_of(h, b), shares[MAX_SLOTS];
     int64_t num = 0, i = from;
     EACH(k, h->K) if (m->is_read[k]) v[num] = slot_of(h, b, k), shares[num++] = m->shares[b * h->K + k];
     vec zeros = all(0);
@@ -164,9 +164,9 @@ static int32_t mean_job(const hood *h, const void *with, int64_t b, int64_t from
 }
 
 /* `base._running_shares`. Returns 0 if a row is not a mean. */
-static int32_t running_shares(const hood *h, float *shares, uint8_t *is_read) {
+static int32_t running_shares(const neighbourhood *h, float *shares, uint8_t *is_read) {
     EACH(b, h->B) {
-        double used[MOST_SLOTS], sum = 0;
+        double used[MAX_SLOTS], sum = 0;
         EACH(k, h->K) {
             sum += used[k] = is_ok(h, b, k) ? h->a[(h->top + b) * h->K + k] : 0;
             if (!(used[k] >= 0)) return 0;
@@ -193,9 +193,9 @@ static void map_pages(float *row, int64_t num) {
 #endif
 }
 
-int32_t mean(const hood *h) {
+int32_t mean(const neighbourhood *h) {
     if (h->B == 1 && h->W >= LONG_ROW) map_pages(out_of(h, 0), h->W);
-    uint8_t is_read[MOST_SLOTS] = {0};
+    uint8_t is_read[MAX_SLOTS] = {0};
     float *shares = malloc(sizeof *shares * h->B * h->K);
     int32_t fine = shares && running_shares(h, shares, is_read);
     fine = fine && in_threads(h, mean_job, &(mean_of){shares, is_read});
@@ -224,7 +224,7 @@ static double block_sum(const float *v, const float *x) {
     return (sums[0] + sums[2]) + (sums[1] + sums[3]);
 }
 
-static int32_t lengths_job(const hood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+static int32_t lengths_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
     const float *x = own_of(h, b);
     int64_t blocks = (h->W + BLOCK - 1) / BLOCK, rest = (to - from) % BLOCK, end = to - rest;
     float last_x[BLOCK], last_v[BLOCK]; /* a short block is filled with zeros */
@@ -240,7 +240,7 @@ static int32_t lengths_job(const hood *h, const void *with, int64_t b, int64_t f
 }
 
 /* Add the sums of the blocks to `out`, float64 [K] for each node, from the first to the last. */
-int32_t add_lengths(const hood *h) {
+int32_t add_lengths(const neighbourhood *h) {
     int64_t blocks = (h->W + BLOCK - 1) / BLOCK;
     double *total = (double *)h->out + h->top * h->K, *sums = calloc(h->B * h->K * blocks, sizeof *sums);
     int32_t fine = sums && in_threads(h, lengths_job, sums);
@@ -254,7 +254,7 @@ int32_t add_lengths(const hood *h) {
 
 /* The differences of `stats._differences`, float64 [B][K][W] of the piece ---------------------------------------------- */
 
-static int32_t differences_job(const hood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+static int32_t differences_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
     const float *x = own_of(h, b);
     EACH(k, h->K) {
         const float *v = slot_of(h, b, k);
@@ -265,12 +265,12 @@ static int32_t differences_job(const hood *h, const void *with, int64_t b, int64
     return 1;
 }
 
-int32_t differences(const hood *h) { return in_threads(h, differences_job, NULL); }
+int32_t differences(const neighbourhood *h) { return in_threads(h, differences_job, NULL); }
 
 /* `coordinates.middle_mean` of the differences, added to the local vector. No slot may be empty ------------------------- */
 
-static int32_t middle_job(const hood *h, const void *with, int64_t b, int64_t from, int64_t to) {
-    const float *x = own_of(h, b), *v[MOST_SLOTS];
+static int32_t middle_job(const neighbourhood *h, const void *with, int64_t b, int64_t from, int64_t to) {
+    const float *x = own_of(h, b), *v[MAX_SLOTS];
     float *out = out_of(h, b), (*z)[TILE];
     int64_t M = h->K + 1;
     if (posix_memalign((void **)&z, 64, sizeof *z * M)) return 0;
@@ -304,7 +304,7 @@ static int32_t middle_job(const hood *h, const void *with, int64_t b, int64_t fr
     return is_finite(zeros);
 }
 
-int32_t middle(const hood *h) { return in_threads(h, middle_job, NULL); }
+int32_t middle(const neighbourhood *h) { return in_threads(h, middle_job, NULL); }
 
 /* Whether this processor has the instructions that this file is compiled for. */
 int32_t runs_here(void) {

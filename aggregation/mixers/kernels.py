@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable, Sequence
 
 from aggregation import vector_pool
 from aggregation.lazy_torch import Tensor, torch
-from aggregation.neighbourhood import Dense, Gathered, Neighbourhood, Rows, pieces
+from aggregation.neighbourhood import Dense, Gathered, Neighbourhood, VectorValues, pieces
 
 # B nodes, K slots, W width of the channel, C columns of a piece
 
-MOST_SLOTS = 1024
+MAX_SLOTS = 1024
 SLOT_ENTRIES = 1 << 18
 PIECE_ENTRIES = 1 << 21
 """Values in files, or computed ones, are read in pieces of at most this many entries: per slot, and in all slots."""
@@ -40,7 +40,7 @@ def mean(h: Neighbourhood, a_BK: Tensor) -> Tensor | None:
     if _library is None or not _fits(h) or not a_BK.is_cpu or a_BK.shape != h.v.shape[:2]:
         return None
     a_BK, out_BW = a_BK.double().contiguous(), vector_pool.empty_like(h.own)
-    return out_BW if _run(_library.mean, h, _pieces(h), out_BW, a_BK.data_ptr()) else None
+    return out_BW if _run(_library.mean, h, _chunks(h), out_BW, a_BK.data_ptr()) else None
 
 
 def lengths(h: Neighbourhood, block: int) -> Tensor | None:
@@ -48,7 +48,7 @@ def lengths(h: Neighbourhood, block: int) -> Tensor | None:
     if _library is None or not _fits(h):
         return None
     sum_BK = torch.zeros(h.v.shape[:2], dtype=torch.float64, device="cpu")
-    return sum_BK if _run(_library.add_lengths, h, _pieces(h, block), sum_BK) else None
+    return sum_BK if _run(_library.add_lengths, h, _chunks(h, block), sum_BK) else None
 
 
 def differences(h: Neighbourhood, piece: Piece, out_BKC: Tensor) -> bool:
@@ -64,12 +64,12 @@ def middle(h: Neighbourhood, wires: array[int], trim: int) -> Tensor | None:
     if _library is None or not _fits(h) or not bool(h.meta.ok.all()):
         return None
     out_BW = vector_pool.empty_like(h.own)
-    return out_BW if _run(_library.middle, h, _pieces(h), out_BW, *wires.buffer_info(), trim) else None
+    return out_BW if _run(_library.middle, h, _chunks(h), out_BW, *wires.buffer_info(), trim) else None
 
 
 def _fits(h: Neighbourhood) -> bool:
     b, k, w = h.v.shape
-    return h.cov is None and b * w > 0 and 0 < k <= MOST_SLOTS and _is_plain(h.own) and h.meta.ok.is_cpu
+    return h.cov is None and b * w > 0 and 0 < k <= MAX_SLOTS and _is_plain(h.own) and h.meta.ok.is_cpu
 
 
 def _is_plain(vectors: Tensor) -> bool:
@@ -80,23 +80,23 @@ def _is_plain(vectors: Tensor) -> bool:
 def _is_in_memory(h: Neighbourhood) -> bool:
     """Return whether C reads the values in place. That includes mapped files that fit into one piece."""
     _, k, w = h.v.shape
-    return type(h.v) in (Gathered, Dense, Rows) or (w <= _piece_entries(k) and isinstance(h.v, Rows))
+    return type(h.v) in (Gathered, Dense, VectorValues) or (w <= _chunk_entries(k) and isinstance(h.v, VectorValues))
 
 
-def _piece_entries(k: int) -> int:
+def _chunk_entries(k: int) -> int:
     return min(SLOT_ENTRIES, PIECE_ENTRIES // k)
 
 
-def _pieces(h: Neighbourhood, block: int = 1) -> Iterable[Piece]:
+def _chunks(h: Neighbourhood, block: int = 1) -> Iterable[Piece]:
     """Return one piece if all values are in memory. Otherwise cut rows only at multiples of `block` columns."""
     b, k, w = h.v.shape
     if _is_in_memory(h):
         return [(slice(0, b), slice(0, w))]
-    return pieces(h, _piece_entries(k) // block * block)
+    return pieces(h, _chunk_entries(k) // block * block)
 
 
 def _run(function: Callable[[bytes], int], h: Neighbourhood, some: Iterable[Piece], out: Tensor, *given: int) -> bool:
-    """Call a pass of the C code with the struct `hood` of each piece, and return whether all calls succeeded.
+    """Call a pass of the C code with the struct `neighbourhood` of each piece, and return whether all calls succeeded.
 
     `out` is contiguous. `given` are the pass's own fields of the struct, at most three.
     """
@@ -114,7 +114,10 @@ def _run(function: Callable[[bytes], int], h: Neighbourhood, some: Iterable[Piec
 
 
 def _slots(h: Neighbourhood, rows: slice, columns: slice) -> tuple[object, Sequence[int]]:
-    """Return the tensors that must stay alive, and the fields of `hood` from `rows` on. No fields: C cannot read."""
+    """Return the tensors that must stay alive, and the fields of `neighbourhood` from `rows` on.
+
+    No fields: C cannot read.
+    """
     v, (b, k, _) = h.v, h.v.shape
     if type(v) is Gathered:
         ids_BK = (v.ids if rows.stop - rows.start == b else v.ids[rows]).cpu().long().contiguous()
@@ -124,7 +127,7 @@ def _slots(h: Neighbourhood, rows: slice, columns: slice) -> tuple[object, Seque
         stride, step, _ = v.tensor.stride()
         first = v.tensor.data_ptr() + 4 * (rows.start * stride + columns.start)
         return None, (0, 0, stride, step, 0, first) if _is_plain(v.tensor) else ()
-    if isinstance(v, Rows) and _is_in_memory(h):
+    if isinstance(v, VectorValues) and _is_in_memory(h):
         read, left, width = v.vectors, 4 * columns.start, 0
     else:
         some, cpu, left, width = v.rows(rows), torch.device("cpu"), 0, columns.stop - columns.start

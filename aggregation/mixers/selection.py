@@ -112,10 +112,10 @@ class Krum(CoefMixer, Component):
         self._demand(num_vectors >= 2 * f + 3, "n >= 2f+3", n=num_vectors, f=f)
 
     def coef(self, s: Stats, ctx: Ctx) -> Tensor:
-        return (krum_places(s, self.config.f)[:, 1:] == 0).double()
+        return (krum_ranks(s, self.config.f)[:, 1:] == 0).double()
 
 
-def krum_places(s: Stats, f: int) -> Tensor:
+def krum_ranks(s: Stats, f: int) -> Tensor:
     """Return each vector's rank by Krum's score, int64 [B, M]. The local vector is first if n < f+3."""
 
     ok_BM = ok_with_self(s.meta)
@@ -165,7 +165,7 @@ class MultiKrum(CoefMixer, Component):
         num_B1 = 1 + s.meta.ok.sum(dim=1, keepdim=True)
         kept_B1 = num_B1.clamp_max(self.config.keep) if self.config.keep else num_B1 - self.config.f
         kept_B1 = kept_B1.masked_fill(num_B1 < self.config.f + 3, 1)
-        return (krum_places(s, self.config.f)[:, 1:] < kept_B1) / kept_B1.double()
+        return (krum_ranks(s, self.config.f)[:, 1:] < kept_B1) / kept_B1.double()
 
 
 MOST = 12

@@ -16,7 +16,7 @@ from aggregation.neighbourhood import Ctx, Evaluator, Meta, Neighbourhood, piece
 SCAN_ENTRIES = 1 << 17
 
 
-class Scratch:
+class ScratchBuffer:
     """A reusable buffer for pieces. Allocating memory for each piece would cost more than a pass over it."""
 
     def __init__(self, dtype: torch.dtype, device: torch.device) -> None:
@@ -163,7 +163,7 @@ def _sums(h: Neighbourhood, needs: frozenset[str], chunk_entries: int, dtype: to
         if need in needs
     }
     if "own_norm" in sums:
-        wide = Scratch(torch.float64, h.own.device)
+        wide = ScratchBuffer(torch.float64, h.own.device)
         for rows, columns in pieces(h, max(MIN_COLUMNS, chunk_entries // 2)):
             x_BC = h.own[rows, columns]
             sums["own_norm"][rows] += torch.linalg.vector_norm(wide.view(*x_BC.shape).copy_(x_BC), dim=1).square()
@@ -182,7 +182,7 @@ def _sums(h: Neighbourhood, needs: frozenset[str], chunk_entries: int, dtype: to
 def _differences(h: Neighbourhood, entries: int, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:
     """Yield the rows of each piece, and v_j − x as float64 [B, K, C], rounded to `dtype`. Missing entries are zero."""
     k, gaps = h.shape[1], h.cov is not None or not bool(h.meta.ok.all())
-    narrow, wide = Scratch(dtype, h.own.device), Scratch(torch.float64, h.own.device)
+    narrow, wide = ScratchBuffer(dtype, h.own.device), ScratchBuffer(torch.float64, h.own.device)
     for rows, columns in pieces(h, entries) if k else ():
         d_BKC = wide.view(rows.stop - rows.start, k, columns.stop - columns.start)
         if dtype != h.own.dtype or not kernels.differences(h, (rows, columns), d_BKC):

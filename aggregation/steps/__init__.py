@@ -2,7 +2,7 @@
 
 from aggregation.steps.gradient_step import Direction, LocalStep, Oracle
 from aggregation.steps.schedule import RateConfig
-from topology.registry import Piece, Registry
+from topology.registry import ComponentSpec, Registry
 
 __all__ = ["Direction", "LocalStep", "Oracle", "check_schedule", "registry", "scheduled"]
 
@@ -24,22 +24,28 @@ registry: Registry[LocalStep] = Registry(
 )
 
 
-def scheduled(step: Piece, total_rounds: int) -> Piece:
-    """Return `step` with the length of its schedule, which is `total_rounds` by default. Raises `PieceError`."""
+def scheduled(step: ComponentSpec, total_rounds: int) -> ComponentSpec:
+    """Return `step` with the length of its schedule, which is `total_rounds` by default. Raises `ComponentError`."""
     config = registry.check(step.name, step.params)
     if isinstance(config, RateConfig) and config.schedule != "constant":
-        return Piece(step.name, {**step.params, "rounds": config.length(total_rounds)})
+        return ComponentSpec(step.name, {**step.params, "rounds": config.length(total_rounds)})
     if (inner := _inner_of(step)) is not None:
-        return Piece(step.name, {**step.params, "step": {"name": inner.name, **scheduled(inner, total_rounds).params}})
+        return ComponentSpec(
+            step.name, {**step.params, "step": {"name": inner.name, **scheduled(inner, total_rounds).params}}
+        )
     return step
 
 
-def check_schedule(step: Piece, total_rounds: int) -> None:
-    """Raise `PieceError` if the schedule of a built-in step does not fit `total_rounds`. Loads no torch."""
+def check_schedule(step: ComponentSpec, total_rounds: int) -> None:
+    """Raise `ComponentError` if the schedule of a built-in step does not fit `total_rounds`. Loads no torch."""
     if registry.is_builtin((_inner_of(step) or step).name):
         scheduled(step, total_rounds)
 
 
-def _inner_of(step: Piece) -> Piece | None:
+def _inner_of(step: ComponentSpec) -> ComponentSpec | None:
     table = step.params.get("step") if step.name == "growing-batches" else None
-    return None if table is None else Piece(table["name"], {key: one for key, one in table.items() if key != "name"})
+    return (
+        None
+        if table is None
+        else ComponentSpec(table["name"], {key: one for key, one in table.items() if key != "name"})
+    )

@@ -76,7 +76,7 @@ class LocalStep(Protocol):
 
 
 PIECE_ENTRIES = 1 << 18
-GPU_PIECES = 32  # at most, because each call of a GPU has a fixed cost
+GPU_CHUNKS = 32  # at most, because each call of a GPU has a fixed cost
 
 
 class GradientConfig(RateConfig, frozen=True, forbid_unknown_fields=True):
@@ -120,14 +120,14 @@ class GradientStep(ABC):
         x_BD = st["x"]
         loss_B = x_BD.new_zeros(H.shape)
         num_steps = int(H.max()) if len(H) else 0
-        spent = SpentRows(st, H)
+        spent = FinishedRows(st, H)
         self.begin(st, ctx)
         for h in range(num_steps):
-            spent.set_aside(h)
+            spent.save_finished(h)
             g_BD, now_B = self.gradient(st, oracle, h, ctx)
             self.follow(st, g_BD, ctx, direction)
             add_losses(loss_B, now_B, H.le(h))
-        spent.put_back()
+        spent.restore_finished()
         self.end(st, H, ctx)
         return loss_B.cpu().double() / H.clamp_min(1)
 
@@ -180,12 +180,12 @@ def pieces_of(x_BD: Tensor) -> Iterator[slice]:
     b, width = x_BD.shape
     columns = max(1, PIECE_ENTRIES // max(1, b))
     if not x_BD.is_cpu:
-        columns = max(columns, width // GPU_PIECES + 1)
+        columns = max(columns, width // GPU_CHUNKS + 1)
     for start in range(0, width, columns):
         yield slice(start, min(start + columns, width))
 
 
-class SpentRows:
+class FinishedRows:
     """Saves the rows of nodes that have done all their steps, and restores them later."""
 
     def __init__(self, st: Store, H: Tensor) -> None:
@@ -193,13 +193,13 @@ class SpentRows:
         self._H = H
         self._rows: list[tuple[Tensor, Store]] = []
 
-    def set_aside(self, h: int) -> None:
+    def save_finished(self, h: int) -> None:
         """Save the rows of the nodes that have exactly `h` steps to do. Call it before each step `h`."""
         ids = self._H.eq(h).nonzero()[:, 0]
         if len(ids):
             self._rows.append((ids, self._st.take(ids)))
 
-    def put_back(self) -> None:
+    def restore_finished(self) -> None:
         """Restore the saved rows."""
         for ids, rows in self._rows:
             for name in set(self._st) - set(rows):  # a tensor created since then is zero in these rows

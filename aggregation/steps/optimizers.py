@@ -12,10 +12,10 @@ from aggregation.neighbourhood import Ctx
 from aggregation.steps import registry
 from aggregation.steps.gradient_step import (
     Direction,
+    FinishedRows,
     GradientConfig,
     GradientStep,
     Oracle,
-    SpentRows,
     add_losses,
     as_column,
     pieces_of,
@@ -324,10 +324,10 @@ class GrowingBatches:
         loss_B = st["x"].new_zeros(H.shape)
         sum_BD, whole_BD = torch.zeros_like(st["x"]), torch.zeros_like(st["x"])
         squares_B, num_B = torch.zeros(len(H), dtype=torch.float64), torch.zeros_like(H)
-        spent = SpentRows(st, H)
+        spent = FinishedRows(st, H)
         self._inner.begin(st, ctx)
         for h in range(int(H.max()) if len(H) else 0):
-            spent.set_aside(h)
+            spent.save_finished(h)
             g_BD, now_B = self._inner.gradient(st, oracle, h, ctx)
             goes_on_B = h < H
             is_over_B = ~goes_on_B
@@ -340,7 +340,7 @@ class GrowingBatches:
             self._follow(st, sum_BD / as_column(num_B, sum_BD), ctx, direction, is_due_B)
             sum_BD.masked_fill_(is_due_B.to(sum_BD.device)[:, None], 0.0)
             num_B.masked_fill_(is_due_B, 0)
-        spent.put_back()
+        spent.restore_finished()
         self._inner.end(st, H, ctx)
         st[BATCHES] = self._grown(a_B, whole_BD, squares_B, H)
         return loss_B.cpu().double() / H.clamp_min(1)
@@ -348,10 +348,10 @@ class GrowingBatches:
     def _follow(self, st: Store, g: Tensor, ctx: Ctx, direction: Direction | None, is_due_B: Tensor) -> None:
         """Do a step for the nodes `is_due_B`. The rows of all other nodes stay unchanged."""
         if bool(is_due_B.any()):
-            waiting = SpentRows(st, (~is_due_B).long() - 1)
-            waiting.set_aside(0)
+            waiting = FinishedRows(st, (~is_due_B).long() - 1)
+            waiting.save_finished(0)
             self._inner.follow(st, g, ctx, direction)
-            waiting.put_back()
+            waiting.restore_finished()
 
     def _grown(self, a_B: Tensor, whole_BD: Tensor, squares_B: Tensor, H: Tensor) -> Tensor:
         """Return how many mini-batches the next round's steps take."""

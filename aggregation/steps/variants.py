@@ -13,10 +13,10 @@ from aggregation.neighbourhood import Ctx
 from aggregation.seeding import rng
 from aggregation.steps.gradient_step import (
     Direction,
+    FinishedRows,
     GradientConfig,
     GradientStep,
     Oracle,
-    SpentRows,
     add_losses,
     as_column,
     loss_at,
@@ -73,14 +73,14 @@ class SAM(GradientStep):
     def gradient(self, st: Store, oracle: Oracle, h: int, ctx: Ctx) -> tuple[Tensor, Tensor]:
         """Return the gradient at x + ε and the loss at x."""
         g_BD, loss_B = oracle(st["x"], h)
-        climbed_BD = climbed(st["x"], g_BD, self.config.rho, adaptive=self.config.adaptive)
+        climbed_BD = ascent_point(st["x"], g_BD, self.config.rho, adaptive=self.config.adaptive)
         return oracle(climbed_BD, h)[0], loss_B
 
     def update(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:
         return heavy_ball(st, "sam.v", self.decayed(st, g, ctx), self.config.momentum)
 
 
-def climbed(x_BD: Tensor, g_BD: Tensor, rho: float, *, adaptive: bool = False) -> Tensor:
+def ascent_point(x_BD: Tensor, g_BD: Tensor, rho: float, *, adaptive: bool = False) -> Tensor:
     """Return x + ε, [B, D] as a new tensor: the step of length ρ along the gradient, which is zero at buffers."""
     scaled_BD = x_BD.abs() * g_BD if adaptive else g_BD
     norm_B1 = torch.linalg.vector_norm(widened(scaled_BD), dim=1, keepdim=True)
@@ -149,7 +149,7 @@ class FedSpeed(GradientStep):
         g_BD, loss_B = oracle(st["x"], h)
         if c.rho == 0.0 or c.alpha == 0.0:
             return g_BD, loss_B
-        climbed_BD = climbed(st["x"], g_BD, c.rho)
+        climbed_BD = ascent_point(st["x"], g_BD, c.rho)
         if c.alpha == 1.0:
             return oracle(climbed_BD, h)[0], loss_B
         g_BD = g_BD * (1.0 - c.alpha)  # a copy: the oracle may overwrite its last result
@@ -218,9 +218,9 @@ class APFL(Component):
         num_steps = int(H.max()) if len(H) else 0
         loss_B = x_BD.new_zeros(H.shape)
         rate_B1 = as_column(ctx.lr, x_BD)
-        spent = SpentRows(st, H)
+        spent = FinishedRows(st, H)
         for h in range(num_steps):
-            spent.set_aside(h)
+            spent.save_finished(h)
             mixture_BD = _mixture(st)
             before_BD = v_BD - x_BD
             g_BD, now_B = oracle(x_BD, h)
@@ -232,7 +232,7 @@ class APFL(Component):
             if h == 0 and self.config.adapt:
                 slope_B = torch.linalg.vecdot(widened(before_BD), widened(g_BD)).to(alpha_B.device)
                 alpha_B.sub_(ctx.lr.to(alpha_B) * slope_B).clamp_(0.0, 1.0)
-        spent.put_back()
+        spent.restore_finished()
         has_trained_B1 = (H > 0).to(x_BD.device)[:, None]
         for span in ctx.space.spans("buffer"):
             v_BD[:, span] = x_BD[:, span].where(has_trained_B1, v_BD[:, span])

@@ -19,6 +19,6 @@ registry: Registry[Weights] = Registry(
         "metropolis": "aggregation.weights.factors:Metropolis",
         "product": "aggregation.weights.factors:Product",
         "staleness": "aggregation.weights.factors:Staleness",
-        "uniform": "aggregation.weights.factors:Uniform",
+        "uniform": "aggregation.weights.factors:UniformWeights",
     },
 )

@@ -18,7 +18,7 @@ from topology.graph import metropolis
 # B nodes, K slots, P peers remembered
 
 
-class Uniform(Component):
+class UniformWeights(Component):
     """Give the local model and every received model the same weight.
 
         w_ij = 1 / (1 + k_i),   k_i the number of slots that are ok

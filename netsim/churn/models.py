@@ -14,7 +14,7 @@ from aggregation.errors import build_nested
 from netsim.churn.base import AnyPopulation, Session
 from netsim.distributions import Distribution, draw, uniform_of
 from netsim.distributions import registry as distributions
-from topology.errors import BadParameterError, PieceError
+from topology.errors import BadParameterError, ComponentError
 
 SHORTEST_MEAN_S = 1e-3
 
@@ -41,14 +41,17 @@ Start = Annotated[
 ]
 
 
-def durations(table: Mapping[str, Any], knob: str) -> Distribution:
-    """Build the distribution of seconds for the setting `knob`. Raises `BadParameterError`, which names the setting."""
+def durations(table: Mapping[str, Any], setting: str) -> Distribution:
+    """Build the distribution of seconds for the setting `setting`.
+
+    Raises `BadParameterError`, which names the setting.
+    """
     try:
         found = build_nested(distributions, table)
-    except PieceError as error:
-        raise BadParameterError(f"{knob}: {error}") from None
+    except ComponentError as error:
+        raise BadParameterError(f"{setting}: {error}") from None
     if not found.mean >= SHORTEST_MEAN_S:
-        raise BadParameterError(f"{knob}: expected a mean of {SHORTEST_MEAN_S:g} s or more, got {found.mean:g} s")
+        raise BadParameterError(f"{setting}: expected a mean of {SHORTEST_MEAN_S:g} s or more, got {found.mean:g} s")
     return found
 
 
@@ -135,9 +138,9 @@ class Renewal(AnyPopulation):
         self._absence = durations(config.absence, "absence")
         self._left: dict[bool, Residual] = {}
         if config.start == "settled":
-            for knob, law in (("session", self._session), ("absence", self._absence)):
+            for setting, law in (("session", self._session), ("absence", self._absence)):
                 if not isfinite(law.mean):
-                    raise BadParameterError(f"{knob}: a settled start needs a finite mean; give start = 'present'")
+                    raise BadParameterError(f"{setting}: a settled start needs a finite mean; give start = 'present'")
             self._left = {True: Residual(self._session), False: Residual(self._absence)}
 
     @property

@@ -106,7 +106,7 @@ _ARCHIVE_PLACES = (2, 5, 6, 7)
 _AVAILABLE = "1"
 
 
-class Row(NamedTuple):
+class SessionRow(NamedTuple):
     """A session and its line in the file."""
 
     line: int
@@ -121,12 +121,12 @@ class Sessions(NamedTuple):
     of the first session if the file has absolute times. `period_s` has the period of each peer whose sessions repeat.
     """
 
-    rows: dict[str, list[Row]]
+    rows: dict[str, list[SessionRow]]
     begin_s: float = 0.0
     period_s: Mapping[str, float] = {}
 
 
-class Columns(NamedTuple):
+class TraceColumns(NamedTuple):
     """The column names of a table."""
 
     peer: str
@@ -149,7 +149,7 @@ def content_of(path: Path) -> bytes:
         raise BadParameterError(f"{path}: cannot be read: {error.strerror or error}") from None
 
 
-def read_table(path: Path, columns: Columns, unit: Unit, order: Order) -> Sessions:
+def read_table(path: Path, columns: TraceColumns, unit: Unit, order: Order) -> Sessions:
     """Read a table with a heading and a session in each row. Raises `BadParameterError` with the line."""
     cells = list(_cells(path, columns))
     if not cells:
@@ -157,7 +157,7 @@ def read_table(path: Path, columns: Columns, unit: Unit, order: Order) -> Sessio
     times = [text for _, _, start, end in cells for text in (start, end)]
     has_commas = any(map(_DECIMAL_COMMA.fullmatch, times))
     clock = _Clock(path, unit, order if order != "told" else inferred_order(times), has_commas)
-    found: dict[str, list[Row]] = {}
+    found: dict[str, list[SessionRow]] = {}
     for line, peer, start, end in cells:
         where = f"{path}:{line}"
         if not peer:
@@ -167,7 +167,7 @@ def read_table(path: Path, columns: Columns, unit: Unit, order: Order) -> Sessio
             raise BadParameterError(f"{where}: {columns.start} must be finite, got {start!r}")
         if end_s <= start_s:
             raise BadParameterError(f"{where}: {columns.end} must be later than {columns.start} = {start}, got {end}")
-        found.setdefault(peer_key(peer), []).append(Row(line, start_s, end_s))
+        found.setdefault(peer_key(peer), []).append(SessionRow(line, start_s, end_s))
     if unit == "s" and _are_days(found.values()):
         raise BadParameterError(f'{path}: its times look like spreadsheet days: set unit = "d"')
     begin_s = _begin_s(found, has_dates=is_date(times[0]))
@@ -187,7 +187,7 @@ def read_archive(path: Path) -> Sessions:
 
     Events that overlap or touch become one session, because a node may have several components.
     """
-    found: dict[str, list[Row]] = {}
+    found: dict[str, list[SessionRow]] = {}
     places = _ARCHIVE_PLACES
     for number, line in enumerate(_text(path).split("\n"), start=1):
         cells = [cell.strip() for cell in (line.split("\t") if "\t" in line else line.split())]
@@ -207,7 +207,7 @@ def read_archive(path: Path) -> Sessions:
         clock = _Clock(path, "s", "told")
         start_s = clock.seconds(where, "event_start_time", begins)
         end_s = inf if ends.upper() == "NULL" else clock.seconds(where, "event_end_time", ends)
-        found.setdefault(peer_key(peer), []).append(Row(number, start_s, end_s))
+        found.setdefault(peer_key(peer), []).append(SessionRow(number, start_s, end_s))
     joined = {key: list(_joined(rows)) for key, rows in found.items()}
     return _measured(path, joined, _begin_s(joined, has_dates=False))
 
@@ -224,7 +224,9 @@ def read_fedscale(path: Path) -> Sessions:
         )
         rows = {
             peer_key(str(client)): list(
-                _joined(Row(0, float(a), float(b)) for a, b in zip(days["active"], days["inactive"], strict=False))
+                _joined(
+                    SessionRow(0, float(a), float(b)) for a, b in zip(days["active"], days["inactive"], strict=False)
+                )
             )
             for client, days in clients.items()
         }
@@ -279,7 +281,7 @@ def _text(path: Path) -> str:
         raise BadParameterError(f"{path}{error}") from None
 
 
-def _cells(path: Path, columns: Columns) -> Iterator[tuple[int, str, str, str]]:
+def _cells(path: Path, columns: TraceColumns) -> Iterator[tuple[int, str, str, str]]:
     text = _text(path)
     separator = _separator(text, columns)
     lines = csv.reader(io.StringIO(text), delimiter=separator, skipinitialspace=True)
@@ -303,13 +305,13 @@ def _cells(path: Path, columns: Columns) -> Iterator[tuple[int, str, str, str]]:
         raise BadParameterError(f"{path}: not a CSV file: {error}") from None
 
 
-def _separator(text: str, columns: Columns) -> str:
+def _separator(text: str, columns: TraceColumns) -> str:
     """Return the separator of the heading's cells, or a comma if there is no heading."""
     head = list(islice(io.StringIO(text), _MAX_ABOVE))
     return next((mark for mark in _SEPARATORS if any(_is_heading(line.split(mark), columns) for line in head)), ",")
 
 
-def _is_heading(cells: Iterable[str], columns: Columns) -> bool:
+def _is_heading(cells: Iterable[str], columns: TraceColumns) -> bool:
     return {_key(name) for name in columns} <= {_key(cell.strip().strip('"')) for cell in cells}
 
 
@@ -318,14 +320,14 @@ def _key(name: str) -> str:
     return "_".join(name.lower().replace("_", " ").split())
 
 
-def _is_title(cells: Sequence[str], columns: Columns, separator: str, text: str) -> bool:
+def _is_title(cells: Sequence[str], columns: TraceColumns, separator: str, text: str) -> bool:
     """Return whether a line is a title: it has fewer cells than a session, and a heading follows."""
     if _is_heading(cells, columns) or sum(1 for cell in cells if cell.strip()) >= len(columns):
         return False
     return any(_is_heading(line.split(separator), columns) for line in islice(io.StringIO(text), _MAX_ABOVE))
 
 
-def _places(path: Path, line: int, heading: Sequence[str], columns: Columns) -> list[int]:
+def _places(path: Path, line: int, heading: Sequence[str], columns: TraceColumns) -> list[int]:
     names = [_key(name) for name in heading]
     if missing := [column for column in columns if names.count(_key(column)) != 1]:
         raise BadParameterError(
@@ -335,7 +337,7 @@ def _places(path: Path, line: int, heading: Sequence[str], columns: Columns) -> 
     return [names.index(_key(column)) for column in columns]
 
 
-def _are_days(rows: Iterable[Sequence[Row]]) -> bool:
+def _are_days(rows: Iterable[Sequence[SessionRow]]) -> bool:
     """Return whether times look like spreadsheet days: all fall in 1954 to 2119, and no session lasts 60 units."""
     return all(
         row.start_s >= _FIRST_DAY and row.end_s <= _LAST_DAY and row.end_s - row.start_s < 60.0
@@ -344,15 +346,15 @@ def _are_days(rows: Iterable[Sequence[Row]]) -> bool:
     )
 
 
-def _begin_s(rows: Mapping[str, Sequence[Row]], *, has_dates: bool) -> float:
+def _begin_s(rows: Mapping[str, Sequence[SessionRow]], *, has_dates: bool) -> float:
     """Return when the first session begins if times count from 1970, else 0."""
     first_s = min((row.start_s for of_peer in rows.values() for row in of_peer), default=0.0)
     return first_s if has_dates or first_s >= EPOCH_S else 0.0
 
 
-def _joined(rows: Iterable[Row]) -> Iterator[Row]:
+def _joined(rows: Iterable[SessionRow]) -> Iterator[SessionRow]:
     """Yield sessions in order of time. Join those that touch, and drop empty ones."""
-    last: Row | None = None
+    last: SessionRow | None = None
     for row in sorted(rows, key=lambda row: row[1:]):
         if row.end_s <= row.start_s:
             continue
@@ -366,7 +368,7 @@ def _joined(rows: Iterable[Row]) -> Iterator[Row]:
         yield last
 
 
-def _measured(path: Path, rows: dict[str, list[Row]], begin_s: float) -> Sessions:
+def _measured(path: Path, rows: dict[str, list[SessionRow]], begin_s: float) -> Sessions:
     if not any(rows.values()):
         raise BadParameterError(f"{path}: no session in it")
     return Sessions(rows, begin_s)
@@ -501,7 +503,7 @@ def _read(config: Trace.Config) -> Sessions:
         return read_archive(path)
     if config.layout == "fedscale":
         return read_fedscale(path)
-    return read_table(path, Columns(config.peer, config.start, config.end), config.unit, config.order)
+    return read_table(path, TraceColumns(config.peer, config.start, config.end), config.unit, config.order)
 
 
 def _trace_begin_s(config: Trace.Config, sessions: Sessions) -> float:

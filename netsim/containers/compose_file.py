@@ -79,7 +79,7 @@ class Program(NamedTuple):
     environment: Mapping[str, str] = {}
 
 
-class Service(NamedTuple):
+class ComposeService(NamedTuple):
     """A device: its service name, its folder, further read-only mounts as `source:target`, and its kind of NAT."""
 
     name: str
@@ -105,7 +105,7 @@ def home_of(line: IPv4Network) -> IPv4Network:
 
 def compose_file(
     program: Program,
-    services: Sequence[Service],
+    services: Sequence[ComposeService],
     networks: Sequence[IPv4Network],
     *,
     router_folder: str,

@@ -25,7 +25,7 @@ from netsim.local_swarm import LocalDaemon
 from netsim.namespaces.spaces import LabError, call
 
 MAKING_S = 300.0
-CARETAKER = """
+CLEANUP_SCRIPT = """
 read word
 [ "$word" = keep ] && exit
 [ ! -e {file} ] || {down}
@@ -100,8 +100,8 @@ class Project:
         )
         self.command = (*compose(), "--project-name", name, "--file", str(self.file))
         down = shlex.join([*self.command, "down", "--volumes", "--rmi", "all", "--timeout", "0"])
-        script = CARETAKER.format(file=shlex.quote(str(self.file)), home=shlex.quote(str(home)), down=down)
-        self._caretaker = subprocess.Popen(  # noqa: S603  our own command
+        script = CLEANUP_SCRIPT.format(file=shlex.quote(str(self.file)), home=shlex.quote(str(home)), down=down)
+        self._cleanup_process = subprocess.Popen(  # noqa: S603  our own command
             ["/bin/sh", "-c", script],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -119,8 +119,8 @@ class Project:
         call(*self.command, "up", "--detach", ROUTER, *home_routers, timeout_s=MAKING_S)
 
     def close(self, *, keeps: bool = False) -> None:
-        self._caretaker.communicate(b"keep\n" if keeps else b"remove\n")
-        if self._caretaker.returncode:
+        self._cleanup_process.communicate(b"keep\n" if keeps else b"remove\n")
+        if self._cleanup_process.returncode:
             raise LabError(f"some containers or networks named {self.name} stay; `docker ps --all` shows them")
 
 

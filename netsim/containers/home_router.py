@@ -16,7 +16,7 @@ from ipaddress import IPv4Network
 
 from netsim.containers.compose_file import PORT, address_in, home_of
 from netsim.containers.router import interfaces, start_of
-from netsim.namespaces.nat import LAN, WAN, Inside, router_rules
+from netsim.namespaces.nat import LAN, WAN, LanHost, router_rules
 from netsim.namespaces.plan import KINDS
 
 READY = "ready"
@@ -35,7 +35,7 @@ def commands(line: IPv4Network, names: Mapping[bytes, str]) -> str:
 def rules(nat: str, line: IPv4Network) -> str:
     """Return the `nft` script."""
     (router,) = KINDS[nat].routers
-    inside = [Inside(address_in(home_of(line)))]
+    inside = [LanHost(address_in(home_of(line)))]
     return router_rules(router.nat, router.inbound, outside=address_in(line), inside=inside, port=PORT)
 
 

@@ -3,8 +3,8 @@
 `netsim.containers.wires` changes the network while this program runs.
 
 The container is the gateway in the network of each device. The kernel routes every packet into a TUN device. This
-program passes it through the sender's line and the receiver's line (`netsim.namespaces.cables.Direction`) and writes it
-back. The kernel then delivers it.
+program passes it through the sender's line and the receiver's line (`netsim.namespaces.cables.LinkDirection`) and
+writes it back. The kernel then delivers it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from netsim.namespaces.cables import TUN, Direction, Qualities, open_device, read_packets, wait_for_work
+from netsim.namespaces.cables import TUN, LinkDirection, LinkQuality, open_device, read_packets, wait_for_work
 
 FOLDER = Path("/internet")
 """Contains the router's initial settings and its socket."""
@@ -31,10 +31,10 @@ MAX_BYTES = 65_536
 ANSWER_S = 20.0
 
 
-class Wires(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LinkChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A change request: the qualities of lines, and each device's side in a partition. Unset parts stay as they are."""
 
-    lines: dict[int, Qualities] = {}
+    lines: dict[int, LinkQuality] = {}
     sides: tuple[int, ...] | None = None
 
 
@@ -42,10 +42,10 @@ class RouterSetup(msgspec.Struct, frozen=True, kw_only=True):
     """The router's initial settings. `networks[i]` is that of device i, e.g. 198.18.1.0/24."""
 
     networks: tuple[str, ...]
-    wires: Wires
+    wires: LinkChange
 
 
-def send_change(folder: Path, wires: Wires) -> None:
+def send_change(folder: Path, wires: LinkChange) -> None:
     """Send a change to the router that listens in `folder`, and wait until it applies. Raises `OSError`."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         connection.settimeout(ANSWER_S)
@@ -60,18 +60,18 @@ TABLE = 100  # of routes, for packets that come from a device
 CLIENT_S = 1.0
 
 
-class Router:
+class PacketRouter:
     """Decides which packet goes where, and when: no I/O and no clock. `networks[i]` is that of device i."""
 
     def __init__(self, networks: Sequence[str]) -> None:
         self._line_of = {start_of(text.partition("/")[0]): line for line, text in enumerate(networks)}
         self._up, self._down = (
-            [Direction(Qualities(), random.Random(f"{way}/{line}")) for line in range(len(networks))]
+            [LinkDirection(LinkQuality(), random.Random(f"{way}/{line}")) for line in range(len(networks))]
             for way in ("up", "down")
         )
         self._sides: tuple[int, ...] = (0,) * len(networks)
 
-    def change(self, wires: Wires) -> None:
+    def change(self, wires: LinkChange) -> None:
         """Apply a change. Raises `ValueError` for an unknown line or a wrong number of sides."""
         if any(line not in range(len(self._up)) for line in wires.lines):
             raise ValueError(f"lines: there are those from 0 to {len(self._up) - 1}")
@@ -111,7 +111,7 @@ def main() -> None:
     """Route until the container ends."""
     names = interfaces()
     setup = msgspec.json.decode((FOLDER / SETUP_FILE).read_bytes(), type=RouterSetup)
-    router = Router(setup.networks)
+    router = PacketRouter(setup.networks)
     router.change(setup.wires)
     tun = open_device(DEVICE, TUN)
     _become_gateway(names, setup.networks)
@@ -140,12 +140,12 @@ def _listening(path: Path) -> Iterator[socket.socket]:
         yield listener
 
 
-def _serve(orders: socket.socket, router: Router) -> None:
+def _serve(orders: socket.socket, router: PacketRouter) -> None:
     connection, _ = orders.accept()
     with connection, contextlib.suppress(OSError):
         connection.settimeout(CLIENT_S)
         try:
-            router.change(msgspec.json.decode(connection.recv(MAX_BYTES), type=Wires))
+            router.change(msgspec.json.decode(connection.recv(MAX_BYTES), type=LinkChange))
             answer = DONE
         except ValueError as error:  # msgspec's errors are such
             answer = str(error)

@@ -8,7 +8,7 @@ import sys
 
 import msgspec
 
-from netsim.containers.router import FOLDER, Wires, send_change
+from netsim.containers.router import FOLDER, LinkChange, send_change
 
 if __name__ == "__main__":
-    send_change(FOLDER, msgspec.json.decode(sys.argv[1], type=Wires))
+    send_change(FOLDER, msgspec.json.decode(sys.argv[1], type=LinkChange))

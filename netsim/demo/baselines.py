@@ -16,13 +16,13 @@ from aggregation.store import model_alone
 from netsim.local_swarm import SwarmError
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
     pass
 
 
-class Request(msgspec.Struct, frozen=True):
+class BaselineRequest(msgspec.Struct, frozen=True):
     """The swarm and the data shares for the baselines."""
 
     swarm: SwarmFile
@@ -37,7 +37,7 @@ class Baselines(msgspec.Struct, frozen=True):
     centralised: float
 
 
-def measure_baselines(request: Request) -> Baselines:
+def measure_baselines(request: BaselineRequest) -> Baselines:
     """Train the swarm's model on each share alone and on all data. Raises `SwarmError` if that fails.
 
     Trainer, task, local step, batch size and rounds are those of the swarm, without the mixing. The model on all data
@@ -69,7 +69,7 @@ def train_without_peers(
             node=f"baseline {share.index} of {share.of}",
             task=swarm.task,
             step=scheduled(swarm.method.step, swarm.rounds.total),
-            algorithm=swarm.method.algorithm if _is_carried_by_rounds(swarm) else Piece("gossip"),
+            algorithm=swarm.method.algorithm if _is_carried_by_rounds(swarm) else ComponentSpec("gossip"),
             outer=swarm.method.outer,
             selector=swarm.method.selector,
             data=share,

@@ -14,7 +14,7 @@ import click
 import msgspec
 from rich.console import Console
 
-from netsim.demo.baselines import Request, measure_baselines
+from netsim.demo.baselines import BaselineRequest, measure_baselines
 from netsim.demo.outage import Outage
 from netsim.demo.results import POLL_S, Display, PeerResult, Results, curve, plot_curves, summary, write_results
 from netsim.local_swarm import (
@@ -29,12 +29,12 @@ from peer.config.reading import settings_of
 from peer.config.recipes import IN_SWARM
 from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile
 from peer.errors import ConfigError, MurmurationError, need
-from peer.planning.checks import check_pieces
-from peer.quoting import short
+from peer.planning.checks import check_components
+from peer.quoting import short_id
 from peer.status.device import Status
 from peer.train.readers.changes import split_part
-from topology.errors import PieceError
-from topology.registry import Piece
+from topology.errors import ComponentError
+from topology.registry import ComponentSpec
 
 # Recipes have the settings of their papers. The values here fit the demo instead: fifty rounds of five epochs over a
 # few hundred digits.
@@ -80,14 +80,14 @@ def demo_data(options: DemoOptions) -> DataSettings:
     return DataSettings(how="dirichlet", alpha=5.0 if options.attack else 0.5, seed=options.seed)
 
 
-def demo_attack(options: DemoOptions) -> Piece | None:
+def demo_attack(options: DemoOptions) -> ComponentSpec | None:
     """Return the attack, if any. Raises `ConfigError` for an unknown attack."""
     if not options.attack:
         return None
-    attack = Piece(options.attack, dict(ATTACKS.get(options.attack, {})))
+    attack = ComponentSpec(options.attack, dict(ATTACKS.get(options.attack, {})))
     try:
         check_attack(attack)
-    except PieceError as error:
+    except ComponentError as error:
         raise ConfigError(f"--attack: {error}") from error
     return attack
 
@@ -99,20 +99,20 @@ def demo_swarm(options: DemoOptions) -> SwarmFile:
     table = {"name": "digits-demo", "task": {"name": "digits-mlp"}, "seed": options.seed, "recipe": options.recipe}
     swarm = settings_of(table, SwarmFile, f"--method {options.recipe}", places=IN_SWARM)
     method, protocol, interval_s = swarm.method, swarm.protocol, 0.0
-    step = Piece(method.step.name, {**method.step.params, **STEPS.get(method.step.name, {})})
+    step = ComponentSpec(method.step.name, {**method.step.params, **STEPS.get(method.step.name, {})})
     mixer, is_robust = method.mixer, "f" in method.mixer.params
     if is_robust:
-        mixer = Piece(mixer.name, {**mixer.params, "f": max(1, options.num_attackers)})
+        mixer = ComponentSpec(mixer.name, {**mixer.params, "f": max(1, options.num_attackers)})
     if protocol.name == "pairs":
-        protocol, interval_s = Piece("pairs", {"rate": 2.0}), PAIRS_ROUND_S
+        protocol, interval_s = ComponentSpec("pairs", {"rate": 2.0}), PAIRS_ROUND_S
     elif protocol.name == "modest":
         timing = {"ping_timeout_s": 2.0, "aggregation_timeout_s": 10.0, "watchdog_s": 15.0}
-        protocol = Piece("modest", {"sample": max(2, options.num_peers // 2), **timing})
+        protocol = ComponentSpec("modest", {"sample": max(2, options.num_peers // 2), **timing})
     is_dense = is_robust or bool(options.attack)
     degree = min(4, options.num_peers - 1)
     chosen: SwarmFile = msgspec.structs.replace(
         swarm,
-        topology=Piece("complete") if is_dense else Piece("regular", {"degree": degree}),
+        topology=ComponentSpec("complete") if is_dense else ComponentSpec("regular", {"degree": degree}),
         protocol=protocol,
         method=msgspec.structs.replace(method, step=step, mixer=mixer, local_steps=0, local_epochs=5, batch_size=16),
         rounds=RoundSettings(
@@ -125,7 +125,7 @@ def demo_swarm(options: DemoOptions) -> SwarmFile:
         ),
         membership=MembershipSettings(probe_interval_s=1.0, probe_timeout_s=0.5),
     )
-    check_pieces(chosen, Path(f"--method {options.recipe}"))
+    check_components(chosen, Path(f"--method {options.recipe}"))
     return chosen
 
 
@@ -134,7 +134,7 @@ MARKER = ".murmuration-demo"  # a folder without it is not ours to empty
 
 
 @dataclass
-class Watch:
+class SwarmMonitor:
     """The observed state of the running swarm."""
 
     began: float = field(default_factory=time.monotonic)
@@ -171,16 +171,16 @@ def run_demo(options: DemoOptions, console: Console) -> Results:
     """
     swarm_file, attack = demo_swarm(options), demo_attack(options)
     _prepare(options.out)
-    watch = Watch()
+    watch = SwarmMonitor()
     console.print(f"Starting {options.num_peers} daemons in {options.out} ...", markup=False)
     with ends_all_on_second_interrupt() as ended:
         swarm = LocalSwarm(options.out / "peers", swarm_file, options.num_peers, data=demo_data(options))
         ended.append(swarm)
         honest = swarm.daemons[: options.num_peers - options.num_attackers]
-        outage = Outage(honest[-1], short(honest[-1].peer_id), options.rounds)
+        outage = Outage(honest[-1], short_id(honest[-1].peer_id), options.rounds)
         watch.outage = outage if options.kill_one else None
         if attack is not None:
-            swarm.turn_hostile(range(len(honest), options.num_peers), attack)
+            swarm.make_attacker(range(len(honest), options.num_peers), attack)
         with swarm:
             bootstrap = swarm.start()
             console.print(f"Each has one bootstrap address: {bootstrap}")
@@ -190,7 +190,7 @@ def run_demo(options: DemoOptions, console: Console) -> Results:
             learning_s = watch.elapsed_s
         console.print("Training the same model alone and on all honest data in one place, to compare ...")
         shares = tuple(swarm.data_of(daemon.index) for daemon in honest)
-        baselines = measure_baselines(Request(swarm_file, shares, options.rounds))
+        baselines = measure_baselines(BaselineRequest(swarm_file, shares, options.rounds))
     results = Results(
         swarm=swarm_file,
         seed=options.seed,
@@ -220,7 +220,7 @@ def _prepare(out: Path) -> None:
     (out / MARKER).write_text("Made by `murmuration demo`, which empties this folder when it runs again.\n")
 
 
-def _watch_until_done(swarm: LocalSwarm, watch: Watch, options: DemoOptions, console: Console) -> None:
+def _watch_until_done(swarm: LocalSwarm, watch: SwarmMonitor, options: DemoOptions, console: Console) -> None:
     with ThreadPoolExecutor(max_workers=len(swarm.daemons)) as pool, Display(console, watch.began) as display:
         while True:
             watch.update(list(pool.map(LocalDaemon.status, swarm.daemons)))
@@ -239,13 +239,13 @@ def _watch_until_done(swarm: LocalSwarm, watch: Watch, options: DemoOptions, con
             time.sleep(POLL_S)
 
 
-def _raise_if_one_died(swarm: LocalSwarm, watch: Watch) -> None:
+def _raise_if_one_died(swarm: LocalSwarm, watch: SwarmMonitor) -> None:
     for daemon in swarm.daemons:
         if not daemon.is_running and not watch.is_killed(daemon):
-            raise SwarmError(f"the daemon in {daemon.folder} ended; its log ends with:\n{daemon.last_words()}")
+            raise SwarmError(f"the daemon in {daemon.folder} ended; its log ends with:\n{daemon.log_tail()}")
 
 
-def _show(display: Display, watch: Watch, swarm: LocalSwarm) -> None:
+def _show(display: Display, watch: SwarmMonitor, swarm: LocalSwarm) -> None:
     rows = [
         (daemon.peer_id, status, "starting" if daemon.is_running else "killed" if watch.is_killed(daemon) else "down")
         for daemon, status in zip(swarm.daemons, watch.statuses, strict=True)
@@ -350,12 +350,12 @@ def demo(
             if path.resolve().is_relative_to(out.resolve()):
                 raise ConfigError(f"{path} is in {out}, which the demo empties; choose another folder with --out")
         need("torch")
-        from netsim.demo.samples import MOST_SITES, DataOptions
+        from netsim.demo.samples import MAX_SITES, DataOptions
         from netsim.demo.user_data import run_on_data
 
         hostile = demo_attack(DemoOptions(attack=attack))
         method = method or (AGAINST_ATTACKS if attack else "")
-        peers = peers or (MOST_SITES if by else 4 if attack else 3)
+        peers = peers or (MAX_SITES if by else 4 if attack else 3)
         _prepare(out)
         chosen = DataOptions(
             data, out, by, task or "", param, peers, rounds or usual_rounds, seed, method, hostile, test, kill_one

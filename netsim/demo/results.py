@@ -18,16 +18,16 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from netsim.demo.baselines import Baselines, Request, together, train_without_peers
+from netsim.demo.baselines import BaselineRequest, Baselines, together, train_without_peers
 from netsim.experiments.report.style import own_settings
 from netsim.local_swarm import log_events, round_lines
 from peer.atomic import atomic_write
 from peer.cli.formatting import bytes_
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.quoting import short
+from peer.quoting import short_id
 from peer.status.device import Status
 from peer.version import VERSION
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -78,7 +78,7 @@ def live_table(rows: Sequence[tuple[str, Status | None, str]], *, elapsed_s: flo
     for name in ("round", "local", "mixed", "neighbours", "in", "out", "age"):
         table.add_column(name, justify="right")
     for peer_id, status, absent in rows:
-        table.add_row(short(peer_id), *(_cells(status) if status is not None else (f"[red]{absent}[/red]",)))
+        table.add_row(short_id(peer_id), *(_cells(status) if status is not None else (f"[red]{absent}[/red]",)))
     return table
 
 
@@ -143,7 +143,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     centralised: float
     peers: tuple[PeerResult, ...]  # the honest ones
-    attack: Piece | None = None
+    attack: ComponentSpec | None = None
     num_attackers: int = 0
     killed_peer: str = ""
     killed_at_round: int | None = None
@@ -191,7 +191,7 @@ def plot_curves(results: Results, path: Path) -> None:
         rounds = [line.round for line in peer.rounds]
         mixed = [100 * line.accuracy_mixed for line in peer.rounds]
         local = [100 * line.accuracy_local for line in peer.rounds]
-        axes.plot(rounds, mixed, color=colour, linewidth=1.8, label=short(peer.peer))
+        axes.plot(rounds, mixed, color=colour, linewidth=1.8, label=short_id(peer.peer))
         axes.plot(rounds, local, color=colour, linewidth=0.7, alpha=0.5)
         axes.axhline(100 * peer.alone, color=colour, linewidth=0.7, linestyle=":", alpha=0.8)
     axes.axhline(100 * results.centralised, color="black", linestyle="--", label="all data in one place")
@@ -212,7 +212,7 @@ def _mark_kill(results: Results, axes: Axes) -> None:
     for round, word in ((results.killed_at_round, "killed"), (results.restarted_at_round, "started again")):
         if round is not None:
             axes.axvline(round, color="red", linewidth=0.8)
-            text = f" {short(results.killed_peer)} {word}"
+            text = f" {short_id(results.killed_peer)} {word}"
             axes.annotate(text, (round, 0.02), xycoords=("data", "axes fraction"), fontsize=8, color="red", rotation=90)
 
 
@@ -228,7 +228,7 @@ def summary(results: Results, out: Path) -> RenderableType:
         behind = results.centralised - peer.accuracy
         colour = "green" if behind <= TOLERANCE else "red"
         table.add_row(
-            short(peer.peer) + ("*" if peer.num_starts > 1 else ""),
+            short_id(peer.peer) + ("*" if peer.num_starts > 1 else ""),
             f"[{colour}]{percent(peer.accuracy)}[/{colour}]",
             percent(peer.alone),
             percent(results.centralised),
@@ -255,7 +255,7 @@ def _verdict(results: Results) -> str:
 
 
 def _main(path: Path) -> None:
-    request = msgspec.json.decode(path.read_bytes(), type=Request)
+    request = msgspec.json.decode(path.read_bytes(), type=BaselineRequest)
     folder, swarm, rounds = path.parent, request.swarm, request.rounds
     alone = tuple(
         train_without_peers(

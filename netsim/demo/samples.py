@@ -14,17 +14,17 @@ import numpy as np
 from peer.cli.swarm.chosen_task import parameters
 from peer.config.column_map import category_key, key
 from peer.errors import ConfigError, need
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 from peer.train.data.partition import Indices
-from peer.train.readers.class_folders import below_common_parent, placed
+from peer.train.readers.class_folders import assign_splits, below_common_parent
 from peer.train.readers.files import files_of, suffix_of
 from peer.train.readers.formats.detection import ALL_SUFFIXES
 from peer.train.readers.media import image_files
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-TEST_SHARE, MOST_TESTED = 0.2, 1000
-MOST_SITES = 8  # that get a device each, unless `--peers` is given
-LEAST_SAMPLES = 5  # of a device
+TEST_SHARE, MAX_TESTED = 0.2, 1000
+MAX_SITES = 8  # that get a device each, unless `--peers` is given
+MIN_SAMPLES = 5  # of a device
 DEALT_SHARE = 0.2  # without `--by`, this share goes to any device, and the rest is divided by class
 NUM_RANGES = 5  # an amount is split as if its quintiles were classes
 
@@ -42,7 +42,7 @@ class DataOptions:
     rounds: int = 50
     seed: int = 1
     method: str = ""  # a recipe; empty: the default of `swarm new`
-    attack: Piece | None = None  # of the last quarter of the devices
+    attack: ComponentSpec | None = None  # of the last quarter of the devices
     test: Path | None = None  # None: a part of `data` is held out
     kill_one: bool = False
 
@@ -51,7 +51,7 @@ class DataOptions:
         return self.test is not None and file.resolve().is_relative_to(self.test.resolve())
 
 
-class Samples(NamedTuple):
+class UserSamples(NamedTuple):
     """The user's rows or images."""
 
     task: str
@@ -66,7 +66,7 @@ class Samples(NamedTuple):
         return {"table": "rows", "text": "texts", "images": "images"}[self.task]
 
 
-def read_samples(options: DataOptions) -> Samples:
+def read_samples(options: DataOptions) -> UserSamples:
     """Read a table, a folder of tables, or a folder or archive of images. Raises `ConfigError`."""
     is_images = options.task == "images" if options.task else _has_images(options.data)
     return _read_images(options) if is_images else _read_rows(options)
@@ -90,9 +90,9 @@ def _require_some(parts: Sequence[object], options: DataOptions) -> None:
         raise ConfigError(f"--test {options.test} has all of {options.data}, so no samples are left for training")
 
 
-def _read_images(options: DataOptions) -> Samples:
+def _read_images(options: DataOptions) -> UserSamples:
     need("PIL", "transformers")
-    images = [one for one in placed(image_files(str(options.data)).sound) if one.part != "test"]
+    images = [one for one in assign_splits(image_files(str(options.data)).sound) if one.part != "test"]
     files = [one.file for one in images if not options.is_tested(one.file.path)]
     _require_some(files, options)
     folders = below_common_parent([file.folders for file in files])
@@ -118,10 +118,10 @@ def _read_images(options: DataOptions) -> Samples:
                     copy.write_bytes(archive.read(file.entry))
         return path
 
-    return Samples("images", len(files), [parts[0] for parts in folders if options.by], lambda _: classes, write)
+    return UserSamples("images", len(files), [parts[0] for parts in folders if options.by], lambda _: classes, write)
 
 
-def _read_rows(options: DataOptions) -> Samples:
+def _read_rows(options: DataOptions) -> UserSamples:
     need("pyarrow")
     import pyarrow
     from pyarrow import csv, parquet
@@ -130,7 +130,7 @@ def _read_rows(options: DataOptions) -> Samples:
     from peer.train.readers.profile import profiles
     from peer.train.readers.tables import DELIMITER, read_table
 
-    columns = profiles(str(options.data), max_pieces=1)
+    columns = profiles(str(options.data), max_chunks=1)
     pieces = list(read_table(str(options.data), [column.name for column in columns]))
     pieces = [piece for piece in pieces if not options.is_tested(piece.file)]
     _require_some(pieces, options)
@@ -153,7 +153,7 @@ def _read_rows(options: DataOptions) -> Samples:
     elif options.by == "file":
         groups = [piece.file.stem for piece in pieces for _ in range(len(piece.rows))]
     elif options.by:
-        there = visible(", ".join(rows.column_names))[:300]
+        there = escape_unprintable(", ".join(rows.column_names))[:300]
         raise ConfigError(f"--by {options.by}: {options.data} has no such column; it has: {there}")
 
     def labels(params: Mapping[str, Any]) -> list[str]:
@@ -177,7 +177,7 @@ def _read_rows(options: DataOptions) -> Samples:
     useful = [one for one in columns if one.name in rows.column_names and not one.numbering]
     is_text = any(one.has_texts for one in useful) and sum(not one.has_texts for one in useful) <= 1
     task = options.task or ("text" if is_text else "table")
-    return Samples(task, len(rows), groups, labels, write, rows.column_names)
+    return UserSamples(task, len(rows), groups, labels, write, rows.column_names)
 
 
 class Share(NamedTuple):
@@ -194,9 +194,9 @@ def divide(
     """Hold out a test set from `numbers`, unless one is given. Split the rest over devices. Raises `ConfigError`."""
     rng = np.random.default_rng(options.seed)
     shuffled = rng.permutation([number for number in numbers if labels[number]])
-    num_tested = min(MOST_TESTED, round(TEST_SHARE * len(shuffled))) if options.test is None else 0
+    num_tested = min(MAX_TESTED, round(TEST_SHARE * len(shuffled))) if options.test is None else 0
     tested, rest = map(np.sort, np.split(shuffled, [num_tested]))
-    if len(rest) < LEAST_SAMPLES * (2 if groups else options.num_devices):
+    if len(rest) < MIN_SAMPLES * (2 if groups else options.num_devices):
         raise ConfigError(f"{options.data}: {len(shuffled)} samples are too few for {options.num_devices} devices")
     if groups:
         return tested, _by_group(rest, groups, options)
@@ -227,18 +227,18 @@ def _by_group(numbers: Indices, groups: Sequence[str], options: DataOptions) -> 
             min(devices, key=lambda device: sum(map(len, device))).append(group)
         shares = [_share_of(device, groups) for device in devices]
         smallest = min(shares, key=lambda share: len(share.numbers))
-        if len(smallest.numbers) >= LEAST_SAMPLES:
+        if len(smallest.numbers) >= MIN_SAMPLES:
             return shares
     raise ConfigError(f"--by {options.by}: {smallest.name} has too few samples for a device; leave --by out")
 
 
 def _share_of(device: Sequence[Sequence[int]], groups: Sequence[str]) -> Share:
-    values = tuple(visible(groups[group[0]]) or "(empty)" for group in device)
+    values = tuple(escape_unprintable(groups[group[0]]) or "(empty)" for group in device)
     name = " + ".join(values) if len(values) <= 2 else f"{values[0]} + {len(values) - 1} more"
     return Share(name, np.sort(np.concatenate(device)), values)
 
 
-def given_test(options: DataOptions, task: Piece) -> tuple[Samples, Indices]:
+def given_test(options: DataOptions, task: ComponentSpec) -> tuple[UserSamples, Indices]:
     """Return the samples of `--test`, and the numbers of those to measure on. Raises `ConfigError`."""
     assert options.test is not None, "it was given"
     samples = read_samples(DataOptions(options.test, options.out, task=task.name))
@@ -248,4 +248,4 @@ def given_test(options: DataOptions, task: Piece) -> tuple[Samples, Indices]:
     labelled = [number for number, label in enumerate(samples.labels(task.params)) if label]
     if not labelled:
         raise ConfigError(f"--test {options.test}: no sample has a label")
-    return samples, np.sort(np.random.default_rng(options.seed).permutation(labelled)[:MOST_TESTED])
+    return samples, np.sort(np.random.default_rng(options.seed).permutation(labelled)[:MAX_TESTED])

@@ -34,7 +34,7 @@ from rich.text import Text
 
 from netsim.demo.outage import Outage
 from netsim.demo.results import POLL_S, Display
-from netsim.demo.samples import LEAST_SAMPLES, DataOptions, Share, divide, given_test, read_samples
+from netsim.demo.samples import MIN_SAMPLES, DataOptions, Share, divide, given_test, read_samples
 from netsim.local_swarm import (
     LocalDaemon,
     LocalSwarm,
@@ -46,7 +46,7 @@ from netsim.local_swarm import (
     round_lines,
 )
 from peer.atomic import atomic_write
-from peer.cli.init import near, quoted
+from peer.cli.init import quoted, relative_path
 from peer.cli.swarm.chosen_task import parameters
 from peer.config.column_map import category_key, key
 from peer.config.peer_file import DataSettings
@@ -54,24 +54,24 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MembershipSettings, SwarmFile
 from peer.config.template import swarm_toml
 from peer.errors import ConfigError
-from peer.quoting import visible, without_controls
-from peer.results.metrics import ACCURACY, AUC, shown, uncertainty
+from peer.quoting import escape_unprintable, without_controls
+from peer.results.metrics import ACCURACY, AUC, format_metric, uncertainty
 from peer.status.device import CORRECTION, Status
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-MOST_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}
+MAX_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}
 """Larger data is sampled, because a pretrained model must compute each text or image in the first rounds."""
-ROUND_LIMIT_S, LEAST_LIMIT_S = 1.2, 60.0  # a slow machine stops after this time for each planned round
+ROUND_LIMIT_S, MIN_LIMIT_S = 1.2, 60.0  # a slow machine stops after this time for each planned round
 RESTART_LIMIT_S = 120.0  # more time, for a killed daemon to load again
 LARGE_TABLE, SHORT_ROUNDS = 3000, 300  # from this number of rows, the network needs this many rounds
 UNTIMED_ROUNDS = 5  # they load the model, and a pretrained one computes each sample once
 DEADLINE_S = 3600.0  # devices on one busy machine wait for each other
-MOST_FAILURES = 3  # of a trainer in a row
+MAX_FAILURES = 3  # of a trainer in a row
 ALONE_FILE = "alone.toml"  # the settings of the devices that train alone
 LONGEST_LIST = 60  # characters of a list of names in a message or a command
 
 
-def founded(data: Path, task: str, options: DataOptions) -> SwarmFile:
+def founder_settings(data: Path, task: str, options: DataOptions) -> SwarmFile:
     """Return the settings that `swarm new -y` chooses for `data`, for an open swarm. Raises `ConfigError`."""
     with tempfile.TemporaryDirectory(prefix="murmuration-demo-") as folder:
         command = [sys.executable, "-P", "-m", "peer.cli.main", "swarm", "new", folder, "-y", "--name", "demo"]
@@ -93,7 +93,7 @@ def _swarm_options(options: DataOptions) -> list[str]:
     return method + [word for param in options.params for word in ("--param", param)]
 
 
-class Device(msgspec.Struct, frozen=True):
+class DeviceResult(msgspec.Struct, frozen=True):
     """One device, and its metric on the test set. None: not measured."""
 
     name: str
@@ -104,17 +104,17 @@ class Device(msgspec.Struct, frozen=True):
     alternative: str = ""  # for a table: the kind of scikit-learn's model that gives `alone`
 
 
-class Comparison(msgspec.Struct, frozen=True, kw_only=True):
+class DemoComparison(msgspec.Struct, frozen=True, kw_only=True):
     """The honest devices after `rounds` rounds, alone and together. This is the content of results.json."""
 
     swarm: SwarmFile
     test: str
     test_samples: int
-    devices: tuple[Device, ...]
+    devices: tuple[DeviceResult, ...]
     rounds: int = 0
     metric: str = ACCURACY
-    attack: Piece | None = None
-    attackers: tuple[Device, ...] = ()
+    attack: ComponentSpec | None = None
+    attackers: tuple[DeviceResult, ...] = ()
 
 
 def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = False) -> None:
@@ -128,13 +128,13 @@ def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = Fa
 
     samples, folder = read_samples(options), options.out / "data"
     folder.mkdir()
-    numbers = np.sort(np.random.default_rng(options.seed).permutation(samples.size)[: MOST_SAMPLES[samples.task]])
+    numbers = np.sort(np.random.default_rng(options.seed).permutation(samples.size)[: MAX_SAMPLES[samples.task]])
     sampled = f" The demo uses a random {len(numbers):,} of them." if len(numbers) < samples.size else ""
     say(f"{options.data} has {samples.size:,} {samples.noun}.{sampled} Choosing a model ...")
     whole = samples.write(numbers, folder / "all")
-    swarm = founded(whole, samples.task, options)
+    swarm = founder_settings(whole, samples.task, options)
     needs_plain = options.method and samples.task != "table"
-    plain = founded(whole, samples.task, dataclasses.replace(options, method="")) if needs_plain else swarm
+    plain = founder_settings(whole, samples.task, dataclasses.replace(options, method="")) if needs_plain else swarm
     if may_extend and swarm.task.params.get("embeds") and len(numbers) >= LARGE_TABLE:
         options = dataclasses.replace(options, rounds=SHORT_ROUNDS)
     say(_task_line(swarm.task.params, samples.columns))
@@ -149,10 +149,10 @@ def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = Fa
     for place, share in enumerate(shares, 1):
         stem = "-".join([str(place), *re.findall(r"\w+", " ".join(share.values), re.ASCII)])[:40]
         data = samples.write(share.numbers, folder / (stem if share.values else f"device-{place}"))
-        devices.append(Device(share.name, str(data), len(share.numbers)))
+        devices.append(DeviceResult(share.name, str(data), len(share.numbers)))
     rounds = replace(swarm.rounds, total=options.rounds, start_members=len(shares), deadline_s=DEADLINE_S, patience=0)
     num_honest = len(devices) - (0 if options.attack is None else num_attackers(len(devices)))
-    start = Comparison(
+    start = DemoComparison(
         swarm=replace(swarm, rounds=rounds),
         test=str(test_set.write(tested, folder / "test")),
         test_samples=len(tested),
@@ -188,10 +188,10 @@ def _task_line(params: Mapping[str, Any], columns: Sequence[str]) -> str:
     inputs = {key(name) for content in ("numbers", "dates", "categories") for name in params.get(content, ())}
     others = ", ".join(name for name in columns if key(name) not in {*inputs, key(str(target))})
     ignores = f" It ignores {shorten(others, 300)}, as `swarm new -y` does." if inputs and others else ""
-    return visible(f"The model predicts {target or 'the class'} ({kind}).{model}{ignores}")
+    return escape_unprintable(f"The model predicts {target or 'the class'} ({kind}).{model}{ignores}")
 
 
-def _method_lines(start: Comparison) -> str:
+def _method_lines(start: DemoComparison) -> str:
     line = f"Together, the devices use the method {start.swarm.recipe}."
     line += "" if start.swarm.task.name == "table" else " Alone, each uses the default method."
     if start.attack is None:
@@ -214,13 +214,13 @@ def _split_lines(shares: Sequence[Share], options: DataOptions) -> str:
         return line
     more = "--peers sets the number of devices"
     if len(shares) < options.num_devices:
-        more = f"A device needs at least {LEAST_SAMPLES} samples"
+        more = f"A device needs at least {MIN_SAMPLES} samples"
     return f"{line} It has {num_values} values, so some share a device.\n{more}."
 
 
 def _train(
-    start: Comparison, out: Path, console: Console, *, kill_one: bool
-) -> tuple[Comparison, BaseException | None]:
+    start: DemoComparison, out: Path, console: Console, *, kill_one: bool
+) -> tuple[DemoComparison, BaseException | None]:
     """Run the daemons and the trainers alone. Return the last comparison, and the error or interrupt that ended it."""
     test, total = Path(start.test).absolute(), start.swarm.rounds.total
     devices, num_honest = start.devices + start.attackers, len(start.devices)
@@ -229,9 +229,9 @@ def _train(
     saving_s = 5.0 if kill_one else 60.0  # a killed daemon resumes from its checkpoint
     swarm = LocalSwarm(out / "peers", start.swarm, len(data), data=data, names=names, checkpoint_every_s=saving_s)
     outage = Outage(swarm.daemons[num_honest - 1], names[num_honest - 1], total)
-    limit_s = max(LEAST_LIMIT_S, ROUND_LIMIT_S * total) + kill_one * RESTART_LIMIT_S
+    limit_s = max(MIN_LIMIT_S, ROUND_LIMIT_S * total) + kill_one * RESTART_LIMIT_S
     if start.attack is not None:
-        swarm.turn_hostile(range(num_honest, len(devices)), start.attack)
+        swarm.make_attacker(range(num_honest, len(devices)), start.attack)
     found, stop_s = start, float("inf")
     log, logs = out / "alone.log", [daemon.log_path for daemon in swarm.daemons]
     trainers = _alone(swarm.daemons[:num_honest], out / ALONE_FILE, log)
@@ -287,12 +287,12 @@ def _first_round(daemon_logs: Sequence[Path]) -> str:
 
 def _raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> None:
     if not daemon.is_running:
-        raise SwarmError(f"the daemon of {name} ended; its log ends with:\n{daemon.last_words()}")
+        raise SwarmError(f"the daemon of {name} ended; its log ends with:\n{daemon.log_tail()}")
     if status is None:
         return
     if status.waiting_for.startswith(CORRECTION):
         raise SwarmError(f"{name} needs {status.waiting_for}")
-    if status.trainer.failures >= MOST_FAILURES:
+    if status.trainer.failures >= MAX_FAILURES:
         raise SwarmError(f"{name} cannot train: {status.trainer.last_error}")
 
 
@@ -349,7 +349,9 @@ def _print_round(**fields: Any) -> None:
     sys.stdout.flush()
 
 
-def compare(start: Comparison, daemon_logs: Sequence[Path], alone_log: Path, behind: int | None = None) -> Comparison:
+def compare(
+    start: DemoComparison, daemon_logs: Sequence[Path], alone_log: Path, behind: int | None = None
+) -> DemoComparison:
     """Return the comparison after the last round that all devices have finished, both alone and together.
 
     The device with the index `behind` does not hold the comparison back. Its figure is that of its last round.
@@ -371,7 +373,7 @@ def compare(start: Comparison, daemon_logs: Sequence[Path], alone_log: Path, beh
     return replace(start, devices=devices, rounds=rounds, metric=AUC if "auc" in together[0] else together[0]["metric"])
 
 
-def _rounds_together(start: Comparison, daemon_logs: Sequence[Path]) -> list[list[dict[str, Any]]]:
+def _rounds_together(start: DemoComparison, daemon_logs: Sequence[Path]) -> list[list[dict[str, Any]]]:
     """Return the `round` lines of each honest device. With MoDeST all share one model, which they average in turns."""
     if start.swarm.protocol.name != "modest":
         return [list(round_lines(path)) for path in daemon_logs[: len(start.devices)]]
@@ -387,7 +389,7 @@ def _finite(value: float | None) -> float | None:
     return value if value is not None and np.isfinite(value) else None
 
 
-def comparison_table(found: Comparison, caption: str = "", states: Sequence[Text] = ()) -> Table:
+def comparison_table(found: DemoComparison, caption: str = "", states: Sequence[Text] = ()) -> Table:
     """Return the table of all devices, alone and together. `states` adds a column with the state of each daemon."""
     title = f"{found.metric[0].upper()}{found.metric[1:]} on the test set" if found.rounds else "On the test set"
     table = Table(title=title, caption=Text(caption, "dim") or None, title_justify="left", caption_justify="left")
@@ -398,13 +400,13 @@ def comparison_table(found: Comparison, caption: str = "", states: Sequence[Text
         table.add_column(name, justify="right", min_width=8)
     for place, device in enumerate(found.devices):
         gains = device.alone is not None and device.together is not None and device.together > device.alone
-        together = Text(shown(found.metric, device.together), "green" if gains else "")
-        figures = (f"{device.samples:,}", shown(found.metric, device.alone), together)
+        together = Text(format_metric(found.metric, device.together), "green" if gains else "")
+        figures = (f"{device.samples:,}", format_metric(found.metric, device.alone), together)
         table.add_row(Text(device.name), *states[place : place + 1], *figures)
     return table
 
 
-def verdict(found: Comparison) -> str:
+def verdict(found: DemoComparison) -> str:
     """Return a line such as "Together 87 %, alone 54 to 71 %". Together is the mean of the devices."""
     together = [device.together for device in found.devices if device.together is not None]
     alone = [device.alone for device in found.devices if device.alone is not None]
@@ -416,7 +418,7 @@ def verdict(found: Comparison) -> str:
     return line if found.metric == ACCURACY else f"{line} ({found.metric})"
 
 
-def caveat(found: Comparison) -> str:
+def caveat(found: DemoComparison) -> str:
     """Return lines that tell how much the comparison proves, or ""."""
     pairs = [(one.alone, one.together) for one in found.devices if one.alone is not None and one.together is not None]
     if not pairs:
@@ -438,7 +440,7 @@ def caveat(found: Comparison) -> str:
     return "".join(f"{line}\n" for line in lines)
 
 
-def real_commands(found: Comparison, options: DataOptions, first_classes: set[str]) -> str:
+def real_commands(found: DemoComparison, options: DataOptions, first_classes: set[str]) -> str:
     """Return the commands for real devices. They name the classes if the first device has only `first_classes`."""
     task, (first, second, *_) = found.swarm.task, found.devices + found.attackers
     words = ["murmuration", "swarm", "new", "first", "--data", first.data, "-y"]
@@ -465,7 +467,7 @@ def _activation() -> str:
     script = Path(sys.prefix, "bin", "activate")
     if shutil.which("murmuration") or not script.exists():
         return ""
-    return f"\nIn each new terminal, first type: . {quoted(near(script))}"
+    return f"\nIn each new terminal, first type: . {quoted(relative_path(script))}"
 
 
 if __name__ == "__main__":

@@ -22,15 +22,15 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from netsim.containers import engine
-from netsim.containers.compose_file import PORT, ROUTER, Service, address_in, compose_file, home_of
+from netsim.containers.compose_file import PORT, ROUTER, ComposeService, address_in, compose_file, home_of
 from netsim.containers.engine import ContainerDaemon
 from netsim.containers.home_router import READY
-from netsim.containers.router import SETUP_FILE, RouterSetup, Wires, send_change
+from netsim.containers.router import SETUP_FILE, LinkChange, RouterSetup, send_change
 from netsim.distributions import draw
 from netsim.emulation.population import LivePopulation
 from netsim.local_swarm import LocalDaemon
 from netsim.namespaces.cables import qualities_of
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import PUBLIC, LinkPlan, Plan, placed
 from netsim.namespaces.spaces import LabError, call, new_run, why_not
 from netsim.scenario.scenario_file import Scenario
@@ -63,7 +63,7 @@ class Backend(Protocol):
         """Set the capacity of the peers' access links to `factor` times the initial one."""
 
 
-class LiveWorld(NamedTuple):
+class BackendKind(NamedTuple):
     """A kind of backend."""
 
     unlike_simulation: str
@@ -78,7 +78,7 @@ ELSEWHERE = "not possible on loopback; use --in namespaces (root) or --in compos
 NETWORK_EVENTS = ("partition", "heal", "link-loss", "throttle")
 
 
-class Loopback:
+class LoopbackBackend:
     """The `Backend` with plain processes. Scenarios with network events are rejected before it starts."""
 
     def daemon(self, peer: int, folder: Path, peer_id: str) -> LocalDaemon:
@@ -121,7 +121,7 @@ PATIENCE_S = 10.0
 UNLIKE_SIMULATION = "a latency is the sum of two lines, and lost packets are sent again and arrive late"
 
 
-class Lines(ABC):
+class EmulatedLinks(ABC):
     """Base of the backends that give each peer a line to an emulated Internet. `links[i]` is peer i's initial line.
 
     The latency and loss between two peers are split between their lines. Each line gets half of the latency, and a loss
@@ -199,10 +199,10 @@ def links_of(population: LivePopulation) -> list[LinkPlan]:
     return links
 
 
-class Spaces(Lines):
+class NamespaceBackend(EmulatedLinks):
     """The `Backend` with a network namespace for each peer. Behind a NAT, the peer's line is that of its router."""
 
-    def __init__(self, network: Network, links: Sequence[LinkPlan]) -> None:
+    def __init__(self, network: LabNetwork, links: Sequence[LinkPlan]) -> None:
         super().__init__(links)
         self._network = network
 
@@ -244,16 +244,16 @@ def _namespace_refusals(scenario: Scenario) -> Iterator[Refusal]:  # noqa: ARG00
 
 
 @contextlib.contextmanager
-def _spaces(population: LivePopulation, home: Path) -> Iterator[Spaces]:  # noqa: ARG001  the interface
+def _spaces(population: LivePopulation, home: Path) -> Iterator[NamespaceBackend]:  # noqa: ARG001  the interface
     links = links_of(population)
     with lab(plan_of(population, links)) as network:
-        yield Spaces(network, links)
+        yield NamespaceBackend(network, links)
 
 
 STARTING_S = 60.0
 
 
-class Containers(Lines):
+class ContainerBackend(EmulatedLinks):
     """The `Backend` with a container for each peer.
 
     Containers are created when the first daemon starts, because all folders are complete by then.
@@ -278,10 +278,10 @@ class Containers(Lines):
         return address_of(self._networks[peer], self._population.roles.nats[peer])
 
     def partition(self, sides: Sequence[int] | None) -> None:
-        self._send(Wires(sides=tuple(sides or [0] * len(self._networks))))
+        self._send(LinkChange(sides=tuple(sides or [0] * len(self._networks))))
 
     def change(self, links: Mapping[int, LinkPlan]) -> None:
-        self._send(wires_of(links))
+        self._send(link_change(links))
 
     def keep(self) -> str:
         """Keep the containers running after the run. Return instructions to inspect and remove them."""
@@ -299,7 +299,7 @@ class Containers(Lines):
             daemon.close()
         self.project.close(keeps=self._is_kept)
 
-    def _send(self, wires: Wires) -> None:
+    def _send(self, wires: LinkChange) -> None:
         send_change(self._home / ROUTER, wires)
 
     def _make(self) -> None:
@@ -308,7 +308,7 @@ class Containers(Lines):
         self._is_made = True
         write_router_setup(self._home / ROUTER, self._networks, self._links)
         services = [
-            Service(
+            ComposeService(
                 self._population.names[daemon.index],
                 str(daemon.folder),
                 tuple(f"{path}:{path}" for path in reads_of(self._population, daemon.index)),
@@ -344,7 +344,7 @@ class Containers(Lines):
     def _routes(self) -> bool:
         """Return whether the central router accepts requests."""
         try:
-            self._send(Wires())
+            self._send(LinkChange())
         except OSError:
             return False
         return True
@@ -365,13 +365,13 @@ def address_of(line: IPv4Network, nat: str) -> str:
 def write_router_setup(folder: Path, networks: Sequence[IPv4Network], links: Sequence[LinkPlan]) -> None:
     """Write the router's initial settings."""
     folder.mkdir()
-    setup = RouterSetup(networks=tuple(map(str, networks)), wires=wires_of(dict(enumerate(links))))
+    setup = RouterSetup(networks=tuple(map(str, networks)), wires=link_change(dict(enumerate(links))))
     (folder / SETUP_FILE).write_bytes(msgspec.json.encode(setup))
 
 
-def wires_of(links: Mapping[int, LinkPlan]) -> Wires:
+def link_change(links: Mapping[int, LinkPlan]) -> LinkChange:
     """Return the request that gives lines these qualities."""
-    return Wires(lines={peer: qualities_of(link) for peer, link in links.items()})
+    return LinkChange(lines={peer: qualities_of(link) for peer, link in links.items()})
 
 
 def reads_of(population: LivePopulation, peer: int) -> list[Path]:
@@ -395,8 +395,8 @@ def _container_refusals(scenario: Scenario) -> Iterator[Refusal]:
 
 
 @contextlib.contextmanager
-def _containers(population: LivePopulation, home: Path) -> Iterator[Containers]:
-    containers = Containers(population, home)
+def _containers(population: LivePopulation, home: Path) -> Iterator[ContainerBackend]:
+    containers = ContainerBackend(population, home)
     try:
         yield containers
     finally:
@@ -404,11 +404,11 @@ def _containers(population: LivePopulation, home: Path) -> Iterator[Containers]:
 
 
 LIVE_WORLDS = {
-    "compose": LiveWorld(UNLIKE_SIMULATION, _container_refusals, _containers),
-    "namespaces": LiveWorld(UNLIKE_SIMULATION, _namespace_refusals, _spaces),
-    "processes": LiveWorld(
+    "compose": BackendKind(UNLIKE_SIMULATION, _container_refusals, _containers),
+    "namespaces": BackendKind(UNLIKE_SIMULATION, _namespace_refusals, _spaces),
+    "processes": BackendKind(
         "latencies are ignored (--in namespaces and --in compose have them)",
         _loopback_refusals,
-        lambda _population, _home: contextlib.nullcontext(Loopback()),
+        lambda _population, _home: contextlib.nullcontext(LoopbackBackend()),
     ),
 }

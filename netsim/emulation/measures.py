@@ -14,18 +14,18 @@ import torch
 from torch import Tensor
 
 from netsim.emulation.population import LivePopulation
-from netsim.emulation.stage import Device
+from netsim.emulation.stage import LivePeer
 from netsim.local_swarm import log_events
 from netsim.results.histories import GraphHistory
 from netsim.results.run_folder import RunWriter, TotalsRow
 from netsim.scenario.scenario_file import Scenario
-from netsim.virtual.cohort import Cohort
-from netsim.virtual.curve import Columns, Curve, Instant
-from netsim.virtual.models.probe import Probe, Quality, quality_of
+from netsim.virtual.cohorts.base import Cohort
+from netsim.virtual.curve import Columns, CurveWriter, Instant
+from netsim.virtual.models.probe import ModelProbe, Quality, quality_of
 from netsim.virtual.models.work import Evaluation
-from netsim.virtual.run import drawn
+from netsim.virtual.run import measured_peers
 from peer.core.messages import PeerId
-from peer.store.snapshots import Header
+from peer.store.snapshots import SnapshotHeader
 from peer.train.trainer.checkpoint import LOCAL, MIXED
 from topology.graph import Graph
 from topology.spectra import connectivity
@@ -61,7 +61,7 @@ class StoredModels(Evaluation):
         """Return the models of peers as last loaded, [len(peers), D]."""
         return torch.stack([self._known[peer] for peer in peers])
 
-    def report(self, peer: int, probe: Probe) -> int:
+    def report(self, peer: int, probe: ModelProbe) -> int:
         """Pass the peer's new checkpoints to `probe`. Return the number of rounds in its newest one."""
         for path in self._headers(peer):
             if path.name > self._reported[peer][0] and (header := _header(path)) is not None:
@@ -87,27 +87,27 @@ class StoredModels(Evaluation):
                 private = {name.removeprefix(LOCAL): file.get_tensor(name) for name in names if name.startswith(LOCAL)}
         except (OSError, safetensors.SafetensorError):
             return None
-        self._cohort.know_private(peer, private)
+        self._cohort.set_private_state(peer, private)
         return x
 
 
-def _header(path: Path) -> Header | None:
+def _header(path: Path) -> SnapshotHeader | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Header)
+        return msgspec.json.decode(path.read_bytes(), type=SnapshotHeader)
     except (OSError, msgspec.DecodeError):
         return None
 
 
-class LiveMeasures:
+class LiveRecorder:
     """Writes a row at the beginning, at the times that the scenario sets, and at the end."""
 
     def __init__(
-        self, population: LivePopulation, devices: Sequence[Device], models: StoredModels, writer: RunWriter
+        self, population: LivePopulation, devices: Sequence[LivePeer], models: StoredModels, writer: RunWriter
     ) -> None:
         self._population = population
         self._devices = devices
         self._models = models
-        self._curve = Curve(writer, self._written)
+        self._curve = CurveWriter(writer, self._written)
         self._graphs = GraphHistory(writer.part, population.names)
         self._settings = population.scenario.measure
         self._is_sampled = population.scenario.protocol.name == "modest"
@@ -116,10 +116,10 @@ class LiveMeasures:
         bad = set(population.roles.attackers)
         honest = [device.index for device in devices if device.index not in bad]
         count = self._settings.peers
-        self.measured = sorted(drawn(honest, count, population.seed)) if count else honest
+        self.measured = sorted(measured_peers(honest, count, population.seed)) if count else honest
         self._is_by_round = population.scenario.protocol.name == "rounds" and not self._settings.every_s
         every = self._settings.every_rounds if self._is_by_round else 0
-        self._probe = Probe(models, population.scenario, self.measured, every=every, keeps_newest=False)
+        self._probe = ModelProbe(models, population.scenario, self.measured, every=every, keeps_newest=False)
 
     def look(self, now_s: float, round: int) -> None:
         """Measure if a measurement is due. `round` is that of the median peer."""
@@ -183,7 +183,7 @@ class LiveMeasures:
         num_relayed = Counter(path.values())["relayed"]
         return Counter(links_direct=len(path) - num_relayed, links_relayed=num_relayed)
 
-    def _round(self, device: Device) -> int:
+    def _round(self, device: LivePeer) -> int:
         """Return a peer's round. With MoDeST all peers count as being in the newest round."""
         return max(other.round for other in self._devices) if self._is_sampled else device.round
 

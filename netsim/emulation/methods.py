@@ -21,10 +21,10 @@ from rich.console import Console
 from aggregation.recipes import RECIPES
 from netsim.emulation.command import WORLDS
 from netsim.emulation.run import emulate_all
-from netsim.experiments.campaign import Task
-from netsim.experiments.findings.experiment import Claim, Runs, Variation, accuracy, band, final, mean_shown
-from netsim.experiments.report.curves import Estimate, estimate
-from netsim.experiments.running import run_shown
+from netsim.experiments.campaign import RunSpec
+from netsim.experiments.findings.experiment import Claim, Variation, VariationRuns, accuracy, band, final, mean_shown
+from netsim.experiments.report.curves import MeanEstimate, estimate
+from netsim.experiments.running import run_with_progress
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.spaces import why_not
 from netsim.page_parts import read_part, write_part
@@ -122,7 +122,7 @@ HIT: tuple[Variation, ...] = tuple(
 )
 
 
-def claims(runs: Runs) -> list[Claim]:
+def claims(runs: VariationRuns) -> list[Claim]:
     """Return the papers' claims, evaluated on the runs of `CALM` in one world."""
     distance, traffic = final("consensus"), final("bytes_sent")
     gain = runs.differences
@@ -263,17 +263,17 @@ RECIPE_CALM, RECIPE_HIT = _all({}), _all(RECIPE_FAULTS)
 NOT_RUN = "not run"
 
 
-class Part(NamedTuple):
+class PageSection(NamedTuple):
     """Variations under one title, with their simulated runs and their real runs in the backend `world`."""
 
     title: str
     variations: Sequence[Variation]
-    simulated: Runs
-    live: Runs
+    simulated: VariationRuns
+    live: VariationRuns
     world: str
 
 
-def page_part(parts: Sequence[Part]) -> str:
+def page_part(parts: Sequence[PageSection]) -> str:
     """Return the Markdown for the methods. Claims are shown only if all their runs exist."""
     lines: list[str] = []
     for part in parts:
@@ -291,20 +291,20 @@ def page_part(parts: Sequence[Part]) -> str:
     return "\n".join([*lines, "```"])
 
 
-def next_run(runs: Estimate) -> tuple[float, float]:
+def next_run(runs: MeanEstimate) -> tuple[float, float]:
     """Return the 95 % prediction interval for one more run, assuming a normal distribution."""
     half_width = runs.half_width * math.sqrt(runs.num_runs + 1)
     return runs.mean - half_width, runs.mean + half_width
 
 
-def _rows(part: Part) -> Iterator[str]:
+def _rows(part: PageSection) -> Iterator[str]:
     yield "| method | simulated | 95 % prediction interval | real daemons | inside | seconds | crashed daemons |"
     yield "|---|---|---|---|---|--:|--:|"
     for variation in part.variations:
-        simulated = part.simulated.figures(variation.name, accuracy)
+        simulated = part.simulated.metrics(variation.name, accuracy)
         low, high = next_run(estimate(simulated))
         runs = part.live[variation.name]
-        values = part.live.figures(variation.name, accuracy)
+        values = part.live.metrics(variation.name, accuracy)
         is_inside = all(value is not None and low <= value <= high for value in values)
         cells = (
             variation.name,
@@ -318,7 +318,7 @@ def _rows(part: Part) -> Iterator[str]:
         yield "| " + " | ".join(cells) + " |"
 
 
-def _claims(part: Part) -> Iterator[str]:
+def _claims(part: PageSection) -> Iterator[str]:
     yield "| claim | accepted | simulated | real daemons |"
     yield "|---|---|---|---|"
     for simulated, live in zip(claims(part.simulated), claims(part.live), strict=True):
@@ -329,7 +329,7 @@ def _outcome(claim: Claim) -> str:
     return mean_shown(claim.values, claim.digits) + ("" if claim.came_out else " (**no**)")
 
 
-def circumstances(parts: Sequence[Part]) -> Iterator[str]:
+def circumstances(parts: Sequence[PageSection]) -> Iterator[str]:
     """Yield a line with the dates, cores and load of the real runs."""
     of_all_runs = [run.record.live for part in parts for runs in part.live.values() for run in runs]
     if lives := [live for live in of_all_runs if live is not None]:
@@ -339,7 +339,7 @@ def circumstances(parts: Sequence[Part]) -> Iterator[str]:
         yield f"Real daemons: {when}, {lives[0].cores} cores, load {min(loads):.0f} to {max(loads):.0f}."
 
 
-def recipe_part(calm: Part, hit: Part) -> str:
+def recipe_part(calm: PageSection, hit: PageSection) -> str:
     """Return the Markdown for the recipes: a row for each, and the commands that repeat it."""
     lines = [f"| recipe | idea | simulated | real | simulated, {hit.title} | real, {hit.title} |", "|---" * 6 + "|"]
     for variation in calm.variations:
@@ -363,15 +363,15 @@ def with_all_recipes(part: str) -> str:
     return "\n".join(lines)
 
 
-def _cells(part: Part, name: str) -> tuple[str, str]:
-    simulated = part.simulated.figures(name, accuracy)
-    return mean_shown(simulated, 3), ", ".join(_judged(part.simulated, part.live, name)) or NOT_RUN
+def _cells(part: PageSection, name: str) -> tuple[str, str]:
+    simulated = part.simulated.metrics(name, accuracy)
+    return mean_shown(simulated, 3), ", ".join(_verdicts(part.simulated, part.live, name)) or NOT_RUN
 
 
-def _judged(simulated: Runs, live: Runs, name: str) -> Iterator[str]:
+def _verdicts(simulated: VariationRuns, live: VariationRuns, name: str) -> Iterator[str]:
     """Yield the accuracy of each real run. Add the prediction interval if the accuracy is outside it."""
-    low, high = next_run(estimate(simulated.figures(name, accuracy)))
-    for value in live.figures(name, accuracy):
+    low, high = next_run(estimate(simulated.metrics(name, accuracy)))
+    for value in live.metrics(name, accuracy):
         if value is None:
             yield "-"
         elif low <= value <= high:
@@ -380,7 +380,7 @@ def _judged(simulated: Runs, live: Runs, name: str) -> Iterator[str]:
             yield f"**{value:.3f}**, not {max(0.0, low):.3f} … {min(1.0, high):.3f}"
 
 
-def _commands(calm: Part, hit: Part) -> Iterator[str]:
+def _commands(calm: PageSection, hit: PageSection) -> Iterator[str]:
     """Yield a command for all recipes that need only their names, and one for each that needs more."""
     plain = [variation for variation in calm.variations if len(variation.settings) <= 1]
     yield f"# With real daemons: `emulate --in {calm.world}` in place of `sim`"
@@ -471,7 +471,7 @@ def methods(
         raise ConfigError(f"{reason}; --in processes needs less")
     console = Console()
     simulated = [task for _, several, _ in chosen for variation in several for task in variation.tasks()]
-    run_shown(simulated, out, workers=0, threads=1, dask="", console=console)
+    run_with_progress(simulated, out, workers=0, threads=1, dask="", console=console)
     parts = []
     for title, several, world in chosen:
         if several:
@@ -481,7 +481,7 @@ def methods(
                 for name, of_all in tasks.items():
                     _emulate(of_all[:live_seeds], live[name], world, out, console)
             sims = {name: [out / task.folder for task in of_all] for name, of_all in tasks.items()}
-            parts.append(Part(title, several, _read(sims), _read(live), world))
+            parts.append(PageSection(title, several, _read(sims), _read(live), world))
     text = recipe_part(*parts) if recipes else page_part(parts)
     if write is None:
         click.echo(text)
@@ -491,7 +491,7 @@ def methods(
         write_part(write, command, with_all_recipes(text) if recipes else text)
 
 
-def _emulate(tasks: Sequence[Task], folders: Sequence[Path], world: str, out: Path, console: Console) -> None:
+def _emulate(tasks: Sequence[RunSpec], folders: Sequence[Path], world: str, out: Path, console: Console) -> None:
     """Do the missing runs with real daemons."""
     for task, folder in zip(tasks, folders, strict=True):
         if not folder.exists():
@@ -503,8 +503,10 @@ def _emulate(tasks: Sequence[Task], folders: Sequence[Path], world: str, out: Pa
                 console.print(str(error), highlight=False)  # and the table counts them
 
 
-def _read(folders: dict[str, list[Path]]) -> Runs:
-    return Runs({name: [read_run(one) for one in several if one.exists()] for name, several in folders.items()})
+def _read(folders: dict[str, list[Path]]) -> VariationRuns:
+    return VariationRuns(
+        {name: [read_run(one) for one in several if one.exists()] for name, several in folders.items()}
+    )
 
 
 if __name__ == "__main__":

@@ -34,12 +34,12 @@ from peer.identity import Identity
 from peer.train.team.modules import hashes_of, modules_beside
 from peer.train.team.task_files import HASHES, MODULES, code_of_task, task_files
 from topology.families import registry as families
-from topology.families.base import Placed, scatter
+from topology.families.base import SpatialFamily, scatter
 from topology.graph import Graph
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
-def swarm_task(task: Piece) -> Piece:
+def swarm_task(task: ComponentSpec) -> ComponentSpec:
     """Return a scenario's task in the form of a swarm file: file names with hashes. Raises `ConfigError`."""
     params = dict(task.params)
     if modules := _modules_of(task):
@@ -49,10 +49,10 @@ def swarm_task(task: Piece) -> Piece:
             continue
         params[file.parameter] = Path(file.name).name
         params[HASHES[file.parameter]] = file.sha256 or content_hash(Path(file.name)).hex()
-    return Piece(task.name, params)
+    return ComponentSpec(task.name, params)
 
 
-def copy_task_files(task: Piece, folder: Path) -> None:
+def copy_task_files(task: ComponentSpec, folder: Path) -> None:
     """Copy the files of a scenario's task into a device's folder."""
     for file in task_files(task):
         if file.parameter != MODULES:
@@ -62,7 +62,7 @@ def copy_task_files(task: Piece, folder: Path) -> None:
         (folder / name).write_bytes(content)
 
 
-def _modules_of(task: Piece) -> dict[str, bytes]:
+def _modules_of(task: ComponentSpec) -> dict[str, bytes]:
     code = code_of_task(task)
     return {} if code is None else modules_beside(Path(code.name))
 
@@ -90,7 +90,7 @@ class LivePopulation:
         self.whole = self.graph_over(range(len(self.names)))
         """The graph over all peers, by their names in the simulation."""
         ids = [identity.peer_id for identity in self.identities]
-        places = self._family.positions(ids, seed) if isinstance(self._family, Placed) else {}
+        places = self._family.positions(ids, seed) if isinstance(self._family, SpatialFamily) else {}
         positions = {self.names[self.index_of[one]]: place for one, place in places.items()}
         self.data_paths: dict[int, Path | None] = {}
         """The data file of each device that reads only one file of the scenario's set."""

@@ -24,12 +24,12 @@ import numpy as np
 import torch
 from rich.console import Console
 
-from netsim.containers.compose_file import NETWORKS, ROUTER, Program, Service, compose_file
+from netsim.containers.compose_file import NETWORKS, ROUTER, ComposeService, Program, compose_file
 from netsim.demo.results import Display
 from netsim.emulation.backends import (
     LIVE_WORLDS,
     Backend,
-    Containers,
+    ContainerBackend,
     Refusal,
     address_of,
     links_of,
@@ -37,10 +37,10 @@ from netsim.emulation.backends import (
     reads_of,
     write_router_setup,
 )
-from netsim.emulation.measures import LiveMeasures, StoredModels
+from netsim.emulation.measures import LiveRecorder, StoredModels
 from netsim.emulation.population import SAMPLES, LivePopulation, copy_task_files
-from netsim.emulation.stage import NUM_BOOTSTRAP, Device, LiveStage
-from netsim.experiments.campaign import Task, load_scenario, tasks_of
+from netsim.emulation.stage import NUM_BOOTSTRAP, EmulatedWorld, LivePeer
+from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
 from netsim.experiments.running import parse_setting, print_line
 from netsim.local_swarm import SwarmError, ends_all_on_second_interrupt
 from netsim.namespaces.plan import PUBLIC
@@ -50,14 +50,14 @@ from netsim.results.run_folder import (
     LiveRecord,
     Outcome,
     RunRecord,
+    RunTiming,
     RunWriter,
-    Timing,
-    Versions,
+    SoftwareVersions,
 )
 from netsim.scenario.reading import recorded, scenario_hash
 from netsim.scenario.scenario_file import Scenario
-from netsim.virtual.build_cohort import cohort_of
-from netsim.virtual.cohort import Cohort
+from netsim.virtual.cohorts.base import Cohort
+from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.run import peer_records
 from netsim.virtual.schedule import EventSchedule
@@ -66,7 +66,7 @@ from peer.config.template import peer_toml, swarm_toml
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
 from peer.identity import create_key_file, seal
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from peer.version import VERSION
 
 
@@ -127,7 +127,7 @@ class Emulation:
         keeps: bool = False,
     ) -> None:
         self.population = LivePopulation(scenario, seed)
-        self.devices: list[Device] = []
+        self.devices: list[LivePeer] = []
         self.queue = EventQueue()
         self.reason = ""
         self.note = ""
@@ -173,7 +173,7 @@ class Emulation:
             self._keep_logs(writer.part / LOGS)
             writer.finish(record, _timing(time.monotonic() - began))
             if self._keeps:
-                self.kept = cast(Containers, backend).keep()
+                self.kept = cast(ContainerBackend, backend).keep()
         if interrupt is not None:
             raise interrupt
         return record
@@ -182,18 +182,18 @@ class Emulation:
         if not self.kept:
             shutil.rmtree(home, ignore_errors=True)
 
-    def _stage(self, home: Path, backend: Backend) -> LiveStage:
+    def _stage(self, home: Path, backend: Backend) -> EmulatedWorld:
         """Make the folders of all daemons, and schedule their arrivals."""
         population = self.population
         for peer, folder in enumerate(make_folders(population, home)):
-            self.devices.append(Device(backend.daemon(peer, folder, population.identities[peer].peer_id)))
-        stage = LiveStage(population, self.devices, backend, self.queue)
+            self.devices.append(LivePeer(backend.daemon(peer, folder, population.identities[peer].peer_id)))
+        stage = EmulatedWorld(population, self.devices, backend, self.queue)
         names, churns = population.names, population.roles.churns
         self._schedule = EventSchedule(self._scenario, population.seed, stage, self.queue, names=names, churns=churns)
         self._num_first = self._schedule.plan_arrivals()
         return stage
 
-    def _measures(self, writer: RunWriter) -> LiveMeasures:
+    def _measures(self, writer: RunWriter) -> LiveRecorder:
         """Complete the folders of all daemons, and load the evaluator."""
         population = self.population
         cohort = fill_folders(population, [device.daemon.folder for device in self.devices], self._num_first)
@@ -201,9 +201,9 @@ class Emulation:
         self._peers = peer_records(self._scenario, population.roles, cohort, samples)
         ids = [identity.peer_id for identity in population.identities]
         models = StoredModels(self._scenario, cohort, [device.models for device in self.devices], ids)
-        return LiveMeasures(population, self.devices, models, writer)
+        return LiveRecorder(population, self.devices, models, writer)
 
-    def _run(self, stage: LiveStage, measures: LiveMeasures) -> KeyboardInterrupt | None:
+    def _run(self, stage: EmulatedWorld, measures: LiveRecorder) -> KeyboardInterrupt | None:
         """Run until the end and measure the final checkpoints. Return the interrupt, if there was one."""
         interrupt, began = None, 0.0
         with ThreadPoolExecutor(max_workers=min(16, len(self.devices))) as pool:
@@ -223,7 +223,7 @@ class Emulation:
         measures.finish(self.queue.now)
         return interrupt
 
-    def _wait_until_begun(self, stage: LiveStage, pool: ThreadPoolExecutor) -> None:
+    def _wait_until_begun(self, stage: EmulatedWorld, pool: ThreadPoolExecutor) -> None:
         """Wait until all initial peers have begun. Early trainers are stopped in their first step until then."""
         deadline = time.monotonic() + START_S
         first = [device for device in self.devices if device.is_wanted]
@@ -241,7 +241,7 @@ class Emulation:
         for device in held:
             device.signal_trainer(signal.SIGCONT)
 
-    def _step(self, stage: LiveStage, measures: LiveMeasures, pool: ThreadPoolExecutor, now_s: float) -> None:
+    def _step(self, stage: EmulatedWorld, measures: LiveRecorder, pool: ThreadPoolExecutor, now_s: float) -> None:
         """Poll all daemons, fire due events, measure if due, and check for the end."""
         self._poll(stage, pool)
         self.queue.at(now_s, self._notice_rounds)
@@ -251,12 +251,12 @@ class Emulation:
         self.reason = self._over(now_s, measures.last_accuracy or 0.0)
         self._watch(self)
 
-    def _poll(self, stage: LiveStage, pool: ThreadPoolExecutor) -> None:
+    def _poll(self, stage: EmulatedWorld, pool: ThreadPoolExecutor) -> None:
         self._loads.append(os.getloadavg()[0])
-        list(pool.map(Device.look, self.devices))
+        list(pool.map(LivePeer.look, self.devices))
         for device in self.devices:
             if device.has_died:
-                self.died.append(device.daemon.last_words())
+                self.died.append(device.daemon.log_tail())
                 stage.died(device)
 
     def _when_round(self, round: int, action: Callable[[], None]) -> None:
@@ -302,7 +302,7 @@ class Emulation:
             time.sleep(0.05)
         self.kill_all()
 
-    def _record(self, stage: LiveStage, measures: LiveMeasures, started: datetime) -> RunRecord:
+    def _record(self, stage: EmulatedWorld, measures: LiveRecorder, started: datetime) -> RunRecord:
         scenario, population = self._scenario, self.population
         roles, index = population.roles, {name: i for i, name in enumerate(population.names)}
         counters = sum((device.counts for device in self.devices), stage.counters)
@@ -314,7 +314,7 @@ class Emulation:
             scenario=recorded(scenario),
             scenario_hash=scenario_hash(scenario),
             seed=population.seed,
-            versions=Versions(
+            versions=SoftwareVersions(
                 murmuration=VERSION,
                 python=platform.python_version(),
                 torch=str(torch.__version__),
@@ -323,7 +323,7 @@ class Emulation:
             peers=self._peers,
             edges_before=[[index[a], index[b]] for a, b in population.whole.edges],
             edges_after=[[index[a], index[b]] for a, b in measures.graph().edges],
-            alive_after=stage.there(),
+            alive_after=stage.online(),
             events=list(stage.events),
             counters=dict(sorted(counters.items())),
             outcome=Outcome(
@@ -355,9 +355,9 @@ class Emulation:
                     shutil.copy(path, kept / name)
 
 
-def _timing(wall_s: float) -> Timing:
+def _timing(wall_s: float) -> RunTiming:
     peak_kb = max(resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    return Timing(wall_s=wall_s, events_per_s=0.0, peak_rss_bytes=peak_kb * 1024, machine=platform.platform())
+    return RunTiming(wall_s=wall_s, events_per_s=0.0, peak_rss_bytes=peak_kb * 1024, machine=platform.platform())
 
 
 FILE = "compose.yaml"
@@ -378,7 +378,7 @@ HEAD = """\
 """
 
 
-def write_network(task: Task, folder: Path) -> None:
+def write_network(task: RunSpec, folder: Path) -> None:
     """Write a compose project into a new folder. All its devices start at once. Raises `ConfigError`."""
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise ConfigError(f"{folder} exists and is not empty; name another folder with --write")
@@ -397,7 +397,9 @@ def write_network(task: Task, folder: Path) -> None:
         (folders[peer] / "peer.toml").write_text(peer_toml(population.peer_file(peer, others, net_at(place))))
     write_router_setup(folder / ROUTER, networks, links_of(population))
     services = [
-        Service(name, f"./{folders[peer].name}", tuple(_copied(reads_of(population, peer), folder / DATA)), nats[peer])
+        ComposeService(
+            name, f"./{folders[peer].name}", tuple(_copied(reads_of(population, peer), folder / DATA)), nats[peer]
+        )
         for peer, name in enumerate(population.names)
     ]
     user = f"{os.getuid()}:{os.getgid()}"
@@ -424,19 +426,19 @@ SAME_FAMILY = "seconds are real, and a seed gives another graph of the same fami
 
 def tasks_for(
     source: str, world: str, seeds: Sequence[int], settings: Sequence[str], *, runs_here: bool = True
-) -> list[Task]:
+) -> list[RunSpec]:
     """Return the runs of a scenario. The abilities of this machine are checked only if `runs_here`.
 
     Raises `ConfigError` with the path of the key for a setting that real daemons do not support.
     """
     changed = {key: (value,) for key, value in map(parse_setting, settings)}
-    tasks = tasks_of(load_scenario(source, seeds), changed, source)
+    tasks = run_specs(load_scenario(source, seeds), changed, source)
     for task in tasks:
         here = LIVE_WORLDS[world].refusals(task.scenario) if runs_here else ()
         for path, reason in (*_refusals(task.scenario), *here):
             raise ConfigError(f"{source}: {path}: {reason}")
         population = LivePopulation(task.scenario, task.seed)
-        check_pieces(population.swarm_file(task.scenario.peers.count), Path(source))
+        check_components(population.swarm_file(task.scenario.peers.count), Path(source))
         if PUBLIC not in population.roles.nats:
             raise ConfigError(f"{source}: peers.classes: {NO_PUBLIC_PEER}")
     return tasks
@@ -452,7 +454,7 @@ def _refusals(scenario: Scenario) -> Iterator[Refusal]:
             yield f"timeline[{number}].event", "factor: a real device can be slowed down, not made faster"
 
 
-def emulate_all(tasks: Sequence[Task], world: str, out: Path, console: Console, *, keeps: bool = False) -> None:
+def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Console, *, keeps: bool = False) -> None:
     """Do the runs in turn. `keeps` leaves their containers running.
 
     Raises `SwarmError` if a daemon ended unexpectedly, after the results are written.
@@ -493,5 +495,5 @@ def _show(display: Display, run: Emulation) -> None:
     display.show(rows, run.note, f"{line}. {run.note}" if run.note else line)
 
 
-def _absent(device: Device) -> str:
+def _absent(device: LivePeer) -> str:
     return "frozen" if device.is_frozen else "starting" if device.is_wanted else "gone"

@@ -20,7 +20,7 @@ from peer.config.template import peer_toml
 from peer.core.messages import PeerId
 from peer.status.device import Status
 from topology.graph import Graph
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 PERIOD_S = 0.2
 """Period of the CPU throttle: much longer than a process switch, much shorter than a round."""
@@ -71,8 +71,8 @@ class CpuThrottle:
                 trainer(signal.SIGCONT)
 
 
-class Device:
-    """One peer's daemon, across restarts. It `is_wanted` between `come` and `go`, and should be running then."""
+class LivePeer:
+    """One peer's daemon, across restarts. It `is_wanted` between `start` and `stop`, and should be running then."""
 
     def __init__(self, daemon: LocalDaemon) -> None:
         self.daemon = daemon
@@ -85,11 +85,11 @@ class Device:
         self.is_frozen = False
         self._earlier: Counter[str] = Counter()
 
-    def come(self) -> None:
+    def start(self) -> None:
         self.daemon.start()
         self.is_wanted, self.status = True, None
 
-    def go(self) -> None:
+    def stop(self) -> None:
         """Record that the daemon is about to end or has ended, and keep its counts."""
         self.is_wanted = self.is_frozen = False
         self._earlier, self.status = self.counts, None
@@ -166,11 +166,14 @@ FIRST_S = 120.0
 """Time for the first daemon to start listening."""
 
 
-class LiveStage:
-    """The `netsim.events.base.World` of real daemons. `queue` runs in real time, from the beginning of training."""
+class EmulatedWorld:
+    """The `netsim.events.base.WorldActions` of real daemons.
+
+    `queue` runs in real time, from the beginning of training.
+    """
 
     def __init__(
-        self, population: LivePopulation, devices: Sequence[Device], backend: Backend, queue: EventQueue
+        self, population: LivePopulation, devices: Sequence[LivePeer], backend: Backend, queue: EventQueue
     ) -> None:
         self.counters: Counter[str] = Counter()
         self.events: list[EventRecord] = []
@@ -187,39 +190,39 @@ class LiveStage:
     def everybody(self) -> list[int]:
         return list(range(len(self._devices)))
 
-    def there(self) -> list[int]:
+    def online(self) -> list[int]:
         return [device.index for device in self._devices if device.is_wanted]
 
-    def come(self, peers: Iterable[int]) -> None:
+    def start(self, peers: Iterable[int]) -> None:
         for device in map(self._devices.__getitem__, peers):
             if not device.is_wanted:
                 self.counters["arrivals"] += 1
                 has_nats = self._population.roles.has_nats
                 self._write_settings(device, self._public_addresses(device) if has_nats else self._known_addresses())
-                device.come()
+                device.start()
 
     def crash(self, peers: Iterable[int]) -> None:
         for device in map(self._devices.__getitem__, peers):
             if device.is_wanted:
                 self.counters["crashes"] += 1
-                device.go()
+                device.stop()
                 device.kill()
 
     def leave(self, peers: Iterable[int]) -> None:
         for device in map(self._devices.__getitem__, peers):
             if device.is_wanted:
                 self.counters["departures"] += 1
-                device.go()
+                device.stop()
                 device.daemon.ask_to_stop()
 
-    def died(self, device: Device) -> None:
+    def died(self, device: LivePeer) -> None:
         assert device.daemon.process is not None
         code = device.daemon.process.returncode
         self.counters["daemons_died"] += 1
         self.note(
             "died", f"the daemon of {self._population.names[device.index]} ended by itself, code {code}", [device.index]
         )
-        device.go()
+        device.stop()
 
     def freeze(self, peers: Iterable[int]) -> None:
         for peer in peers:
@@ -260,13 +263,13 @@ class LiveStage:
     @property
     def graph(self) -> Graph[PeerId]:
         """The graph that the online daemons compute once they know each other."""
-        return self._population.graph_over(self.there())
+        return self._population.graph_over(self.online())
 
-    def choose(self, who: Piece, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
+    def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         population = self._population
         graph = population.whole if among is not None else self.graph
         return population.roles.hit_by(
-            who, number, graph, self.there() if among is None else among, seed=population.seed
+            who, number, graph, self.online() if among is None else among, seed=population.seed
         )
 
     def split(self, how: str, shares: Sequence[float], number: int) -> list[tuple[int, ...]]:
@@ -286,12 +289,12 @@ class LiveStage:
             if known:
                 return tuple(known[:NUM_BOOTSTRAP])
             if running[0].has_died or time.monotonic() > deadline:
-                raise SwarmError(f"a daemon did not start; its log ends with:\n{running[0].daemon.last_words()}")
+                raise SwarmError(f"a daemon did not start; its log ends with:\n{running[0].daemon.log_tail()}")
             time.sleep(0.05)
             running[0].look()
         return ()
 
-    def _public_addresses(self, device: Device) -> tuple[str, ...]:
+    def _public_addresses(self, device: LivePeer) -> tuple[str, ...]:
         """Return addresses of some public peers, online ones first. Peers behind NATs find each other through these."""
         nats = self._population.roles.nats
         public = [other for other in self._devices if nats[other.index] == PUBLIC and other is not device]
@@ -300,6 +303,6 @@ class LiveStage:
             f"{self._backend.net(other.index).listen[0]}/p2p/{other.daemon.peer_id}" for other in public[:NUM_BOOTSTRAP]
         )
 
-    def _write_settings(self, device: Device, bootstrap: tuple[str, ...]) -> None:
+    def _write_settings(self, device: LivePeer, bootstrap: tuple[str, ...]) -> None:
         settings = self._population.peer_file(device.index, bootstrap, self._backend.net(device.index))
         (device.daemon.folder / "peer.toml").write_text(peer_toml(settings))

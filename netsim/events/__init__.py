@@ -5,10 +5,10 @@ Read `base.py` first. `builtin.py` has the built-in events, and `netsim.virtual.
 
 from __future__ import annotations
 
-from netsim.events.base import Happening
+from netsim.events.base import TimelineEvent
 from topology.registry import Registry
 
-registry: Registry[Happening] = Registry(
+registry: Registry[TimelineEvent] = Registry(
     "event",
     "murmuration.events",
     {

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Protocol
 import msgspec
 
 from topology.disruption import registry as targets
-from topology.errors import BadParameterError, PieceError
-from topology.registry import Piece
+from topology.errors import BadParameterError, ComponentError
+from topology.registry import ComponentSpec
 
 Who = Annotated[
     dict[str, Any],
@@ -39,16 +39,16 @@ Away = Annotated[
 ]
 
 
-class World(Protocol):
+class WorldActions(Protocol):
     """The actions that events can take in a world. Peers are numbers 0 .. n − 1."""
 
     def everybody(self) -> list[int]:
         """Return all peers of the scenario, online or not."""
 
-    def there(self) -> list[int]:
+    def online(self) -> list[int]:
         """Return the online peers, in order."""
 
-    def come(self, peers: Iterable[int]) -> None:
+    def start(self, peers: Iterable[int]) -> None:
         """Start peers, for the first time or from their checkpoints."""
 
     def crash(self, peers: Iterable[int]) -> None:
@@ -81,7 +81,7 @@ class World(Protocol):
     def forget_data(self, peers: Iterable[int]) -> None:
         """Remove the peers' training sets."""
 
-    def choose(self, who: Piece, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
+    def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         """Return the peers that a target selects from the online peers, or from `among`. `number` seeds the draw."""
 
     def after(self, delay_s: float, verb: Callable[..., None], *args: object) -> None:
@@ -94,47 +94,47 @@ class World(Protocol):
         """Split all peers, online or not, into groups for a partition. `how` is "random" or "area"."""
 
 
-class Stage(World, Protocol):
+class EventContext(WorldActions, Protocol):
     """A world as an event sees it."""
 
     def members(self) -> list[int]:
         """Return the peers that are online or that churn will bring back, in order. Only these can be lost."""
 
-    def choose_lost(self, who: Piece, number: int) -> tuple[int, ...]:
+    def choose_lost(self, who: ComponentSpec, number: int) -> tuple[int, ...]:
         """Return the members that a target selects. They may include peers that are temporarily offline."""
 
 
-class Happening(Protocol):
+class TimelineEvent(Protocol):
     """An event of a timeline. `number` is its index there, so two equal entries draw different peers."""
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         """Apply the event now."""
 
-    def absent_before(self, stage: Stage, number: int) -> Iterable[int]:
+    def absent_before(self, stage: EventContext, number: int) -> Iterable[int]:
         """Return the peers that stay offline until this event starts them."""
 
 
 class Event:
     """Base class of events that start no new peers."""
 
-    def absent_before(self, stage: Stage, number: int) -> Iterable[int]:  # noqa: ARG002  the interface
+    def absent_before(self, stage: EventContext, number: int) -> Iterable[int]:  # noqa: ARG002  the interface
         return ()
 
 
-def target(who: Mapping[str, Any]) -> Piece:
-    """Return the target that a table names. Raises `PieceError` for an unknown name or parameter."""
+def target(who: Mapping[str, Any]) -> ComponentSpec:
+    """Return the target that a table names. Raises `ComponentError` for an unknown name or parameter."""
     name = who.get("name")
     if not isinstance(name, str):
         raise BadParameterError(f"who: each target needs a name, got {dict(who)}")
     params = {key: value for key, value in who.items() if key != "name"}
     try:
         targets.build(name, params)
-    except PieceError as error:
+    except ComponentError as error:
         raise BadParameterError(f"who: {error}") from error
-    return Piece(name, params)
+    return ComponentSpec(name, params)
 
 
-def one_by_one(stage: Stage, verb: Callable[[Iterable[int]], None], peers: Sequence[int], over_s: float) -> None:
+def one_by_one(stage: EventContext, verb: Callable[[Iterable[int]], None], peers: Sequence[int], over_s: float) -> None:
     """Call `verb` for each peer in turn, evenly over `over_s`, or for all at once if that is 0."""
     if not over_s or len(peers) < 2:
         verb(peers)
@@ -143,9 +143,9 @@ def one_by_one(stage: Stage, verb: Callable[[Iterable[int]], None], peers: Seque
         stage.after(place * over_s / (len(peers) - 1), verb, [peer])
 
 
-def online_clause(stage: Stage, peers: Sequence[int]) -> str:
+def online_clause(stage: EventContext, peers: Sequence[int]) -> str:
     """Return a clause with the number of online peers, or an empty string if all are online."""
-    num_there = len(set(peers).intersection(stage.there()))
+    num_there = len(set(peers).intersection(stage.online()))
     return "" if num_there == len(peers) else f", {num_there} of them online"
 
 

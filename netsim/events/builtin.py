@@ -10,9 +10,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from netsim.events.base import Away, Event, For, Over, Stage, Who, counted, one_by_one, online_clause, target
+from netsim.events.base import Away, Event, EventContext, For, Over, Who, counted, one_by_one, online_clause, target
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 class Crash(Event):
@@ -37,12 +37,12 @@ class Crash(Event):
         self._config = config
         self._who = target(config.who)
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose_lost(self._who, number)
         stage.note("crash", f"{counted(peers)} crash{online_clause(stage, peers)}", peers)
         one_by_one(stage, stage.crash, peers, self._config.over_s)
         if self._config.for_s:
-            stage.after(self._config.over_s + self._config.for_s, stage.come, peers)
+            stage.after(self._config.over_s + self._config.for_s, stage.start, peers)
 
 
 class Leave(Event):
@@ -64,12 +64,12 @@ class Leave(Event):
         self._config = config
         self._who = target(config.who)
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose_lost(self._who, number)
         stage.note("leave", f"{counted(peers)} leave{online_clause(stage, peers)}", peers)
         one_by_one(stage, stage.leave, peers, self._config.over_s)
         if self._config.for_s:
-            stage.after(self._config.over_s + self._config.for_s, stage.come, peers)
+            stage.after(self._config.over_s + self._config.for_s, stage.start, peers)
 
 
 class Join:
@@ -94,13 +94,13 @@ class Join:
         self._who = target(config.who)
         self._newcomers: tuple[int, ...] = ()
 
-    def absent_before(self, stage: Stage, number: int) -> Iterable[int]:
+    def absent_before(self, stage: EventContext, number: int) -> Iterable[int]:
         self._newcomers = stage.choose(self._who, number, among=stage.everybody())
         return self._newcomers
 
-    def happen(self, stage: Stage, number: int) -> None:  # noqa: ARG002  the interface
+    def apply(self, stage: EventContext, number: int) -> None:  # noqa: ARG002  the interface
         stage.note("join", f"{counted(self._newcomers)} join", self._newcomers)
-        one_by_one(stage, stage.come, self._newcomers, self._config.over_s)
+        one_by_one(stage, stage.start, self._newcomers, self._config.over_s)
 
 
 class Freeze(Event):
@@ -123,7 +123,7 @@ class Freeze(Event):
         self._config = config
         self._who = target(config.who)
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose(self._who, number)
         stage.note("freeze", f"{counted(peers)} stand still for {self._config.for_s:g} s", peers)
         stage.freeze(peers)
@@ -151,7 +151,7 @@ class SlowDown(Event):
         self._config = config
         self._who = target(config.who)
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose(self._who, number)
         stage.note("slow-down", f"{counted(peers)} slow down {self._config.factor:g} times", peers)
         stage.slow(peers, self._config.factor)
@@ -178,7 +178,7 @@ class DataLoss(Event):
         self._config = config
         self._who = target(config.who)
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose(self._who, number)
         stage.note("data-loss", f"{counted(peers)} lose their data", peers)
         stage.forget_data(peers)
@@ -205,12 +205,12 @@ class HubLoss(Event):
     def __init__(self, config: Config) -> None:
         self._config = config
 
-    def happen(self, stage: Stage, number: int) -> None:
-        peers = stage.choose_lost(Piece("hubs", {"share": self._config.share}), number)
+    def apply(self, stage: EventContext, number: int) -> None:
+        peers = stage.choose_lost(ComponentSpec("hubs", {"share": self._config.share}), number)
         stage.note("hub-loss", f"the {counted(peers)} with most neighbours crash{online_clause(stage, peers)}", peers)
         stage.crash(peers)
         if self._config.for_s:
-            stage.after(self._config.for_s, stage.come, peers)
+            stage.after(self._config.for_s, stage.start, peers)
 
 
 _Place = Annotated[float, msgspec.Meta(ge=-1, le=2, description="Place on the map, which is the unit square.")]
@@ -238,9 +238,9 @@ class AreaBlackout(Event):
     def __init__(self, config: Config) -> None:
         self._config = config
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         config = self._config
-        area = Piece("area", {"x": config.x, "y": config.y, "radius": config.radius})
+        area = ComponentSpec("area", {"x": config.x, "y": config.y, "radius": config.radius})
         inside = stage.choose(area, number, among=stage.everybody())
         members = set(stage.members())
         peers = [peer for peer in inside if peer in members]
@@ -248,7 +248,7 @@ class AreaBlackout(Event):
         stage.note("area-blackout", f"{where}: {counted(peers)} crash{online_clause(stage, peers)}", peers)
         stage.crash(inside)
         if config.for_s:
-            stage.after(config.for_s, stage.come, inside)
+            stage.after(config.for_s, stage.start, inside)
 
 
 class Partition(Event):
@@ -284,7 +284,7 @@ class Partition(Event):
             raise BadParameterError("partition: shares must be positive")
         self._config = config
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         groups = stage.split(self._config.how, self._config.shares, number)
         sizes = " + ".join(str(len(group)) for group in groups)
         stage.note("partition", f"partition {sizes}", groups[-1])
@@ -293,7 +293,7 @@ class Partition(Event):
             stage.after(self._config.for_s, healed, stage)
 
 
-def healed(stage: Stage) -> None:
+def healed(stage: EventContext) -> None:
     """End the partition and record that."""
     stage.note("heal", "the partition heals")
     stage.heal()
@@ -313,7 +313,7 @@ class Heal(Event):
     def __init__(self, config: Config) -> None:
         self._config = config
 
-    def happen(self, stage: Stage, number: int) -> None:  # noqa: ARG002  the interface
+    def apply(self, stage: EventContext, number: int) -> None:  # noqa: ARG002  the interface
         healed(stage)
 
 
@@ -334,7 +334,7 @@ class LinkLoss(Event):
     def __init__(self, config: Config) -> None:
         self._config = config
 
-    def happen(self, stage: Stage, number: int) -> None:  # noqa: ARG002  the interface
+    def apply(self, stage: EventContext, number: int) -> None:  # noqa: ARG002  the interface
         stage.note("link-loss", f"{100 * self._config.share:g} % of messages are lost")
         stage.lose(self._config.share)
         if self._config.for_s:
@@ -361,7 +361,7 @@ class Throttle(Event):
         self._config = config
         self._who = target(config.who)
 
-    def happen(self, stage: Stage, number: int) -> None:
+    def apply(self, stage: EventContext, number: int) -> None:
         peers = stage.choose(self._who, number)
         stage.note("throttle", f"links of {counted(peers)} at {self._config.factor:g} times the capacity", peers)
         stage.throttle(peers, self._config.factor)

@@ -34,7 +34,7 @@ from netsim.scenario.reading import ADVICE, read_scenario, scenario_hash, with_s
 from netsim.scenario.scenario_file import Scenario
 from peer.atomic import plain_reason
 from peer.config.reading import read_text
-from peer.config.toml_text import shown, toml_value
+from peer.config.toml_text import short_toml, toml_value
 from peer.errors import ConfigError, MurmurationError, StoreError
 
 FOLDER = Path(str(files("netsim"))) / "scenarios"
@@ -73,11 +73,11 @@ def load_scenario(source: str, seeds: Sequence[int] = ()) -> Scenario:
 
 HASH_DIGITS = 12
 POLL_S = 0.25
-MOST_BYTES = 160
+MAX_BYTES = 160
 """Limit for the scenario's name within a folder name. File systems allow 255 bytes in all."""
 
 
-class Task(msgspec.Struct, frozen=True):
+class RunSpec(msgspec.Struct, frozen=True):
     """One planned run."""
 
     scenario: Scenario
@@ -96,7 +96,7 @@ class Task(msgspec.Struct, frozen=True):
     @property
     def overrides(self) -> str:
         """Its overridden settings on one line."""
-        return " ".join(f"{key}={shown(value)}" for key, value in self.settings.items())
+        return " ".join(f"{key}={short_toml(value)}" for key, value in self.settings.items())
 
     @property
     def title(self) -> str:
@@ -119,13 +119,15 @@ class Shard(msgspec.Struct, frozen=True):
 WHOLE = Shard()
 
 
-def tasks_of(scenario: Scenario, grid: Mapping[str, Sequence[Any]], source: str, *, shard: Shard = WHOLE) -> list[Task]:
-    """Return the runs for all combinations of a grid and all seeds. Equal runs appear once (see `Task.same`).
+def run_specs(
+    scenario: Scenario, grid: Mapping[str, Sequence[Any]], source: str, *, shard: Shard = WHOLE
+) -> list[RunSpec]:
+    """Return the runs for all combinations of a grid and all seeds. Equal runs appear once (see `RunSpec.same`).
 
     `grid` has the values by key path ("topology.family.m"). `source` is the scenario as the command line named it.
     Raises `ConfigError` for a scenario that cannot be run.
     """
-    tasks: dict[str, Task] = {}
+    tasks: dict[str, RunSpec] = {}
     for values in itertools.product(*grid.values()):
         settings = dict(zip(grid, values, strict=True))
         changed = with_settings(scenario, settings) if settings else scenario
@@ -134,7 +136,7 @@ def tasks_of(scenario: Scenario, grid: Mapping[str, Sequence[Any]], source: str,
         named = f"{file_name(changed.name)}-{scenario_hash(changed)[:HASH_DIGITS]}"
         for seed in changed.seeds:
             replay = f"murmuration sim {shlex.quote(source)} --seed {seed}{options}"
-            task = Task(changed, seed, f"{named}-s{seed}", source, settings, replay)
+            task = RunSpec(changed, seed, f"{named}-s{seed}", source, settings, replay)
             first = tasks.setdefault(task.folder, task)
             if task.overrides not in (first.overrides, *first.same):
                 tasks[task.folder] = msgspec.structs.replace(first, same=(*first.same, task.overrides))
@@ -144,7 +146,7 @@ def tasks_of(scenario: Scenario, grid: Mapping[str, Sequence[Any]], source: str,
 def file_name(name: str) -> str:
     """Return a scenario's name for use in file names: other characters than letters and digits become "-"."""
     plain = re.sub(r"[^\w.-]+", "-", unicodedata.normalize("NFC", name)).lstrip("-.") or "scenario"
-    return plain.encode()[:MOST_BYTES].decode(errors="ignore")
+    return plain.encode()[:MAX_BYTES].decode(errors="ignore")
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -159,16 +161,16 @@ Answer = Failure | Files | None
 """A worker's result: a failure, the files of the run, or None if the worker wrote the folder itself."""
 
 
-class Result(msgspec.Struct, frozen=True):
+class RunResult(msgspec.Struct, frozen=True):
     """The outcome of a task: a folder or a failure."""
 
-    task: Task
+    task: RunSpec
     folder: Path
     failure: Failure | None = None
     was_there: bool = False
 
 
-def run_task(task: Task, out: Path, threads: int = 1) -> Failure | None:
+def run_task(task: RunSpec, out: Path, threads: int = 1) -> Failure | None:
     """Do one run in this process. Return its failure, or None."""
     import_simulator()
     from netsim.virtual.run import run_scenario
@@ -182,7 +184,7 @@ def run_task(task: Task, out: Path, threads: int = 1) -> Failure | None:
     return None
 
 
-def run_task_elsewhere(task: Task, threads: int = 1) -> Failure | Files:
+def run_task_elsewhere(task: RunSpec, threads: int = 1) -> Failure | Files:
     """Do one run on a machine that may have another file system. Return its files or its failure."""
     with tempfile.TemporaryDirectory(prefix="murmuration-run-") as home:
         return run_task(task, Path(home), threads) or packed(Path(home, task.folder))
@@ -193,15 +195,15 @@ Watcher = Callable[[Mapping[int, float]], None]
 
 
 def run_campaign(
-    tasks: Sequence[Task],
+    tasks: Sequence[RunSpec],
     out: Path,
     executor: Executor,
     *,
     threads: int = 1,
     is_cluster: bool = False,
-    on_result: Callable[[Result], None],
+    on_result: Callable[[RunResult], None],
     on_progress: Watcher,
-) -> list[Result]:
+) -> list[RunResult]:
     """Run the tasks that have no folder yet on `executor`. Return the results of all tasks, in order.
 
     `is_cluster` means that workers may have other file systems. An interrupt cancels the tasks that have not begun.
@@ -212,10 +214,10 @@ def run_campaign(
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise StoreError(f"cannot write {out}: {plain_reason(error)}") from error
-    results: dict[int, Result] = {}
+    results: dict[int, RunResult] = {}
     waiting: dict[Future[Answer], int] = {}
 
-    def finish(place: int, result: Result) -> None:
+    def finish(place: int, result: RunResult) -> None:
         if result.failure is None:
             note_settings(result.folder, result.task.overrides, result.task.same)
         results[place] = result
@@ -224,7 +226,7 @@ def run_campaign(
     try:
         for place, task in enumerate(tasks):
             if (out / task.folder).exists():
-                finish(place, Result(task, out / task.folder, was_there=True))
+                finish(place, RunResult(task, out / task.folder, was_there=True))
             elif is_cluster:
                 waiting[executor.submit(run_task_elsewhere, task, threads)] = place
             else:
@@ -235,7 +237,7 @@ def run_campaign(
             for done in sorted(ended, key=waiting.__getitem__):
                 place = waiting.pop(done)  # frees the files that it holds
                 task, folder = tasks[place], out / tasks[place].folder
-                finish(place, Result(task, folder, _failure(done, task, folder, is_cluster)))
+                finish(place, RunResult(task, folder, _failure(done, task, folder, is_cluster)))
     except BaseException:
         for future in waiting:
             future.cancel()
@@ -247,7 +249,7 @@ def run_campaign(
     return [results[place] for place in range(len(tasks))]
 
 
-def _failure(done: Future[Answer], task: Task, folder: Path, is_cluster: bool) -> Failure | None:
+def _failure(done: Future[Answer], task: RunSpec, folder: Path, is_cluster: bool) -> Failure | None:
     """Return the failure of a finished task, or None. Write its folder if a cluster sent the files."""
     try:
         answer = done.result()
@@ -267,7 +269,7 @@ def _failure(done: Future[Answer], task: Task, folder: Path, is_cluster: bool) -
     return None
 
 
-def _share_done(task: Task, out: Path) -> float:
+def _share_done(task: RunSpec, out: Path) -> float:
     """Return the progress of a run, from the last line that it has written."""
     try:
         with (out / f"{task.folder}{PART}" / TOTALS).open("rb") as file:
@@ -284,7 +286,7 @@ def _share_done(task: Task, out: Path) -> float:
     return min(1.0, max(shares))
 
 
-def remove_parts(tasks: Sequence[Task], out: Path) -> None:
+def remove_parts(tasks: Sequence[RunSpec], out: Path) -> None:
     """Remove the partial folders of interrupted runs, except those that other processes are writing.
 
     Call it only after all local workers have ended.

@@ -11,10 +11,10 @@ from netsim.experiments.report.curves import named, pools_of, write_event_files
 from netsim.experiments.report.graph_plots import write_animation
 from netsim.experiments.report.page import read_runs, write_report
 from netsim.experiments.report.paper import write_paper
-from netsim.experiments.report.style import COLUMN, load_for_command, look_of
+from netsim.experiments.report.style import COLUMN, load_for_command, parse_style
 from netsim.experiments.running import print_line
 from peer.errors import need
-from peer.imports import lasting_objects
+from peer.imports import long_lived_objects
 
 
 @click.command()
@@ -83,9 +83,9 @@ def report(
     page needs no network and no other file.
     """
     need("pyarrow", "matplotlib")
-    look = look_of(style)
+    look = parse_style(style)
     console = Console()
-    with console.status("drawing"), lasting_objects():
+    with console.status("drawing"), long_lived_objects():
         load_for_command()
         if animation is not None:
             write_animation(read_runs(runs)[0], animation)

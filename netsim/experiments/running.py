@@ -16,9 +16,18 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from netsim.experiments.campaign import POLL_S, Result, Shard, Task, load_scenario, remove_parts, run_campaign, tasks_of
+from netsim.experiments.campaign import (
+    POLL_S,
+    RunResult,
+    RunSpec,
+    Shard,
+    load_scenario,
+    remove_parts,
+    run_campaign,
+    run_specs,
+)
 from netsim.experiments.report.curves import (
-    Estimate,
+    MeanEstimate,
     Pool,
     differing,
     flat,
@@ -30,7 +39,17 @@ from netsim.experiments.report.curves import (
 from netsim.experiments.report.page import conclusion, read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.plots import pool_plots
-from netsim.experiments.report.style import COLUMN, PAGE, Look, drawn_with, load_for_command, look_of, pdf, png, svg
+from netsim.experiments.report.style import (
+    COLUMN,
+    PAGE,
+    PlotStyle,
+    load_for_command,
+    parse_style,
+    pdf,
+    png,
+    svg,
+    using_style,
+)
 from netsim.experiments.workers import end_workers, environment, local_workers
 from netsim.results import influence
 from netsim.results.histories import metric_rows
@@ -39,8 +58,8 @@ from netsim.virtual.native.plans import why_none
 from peer.cli.formatting import plain_table, print_wide, ratio
 from peer.cli.status import has_desktop
 from peer.errors import ConfigError, MurmurationError, need
-from peer.imports import lasting_objects
-from peer.quoting import excerpt, visible
+from peer.imports import long_lived_objects
+from peer.quoting import escape_unprintable, excerpt
 from topology.nesting import TooDeepError, parse_toml
 
 if TYPE_CHECKING:
@@ -51,8 +70,8 @@ class RunFailedError(MurmurationError):
     """Some runs failed. Each failure has been printed."""
 
 
-def run_shown(
-    tasks: Sequence[Task],
+def run_with_progress(
+    tasks: Sequence[RunSpec],
     out: Path,
     *,
     workers: int,
@@ -60,7 +79,7 @@ def run_shown(
     dask: str,
     console: Console,
     is_command: bool = True,
-) -> list[Result]:
+) -> list[RunResult]:
     """Run the tasks with progress bars, and print a line for each finished run.
 
     Raises `ConfigError` if all failures are faults of the scenario, and `RunFailedError` for other failures.
@@ -94,7 +113,7 @@ def run_shown(
 
 
 def run_and_report(
-    tasks: Sequence[Task], out: Path, page: Path | None, *, workers: int, threads: int, dask: str, opens: bool | None
+    tasks: Sequence[RunSpec], out: Path, page: Path | None, *, workers: int, threads: int, dask: str, opens: bool | None
 ) -> None:
     """Run the tasks of a command. If `page` is given, print their results and write their report there.
 
@@ -102,11 +121,11 @@ def run_and_report(
     """
     need_packages(tasks, dask, report=page is not None)
     console = Console()
-    results = run_shown(tasks, out, workers=workers, threads=threads, dask=dask, console=console)
+    results = run_with_progress(tasks, out, workers=workers, threads=threads, dask=dask, console=console)
     if page is None or not results:
         return
     folders = [result.folder for result in results]
-    with lasting_objects():  # matplotlib, and the figures
+    with long_lived_objects():  # matplotlib, and the figures
         _print_results(read_runs(folders))
         load_for_command()
         write_report(folders, page)
@@ -131,12 +150,12 @@ def _print_results(runs: Sequence[Run]) -> None:
             for pool in pools
         ]
         print_wide(plain_table(("at the end", *figures_shown), rows, right=figures_shown))
-    click.echo(visible(conclusion(pools)))
+    click.echo(escape_unprintable(conclusion(pools)))
     if len(runs) == 1 and (weights := influence.summary(runs[0].record)):
-        click.echo(visible(weights))
+        click.echo(escape_unprintable(weights))
 
 
-def _known(estimate: Estimate) -> float | None:
+def _known(estimate: MeanEstimate) -> float | None:
     return estimate.mean if estimate.num_runs else None
 
 
@@ -145,7 +164,7 @@ def print_line(console: Console, line: str) -> None:
     console.print(line, highlight=False, markup=False, soft_wrap=True)
 
 
-def need_packages(tasks: Sequence[Task], dask: str, *, report: bool) -> None:
+def need_packages(tasks: Sequence[RunSpec], dask: str, *, report: bool) -> None:
     """Raise `ConfigError` if a package for these runs or their report is missing here. Clusters are not checked."""
     here = ["torch", "pyarrow"] if dask in ("", "local") else []
     if here and any(task.scenario.task.name == "digits-mlp" for task in tasks):
@@ -156,7 +175,7 @@ def need_packages(tasks: Sequence[Task], dask: str, *, report: bool) -> None:
 class _Bars:
     """A context manager with one progress bar for all runs and one for each running run."""
 
-    def __init__(self, tasks: Sequence[Task], console: Console) -> None:
+    def __init__(self, tasks: Sequence[RunSpec], console: Console) -> None:
         self._tasks = tasks
         columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
         self._progress = Progress(*columns, console=console, refresh_per_second=1 / POLL_S)
@@ -170,7 +189,7 @@ class _Bars:
     def __exit__(self, *_: object) -> None:
         self._progress.stop()
 
-    def ended(self, result: Result) -> None:
+    def ended(self, result: RunResult) -> None:
         """Print the result of a run."""
         what = escape(str(result.folder))
         if result.failure is not None:
@@ -183,7 +202,7 @@ class _Bars:
         with contextlib.suppress(ConfigError):  # the report names the fault
             record = read_record(result.folder)
             for remark in (*remarks(record), *influence.warnings(record)):
-                print_line(self._progress.console, f"{result.task.title}: {visible(remark)}")
+                print_line(self._progress.console, f"{result.task.title}: {escape_unprintable(remark)}")
         for twin in result.task.twins:
             print_line(self._progress.console, twin)
         self._progress.advance(self._all)
@@ -271,7 +290,7 @@ class Picture(NamedTuple):
     """A plot. Notebooks display it, `figure` is the matplotlib figure, and `save` writes a file."""
 
     figure: Figure
-    look: Look
+    look: PlotStyle
 
     def save(self, path: str | Path) -> None:
         """Write it as PDF, SVG or PNG, according to the file extension."""
@@ -279,11 +298,11 @@ class Picture(NamedTuple):
         kind = path.suffix.lower().removeprefix(".")
         if kind not in FORMATS:
             raise ConfigError(f"{path}: end its name in .{', .'.join(FORMATS)}")
-        with drawn_with(self.look):
+        with using_style(self.look):
             path.write_bytes(FORMATS[kind](self.figure))
 
     def _repr_png_(self) -> bytes:
-        with drawn_with(self.look):
+        with using_style(self.look):
             return png(self.figure)
 
 
@@ -346,8 +365,8 @@ class Runs(Sequence[Run]):
         `names` label the curves. `style` sets width, font and font size, e.g. "88 mm, 8 pt". The default suits a
         screen.
         """
-        look = look_of(style) if style else PAGE._replace(has_title=False)
-        with drawn_with(look):
+        look = parse_style(style) if style else PAGE._replace(has_title=False)
+        with using_style(look):
             pools = self._pools(names)
             found = pool_plots(pools, only=what)
             if not found:
@@ -362,7 +381,7 @@ class Runs(Sequence[Run]):
 
     def paper(self, folder: str | Path, *, names: Sequence[str] = (), style: str = COLUMN) -> list[Path]:
         """Write figures as PDF and SVG, and tables with tests as LaTeX and CSV; return the files."""
-        return write_paper(self._pools(names), Path(folder), look_of(style))
+        return write_paper(self._pools(names), Path(folder), parse_style(style))
 
     def event_files(self, folder: str | Path) -> Path:
         """Write the curves for TensorBoard and Weights & Biases; return the folder."""
@@ -406,10 +425,10 @@ def simulate(
     """See `murmuration.simulate`."""
     read = load_scenario(str(scenario), seeds)
     grid = {key: (value,) for key, value in settings.items()} | {key: tuple(values) for key, values in over.items()}
-    tasks = tasks_of(read, grid, str(scenario))
+    tasks = run_specs(read, grid, str(scenario))
     need_packages(tasks, "", report=True)
     console = Console(quiet=not progress)
-    results = run_shown(tasks, out, workers=workers, threads=1, dask="", console=console, is_command=False)
+    results = run_with_progress(tasks, out, workers=workers, threads=1, dask="", console=console, is_command=False)
     return results_in([result.folder for result in results])
 
 

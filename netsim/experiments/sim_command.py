@@ -10,7 +10,7 @@ from netsim.experiments.workers import command_imports
 from peer.errors import ConfigError
 
 with command_imports():
-    from netsim.experiments.campaign import file_name, load_scenario, scenario_names, scenario_text, tasks_of
+    from netsim.experiments.campaign import file_name, load_scenario, run_specs, scenario_names, scenario_text
     from netsim.experiments.running import common_options, parse_setting, parse_shard, run_and_report
 
 
@@ -51,6 +51,6 @@ def sim(
         return
     read = load_scenario(scenario, seeds)
     changed = {key: (value,) for key, value in map(parse_setting, settings)}
-    tasks = tasks_of(read, changed, scenario, shard=parse_shard(shard))
+    tasks = run_specs(read, changed, scenario, shard=parse_shard(shard))
     page = out / f"{file_name(read.name)}.html"
     run_and_report(tasks, out, page if report else None, workers=workers, threads=threads, dask=dask, opens=opens)

@@ -10,7 +10,7 @@ from netsim.experiments.workers import command_imports
 from peer.errors import ConfigError
 
 with command_imports():
-    from netsim.experiments.campaign import file_name, load_scenario, tasks_of
+    from netsim.experiments.campaign import file_name, load_scenario, run_specs
     from netsim.experiments.running import common_options, parse_setting, parse_shard, run_and_report
 
 
@@ -56,7 +56,7 @@ def sweep(
         if not isinstance(values, list) or not values:
             raise ConfigError(f"--over {axis!r}: write a list of values, e.g. links.loss=[0.0, 0.1]")
         grid[key] = tuple(values)
-    tasks = tasks_of(read, grid, scenario, shard=parse_shard(shard))
+    tasks = run_specs(read, grid, scenario, shard=parse_shard(shard))
     if dry_run:
         for task in tasks:
             state = "done" if (out / task.folder).exists() else "to do"

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import ParamSpec, TypeVar
 
-from peer.imports import import_structlog, lasting_objects
+from peer.imports import import_structlog, long_lived_objects
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -44,13 +44,13 @@ def environment(values: Mapping[str, str]) -> Iterator[None]:
 @contextlib.contextmanager
 def command_imports() -> Iterator[None]:
     """Import the modules of a command so that it can fork. Otherwise numpy starts a thread for each core."""
-    with lasting_objects(), _one_thread():
+    with long_lived_objects(), _one_thread():
         yield
 
 
 def import_simulator() -> None:
     """Import the simulator, with torch."""
-    with lasting_objects():
+    with long_lived_objects():
         import_structlog()
         importlib.import_module("netsim.virtual.run")
 

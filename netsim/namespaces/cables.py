@@ -1,7 +1,7 @@
 """Emulated lines between network namespaces, with delay, loss and a rate limit. Creating one needs root.
 
 A cable is a pair of TAP devices. One process copies the frames of all cables and applies delay, loss and rate, so the
-kernel needs no netem. The router of `netsim.containers` uses the same `Direction` and device functions.
+kernel needs no netem. The router of `netsim.containers` uses the same `LinkDirection` and device functions.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MAX_HELD = 20_000  # packets on their way in one direction: 30 MB, a second at 2
 QUEUE_S = 0.1  # how long the queue before a rate limit may get
 
 
-class Qualities(msgspec.Struct, frozen=True, kw_only=True):
+class LinkQuality(msgspec.Struct, frozen=True, kw_only=True):
     """How a line treats packets, in both directions. A `rate_bytes_s` of 0 means unlimited."""
 
     delay_s: float = 0.0
@@ -42,7 +42,7 @@ class Qualities(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass
-class Direction:
+class LinkDirection:
     """One direction of a line, without I/O or a clock. A packet passes three stages.
 
     loss      it is lost with probability `loss`
@@ -50,7 +50,7 @@ class Direction:
     delay     it takes `delay_s` ± `jitter_s`, and never overtakes another packet
     """
 
-    qualities: Qualities
+    qualities: LinkQuality
     rng: random.Random
     held: deque[tuple[float, bytes]] = field(default_factory=deque)
     num_lost: int = 0
@@ -124,7 +124,7 @@ class CableSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     ends: tuple[tuple[str, str], tuple[str, str]]
-    qualities: Qualities
+    qualities: LinkQuality
 
 
 class Cables(msgspec.Struct, frozen=True, kw_only=True):
@@ -134,24 +134,27 @@ class Cables(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 1
 
 
-class Change(msgspec.Struct, frozen=True, kw_only=True):
+class CableChange(msgspec.Struct, frozen=True, kw_only=True):
     """New qualities for the cable `name`."""
 
     name: str
-    qualities: Qualities
+    qualities: LinkQuality
 
 
-def carry(cables: Cables) -> None:
+def run_cables(cables: Cables) -> None:
     """Run the cable process until standard input ends. Raises `LabError`, `OSError`.
 
-    It prints `ready` when the devices exist. It reads one `Change` as JSON per line, and answers each with `changed`.
+    It prints `ready` when the devices exist. It reads one `CableChange` as JSON per line, and answers each with
+    `changed`.
     """
-    ways: dict[int, tuple[Direction, int]] = {}  # device that is read -> its direction, and the device at the far end
-    by_name: dict[str, list[Direction]] = {}
+    ways: dict[
+        int, tuple[LinkDirection, int]
+    ] = {}  # device that is read -> its direction, and the device at the far end
+    by_name: dict[str, list[LinkDirection]] = {}
     for spec in cables.cables:
         a, b = (_tap(namespace, device) for namespace, device in spec.ends)
         near, far = by_name[spec.name] = [
-            Direction(spec.qualities, random.Random(f"{cables.seed}/{spec.name}/{way}")) for way in ("near", "far")
+            LinkDirection(spec.qualities, random.Random(f"{cables.seed}/{spec.name}/{way}")) for way in ("near", "far")
         ]
         ways[a], ways[b] = (near, b), (far, a)
     stdin, pending = sys.stdin.fileno(), b""
@@ -174,7 +177,7 @@ def carry(cables: Cables) -> None:
                 return
             *lines, pending = (pending + received).split(b"\n")
             for line in lines:
-                change = msgspec.json.decode(line, type=Change)
+                change = msgspec.json.decode(line, type=CableChange)
                 for direction in by_name[change.name]:
                     direction.qualities = change.qualities
                 print("changed", flush=True)  # noqa: T201
@@ -185,9 +188,9 @@ def _tap(namespace: str, device: str) -> int:
         return open_device(device, TAP)
 
 
-def qualities_of(link: LinkPlan) -> Qualities:
+def qualities_of(link: LinkPlan) -> LinkQuality:
     """Return a plan's link in the cable's units."""
-    return Qualities(
+    return LinkQuality(
         delay_s=link.delay_ms / 1e3,
         jitter_s=link.jitter_ms / 1e3,
         loss=link.loss,
@@ -195,7 +198,7 @@ def qualities_of(link: LinkPlan) -> Qualities:
     )
 
 
-class Cabling:
+class CableProcess:
     """A context manager that runs the cable process. The TAP devices exist inside the block."""
 
     def __init__(self, cables: Sequence[CableSpec], seed: int) -> None:
@@ -203,7 +206,7 @@ class Cabling:
         self._order = msgspec.json.encode(Cables(cables=tuple(cables), seed=seed)).decode()
         self._process: subprocess.Popen[bytes] | None = None
 
-    def __enter__(self) -> Cabling:
+    def __enter__(self) -> CableProcess:
         # Imported here, so that the cable process and the container router do not load the daemon's modules.
         from netsim.local_swarm import die_with_parent
 
@@ -233,7 +236,7 @@ class Cabling:
         assert self._process is not None
         assert self._process.stdin is not None
         with contextlib.suppress(OSError):  # the process has ended, and `_expect` reports why
-            self._process.stdin.write(msgspec.json.encode(Change(name=name, qualities=qualities_of(link))) + b"\n")
+            self._process.stdin.write(msgspec.json.encode(CableChange(name=name, qualities=qualities_of(link))) + b"\n")
             self._process.stdin.flush()
         self._expect("changed")
 
@@ -262,4 +265,4 @@ class Cabling:
 
 
 if __name__ == "__main__":
-    carry(msgspec.json.decode(sys.argv[1], type=Cables))
+    run_cables(msgspec.json.decode(sys.argv[1], type=Cables))

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from netsim.local_swarm import LocalDaemon, SwarmError, log_events
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import LinkPlan, pair_plan, relay_name
 from peer.config.net_settings import NetSettings
 from peer.config.peer_file import DataSettings, LogSettings, PeerFile, SwarmSettings, TrainSettings
@@ -25,7 +25,7 @@ from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSett
 from peer.config.template import peer_toml, swarm_toml
 from peer.identity import Identity
 from peer.status.device import NeighbourRow
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 POLL_S = 0.05
 DEFAULTS = NetSettings()
@@ -35,8 +35,8 @@ def pair_swarm(*, hidden: int = 8, interval_s: float = 0.5) -> SwarmFile:
     """Return a swarm that learns digits without a round limit. A model has about 300 * `hidden` bytes."""
     return SwarmFile(
         name="lab",
-        task=Piece("digits-mlp", {"hidden": hidden}),
-        topology=Piece("complete"),
+        task=ComponentSpec("digits-mlp", {"hidden": hidden}),
+        topology=ComponentSpec("complete"),
         method=MethodSettings(),
         rounds=RoundSettings(total=0, start_members=1, quorum=1.0, deadline_s=5.0, interval_s=interval_s),
         membership=MembershipSettings(probe_interval_s=1.0, probe_timeout_s=0.5, suspicion_mult=20.0),
@@ -50,7 +50,7 @@ class LabSwarm:
     daemon's `[net]`, except for `listen`.
     """
 
-    def __init__(self, network: Network, folder: Path, swarm: SwarmFile, *, net: NetSettings = DEFAULTS) -> None:
+    def __init__(self, network: LabNetwork, folder: Path, swarm: SwarmFile, *, net: NetSettings = DEFAULTS) -> None:
         self.network = network
         self.daemons: dict[str, LocalDaemon] = {}
         self._folder, self._swarm, self._net = folder, swarm, net
@@ -103,7 +103,7 @@ class LabSwarm:
         while not condition():
             for host, daemon in self.daemons.items():
                 if daemon.num_starts and not daemon.is_running:
-                    raise SwarmError(f"{host}: the daemon ended; its log ends with:\n{daemon.last_words()}")
+                    raise SwarmError(f"{host}: the daemon ended; its log ends with:\n{daemon.log_tail()}")
             if time.monotonic() > deadline:
                 raise SwarmError(f"{what}: not within {timeout_s:g} s")
             time.sleep(POLL_S)
@@ -128,7 +128,7 @@ EXCHANGE_S = 300.0  # ditto: only reached when models do not come at all
 class Pair:
     """Two daemons that must find each other through public relays. Methods that wait raise `SwarmError` on timeout."""
 
-    network: Network
+    network: LabNetwork
     swarm: LabSwarm
     relays: Sequence[LocalDaemon]
     a: LocalDaemon
@@ -188,7 +188,7 @@ class Pair:
 
 
 @contextlib.contextmanager
-def laid_pair(
+def create_pair(
     one: str,
     other: str,
     swarm_file: SwarmFile,

@@ -16,10 +16,10 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from netsim.namespaces.cables import CableSpec, Cabling, qualities_of
-from netsim.namespaces.nat import LAN, Inside, Line, internet_rules, lan_rules, layout_of, router_rules
+from netsim.namespaces.cables import CableProcess, CableSpec, qualities_of
+from netsim.namespaces.nat import LAN, AccessLink, LanHost, internet_rules, lan_rules, layout_of, router_rules
 from netsim.namespaces.plan import INTERNET, HostPlan, LinkPlan, Plan, RouterPlan
-from netsim.namespaces.spaces import LabError, Space, call, new_run, why_not
+from netsim.namespaces.spaces import LabError, Namespace, call, new_run, why_not
 
 PROTOCOLS = {1: "icmp", 6: "tcp", 17: "udp"}
 BURST_BYTES = 32_000  # of a rate-limited line without delay
@@ -27,7 +27,7 @@ QUEUE_MS = 100
 
 
 @dataclass(frozen=True)
-class Flow:
+class TrafficFlow:
     """Traffic across the Internet from one place's line to another's, since the start or the last `forget_flows`."""
 
     source: str
@@ -38,26 +38,26 @@ class Flow:
 
 
 @contextlib.contextmanager
-def lab(plan: Plan) -> Iterator[Network]:
+def lab(plan: Plan) -> Iterator[LabNetwork]:
     """Create the network, and remove it at the end. Raises `LabError` with a one-line reason if that is impossible."""
     if reason := why_not():
         raise LabError(reason)
     layout = layout_of(plan)
     run = new_run()
-    spaces = {name: Space(f"{run}{name}") for name in (INTERNET, *(place.name for place in plan.places))}
+    spaces = {name: Namespace(f"{run}{name}") for name in (INTERNET, *(place.name for place in plan.places))}
     with contextlib.ExitStack() as stack:
         for space in spaces.values():
             stack.callback(space.remove)
         for space in spaces.values():
             space.create()
         cables = [_cable(line, spaces) for line in layout.lines.values() if line.link.is_cable]
-        cabling = stack.enter_context(Cabling(cables, plan.seed))
-        network = Network(plan, spaces, cabling)
+        cabling = stack.enter_context(CableProcess(cables, plan.seed))
+        network = LabNetwork(plan, spaces, cabling)
         network.build()
         yield network
 
 
-def _cable(line: Line, spaces: dict[str, Space]) -> CableSpec:
+def _cable(line: AccessLink, spaces: dict[str, Namespace]) -> CableSpec:
     return CableSpec(
         name=line.place,
         ends=((spaces[line.place].name, line.near), (spaces[line.above].name, line.far)),
@@ -65,19 +65,19 @@ def _cable(line: Line, spaces: dict[str, Space]) -> CableSpec:
     )
 
 
-class Network:
+class LabNetwork:
     """A running network. Places are named as in the plan. A change is in effect when its method returns."""
 
-    def __init__(self, plan: Plan, spaces: dict[str, Space], cabling: Cabling) -> None:
+    def __init__(self, plan: Plan, spaces: dict[str, Namespace], cabling: CableProcess) -> None:
         self.plan = plan
         self.layout = layout_of(plan)
         self._spaces = spaces
-        self._cabling = cabling
+        self._cable_process = cabling
         self._leases = dict.fromkeys(self.layout.lines, 0)
         self._num_leases = 0
         self._owners: dict[str, str] = {}  # outer address -> the place whose line it belongs to, former leases too
 
-    def space(self, name: str) -> Space:
+    def space(self, name: str) -> Namespace:
         """Return the namespace of a place, or of the Internet."""
         return self._spaces[name]
 
@@ -161,11 +161,11 @@ class Network:
 
     def change_link(self, name: str, link: LinkPlan) -> None:
         """Give the line of a place other delay, loss and rate. Raises `LabError` when it is not adjustable."""
-        self._cabling.change(name, link)
+        self._cable_process.change(name, link)
 
     # Counters
 
-    def flows(self) -> list[Flow]:
+    def flows(self) -> list[TrafficFlow]:
         """Return the traffic across the Internet, by source and destination."""
         listed = json.loads(self._spaces[INTERNET].run("nft", "-j", "list", "set", "ip", "internet", "flows"))
         elements = next(entry["set"].get("elem", []) for entry in listed["nftables"] if "set" in entry)
@@ -174,7 +174,7 @@ class Network:
             source, destination, protocol = element["elem"]["val"]["concat"]
             counter = element["elem"]["counter"]
             found.append(
-                Flow(
+                TrafficFlow(
                     source=self._owner(source),
                     destination=self._owner(destination),
                     protocol=PROTOCOLS.get(protocol, str(protocol)),
@@ -205,7 +205,7 @@ class Network:
 
     # Setup
 
-    def _lay(self, line: Line) -> None:
+    def _lay(self, line: AccessLink) -> None:
         near, far = self._spaces[line.place], self._spaces[line.above]
         if not line.link.is_cable:
             near.ip(f"link add {line.near} type veth peer name {line.far} netns {far.name}")
@@ -219,7 +219,7 @@ class Network:
             far.ip(f"link set {line.far} master {LAN}", f"link set {line.far} up")
         near.ip(f"link set {line.near} up")
 
-    def _take_lease(self, line: Line) -> None:
+    def _take_lease(self, line: AccessLink) -> None:
         lease = line.lease(self._leases[line.place])
         self._spaces[line.place].ip(
             f"addr add {lease} dev {line.near}", f"route replace default via {line.gateway} dev {line.near}"
@@ -240,7 +240,7 @@ class Network:
         below = [line.place for line in self.layout.lines.values() if line.above == router.name]
         forwards = {host.name for host in self.plan.hosts if host.forwarded}
         forwards |= {above.name for name in sorted(forwards) for above in self.plan.routers_above(name)}
-        inside = [Inside(self.address(name), name in forwards) for name in below]
+        inside = [LanHost(self.address(name), name in forwards) for name in below]
         rules = router_rules(
             router.nat, router.inbound, outside=self.address(router.name), inside=inside, port=self.plan.port
         )

@@ -22,7 +22,7 @@ import click
 import msgspec
 
 from netsim.local_swarm import SwarmError
-from netsim.namespaces.daemons import Pair, laid_pair, pair_swarm, settle, when
+from netsim.namespaces.daemons import Pair, create_pair, pair_swarm, settle, when
 from netsim.namespaces.plan import KINDS, RELAY, LinkPlan, can_be_direct, pairs
 from netsim.page_parts import write_part
 from peer.config.swarm_file import SwarmFile
@@ -68,7 +68,7 @@ class PairResult(msgspec.Struct, frozen=True, kw_only=True):
 def run_pair(one: str, other: str, swarm_file: SwarmFile, link: LinkPlan | None = None) -> PairResult:
     """Run one pair. Its failures are in the result. Raises `LabError` if this machine cannot run a lab."""
     result = PairResult(one=one, other=other)
-    with laid_pair(one, other, swarm_file, link) as pair:
+    with create_pair(one, other, swarm_file, link) as pair:
         try:
             pair.start()
             pair.exchange(1)

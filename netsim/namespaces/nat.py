@@ -28,7 +28,7 @@ SHIFT = 26_000  # a shifted NAT maps the plan's port of its i-th device to SHIFT
 
 
 @dataclass(frozen=True)
-class Line:
+class AccessLink:
     """The line between a place and the router or Internet above it, with the addresses at both ends.
 
     `far` is the interface in the namespace above. In a router it is a port of the bridge `LAN`.
@@ -51,10 +51,10 @@ class Line:
 
 
 @dataclass(frozen=True)
-class Layout:
+class AddressLayout:
     """All lines by the place at their near end, and the network behind each router."""
 
-    lines: dict[str, Line]
+    lines: dict[str, AccessLink]
     lans: dict[str, IPv4Network]
 
     def gateway(self, router: str) -> IPv4Interface:
@@ -68,9 +68,9 @@ class Layout:
         return above[-1].name if above else name
 
 
-def layout_of(plan: Plan) -> Layout:
+def layout_of(plan: Plan) -> AddressLayout:
     """Give every interface of a plan its address."""
-    lines: dict[str, Line] = {}
+    lines: dict[str, AccessLink] = {}
     lans: dict[str, IPv4Network] = {}
     num_behind: dict[str, int] = {}
     numbers = {place.name: number for number, place in enumerate(_behind(plan, INTERNET), 1)}
@@ -84,7 +84,7 @@ def layout_of(plan: Plan) -> Layout:
             index = num_behind.get(place.behind, 0)
             num_behind[place.behind] = index + 1
             lines[place.name] = _line(plan, place.name, lans[place.behind], FIRST_LEASE + index, f"p-{place.name}")
-    return Layout(lines, lans)
+    return AddressLayout(lines, lans)
 
 
 def shifted_port(index: int) -> int:
@@ -102,9 +102,9 @@ def _lan_of(plan: Plan, router: RouterPlan, numbers: dict[str, int]) -> IPv4Netw
     return CARRIER if any(isinstance(place, RouterPlan) for place in _behind(plan, router.name)) else HOME
 
 
-def _line(plan: Plan, name: str, network: IPv4Network, host: int, far: str) -> Line:
+def _line(plan: Plan, name: str, network: IPv4Network, host: int, far: str) -> AccessLink:
     place = plan.place(name)
-    return Line(
+    return AccessLink(
         place=name,
         above=place.behind,
         near=WAN if isinstance(place, RouterPlan) else DEVICE,
@@ -121,14 +121,14 @@ MAX_FLOWS = 65_535
 
 
 @dataclass(frozen=True)
-class Inside:
+class LanHost:
     """A device on a router's LAN, as the router's rules need it."""
 
     address: str
     forwarded: bool = False
 
 
-def router_rules(nat: Nat, inbound: Inbound, *, outside: str, inside: Sequence[Inside], port: int) -> str:
+def router_rules(nat: Nat, inbound: Inbound, *, outside: str, inside: Sequence[LanHost], port: int) -> str:
     """Return the rules of a router whose outer address is `outside`. They replace its earlier rules."""
     parts = [
         _input(inbound),
@@ -206,7 +206,7 @@ def _unsolicited(inbound: Inbound) -> list[str]:
             ]
 
 
-def _maps(nat: Nat, outside: str, inside: Sequence[Inside], port: int) -> list[str]:
+def _maps(nat: Nat, outside: str, inside: Sequence[LanHost], port: int) -> list[str]:
     if nat == "full-cone":
         return [
             _block(
@@ -233,7 +233,7 @@ def _counters() -> list[str]:
     return [_block(f"counter {name}") for name in ("sent", "received", "refused")]
 
 
-def _before_routing(nat: Nat, inside: Sequence[Inside], port: int) -> list[str]:
+def _before_routing(nat: Nat, inside: Sequence[LanHost], port: int) -> list[str]:
     rules = []
     if nat != "none":
         for one in inside:
@@ -257,7 +257,7 @@ def _before_routing(nat: Nat, inside: Sequence[Inside], port: int) -> list[str]:
     return [chain, learn]
 
 
-def _after_routing(nat: Nat, inside: Sequence[Inside]) -> list[str]:
+def _after_routing(nat: Nat, inside: Sequence[LanHost]) -> list[str]:
     if nat == "none":
         return []
     rules = []

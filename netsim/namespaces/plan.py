@@ -20,7 +20,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from peer.config.declarations import Section, knob
+from peer.config.declarations import Section, setting
 from peer.config.reading import read_settings
 from peer.errors import ConfigError
 
@@ -31,22 +31,24 @@ FOLDER = Path(__file__).parent / "plans"
 
 Nat = Literal["none", "full-cone", "port-restricted", "shifted", "symmetric"]
 Inbound = Literal["open", "drop", "reject"]
-Name = Annotated[str, knob("Name of the place, unique in the plan.", pattern=r"^[a-z][a-z0-9-]{0,11}$")]
+Name = Annotated[str, setting("Name of the place, unique in the plan.", pattern=r"^[a-z][a-z0-9-]{0,11}$")]
 
 
 class LinkPlan(Section, frozen=True, kw_only=True):
     """The line from a place to its router or to the Internet. Both directions have the same qualities."""
 
-    delay_ms: Annotated[float, knob("One-way delay.", unit="ms", ge=0.0, le=10_000.0)] = 0.0
+    delay_ms: Annotated[float, setting("One-way delay.", unit="ms", ge=0.0, le=10_000.0)] = 0.0
     jitter_ms: Annotated[
         float,
-        knob("Largest change of a packet's delay, up or down. Packets stay in order.", unit="ms", ge=0.0, le=1_000.0),
+        setting(
+            "Largest change of a packet's delay, up or down. Packets stay in order.", unit="ms", ge=0.0, le=1_000.0
+        ),
     ] = 0.0
-    loss: Annotated[float, knob("Share of packets that are lost, each way.", ge=0.0, le=1.0)] = 0.0
-    rate_mbit_s: Annotated[float, knob("Rate; 0: unlimited.", unit="Mbit/s", ge=0.0, le=100_000.0)] = 0.0
+    loss: Annotated[float, setting("Share of packets that are lost, each way.", ge=0.0, le=1.0)] = 0.0
+    rate_mbit_s: Annotated[float, setting("Rate; 0: unlimited.", unit="Mbit/s", ge=0.0, le=100_000.0)] = 0.0
     adjustable: Annotated[
         bool,
-        knob("Whether delay, loss and rate may be changed while the lab runs; implied by delay, jitter and loss."),
+        setting("Whether delay, loss and rate may be changed while the lab runs; implied by delay, jitter and loss."),
     ] = False
 
     @property
@@ -59,11 +61,11 @@ class RouterPlan(Section, frozen=True, kw_only=True):
     """A router with a LAN behind it."""
 
     name: Name
-    behind: Annotated[str, knob("The router that it is behind, or `internet`.")] = INTERNET
-    nat: Annotated[Nat, knob("How it translates addresses (table at the top of plan.py).")] = "port-restricted"
+    behind: Annotated[str, setting("The router that it is behind, or `internet`.")] = INTERNET
+    nat: Annotated[Nat, setting("How it translates addresses (table at the top of plan.py).")] = "port-restricted"
     inbound: Annotated[
         Inbound,
-        knob(
+        setting(
             "Handling of unsolicited packets from outside. drop: silence, as RFC 5382 requires. reject: a TCP reset or"
             " an ICMP error. open: they pass (without NAT), or the router's kernel answers."
         ),
@@ -75,28 +77,28 @@ class HostPlan(Section, frozen=True, kw_only=True):
     """A machine that runs daemons."""
 
     name: Name
-    behind: Annotated[str, knob("The router whose LAN it is in, or `internet`: a public address.")] = INTERNET
-    forwarded: Annotated[bool, knob("Whether the routers above it forward the plan's port to it.")] = False
+    behind: Annotated[str, setting("The router whose LAN it is in, or `internet`: a public address.")] = INTERNET
+    forwarded: Annotated[bool, setting("Whether the routers above it forward the plan's port to it.")] = False
     link: LinkPlan = LinkPlan()
 
 
 class Plan(Section, frozen=True, kw_only=True):
     """The content of a plan file."""
 
-    name: Annotated[str, knob("Name of the network, for people.", pattern=r"^[a-z0-9][a-z0-9._-]{0,63}$")]
-    about: Annotated[str, knob("Purpose of the network.", max_length=1024)] = ""
+    name: Annotated[str, setting("Name of the network, for people.", pattern=r"^[a-z0-9][a-z0-9._-]{0,63}$")]
+    about: Annotated[str, setting("Purpose of the network.", max_length=1024)] = ""
     port: Annotated[
         int,
-        knob(
+        setting(
             "Port that hosts listen on, and that `forwarded` refers to. A shifted NAT maps this port to a fixed "
             "outside port for each host, and other ports like a port-restricted NAT.",
             ge=1024,
             le=65_535,
         ),
     ] = 4001
-    seed: Annotated[int, knob("Seed for loss and jitter.", ge=0, le=2**53)] = 1
-    routers: Annotated[tuple[RouterPlan, ...], knob("The routers.", max_length=MAX_PLACES)] = ()
-    hosts: Annotated[tuple[HostPlan, ...], knob("The hosts.", min_length=1, max_length=MAX_PLACES)]
+    seed: Annotated[int, setting("Seed for loss and jitter.", ge=0, le=2**53)] = 1
+    routers: Annotated[tuple[RouterPlan, ...], setting("The routers.", max_length=MAX_PLACES)] = ()
+    hosts: Annotated[tuple[HostPlan, ...], setting("The hosts.", min_length=1, max_length=MAX_PLACES)]
 
     def __post_init__(self) -> None:
         places = self.places
@@ -165,7 +167,7 @@ PUBLIC, RELAY = "public", "relay"
 
 
 @dataclass(frozen=True)
-class Kind:
+class NatKind:
     """A kind of place for a device. `routers` are outermost first, and empty for a public address."""
 
     name: str
@@ -176,13 +178,13 @@ class Kind:
 
 
 _KINDS = (
-    Kind(PUBLIC, (), True, True, "a public address, no firewall"),
-    Kind("full-cone", (RouterPlan(name="r", nat="full-cone"),), True, True, "a NAT that lets every host answer"),
-    Kind("restricted", (RouterPlan(name="r"),), False, True, "a home router: port-restricted NAT, port kept"),
-    Kind("shifted", (RouterPlan(name="r", nat="shifted"),), False, True, "port-restricted NAT, another port"),
-    Kind("symmetric", (RouterPlan(name="r", nat="symmetric"),), False, False, "another port for each destination"),
-    Kind("firewall", (RouterPlan(name="r", nat="none"),), False, True, "a public address, inbound firewall"),
-    Kind(
+    NatKind(PUBLIC, (), True, True, "a public address, no firewall"),
+    NatKind("full-cone", (RouterPlan(name="r", nat="full-cone"),), True, True, "a NAT that lets every host answer"),
+    NatKind("restricted", (RouterPlan(name="r"),), False, True, "a home router: port-restricted NAT, port kept"),
+    NatKind("shifted", (RouterPlan(name="r", nat="shifted"),), False, True, "port-restricted NAT, another port"),
+    NatKind("symmetric", (RouterPlan(name="r", nat="symmetric"),), False, False, "another port for each destination"),
+    NatKind("firewall", (RouterPlan(name="r", nat="none"),), False, True, "a public address, inbound firewall"),
+    NatKind(
         "double",
         (RouterPlan(name="r", nat="shifted"), RouterPlan(name="q", nat="port-restricted")),
         False,

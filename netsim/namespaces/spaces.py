@@ -40,7 +40,7 @@ class LabError(MurmurationError):
     """A namespace or container could not be made or changed."""
 
 
-class Space:
+class Namespace:
     """A network namespace by name."""
 
     def __init__(self, name: str) -> None:
@@ -145,13 +145,13 @@ def new_run() -> str:
     return f"{PREFIX}{os.getpid()}-{_run_number}-"
 
 
-def leftovers(*, of_the_living: bool = False) -> list[Space]:
+def leftovers(*, of_the_living: bool = False) -> list[Namespace]:
     """Return the namespaces of labs whose process has ended, or of all labs with `of_the_living`."""
     found = []
     for path in sorted(FOLDER.glob(f"{PREFIX}*")) if FOLDER.is_dir() else ():
         owner = re.match(rf"{PREFIX}(\d+)-", path.name)
         if owner and (of_the_living or not Path("/proc", owner[1]).exists()):
-            found.append(Space(path.name))
+            found.append(Namespace(path.name))
     return found
 
 
@@ -170,7 +170,7 @@ def why_not() -> str:
 
 def _trial() -> str:
     """Try the kernel features that a lab needs in a temporary namespace. Return the failure, or an empty string."""
-    trial = Space(f"{new_run()}trial")
+    trial = Namespace(f"{new_run()}trial")
     try:
         trial.create()
         trial.ip(f"link add wan type veth peer name eth0 netns {trial.name}", "link add lan type bridge")

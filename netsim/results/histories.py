@@ -20,7 +20,7 @@ from topology.graph import Graph
 GRAPHS, METRICS = "graphs.jsonl", "metrics.jsonl"
 
 
-class Change(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class GraphChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The peers and edges that were added and removed since the line before. The first line adds all."""
 
     at_s: float
@@ -30,7 +30,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     removed: tuple[tuple[int, int], ...] = ()
 
 
-class State(NamedTuple):
+class GraphState(NamedTuple):
     """The online peers at a measurement, and the edges between those that can reach each other."""
 
     at_s: float
@@ -45,7 +45,7 @@ class GraphHistory:
         self._path = folder / GRAPHS
         self._index: Mapping[str, int] = {name: peer for peer, name in enumerate(names)}
         self._graph: Graph[Any] | None = None
-        self._last = State(0.0, frozenset(), frozenset())
+        self._last = GraphState(0.0, frozenset(), frozenset())
 
     def add(self, at_s: float, graph: Graph[Any]) -> None:
         """Record the graph of the online peers. Raises `StoreError`."""
@@ -54,14 +54,14 @@ class GraphHistory:
         index, last = self._index, self._last
         online = frozenset(index[node] for node in graph.nodes)
         edges = frozenset((index[a], index[b]) for a, b in graph.edges)
-        change = Change(
+        change = GraphChange(
             at_s=at_s,
             joined=tuple(sorted(online - last.online)),
             left=tuple(sorted(last.online - online)),
             added=tuple(sorted(edges - last.edges)),
             removed=tuple(sorted(last.edges - edges)),
         )
-        self._graph, self._last = graph, State(at_s, online, edges)
+        self._graph, self._last = graph, GraphState(at_s, online, edges)
         _append(self._path, change)
 
 
@@ -84,9 +84,9 @@ def _lines_in(path: Path, kind: type[Any]) -> list[Any]:
         raise ConfigError(f"{path}: is not what a run leaves: {error}") from error
 
 
-def changes_of(run: Run) -> list[Change]:
+def changes_of(run: Run) -> list[GraphChange]:
     """Return the changes of a run's graph; none for a run of an older version. Raises `ConfigError`."""
-    changes: list[Change] = _lines_in(run.folder / GRAPHS, Change)
+    changes: list[GraphChange] = _lines_in(run.folder / GRAPHS, GraphChange)
     for change in changes:
         for peer in (*change.joined, *(end for edge in change.added for end in edge)):
             if not 0 <= peer < len(run.record.peers):
@@ -94,7 +94,7 @@ def changes_of(run: Run) -> list[Change]:
     return changes
 
 
-def states_at(changes: Sequence[Change], times_s: Sequence[float]) -> Iterator[State]:
+def states_at(changes: Sequence[GraphChange], times_s: Sequence[float]) -> Iterator[GraphState]:
     """Yield the graph at each of the sorted times."""
     online: set[int] = set()
     edges: set[tuple[int, int]] = set()
@@ -104,10 +104,10 @@ def states_at(changes: Sequence[Change], times_s: Sequence[float]) -> Iterator[S
             change = waiting.pop()
             online = online.difference(change.left).union(change.joined)
             edges = edges.difference(change.removed).union(change.added)
-        yield State(at_s, frozenset(online), frozenset(edges))
+        yield GraphState(at_s, frozenset(online), frozenset(edges))
 
 
-class Metrics(msgspec.Struct, frozen=True, kw_only=True):
+class UserMetricsRow(msgspec.Struct, frozen=True, kw_only=True):
     """The user's metrics at a measurement. `values[name][k]` is that of `peers[k]`, or None if it is not finite."""
 
     at_s: float
@@ -125,7 +125,7 @@ def write_metrics(folder: Path, at_s: float, by_peer: Mapping[int, Mapping[str, 
     names = dict.fromkeys(name for peer in peers for name in by_peer[peer])
     if names:
         values = {name: [by_peer[peer].get(name) for peer in peers] for name in names}
-        _append(folder / METRICS, Metrics(at_s=at_s, peers=peers, values=values))
+        _append(folder / METRICS, UserMetricsRow(at_s=at_s, peers=peers, values=values))
 
 
 def metric_rows(run: Run) -> Iterator[dict[str, Any]]:
@@ -133,7 +133,7 @@ def metric_rows(run: Run) -> Iterator[dict[str, Any]]:
 
     Of two measurements at one time, the later one counts.
     """
-    by_time = {line.at_s: line for line in _lines_in(run.folder / METRICS, Metrics)}
+    by_time = {line.at_s: line for line in _lines_in(run.folder / METRICS, UserMetricsRow)}
     for at_s, line in sorted(by_time.items()):
         for name, values in line.values.items():
             for peer, value in zip(line.peers, values, strict=True):

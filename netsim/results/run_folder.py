@@ -31,7 +31,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from peer.atomic import atomic_write, flush_to_disk, plain_reason, settle
+from peer.atomic import atomic_write, flush_to_disk, plain_reason, sync_file
 from peer.errors import ConfigError, StoreError
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ ROW_GROUP = 65_536
 T = TypeVar("T")
 
 
-class Versions(msgspec.Struct, frozen=True, kw_only=True):
+class SoftwareVersions(msgspec.Struct, frozen=True, kw_only=True):
     """The software of a run. `backend` computed the models, and is `native` or `torch`."""
 
     murmuration: str
@@ -78,8 +78,8 @@ class Versions(msgspec.Struct, frozen=True, kw_only=True):
 class PeerWeights(msgspec.Struct, frozen=True, kw_only=True):
     """A peer's share in the model over the whole run: the one that was `due`, and the one that its models `got`.
 
-    `got` is None if it was not measured. `left_out` is a `peer.core.rounds.influence.Cause` if the peer got less than
-    half. `rounds_without_mix` counts its last rounds without a model of another peer.
+    `got` is None if it was not measured. `left_out` is a `peer.core.rounds.influence.WeightLossCause` if the peer got
+    less than half. `rounds_without_mix` counts its last rounds without a model of another peer.
     """
 
     due: float
@@ -88,7 +88,7 @@ class PeerWeights(msgspec.Struct, frozen=True, kw_only=True):
     rounds_without_mix: int = 0
 
 
-class PeerRecord(msgspec.Struct, frozen=True, kw_only=True):
+class RunPeer(msgspec.Struct, frozen=True, kw_only=True):
     """A peer; its index in the record's list is its number everywhere else. `position` is (x, y) where there is one.
 
     `node` is its name in the graph file. `files` has the files of its samples, if `data.path` was split by file.
@@ -152,12 +152,12 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     scenario: dict[str, Any]
     scenario_hash: str
     seed: int
-    versions: Versions
+    versions: SoftwareVersions
     command: str
     outcome: Outcome
     counters: dict[str, int]
     events: list[EventRecord]
-    peers: list[PeerRecord]
+    peers: list[RunPeer]
     alive_after: list[int]
     edges_before: list[list[int]]
     edges_after: list[list[int]]
@@ -190,7 +190,7 @@ class TotalsRow(msgspec.Struct, frozen=True, kw_only=True):
     accuracy_trained: float | None = None
 
 
-class Timing(msgspec.Struct, frozen=True, kw_only=True):
+class RunTiming(msgspec.Struct, frozen=True, kw_only=True):
     """`timing.json`: the cost of the run. `events_per_s` counts simulated events per real second.
 
     `slow_because` is the reason why the exchanges did not run in C. It is empty if they did, and for real daemons.
@@ -209,7 +209,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     folder: Path
     record: RunRecord
     totals: list[TotalsRow]
-    timing: Timing | None
+    timing: RunTiming | None
     same: tuple[str, ...] = ()
     """The settings of sweeps that all give this run."""
 
@@ -283,7 +283,7 @@ class RunWriter:
             self._rows.append({"at_s": np.full(num_peers, totals.at_s), **rows})
             self._num_rows += num_peers
 
-    def finish(self, record: RunRecord, timing: Timing) -> None:
+    def finish(self, record: RunRecord, timing: RunTiming) -> None:
         """Write the remaining files, flush them to the disk, and give the folder its final name."""
         with _store_errors(self.part):
             self._write_rows()
@@ -360,7 +360,7 @@ def read_run(folder: Path) -> Run:
         folder=folder,
         record=record,
         totals=_from_file(folder / TOTALS, lambda content: msgspec.json.Decoder(TotalsRow).decode_lines(content)),
-        timing=_decoded(folder / TIMING, Timing) if (folder / TIMING).exists() else None,
+        timing=_decoded(folder / TIMING, RunTiming) if (folder / TIMING).exists() else None,
         same=_decoded(folder / SAME, tuple[str, ...]) if (folder / SAME).exists() else (),
     )
 
@@ -564,6 +564,6 @@ def unpack(files: Files, folder: Path) -> None:
                 (part / name).chmod(0o644)
             if not folder.exists():  # another process may have done the same run meanwhile
                 part.rename(folder)
-                settle(folder)
+                sync_file(folder)
     finally:
         shutil.rmtree(part, ignore_errors=True)

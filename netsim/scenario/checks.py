@@ -43,9 +43,9 @@ from peer.train.team.task_files import task_files
 from topology.disruption import registry as targets
 from topology.errors import TopologyError
 from topology.families import registry as families
-from topology.families.base import Family, Placed, scatter
+from topology.families.base import Family, SpatialFamily, scatter
 from topology.graph import Graph
-from topology.registry import Piece, Registry
+from topology.registry import ComponentSpec, Registry
 from topology.samplers import registry as samplers
 
 CONNECTED_BELOW = 20_001
@@ -63,11 +63,11 @@ def check_scenario(scenario: Scenario, source: str) -> None:
 
 
 def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
-    def built(registry: Registry[Any], piece: Piece) -> Callable[[], object]:
-        return lambda: registry.build(piece.name, piece.params)
+    def built(registry: Registry[Any], spec: ComponentSpec) -> Callable[[], object]:
+        return lambda: registry.build(spec.name, spec.params)
 
-    def checked(registry: Registry[Any], piece: Piece) -> Callable[[], object]:
-        return lambda: registry.check(piece.name, piece.params)
+    def checked(registry: Registry[Any], spec: ComponentSpec) -> Callable[[], object]:
+        return lambda: registry.check(spec.name, spec.params)
 
     first = _FirstSeed(scenario)
     yield "task", lambda: _check_task(scenario.task)
@@ -78,8 +78,8 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
         if one.who is not None:
             yield f"{path}.who", built(targets, one.who)
         for key in ("up_bytes_s", "down_bytes_s"):
-            if (piece := getattr(one, key)) is not None:
-                yield f"{path}.{key}", built(distributions, piece)
+            if (spec := getattr(one, key)) is not None:
+                yield f"{path}.{key}", built(distributions, spec)
     yield "topology.family", built(families, scenario.topology.family)
     yield "topology.family", lambda: warn_about_graph_file(scenario)
     yield "", lambda: partition_of(scenario)
@@ -108,8 +108,8 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
     yield "privacy", lambda: check_privacy(scenario.privacy, scenario.task, scenario.protocol, method)
     yield "", lambda: _check_protocol(scenario)
     for key in ("latency_s", "jitter_s", "up_bytes_s", "down_bytes_s"):
-        if (piece := getattr(scenario.links, key)) is not None:
-            yield f"links.{key}", built(distributions, piece)
+        if (spec := getattr(scenario.links, key)) is not None:
+            yield f"links.{key}", built(distributions, spec)
     yield "world.step_s", built(distributions, scenario.world.step_s)
     if scenario.churn is not None:
         yield "churn", lambda: _check_churn(scenario)
@@ -139,7 +139,7 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
             yield "attack.who", lambda: _check_attackers(scenario, first)
 
 
-def _check_task(task: Piece) -> None:
+def _check_task(task: ComponentSpec) -> None:
     """Reject a task that cannot be built. A team's code is not run here, so the worker reports its faults."""
     if issubclass(tasks.piece(task.name), LocalTask):
         tasks.check(task.name, task.params)
@@ -169,7 +169,7 @@ def _check_labels(scenario: Scenario) -> None:
         raise ValueError("it changes labels, which is not possible for a task that reads files; choose another attack")
 
 
-def _targets(scenario: Scenario) -> Iterator[tuple[str, Piece]]:
+def _targets(scenario: Scenario) -> Iterator[tuple[str, ComponentSpec]]:
     """Yield every target of a scenario with its path."""
     for number, one in enumerate(scenario.peers.classes):
         if one.who is not None:
@@ -181,10 +181,10 @@ def _targets(scenario: Scenario) -> Iterator[tuple[str, Piece]]:
     for number, entry in enumerate(scenario.timeline):
         if isinstance(who := entry.event.params.get("who"), dict) and isinstance(who.get("name"), str):
             params = {key: value for key, value in who.items() if key != "name"}
-            yield f"timeline[{number}].event.who", Piece(who["name"], params)
+            yield f"timeline[{number}].event.who", ComponentSpec(who["name"], params)
 
 
-def _check_names(who: Piece, scenario: Scenario) -> None:
+def _check_names(who: ComponentSpec, scenario: Scenario) -> None:
     if who.name != "listed":
         return
     names = names_of(scenario.peers.count)
@@ -195,11 +195,11 @@ def _check_names(who: Piece, scenario: Scenario) -> None:
 
 def _check_codec(scenario: Scenario) -> None:
     check_codec(scenario.method, scenario.protocol.name)
-    piece = scenario.method.codec
-    if piece is None or scenario.attack.attack is None:
+    spec = scenario.method.codec
+    if spec is None or scenario.attack.attack is None:
         return
-    if codecs.build(piece.name, piece.params).carries == "part":
-        raise ValueError(f"codec {piece.name!r} sends a part of each model, which no attack is written for yet")
+    if codecs.build(spec.name, spec.params).carries == "part":
+        raise ValueError(f"codec {spec.name!r} sends a part of each model, which no attack is written for yet")
 
 
 def _check_protocol(scenario: Scenario) -> None:
@@ -265,16 +265,16 @@ class _FirstSeed:
 
     @cached_property
     def _family(self) -> Family:
-        piece = self._scenario.topology.family
-        return families.build(piece.name, piece.params)
+        spec = self._scenario.topology.family
+        return families.build(spec.name, spec.params)
 
     @cached_property
     def graph(self) -> Graph[PeerId]:
         return self._family.build(self._names, self._seed)
 
-    def check_hits(self, who: Piece, *purpose: str) -> tuple[PeerId, ...]:
+    def check_hits(self, who: ComponentSpec, *purpose: str) -> tuple[PeerId, ...]:
         """Return the peers that a target selects. Reject an empty result, unless share or count is 0 (for sweeps)."""
-        place = self._family.positions if isinstance(self._family, Placed) else scatter
+        place = self._family.positions if isinstance(self._family, SpatialFamily) else scatter
         positions = place(self._names, self._seed)
         hit = chosen(who, self.graph, self._names, seed=seed_for(self._seed, *purpose), positions=positions)
         if not hit and 0 not in (who.params.get("share"), who.params.get("count")):

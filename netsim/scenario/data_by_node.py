@@ -30,7 +30,7 @@ Indices = npt.NDArray[np.int64]
 OWNER_COLUMNS = ("node", "peer", "client", "device")
 
 
-class Partition(NamedTuple):
+class PartitionFile(NamedTuple):
     """The content of a partition file. `entries[i]` has the sample numbers and file names of peer i, as text."""
 
     where: str
@@ -59,7 +59,7 @@ class Partition(NamedTuple):
         raise ConfigError(f"{self.where}: {entry!r} is neither a sample number nor a file of data.path")
 
 
-def partition_of(scenario: Scenario) -> Partition | None:
+def partition_of(scenario: Scenario) -> PartitionFile | None:
     """Read the scenario's partition file, if it has one. Raises `ConfigError`."""
     if not scenario.data.partition:
         return None
@@ -89,7 +89,7 @@ def partition_of(scenario: Scenario) -> Partition | None:
             entries[peer].append(entry)
     if empty := sum(not own for own in entries):
         warn_once(f"{where}: gives no data to {empty} of {count} peers")
-    return Partition(where, entries)
+    return PartitionFile(where, entries)
 
 
 def files_by_name(scenario: Scenario, files: Mapping[str, range], holds_data: Sequence[bool]) -> list[Indices] | None:

@@ -14,12 +14,12 @@ from peer.config.protocols import is_secret
 from peer.config.swarm_file import MethodSettings
 from topology.errors import TopologyError
 from topology.families.file import File
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-MATRIX, DEFAULT = Piece("matrix"), MethodSettings().weights
+MATRIX, DEFAULT = ComponentSpec("matrix"), MethodSettings().weights
 
 
-def usual_weights(scenario: Scenario, file: File | None) -> Piece:
+def usual_weights(scenario: Scenario, file: File | None) -> ComponentSpec:
     """Return the weights of a scenario that names none."""
     return DEFAULT if why_no_matrix(scenario, file) else MATRIX
 
@@ -57,7 +57,7 @@ def unused_matrix(scenario: Scenario, file: File) -> str:
     return why_no_matrix(scenario, file) or f"method.weights is {scenario.method.weights.name!r}"
 
 
-def filled_weights(weights: Piece, file: File | None, members: Sequence[str]) -> Piece:
+def filled_weights(weights: ComponentSpec, file: File | None, members: Sequence[str]) -> ComponentSpec:
     """Return the weights with the file's matrix, if they ask for it. `members[i]` takes the file's i-th node."""
     if file is None or file.weights is None or not _needs_matrix(weights):
         return weights
@@ -65,10 +65,10 @@ def filled_weights(weights: Piece, file: File | None, members: Sequence[str]) ->
     entries = [[place[a], place[b], w] for (a, b), w in file.weights.items() if a in place and b in place]
     params = {"members": list(members), "entries": entries}
     if weights == MATRIX:
-        return Piece(MATRIX.name, params)
+        return ComponentSpec(MATRIX.name, params)
     factors = [one | params if one == {"name": MATRIX.name} else one for one in weights.params["factors"]]
-    return Piece(weights.name, {**weights.params, "factors": factors})
+    return ComponentSpec(weights.name, {**weights.params, "factors": factors})
 
 
-def _needs_matrix(weights: Piece) -> bool:
+def _needs_matrix(weights: ComponentSpec) -> bool:
     return weights == MATRIX or {"name": MATRIX.name} in weights.params.get("factors", ())

@@ -8,7 +8,7 @@ from netsim.seeded_random import SeededRandom
 from peer.core.messages import PeerId
 from topology.disruption import registry as targets
 from topology.graph import Graph
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def names_of(count: int) -> tuple[PeerId, ...]:
@@ -18,7 +18,7 @@ def names_of(count: int) -> tuple[PeerId, ...]:
 
 
 def chosen(
-    who: Piece,
+    who: ComponentSpec,
     graph: Graph[PeerId],
     candidates: Sequence[PeerId],
     *,

@@ -19,14 +19,14 @@ from netsim.scenario.mixing_matrix import unused_matrix, usual_weights, with_usu
 from netsim.scenario.scenario_file import MAX_PEERS, Scenario
 from peer.config.declarations import Section
 from peer.config.reading import read_toml, settings_of
-from peer.config.recipes import beside_recipe
-from peer.config.toml_text import plain
+from peer.config.recipes import without_recipe
+from peer.config.toml_text import as_tables
 from peer.errors import ConfigError
 from peer.train.local_task import note
 from topology.errors import TopologyError
 from topology.families import registry as families
 from topology.families.file import File
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def content_hash(path: Path) -> bytes:
@@ -76,11 +76,11 @@ def _read(path: Path, size_bytes: int, changed_ns: int) -> bytes:  # noqa: ARG00
 
 def graph_file(scenario: Scenario) -> File | None:
     """Return the scenario's graph family if it is a readable file, otherwise None."""
-    piece = scenario.topology.family
-    if piece.name != "file":
+    spec = scenario.topology.family
+    if spec.name != "file":
         return None
     try:
-        return cast("File", families.build(piece.name, piece.params))
+        return cast("File", families.build(spec.name, spec.params))
     except TopologyError:  # `check_scenario` reports the error with its key
         return None
 
@@ -281,20 +281,20 @@ def _files(scenario: Scenario) -> list[Path]:
 
 def _with_files(scenario: Scenario, change: Change) -> Scenario:
     """Return the scenario with `change` applied to the path of every file that it names."""
-    changed: Scenario = _mapped(scenario, lambda piece: _renamed(piece, change))
+    changed: Scenario = _mapped(scenario, lambda spec: _renamed(spec, change))
     if metrics := changed.measure.metrics:
         measure = msgspec.structs.replace(changed.measure, metrics=str(change(Path(metrics))))
         changed = msgspec.structs.replace(changed, measure=measure)
     task, data = changed.task, changed.data
     named = {key: task.params.get(key) for key in ("test", "public")}
     if files := {key: str(change(Path(name))) for key, name in named.items() if isinstance(name, str) and name}:
-        task = Piece(task.name, {**task.params, **files})
+        task = ComponentSpec(task.name, {**task.params, **files})
     paths = {key: str(change(Path(getattr(data, key)))) for key in DATA_FILES if getattr(data, key)}
     return msgspec.structs.replace(changed, task=task, data=msgspec.structs.replace(data, **paths))
 
 
-def _renamed(piece: Piece, change: Change) -> Piece:
-    return Piece(piece.name, _renamed_table(piece.params, change))
+def _renamed(spec: ComponentSpec, change: Change) -> ComponentSpec:
+    return ComponentSpec(spec.name, _renamed_table(spec.params, change))
 
 
 def _renamed_table(params: Mapping[str, Any], change: Change) -> dict[str, Any]:
@@ -309,9 +309,9 @@ def _renamed_table(params: Mapping[str, Any], change: Change) -> dict[str, Any]:
     return changed
 
 
-def _mapped(section: Any, change: Callable[[Piece], Piece]) -> Any:
+def _mapped(section: Any, change: Callable[[ComponentSpec], ComponentSpec]) -> Any:
     """Return the settings with `change` applied to every component."""
-    if isinstance(section, Piece):
+    if isinstance(section, ComponentSpec):
         return change(section)
     if isinstance(section, tuple):
         return tuple(_mapped(item, change) for item in section)
@@ -328,9 +328,9 @@ def with_settings(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
     from the graph file or the task is derived again. If the new end comes before an event, the timeline shrinks with
     the run. Raises `ConfigError` for a path or value that is invalid in a scenario file.
     """
-    table = plain(scenario)
+    table = as_tables(scenario)
     if "recipe" in settings:
-        table = beside_recipe(table, places=IN_SCENARIOS)
+        table = without_recipe(table, places=IN_SCENARIOS)
     for path, value in settings.items():
         _set(table, path, copy.deepcopy(value))  # a later path may lead into it
     changed = _with_files(scenario_of(table, "--set"), lambda file: file.expanduser().absolute())
@@ -366,7 +366,9 @@ def _shortened(scenario: Scenario, clock: str, old_end: float, end: float, setti
         else:
             keys = [key for key in DURATIONS if not is_given(number, "event", key)]
             lasts = {key: last for key in keys if isinstance(last := event.params.get(key), int | float)}
-            event = Piece(event.name, {**event.params, **{key: last * end / old_end for key, last in lasts.items()}})
+            event = ComponentSpec(
+                event.name, {**event.params, **{key: last * end / old_end for key, last in lasts.items()}}
+            )
         timeline[number] = msgspec.structs.replace(timeline[number], event=event, **{clock: moved})
         warn_once(f"timeline[{number}].{clock}: moved from {at:g} to {moved:g}, because the run ends at {end:g}")
     return msgspec.structs.replace(scenario, timeline=tuple(timeline))

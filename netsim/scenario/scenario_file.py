@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from peer.config.declarations import Section, knob
+from peer.config.declarations import Section, setting
 from peer.config.peer_file import DEVICES
 from peer.config.swarm_file import (
     LimitSettings,
@@ -14,11 +14,11 @@ from peer.config.swarm_file import (
     RecipeName,
     RoundSettings,
 )
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 MAX_PEERS = 100_000
 
-_Share = Annotated[float, knob("", ge=0.0, le=1.0)]
+_Share = Annotated[float, setting("", ge=0.0, le=1.0)]
 Nat = Literal["full-cone", "restricted", "shifted", "symmetric"]
 """Kinds of NAT, as in `netsim.namespaces.plan.KINDS`."""
 
@@ -26,46 +26,46 @@ Nat = Literal["full-cone", "restricted", "shifted", "symmetric"]
 class PeerClass(Section, frozen=True, kw_only=True):
     """Peers that differ from the others. A peer that fits several classes belongs to the first one."""
 
-    name: Annotated[str, knob("Name of the class; curves can be grouped by it.", example="slow", max_length=64)]
-    share: Annotated[_Share | None, knob("Share of all peers, drawn at random. Either this or `who`.", example=0.2)] = (
-        None
-    )
+    name: Annotated[str, setting("Name of the class; curves can be grouped by it.", example="slow", max_length=64)]
+    share: Annotated[
+        _Share | None, setting("Share of all peers, drawn at random. Either this or `who`.", example=0.2)
+    ] = None
     who: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "The peers: a target, applied to the initial graph. Either this or `share`.",
             example={"name": "hubs", "share": 0.1},
         ),
     ] = None
-    speed: Annotated[float, knob("Training speed: 2 takes half the time of `world.step_s`.", gt=0.0, le=1e6)] = 1.0
+    speed: Annotated[float, setting("Training speed: 2 takes half the time of `world.step_s`.", gt=0.0, le=1e6)] = 1.0
     up_bytes_s: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "Their upload rate: a distribution. Not set: as in `links`.",
             example={"name": "constant", "value": 1e6},
         ),
     ] = None
     down_bytes_s: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "Their download rate: a distribution. Not set: as in `links`.",
             example={"name": "constant", "value": 1e7},
         ),
     ] = None
     nat: Annotated[
         Nat | None,
-        knob(
+        setting(
             "Kind of NAT in front of each of them. Not set: they have public addresses.",
             example="restricted",
         ),
     ] = None
-    holds_data: Annotated[bool, knob("Whether they have data and train; false: they only mix and forward models.")] = (
-        True
-    )
-    churns: Annotated[bool, knob("Whether `churn` applies to them; false: they are always online.")] = True
+    holds_data: Annotated[
+        bool, setting("Whether they have data and train; false: they only mix and forward models.")
+    ] = True
+    churns: Annotated[bool, setting("Whether `churn` applies to them; false: they are always online.")] = True
     labels: Annotated[
         tuple[int, ...],
-        knob(
+        setting(
             "Labels that only these peers hold, as numbers from 0. They share those samples evenly, in addition to "
             "their share of the other samples.",
             example=[9],
@@ -85,17 +85,17 @@ class PeerSettings(Section, frozen=True, kw_only=True):
 
     count: Annotated[
         int,
-        knob(
+        setting(
             "Number of peers. Not set, with a graph from a file: its number of nodes.",
             unit="peers",
             ge=1,
             le=MAX_PEERS,
         ),
     ] = 100
-    classes: Annotated[tuple[PeerClass, ...], knob("Peers that differ from the others.", max_length=32)] = ()
+    classes: Annotated[tuple[PeerClass, ...], setting("Peers that differ from the others.", max_length=32)] = ()
     goodbyes: Annotated[
         float,
-        knob(
+        setting(
             "Share of the sessions of `churn` that end as in the event `leave`. The others end as in `crash`.",
             ge=0.0,
             le=1.0,
@@ -115,7 +115,7 @@ class SplitSettings(Section, frozen=True, kw_only=True):
 
     path: Annotated[
         str,
-        knob(
+        setting(
             "The data set for tasks that read a device's files: a file, a folder or a pattern, relative to the "
             "scenario. Samples without labels are dealt out at random.",
             example="patients.csv",
@@ -124,7 +124,7 @@ class SplitSettings(Section, frozen=True, kw_only=True):
     ] = ""
     test: Annotated[
         str,
-        knob(
+        setting(
             "Other data of that kind, to measure on. Empty: the share `holdout` of `path`.",
             example="held-out.csv",
             max_length=4096,
@@ -132,11 +132,11 @@ class SplitSettings(Section, frozen=True, kw_only=True):
     ] = ""
     holdout: Annotated[
         float,
-        knob("Share of `path` that is held out from training, to evaluate all models.", ge=0.0, le=0.9),
+        setting("Share of `path` that is held out from training, to evaluate all models.", ge=0.0, le=0.9),
     ] = 0.1
     how: Annotated[
         Literal["iid", "dirichlet", "shards", "groups"],
-        knob(
+        setting(
             "iid: at random. dirichlet: by Dirichlet-distributed label shares. shards: sorted by label and cut into "
             "shards, `shards_per_peer` for each peer. groups: each peer gets whole natural groups of the task "
             "(writers, sites), or whole files or folders that `path` matches. If all are named after nodes or peers, "
@@ -145,7 +145,7 @@ class SplitSettings(Section, frozen=True, kw_only=True):
     ] = "iid"
     partition: Annotated[
         str,
-        knob(
+        setting(
             "A JSON or CSV file that lists the sample numbers, or the files of `path`, for each node or peer. It "
             "replaces `how`. Peers that it does not list hold no data.",
             example="partition.json",
@@ -154,18 +154,18 @@ class SplitSettings(Section, frozen=True, kw_only=True):
     ] = ""
     alpha: Annotated[
         float,
-        knob(
+        setting(
             "Concentration of the Dirichlet split. A small value gives each peer few labels.",
             gt=0.0,
             le=1e6,
         ),
     ] = 0.5
     shards_per_peer: Annotated[
-        int, knob("Shards for each peer with `shards`, which is about its number of labels.", ge=1, le=1000)
+        int, setting("Shards for each peer with `shards`, which is about its number of labels.", ge=1, le=1000)
     ] = 2
     samples_per_peer: Annotated[
         int,
-        knob(
+        setting(
             "Samples that each peer keeps of its share; 0: all. If the shares are smaller than this, samples are dealt"
             " out again and several peers get the same one (large simulations on small sets).",
             unit="samples",
@@ -179,9 +179,9 @@ class AttackSettings(Section, frozen=True, kw_only=True):
     """Byzantine peers. They know the models of all honest peers, and they collude."""
 
     attack: Annotated[
-        Piece | None, knob("The attack. Not set: all peers are honest.", example={"name": "sign-flip"})
+        ComponentSpec | None, setting("The attack. Not set: all peers are honest.", example={"name": "sign-flip"})
     ] = None
-    who: Annotated[Piece, knob("The attackers: a target, applied to the initial graph.")] = Piece(
+    who: Annotated[ComponentSpec, setting("The attackers: a target, applied to the initial graph.")] = ComponentSpec(
         "random", {"share": 0.1}
     )
 
@@ -190,68 +190,72 @@ class BatterySettings(Section, frozen=True, kw_only=True):
     """Peers that run on a battery. A peer with an empty battery crashes."""
 
     who: Annotated[
-        Piece | None,
-        knob("The peers: a target. Not set: no peer has a battery.", example={"name": "random", "share": 0.5}),
+        ComponentSpec | None,
+        setting("The peers: a target. Not set: no peer has a battery.", example={"name": "random", "share": 0.5}),
     ] = None
-    capacity_j: Annotated[Piece, knob("Charge at the beginning in joules: a distribution, drawn for each peer.")] = (
-        Piece("constant", {"value": 20_000.0})
-    )
-    idle_w: Annotated[float, knob("Power while online.", unit="watts", ge=0.0, le=1e6)] = 0.5
-    train_w: Annotated[float, knob("Power on top of that while training.", unit="watts", ge=0.0, le=1e6)] = 4.0
+    capacity_j: Annotated[
+        ComponentSpec, setting("Charge at the beginning in joules: a distribution, drawn for each peer.")
+    ] = ComponentSpec("constant", {"value": 20_000.0})
+    idle_w: Annotated[float, setting("Power while online.", unit="watts", ge=0.0, le=1e6)] = 0.5
+    train_w: Annotated[float, setting("Power on top of that while training.", unit="watts", ge=0.0, le=1e6)] = 4.0
     joules_per_mb: Annotated[
-        float, knob("Energy of each million bytes that is sent or received.", unit="joules", ge=0.0, le=1e6)
+        float, setting("Energy of each million bytes that is sent or received.", unit="joules", ge=0.0, le=1e6)
     ] = 5.0
 
 
 class TopologySettings(Section, frozen=True, kw_only=True):
     """The graph of neighbours that exchange models."""
 
-    family: Annotated[Piece, knob("A graph family with its parameters.")] = Piece("regular", {"degree": 4})
+    family: Annotated[ComponentSpec, setting("A graph family with its parameters.")] = ComponentSpec(
+        "regular", {"degree": 4}
+    )
     upkeep: Annotated[
         Literal["static", "overlay", "repair"],
-        knob(
+        setting(
             "How the graph changes when members join and leave. static: it is drawn once over all peers, and offline "
             "peers leave gaps. overlay: each peer recomputes it from the members that it knows, as daemons do. repair:"
             " like static, but a peer with fewer than `repair_below` neighbours links to random members."
         ),
     ] = "static"
-    repair_below: Annotated[int, knob("With `repair`, the fewest neighbours that a peer accepts.", ge=1, le=1024)] = 2
+    repair_below: Annotated[
+        int, setting("With `repair`, the fewest neighbours that a peer accepts.", ge=1, le=1024)
+    ] = 2
     sampler: Annotated[
-        Piece,
-        knob("The partners in each round. `static` takes all neighbours."),
-    ] = Piece("static")
+        ComponentSpec,
+        setting("The partners in each round. `static` takes all neighbours."),
+    ] = ComponentSpec("static")
 
 
-class LinkSettings(Section, frozen=True, kw_only=True):
+class ScenarioLinks(Section, frozen=True, kw_only=True):
     """The network between the peers."""
 
     latency_s: Annotated[
-        Piece, knob("One-way latency in seconds: a distribution, drawn once for each pair of peers.")
-    ] = Piece("lognormal", {"median": 0.05, "sigma": 0.5})
+        ComponentSpec, setting("One-way latency in seconds: a distribution, drawn once for each pair of peers.")
+    ] = ComponentSpec("lognormal", {"median": 0.05, "sigma": 0.5})
     jitter_s: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "Further delay of each message: a distribution. Not set: none.",
             example={"name": "exponential", "mean": 0.005},
         ),
     ] = None
     up_bytes_s: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "Each peer's upload rate: a distribution. Not set: unlimited.",
             example={"name": "constant", "value": 1e6},
         ),
     ] = None
     down_bytes_s: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "Each peer's download rate: a distribution. Not set: unlimited.",
             example={"name": "constant", "value": 5e6},
         ),
     ] = None
     loss: Annotated[
         float,
-        knob(
+        setting(
             "Share of messages and transfers that never arrive, after the transport's retransmissions.",
             ge=0.0,
             le=0.99,
@@ -259,7 +263,7 @@ class LinkSettings(Section, frozen=True, kw_only=True):
     ] = 0.0
     silence_s: Annotated[
         float,
-        knob(
+        setting(
             "How long a dead link goes unnoticed. A longer stall looks like a crash. "
             "A daemon takes three times net.keepalive_s.",
             unit="s",
@@ -274,14 +278,14 @@ class WorldSettings(Section, frozen=True, kw_only=True):
 
     membership: Annotated[
         Literal["directory", "gossip"],
-        knob(
+        setting(
             "How peers learn of each other. directory: of a newcomer at once, and of a crash after detection_s, "
             "without traffic. gossip: by the daemon's pings and suspicions; for hundreds of peers, not thousands."
         ),
     ] = "directory"
     detection_s: Annotated[
         float,
-        knob(
+        setting(
             "With a directory, how long a crash goes unnoticed. For daemons, membership.suspicion_mult sets this time.",
             unit="s",
             ge=0.0,
@@ -289,11 +293,12 @@ class WorldSettings(Section, frozen=True, kw_only=True):
         ),
     ] = 15.0
     step_s: Annotated[
-        Piece, knob("Time of one local step in seconds on a peer of speed 1: a distribution, drawn for each round.")
-    ] = Piece("constant", {"value": 0.1})
+        ComponentSpec,
+        setting("Time of one local step in seconds on a peer of speed 1: a distribution, drawn for each round."),
+    ] = ComponentSpec("constant", {"value": 0.1})
     spread: Annotated[
         float,
-        knob(
+        setting(
             "How much peers of one class differ in speed: the standard deviation of the logarithm of their speed.",
             ge=0.0,
             le=5.0,
@@ -301,14 +306,14 @@ class WorldSettings(Section, frozen=True, kw_only=True):
     ] = 0.1
     backend: Annotated[
         Literal["auto", "native", "torch"],
-        knob(
+        setting(
             "The code that computes the models. native: C, several times faster, for small ReLU perceptrons with SGD "
             "and linear mixing. torch: all models. auto: native if possible. Results differ by rounding."
         ),
     ] = "auto"
     device: Annotated[
         str,
-        knob(
+        setting(
             "The device for large models, such as convolutional and pretrained ones: cpu, auto (a GPU, if there is "
             "one), mps, xpu, cuda or cuda:<number>. Results differ by rounding.",
             pattern=DEVICES,
@@ -316,37 +321,37 @@ class WorldSettings(Section, frozen=True, kw_only=True):
     ] = "cpu"
 
 
-_Seconds = Annotated[float, knob("", ge=0.0, le=1e9)]
-_Round = Annotated[int, knob("", ge=0, le=2**31)]
+_Seconds = Annotated[float, setting("", ge=0.0, le=1e9)]
+_Round = Annotated[int, setting("", ge=0, le=2**31)]
 
 
-class Happening(Section, frozen=True, kw_only=True):
+class ScheduledEvent(Section, frozen=True, kw_only=True):
     """An event and its time. Write one such table for each event."""
 
     at_s: Annotated[
-        _Seconds | None, knob("The virtual time of the event. Either this or `at_round`.", unit="s", example=60.0)
+        _Seconds | None, setting("The virtual time of the event. Either this or `at_round`.", unit="s", example=60.0)
     ] = None
     at_round: Annotated[
         _Round | None,
-        knob("The event happens when the median online peer begins this round.", unit="rounds", example=10),
+        setting("The event happens when the median online peer begins this round.", unit="rounds", example=10),
     ] = None
-    event: Annotated[Piece, knob("The event, with its parameters.", example={"name": "crash"})]
+    event: Annotated[ComponentSpec, setting("The event, with its parameters.", example={"name": "crash"})]
 
     def __post_init__(self) -> None:
         if (self.at_s is None) == (self.at_round is None):
             raise ValueError("at_s: give either at_s or at_round")
 
 
-Seed = Annotated[int, knob("A seed.", ge=0, le=2**53)]
+Seed = Annotated[int, setting("A seed.", ge=0, le=2**53)]
 
 
 class StopSettings(Section, frozen=True, kw_only=True):
     """A run ends when all online peers have done `rounds.total` rounds, or earlier by one of these limits."""
 
-    time_s: Annotated[float, knob("Virtual time; 0: no limit.", unit="s", ge=0.0, le=1e9, example=3600.0)] = 0.0
+    time_s: Annotated[float, setting("Virtual time; 0: no limit.", unit="s", ge=0.0, le=1e9, example=3600.0)] = 0.0
     accuracy: Annotated[
         float,
-        knob("Mean accuracy of the measured peers, checked at each measurement; 0: no limit.", ge=0.0, le=1.0),
+        setting("Mean accuracy of the measured peers, checked at each measurement; 0: no limit.", ge=0.0, le=1.0),
     ] = 0.0
 
 
@@ -355,7 +360,7 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
 
     every_s: Annotated[
         float,
-        knob(
+        setting(
             "Virtual time between two measurements; 0: by rounds. "
             "Each costs about two training passes over the test set.",
             unit="s",
@@ -365,7 +370,7 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
     ] = 0.0
     every_rounds: Annotated[
         int,
-        knob(
+        setting(
             "Rounds between two measurements, unless every_s is set. Each peer is measured when it ends that round.",
             unit="rounds",
             ge=1,
@@ -374,7 +379,7 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
     ] = 1
     peers: Annotated[
         int,
-        knob(
+        setting(
             "How many peers are evaluated, drawn once; 0: all.",
             unit="peers",
             ge=0,
@@ -382,17 +387,17 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
         ),
     ] = 0
     test_samples: Annotated[
-        int, knob("Test samples that are used, drawn once; 0: all.", unit="samples", ge=0, le=10_000_000)
+        int, setting("Test samples that are used, drawn once; 0: all.", unit="samples", ge=0, le=10_000_000)
     ] = 0
     save_model: Annotated[
-        bool, knob("Whether a simulation saves the mean model as `model.safetensors`, for the `start` of any swarm.")
+        bool, setting("Whether a simulation saves the mean model as `model.safetensors`, for the `start` of any swarm.")
     ] = False
-    merged: Annotated[bool, knob("Whether the mean of all models is evaluated too.")] = True
+    merged: Annotated[bool, setting("Whether the mean of all models is evaluated too.")] = True
     metrics: Annotated[
-        str, knob("A Python file. Each of its functions `f(model, batch)` is measured too, on the whole test set.")
+        str, setting("A Python file. Each of its functions `f(model, batch)` is measured too, on the whole test set.")
     ] = ""
     trained: Annotated[
-        bool, knob("Whether models are also evaluated after their local steps, as the column `accuracy_trained`.")
+        bool, setting("Whether models are also evaluated after their local steps, as the column `accuracy_trained`.")
     ] = False
 
 
@@ -401,47 +406,47 @@ class Scenario(Section, frozen=True, kw_only=True):
 
     name: Annotated[
         str,
-        knob(
+        setting(
             "Name of the experiment, and of its folders.",
             example="hub-loss",
             pattern=r"^[^\x00-\x20\x7f][^\x00-\x1f\x7f]{0,63}\Z",
         ),
     ]
-    about: Annotated[str, knob("Purpose of the scenario, in a sentence or two.", max_length=4096)] = ""
+    about: Annotated[str, setting("Purpose of the scenario, in a sentence or two.", max_length=4096)] = ""
     seeds: Annotated[
         tuple[Seed, ...],
-        knob(
+        setting(
             "One run for each seed. The seed determines all random choices.",
             min_length=1,
             max_length=10_000,
         ),
     ] = (1,)
-    task: Annotated[Piece, knob("The task: model, data and loss.")] = Piece("digits-mlp")
+    task: Annotated[ComponentSpec, setting("The task: model, data and loss.")] = ComponentSpec("digits-mlp")
     protocol: Annotated[
-        Piece,
-        knob("How peers exchange models, as in swarm.toml."),
-    ] = Piece("rounds")
+        ComponentSpec,
+        setting("How peers exchange models, as in swarm.toml."),
+    ] = ComponentSpec("rounds")
     peers: PeerSettings = PeerSettings()
     data: SplitSettings = SplitSettings()
     topology: TopologySettings = TopologySettings()
     recipe: RecipeName = ""
     method: MethodSettings = MethodSettings()
     rounds: RoundSettings = RoundSettings(total=50)
-    links: LinkSettings = LinkSettings()
+    links: ScenarioLinks = ScenarioLinks()
     membership: MembershipSettings = MembershipSettings()
     limits: LimitSettings = LimitSettings()
     privacy: PrivacySettings = PrivacySettings()
     world: WorldSettings = WorldSettings()
     churn: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "When peers are online. Not set: all are online from the beginning to the end.",
             example={"name": "trace", "file": "sessions.csv"},
         ),
     ] = None
     battery: BatterySettings = BatterySettings()
     attack: AttackSettings = AttackSettings()
-    timeline: Annotated[tuple[Happening, ...], knob("The events and their times.", max_length=1000)] = ()
+    timeline: Annotated[tuple[ScheduledEvent, ...], setting("The events and their times.", max_length=1000)] = ()
     stop: StopSettings = StopSettings()
     measure: MeasureSettings = MeasureSettings()
 

@@ -29,7 +29,7 @@ class Instant(NamedTuple):
     columns: Columns
 
 
-class Curve:
+class CurveWriter:
     """Writes rows in the order of time. `on_row` is called with each of them."""
 
     def __init__(self, writer: RunWriter, on_row: Callable[[TotalsRow], None]) -> None:

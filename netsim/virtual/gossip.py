@@ -1,4 +1,4 @@
-"""The daemon's `MembershipCore` in virtual time: `Gossip` for a whole world, `Liveness` for failure detection alone."""
+"""The daemon's `MembershipCore` in virtual time, for a whole world."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def unsigned_core(
     )
 
 
-class Gossip:
+class GossipMembership:
     """A `Membership` that simulates every message, for up to hundreds of peers. `authors` are the peers' keys.
 
     A new peer dials one online peer, and records spread over the links. A peer that misses pings is suspected, and then
@@ -138,7 +138,7 @@ class Gossip:
             self._drawn[view, round] = drawn
         return drawn.senders(name), drawn.receivers(name)
 
-    def come(self, peer: int) -> None:
+    def start(self, peer: int) -> None:
         """Start a new core, which knows only itself, and dial another peer."""
         self._lives[peer] += 1
         name = self._names[peer]
@@ -148,7 +148,7 @@ class Gossip:
         self._flush(peer)
         self._redial(peer, self._lives[peer])
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:
         core = self._cores.pop(peer)
         self._lives[peer] += 1
         self._armed_at.pop(peer, None)
@@ -161,10 +161,10 @@ class Gossip:
     def settle(self) -> None:
         """Do nothing, because peers learn everything from messages."""
 
-    def fall_silent(self, peer: int) -> None:
+    def mute(self, peer: int) -> None:
         """Do nothing, because the other peers notice the missing answers."""
 
-    def speak_again(self, peer: int) -> None:
+    def unmute(self, peer: int) -> None:
         """Do nothing, because the peer refutes the suspicion itself."""
 
     # Messages and links ---------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from netsim.virtual.event_queue import EventQueue
-from netsim.virtual.models.learning import ReceivedSlot, Version
+from netsim.virtual.model_interface import ReceivedSlot, Version
 from peer.core.rounds.snapshots import RoundReady
 from peer.errors import MurmurationError
 
@@ -17,7 +17,7 @@ class InvariantError(MurmurationError):
     """An invariant is broken, which is a bug in the simulated code or in the simulator."""
 
 
-class Watch:
+class InvariantChecker:
     """Checks the invariants of the daemon's design during a run. A violation raises an error that names `run`.
 
         admitted    a peer mixes only the newest snapshot of an author that it has admitted
@@ -68,7 +68,7 @@ class Watch:
                 del admitted[author][: admitted[author].index(slot.version)]
 
     def progress(self, late_s: Mapping[int, float]) -> None:
-        """Check that no peer is late. `late_s` has the result of `Exchange.late_by` for each."""
+        """Check that no peer is late. `late_s` has the result of `ExchangeProtocol.late_by` for each."""
         for peer, late in late_s.items():
             if late > SLACK_S:
                 self._fail(peer, f"its round should have ended {late:.3f} s ago")

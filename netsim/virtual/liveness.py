@@ -35,7 +35,7 @@ class Liveness:
         seed: int = 1,
         latency_s: float = 0.02,
         loss: float = 0.0,
-        **knobs: float,
+        **options: float,
     ) -> None:
         self.queue = EventQueue()
         self.loss = loss
@@ -54,7 +54,7 @@ class Liveness:
         self._busy_until = [0.0] * len(self._links)
         self._armed = [float("inf")] * len(self._links)
         self._lost: list[set[PeerId]] = [set() for _ in self._links]
-        config = MembershipConfig(bytes(32), **{"max_members": len(self._links) + 1, **knobs})  # type: ignore[arg-type]
+        config = MembershipConfig(bytes(32), **{"max_members": len(self._links) + 1, **options})  # type: ignore[arg-type]
         self.cores = [self._new(config, number, seed) for number in range(len(self._links))]
         self._introduce()
 
@@ -136,7 +136,7 @@ class Liveness:
         self._lost[number] = lost
 
     def _send(self, sender: int, receiver: int, message: Message) -> None:
-        self.sent[type(message).__name__] += 1
+        self.sent[str(message.__struct_config__.tag)] += 1
         self.num_bytes += size_of(message)
         self.on_message(sender, receiver, message)
         trips = 1

@@ -10,14 +10,14 @@ from netsim.virtual.event_queue import EventQueue
 from peer.core.membership.swim import RecordsWanted
 from peer.core.messages import Message, PeerId
 from peer.core.reconciliation import ReconciliationMessage
-from peer.core.rounds.exchange import APART
+from peer.core.rounds.exchange import DRIFT_ROUNDS
 from peer.core.wire import SwimMessage
 from topology.disruption import within
 from topology.families.base import Family
 from topology.graph import Digraph, Graph
 from topology.samplers import Sampler
 
-MOST_DRAWN = 500_000  # peers × rounds of drawn partners that are kept for slow peers
+MAX_DRAWN = 500_000  # peers × rounds of drawn partners that are kept for slow peers
 COALESCE_S = 0.05  # least time between two computations of the graph, as `peer.node.node.VIEW_PAUSE_S`
 ABOUT_MEMBERS: frozenset[type[Message]] = frozenset(  # the messages for `Membership.receive`
     (*get_args(SwimMessage), *get_args(ReconciliationMessage), RecordsWanted)
@@ -56,10 +56,10 @@ class Membership(Protocol):
     def exchange(self, peer: int, round: int) -> tuple[tuple[PeerId, ...], tuple[PeerId, ...]]:
         """Return the peer's senders and receivers in `round`."""
 
-    def come(self, peer: int) -> None:
+    def start(self, peer: int) -> None:
         """Note that a peer is online."""
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:
         """Note that a peer goes offline. Its links break after this call."""
 
     def settle(self) -> None:
@@ -74,10 +74,10 @@ class Membership(Protocol):
     def link_down(self, peer: int, other: int) -> None:
         """Note a broken link."""
 
-    def fall_silent(self, peer: int) -> None:
+    def mute(self, peer: int) -> None:
         """Note that a peer is frozen."""
 
-    def speak_again(self, peer: int) -> None:
+    def unmute(self, peer: int) -> None:
         """Note that a frozen peer runs again."""
 
 
@@ -154,32 +154,32 @@ class Directory:
         self._asked[peer] = round
         drawn = self._drawn.get(round)
         if drawn is None:
-            slowest = max(min(self._asked[other] for other in self.members), round - MOST_DRAWN // len(self.members))
-            for old in [known for known in self._drawn if known < min(slowest, round - APART)]:
+            slowest = max(min(self._asked[other] for other in self.members), round - MAX_DRAWN // len(self.members))
+            for old in [known for known in self._drawn if known < min(slowest, round - DRIFT_ROUNDS)]:
                 del self._drawn[old]
             drawn = self._sampler.draw(self.view(peer), seed=self._seed, round=round, graph=self.graph)
             self._drawn[round] = drawn
         return drawn.senders(name), drawn.receivers(name)
 
-    def come(self, peer: int) -> None:
+    def start(self, peer: int) -> None:
         self._lives[peer] += 1
         if peer not in self.members:
             self.members.add(peer)
             self._note_change()
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:
         self._lives[peer] += 1
         if says_goodbye:
             self._remove(peer, self._lives[peer])
         else:
             self._queue.after(self._detection_s, self._remove, peer, self._lives[peer])
 
-    def fall_silent(self, peer: int) -> None:
+    def mute(self, peer: int) -> None:
         """Treat a frozen peer as crashed."""
-        self.go(peer, says_goodbye=False)
+        self.stop(peer, says_goodbye=False)
 
-    def speak_again(self, peer: int) -> None:
-        self.come(peer)
+    def unmute(self, peer: int) -> None:
+        self.start(peer)
 
     def settle(self) -> None:
         if self._is_stale:

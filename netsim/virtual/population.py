@@ -16,7 +16,7 @@ from netsim.scenario.scenario_file import PeerClass, Scenario
 from peer.core.messages import PeerId
 from topology.disruption import rounded_share
 from topology.graph import Graph
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 OTHERS = "peers"  # the class of peers that match no other class
 
@@ -49,7 +49,7 @@ class Population:
         return not can_be_direct(self.nats[one], self.nats[other])
 
     def hit_by(
-        self, who: Piece, number: int, graph: Graph[PeerId], among: Sequence[int], *, seed: int
+        self, who: ComponentSpec, number: int, graph: Graph[PeerId], among: Sequence[int], *, seed: int
     ) -> tuple[int, ...]:
         """Return the peers of `among` that the target `who` selects on `graph`, for entry `number` of the timeline."""
         candidates = [self.names[peer] for peer in among if self.names[peer] in graph]
@@ -129,12 +129,12 @@ def _classes(
     return [taken.get(name) for name in names]
 
 
-def _rate(piece: Piece | None, seed: int, what: str, name: PeerId) -> float:
-    if piece is None:
+def _rate(spec: ComponentSpec | None, seed: int, what: str, name: PeerId) -> float:
+    if spec is None:
         return math.inf
-    return draw(distribution(piece), seed, what, name)
+    return draw(distribution(spec), seed, what, name)
 
 
-def distribution(piece: Piece) -> Distribution:
+def distribution(spec: ComponentSpec) -> Distribution:
     """Build the distribution that a scenario names."""
-    return distributions.build(piece.name, piece.params)
+    return distributions.build(spec.name, spec.params)

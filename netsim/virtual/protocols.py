@@ -11,14 +11,14 @@ from netsim.virtual.native.exchange import needs_cores
 from netsim.virtual.native.plans import why_none
 from netsim.virtual.native.pushes import NativePushes
 from netsim.virtual.native.rounds import NativeRounds, why_not
-from netsim.virtual.world_access import Exchange, WorldAccess
+from netsim.virtual.world_access import ExchangeProtocol, WorldAccess
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, protocols
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
-def play(piece: Piece, world: WorldAccess) -> Exchange:
+def build_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
     """Build the scenario's protocol in `world`. A protocol from another package provides `play_in(world)`."""
-    protocol = protocols.build(piece.name, piece.params)
+    protocol = protocols.build(spec.name, spec.params)
     match protocol:
         case Rounds():
             return RoundProtocol(world, protocol)
@@ -30,23 +30,23 @@ def play(piece: Piece, world: WorldAccess) -> Exchange:
             return PairProtocol(world, protocol)
         case Pushes():
             return PushProtocol(world, protocol)
-    played: Exchange = protocol.play_in(world)
+    played: ExchangeProtocol = protocol.play_in(world)
     return played
 
 
-def play_fast(piece: Piece, world: WorldAccess) -> Exchange:
-    """Build the protocol as `play` does, but use the C implementation where possible."""
-    protocol = protocols.build(piece.name, piece.params)
-    if why_slow(piece, world):
-        return play(piece, world)
+def build_fast_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
+    """Build the protocol as `build_protocol` does, but use the C implementation where possible."""
+    protocol = protocols.build(spec.name, spec.params)
+    if why_slow(spec, world):
+        return build_protocol(spec, world)
     return (
         NativePushes(world, protocol) if isinstance(protocol, Pushes) else NativeRounds(world, cast(Rounds, protocol))
     )
 
 
-def why_slow(piece: Piece, world: WorldAccess) -> str:
+def why_slow(spec: ComponentSpec, world: WorldAccess) -> str:
     """Return why the C implementation cannot run the protocol in `world`, or "" if it can."""
-    protocol = protocols.build(piece.name, piece.params)
+    protocol = protocols.build(spec.name, spec.params)
     if isinstance(protocol, Pushes):
         return needs_cores(world) or why_none()
-    return why_not(world, protocol) if isinstance(protocol, Rounds) else f"the protocol is {piece.name}"
+    return why_not(world, protocol) if isinstance(protocol, Rounds) else f"the protocol is {spec.name}"

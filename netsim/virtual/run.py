@@ -14,15 +14,15 @@ import msgspec
 import numpy as np
 import torch
 
-from aggregation.algorithms.pairwise import asks_for_graph, fitted
+from aggregation.algorithms.pairwise import asks_for_graph, fit_to_graph
 from aggregation.algorithms.push_sum import PushSum
 from aggregation.attacks import registry as attacks
 from aggregation.codecs import registry as codecs
-from aggregation.contribution import judging
+from aggregation.contribution import with_scoring
 from aggregation.errors import AggregationError
 from aggregation.method import Composition, Method
 from aggregation.outer import registry as outer
-from aggregation.privacy import Noise
+from aggregation.privacy import GaussianMechanism
 from aggregation.steps import registry as steps
 from aggregation.steps import scheduled
 from netsim.distributions import uniform_of
@@ -30,29 +30,29 @@ from netsim.results.histories import GraphHistory
 from netsim.results.run_folder import (
     AFTER_MIXING,
     Outcome,
-    PeerRecord,
     PeerWeights,
+    RunPeer,
     RunRecord,
+    RunTiming,
     RunWriter,
-    Timing,
+    SoftwareVersions,
     TotalsRow,
-    Versions,
 )
 from netsim.scenario.mixing_matrix import filled_weights
 from netsim.scenario.reading import graph_file, node_names, recorded, scenario_hash
 from netsim.scenario.scenario_file import Scenario
-from netsim.virtual.build_cohort import cohort_of
-from netsim.virtual.cohort import Cohort
-from netsim.virtual.curve import Columns, Curve, Instant, known
+from netsim.virtual.cohorts.base import Cohort
+from netsim.virtual.cohorts.build import cohort_of
+from netsim.virtual.curve import Columns, CurveWriter, Instant, known
+from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPushes
-from netsim.virtual.models.learning import Learning
-from netsim.virtual.models.probe import Probe, quality_of
+from netsim.virtual.models.probe import ModelProbe, quality_of
 from netsim.virtual.models.rounds import PlannedRounds, StepCounts
 from netsim.virtual.models.work import Evaluation
 from netsim.virtual.native.models import NativeModels, why_not_native
 from netsim.virtual.native.shares import NativeShares
 from netsim.virtual.population import Population
-from netsim.virtual.protocols import play_fast, why_slow
+from netsim.virtual.protocols import build_fast_protocol, why_slow
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world import World
 from peer.atomic import atomic_path
@@ -62,13 +62,13 @@ from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
 from peer.native import speed_up_mixing
 from peer.planning.checks import has_plain_rounds, overlap_of
-from peer.train.failures import describe_error, traceback_of_team
+from peer.train.failures import describe_error, user_traceback
 from peer.train.tensors import learned_values
 from peer.train.trainer.optimizer_state import mean_moments, moments_of, start_moments
 from peer.version import VERSION
 from topology.errors import TopologyError
 from topology.graph import Graph
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 from topology.samplers import Affinity, profile_of
 from topology.spectra import Connectivity, connectivity
 
@@ -80,19 +80,19 @@ OnRow = Callable[[TotalsRow, float], None]
 """Called with each measured row, and the finished share of the run (0..1) as far as it is known."""
 
 
-class Measures:
+class Recorder:
     """Writes a row of results at the start, at the times or rounds that the scenario sets, and at the end."""
 
     def __init__(self, world: World, writer: RunWriter) -> None:
         settings = world.scenario.measure
         self._world = world
-        self._curve = Curve(writer, self._written)
+        self._curve = CurveWriter(writer, self._written)
         self._graphs = GraphHistory(writer.part, world.names)
         self._settings = settings
         self.on_row: Callable[[TotalsRow], None] | None = None
         attackers = set(world.population.attackers)
         honest = [peer for peer in world.everybody() if peer not in attackers]
-        self.measured = sorted(drawn(honest, settings.peers, world.seed)) if settings.peers else honest
+        self.measured = sorted(measured_peers(honest, settings.peers, world.seed)) if settings.peers else honest
         self._probe = self._attach_probe()
         world.queue.at(0.0, self.measure)
         if settings.every_s:
@@ -100,14 +100,14 @@ class Measures:
         else:
             world.on_round(self._at_round)
 
-    def _attach_probe(self) -> Probe | None:
+    def _attach_probe(self) -> ModelProbe | None:
         """Let the models report to a probe. It keeps no copies if the last row can only have finished peers."""
         scenario, settings, learning = self._world.scenario, self._settings, self._world.learning
         if not isinstance(learning, Evaluation):
             return None
         every = 0 if settings.every_s or scenario.protocol.name == "modest" else settings.every_rounds
         keeps_newest = bool(not every or settings.trained or scenario.stop.time_s or scenario.stop.accuracy)
-        learning.probe = Probe(learning, scenario, self.measured, every=every, keeps_newest=keeps_newest)
+        learning.probe = ModelProbe(learning, scenario, self.measured, every=every, keeps_newest=keeps_newest)
         return learning.probe
 
     def _again(self) -> None:
@@ -157,23 +157,23 @@ class Measures:
             self._world.stop("accuracy")
 
     def _here(self) -> list[int]:
-        return self._world.protocol.measured([peer for peer in self.measured if self._world.is_there(peer)])
+        return self._world.protocol.measured([peer for peer in self.measured if self._world.is_online(peer)])
 
     def _instant(self, here: list[int]) -> Instant:
-        self._world.look_at_sums()
+        self._world.check_sums()
         graph = live_graph(self._world)
         self._graphs.add(self._world.queue.now, graph)
         return Instant(self._totals(here, connectivity(graph)), self._columns(graph))
 
     def _totals(self, here: list[int], graph: Connectivity) -> TotalsRow:
         world = self._world
-        rounds = sorted(world.rounds_there) or [0]
+        rounds = sorted(world.online_rounds) or [0]
         return TotalsRow(
             at_s=world.queue.now,
             round_min=rounds[0],
             round_median=rounds[len(rounds) // 2],
             round_max=rounds[-1],
-            num_alive=len(world.there()),
+            num_alive=len(world.online()),
             num_components=graph.num_components,
             largest_component=graph.largest_component,
             num_isolated=graph.num_isolated,
@@ -189,9 +189,9 @@ class Measures:
         return {
             "peer": np.array(peers, dtype=np.int32),
             "round": np.array([world.round_of(peer) for peer in peers], dtype=np.int32),
-            "alive": np.array([world.is_there(peer) for peer in peers]),
+            "alive": np.array([world.is_online(peer) for peer in peers]),
             "degree": np.array(
-                [graph.degree(world.names[peer]) if world.is_there(peer) else 0 for peer in peers], dtype=np.int32
+                [graph.degree(world.names[peer]) if world.is_online(peer) else 0 for peer in peers], dtype=np.int32
             ),
             "bytes_in": np.array([world.wire.bytes_in[peer] for peer in peers], dtype=np.int64),
             "bytes_out": np.array([world.wire.bytes_out[peer] for peer in peers], dtype=np.int64),
@@ -202,17 +202,17 @@ def live_graph(world: World) -> Graph[PeerId]:
     """Return the graph of the neighbours that are online and can reach each other."""
     adjacency: dict[PeerId, list[PeerId]] = {}
     index = world.index_of
-    for peer in world.there():
+    for peer in world.online():
         name = world.names[peer]
         around = world.directory.neighbours(peer)
         adjacency[name] = [
-            other for other in around if world.is_there(index[other]) and world.wire.can_reach(peer, index[other])
+            other for other in around if world.is_online(index[other]) and world.wire.can_reach(peer, index[other])
         ]
     mutual = {name: [other for other in around if name in adjacency[other]] for name, around in adjacency.items()}
     return Graph(mutual)
 
 
-def drawn(peers: list[int], count: int, seed: int) -> list[int]:
+def measured_peers(peers: list[int], count: int, seed: int) -> list[int]:
     """Return the `count` peers that are measured under this seed."""
     return sorted(peers, key=lambda peer: uniform_of(seed, PURPOSE, peer))[:count]
 
@@ -240,7 +240,7 @@ def run_scenario(
     world = _build_world(scenario, seed, threads, replay)
     with RunWriter(folder) as writer:
         before = world.directory.whole
-        measures = Measures(world, writer)
+        measures = Recorder(world, writer)
         if on_row is not None:
             measures.on_row = lambda row: on_row(row, _share_done(scenario, row))
         played = time.perf_counter()
@@ -257,7 +257,7 @@ def run_scenario(
         wall_s = time.perf_counter() - played
         writer.finish(
             record,
-            Timing(
+            RunTiming(
                 wall_s=time.perf_counter() - began,
                 events_per_s=world.queue.num_played / max(wall_s, 1e-9),
                 peak_rss_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
@@ -270,7 +270,7 @@ def run_scenario(
 
 def _build_world(scenario: Scenario, seed: int, threads: int, replay: str) -> World:
     try:
-        return World(scenario, seed, lambda world: learning_of(world, threads), make_exchange=play_fast)
+        return World(scenario, seed, lambda world: learning_of(world, threads), make_exchange=build_fast_protocol)
     except MurmurationError:
         raise
     except (TopologyError, AggregationError) as error:
@@ -281,7 +281,7 @@ def _build_world(scenario: Scenario, seed: int, threads: int, replay: str) -> Wo
 
 def _failure(error: Exception, where: str, replay: str) -> SimulationError:
     what = f"{type(error).__name__}: {' '.join(str(error).split())}"
-    if traceback_of_team(error, max_chars=1):
+    if user_traceback(error, max_chars=1):
         what = describe_error(error)  # with the line in the user's file
     return SimulationError(f"{where}: {what}{_again(replay)}")
 
@@ -305,7 +305,7 @@ def _moments(scenario: Scenario) -> tuple[str, ...]:
     return moments_of(steps.build(step.name, step.params), after and outer.build(after.name, after.params))
 
 
-def learning_of(world: World, threads: int) -> Learning:
+def learning_of(world: World, threads: int) -> RoundModels:
     """Build the models of a world for its scenario, with the optimizers' state in the task's start file."""
     learning, scenario = _new_learning(world, threads), world.scenario
     if isinstance(learning, Evaluation):
@@ -314,7 +314,7 @@ def learning_of(world: World, threads: int) -> Learning:
     return learning
 
 
-def _new_learning(world: World, threads: int) -> Learning:
+def _new_learning(world: World, threads: int) -> RoundModels:
     scenario = world.scenario
     attack = None
     if scenario.attack.attack is not None:
@@ -332,7 +332,7 @@ def _new_learning(world: World, threads: int) -> Learning:
         step_count=method.step_count,
         gossip_steps=method.gossip_steps,
     ).build(scenario.rounds.total, may_keep_best=has_plain_rounds(scenario.protocol) and not scenario.privacy.is_on)
-    composition = judging(composition, method.contribution, method.contribution_every)
+    composition = with_scoring(composition, method.contribution, method.contribution_every)
     by_events = scenario.protocol.name in BY_EVENTS
     if scenario.world.backend != "torch":
         why_not = _why_not_native(scenario, cohort, composition)
@@ -358,7 +358,7 @@ def _new_learning(world: World, threads: int) -> Learning:
         names=world.names,
         total_rounds=scenario.rounds.total,
         norm_cap_factor=scenario.limits.norm_cap_factor,
-        noise=Noise(scenario.privacy.clip, scenario.privacy.noise) if scenario.privacy.is_on else None,
+        noise=GaussianMechanism(scenario.privacy.clip, scenario.privacy.noise) if scenario.privacy.is_on else None,
         codec=None if method.codec is None else codecs.build(method.codec.name, method.codec.params),
         attack=attack,
         attackers=world.population.attackers,
@@ -372,7 +372,7 @@ def _new_learning(world: World, threads: int) -> Learning:
 
 def _site_sizes(world: World) -> SiteSizes | None:
     rule = site_rule(world.scenario, world.scenario.topology.sampler)
-    return None if rule is None else SiteSizes(world, rule, world.there)
+    return None if rule is None else SiteSizes(world, rule, world.online)
 
 
 def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
@@ -402,17 +402,17 @@ def _step_counts(world: World, method: Method) -> StepCounts | None:
     return StepCounts(method.step_count, len(world.names), rate, world.step_time)
 
 
-def fitted_to_graph(algorithm: Piece, world: World) -> Piece:
+def fitted_to_graph(algorithm: ComponentSpec, world: World) -> ComponentSpec:
     """Return the algorithm with the parameters that it takes from the whole graph."""
     protocol = protocols.build(world.scenario.protocol.name, world.scenario.protocol.params)
     graph = world.directory.whole
     if not isinstance(protocol, Pairs) or not asks_for_graph(algorithm) or not graph.edges:
         return algorithm
     config = protocol.config
-    return fitted(algorithm, graph, config.rate, is_optimal=config.rates == "optimal").algorithm
+    return fit_to_graph(algorithm, graph, config.rate, is_optimal=config.rates == "optimal").algorithm
 
 
-def _by_events(world: World, cohort: Cohort, method: Method) -> Learning:
+def _by_events(world: World, cohort: Cohort, method: Method) -> RoundModels:
     scenario, codec = world.scenario, world.scenario.method.codec
     planned = BY_EVENTS[scenario.protocol.name](
         cohort,
@@ -424,16 +424,14 @@ def _by_events(world: World, cohort: Cohort, method: Method) -> Learning:
         codec=None if codec is None else codecs.build(codec.name, codec.params),
         sites=_site_sizes(world),
     )
-    return cast(Learning, planned)  # the protocol uses only its `EventModels` methods
+    return cast(RoundModels, planned)  # the protocol uses only its `EventModels` methods
 
 
-def peer_records(
-    scenario: Scenario, population: Population, cohort: Cohort, samples: Sequence[int]
-) -> list[PeerRecord]:
+def peer_records(scenario: Scenario, population: Population, cohort: Cohort, samples: Sequence[int]) -> list[RunPeer]:
     """Return the peers as `run.json` lists them."""
     attackers, nodes = set(population.attackers), node_names(scenario)
     return [
-        PeerRecord(
+        RunPeer(
             id=name,
             group=population.groups[i],
             samples=samples[i],
@@ -447,7 +445,7 @@ def peer_records(
     ]
 
 
-def _with_weights(world: World, peers: list[PeerRecord]) -> list[PeerRecord]:
+def _with_weights(world: World, peers: list[RunPeer]) -> list[RunPeer]:
     """Add each peer's share in the model."""
     rule = site_rule(world.scenario, world.scenario.topology.sampler)
     cap = rule.sizes(peer.samples for peer in peers).cap if rule is not None and counts_rows(rule) else 0.0
@@ -476,7 +474,7 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
         scenario=recorded(scenario),
         scenario_hash=scenario_hash(scenario),
         seed=world.seed,
-        versions=Versions(
+        versions=SoftwareVersions(
             murmuration=VERSION,
             python=platform.python_version(),
             torch=str(torch.__version__),
@@ -486,7 +484,7 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
         peers=_with_weights(world, peer_records(scenario, world.population, learning.cohort, samples)),
         edges_before=[[index[a], index[b]] for a, b in before.edges],
         edges_after=[[index[a], index[b]] for a, b in after.edges],
-        alive_after=world.there(),
+        alive_after=world.online(),
         events=list(world.events),
         counters=dict(sorted(world.all_counters().items())),
         outcome=Outcome(

@@ -11,18 +11,18 @@ from netsim.churn import registry as churns
 from netsim.churn.base import Session
 from netsim.distributions import uniform_of
 from netsim.events import registry as happenings
-from netsim.events.base import Stage, World
+from netsim.events.base import EventContext, WorldActions
 from netsim.scenario.reading import names_in_trace
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.event_queue import EventQueue
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 BATTERY = -1
 """Marks an event that never ends, because a peer with an empty battery never returns."""
 
 
-class Attendance:
-    """Combines churn and events, and calls `come`, `leave` and `crash` of a world.
+class Availability:
+    """Combines churn and events, and calls `start`, `leave` and `crash` of a world.
 
         online(i)  iff  i has a session (without churn: always), i is not waiting to join,
                         and every event that removed i has ended
@@ -33,7 +33,7 @@ class Attendance:
     """
 
     def __init__(
-        self, world: World, queue: EventQueue, is_graceful: Callable[[int], bool], *, has_batteries: bool
+        self, world: WorldActions, queue: EventQueue, is_graceful: Callable[[int], bool], *, has_batteries: bool
     ) -> None:
         self._world = world
         self._queue = queue
@@ -48,8 +48,8 @@ class Attendance:
 
     def members(self) -> list[int]:
         """Return the peers that are online, or that a session of churn will bring back."""
-        online = set(self._world.there())
-        return [peer for peer in self._world.everybody() if peer in online or self._will_come(peer)]
+        online = set(self._world.online())
+        return [peer for peer in self._world.everybody() if peer in online or self._will_start(peer)]
 
     def expect(self, newcomers: Iterable[int]) -> None:
         """Keep peers offline until an event starts them."""
@@ -63,9 +63,9 @@ class Attendance:
     def is_due(self, peer: int) -> bool:
         return not self._is_kept_away(peer) and self._begins_s.get(peer, 0.0) <= self._queue.now
 
-    def as_seen_by(self, event: int) -> Stage:
+    def as_seen_by(self, event: int) -> EventContext:
         """Return the stage for one event of the timeline, which attributes removals to that event."""
-        return cast("Stage", _Stage(self, self._world, event))
+        return cast("EventContext", _EventContext(self, self._world, event))
 
     def take(self, event: int, peers: Sequence[int], verb: Callable[[Sequence[int]], None]) -> None:
         """Remove peers by calling `verb`, and keep them offline until the event ends."""
@@ -88,7 +88,7 @@ class Attendance:
             self._catch_up(peer)
             if self.is_due(peer):
                 due.append(peer)
-        self._world.come(due)
+        self._world.start(due)
 
     def freeze(self, peers: Sequence[int]) -> None:
         """Freeze peers, and postpone the ends of their sessions."""
@@ -108,7 +108,7 @@ class Attendance:
     def _is_kept_away(self, peer: int) -> bool:
         return peer in self._newcomers or bool(self._removed_by.get(peer))
 
-    def _will_come(self, peer: int) -> bool:
+    def _will_start(self, peer: int) -> bool:
         return not self._is_kept_away(peer) and math.isfinite(self._begins_s.get(peer, math.inf))
 
     def _catch_up(self, peer: int) -> None:
@@ -130,8 +130,8 @@ class Attendance:
     def _begin(self, peer: int) -> None:
         if self._is_kept_away(peer):
             return
-        self._world.come([peer])
-        if self._has_batteries and peer not in self._world.there():
+        self._world.start([peer])
+        if self._has_batteries and peer not in self._world.online():
             self._removed_by.setdefault(peer, set()).add(BATTERY)
 
     def _end(self, peer: int) -> None:
@@ -145,30 +145,35 @@ class Attendance:
         (self._world.leave if self._is_graceful(peer) else self._world.crash)([peer])
 
 
-class _Stage:
-    """The world as one event sees it. `Attendance` learns which event removed each peer."""
+class _EventContext:
+    """The world as one event sees it. `Availability` learns which event removed each peer."""
 
-    def __init__(self, attendance: Attendance, world: World, event: int) -> None:
-        self._attendance = attendance
+    def __init__(self, availability: Availability, world: WorldActions, event: int) -> None:
+        self._availability = availability
         self._world = world
         self._event = event
-        self.members, self.freeze, self.thaw = attendance.members, attendance.freeze, attendance.thaw
+        self.members, self.freeze, self.thaw = availability.members, availability.freeze, availability.thaw
 
     def __getattr__(self, verb: str) -> Any:
         return getattr(self._world, verb)
 
-    def come(self, peers: Iterable[int]) -> None:
-        self._attendance.bring(self._event, peers)
+    def start(self, peers: Iterable[int]) -> None:
+        self._availability.bring(self._event, peers)
+
+    come = start  # the names of version 0.3.0, which events of other packages use
+
+    def there(self) -> list[int]:
+        return self._world.online()
 
     def crash(self, peers: Iterable[int]) -> None:
-        self._attendance.take(self._event, list(peers), self._world.crash)
+        self._availability.take(self._event, list(peers), self._world.crash)
 
     def leave(self, peers: Iterable[int]) -> None:
-        self._attendance.take(self._event, list(peers), self._world.leave)
+        self._availability.take(self._event, list(peers), self._world.leave)
 
-    def choose_lost(self, who: Piece, number: int) -> tuple[int, ...]:
+    def choose_lost(self, who: ComponentSpec, number: int) -> tuple[int, ...]:
         members = self.members()
-        return self._world.choose(who, number, among=None if members == self._world.there() else members)
+        return self._world.choose(who, number, among=None if members == self._world.online() else members)
 
 
 class EventSchedule:
@@ -178,7 +183,7 @@ class EventSchedule:
         self,
         scenario: Scenario,
         seed: int,
-        stage: World,
+        stage: WorldActions,
         queue: EventQueue,
         *,
         names: Sequence[str],
@@ -190,32 +195,35 @@ class EventSchedule:
         self._queue = queue
         self._names = names
         self._churns = churns
-        self._attendance = Attendance(stage, queue, self._is_graceful, has_batteries=scenario.battery.who is not None)
+        self._availability = Availability(
+            stage, queue, self._is_graceful, has_batteries=scenario.battery.who is not None
+        )
         self._timeline = [happenings.build(entry.event.name, entry.event.params) for entry in scenario.timeline]
-        self._stages = [self._attendance.as_seen_by(number) for number in range(len(self._timeline))]
+        self._stages = [self._availability.as_seen_by(number) for number in range(len(self._timeline))]
 
     def plan_arrivals(self) -> int:
         """Schedule the start of the initial peers and the sessions of churn. Return the number of initial peers."""
         for number, one in enumerate(self._timeline):
-            self._attendance.expect(one.absent_before(self._stages[number], number))
+            self._availability.expect(one.absent_before(self._stages[number], number))
         churn = self._scenario.churn
-        piece = churns.build(churn.name, churn.params) if churn is not None else None
-        names = self._names if piece is None else names_in_trace(self._scenario, piece, self._names)
+        component = churns.build(churn.name, churn.params) if churn is not None else None
+        names = self._names if component is None else names_in_trace(self._scenario, component, self._names)
         until_s = self._scenario.stop.time_s or math.inf
         for peer, name in enumerate(names):
-            if piece is not None and self._churns[peer]:
-                self._attendance.follow(peer, piece.presence(name, peer, seed=self._seed, until_s=until_s))
-            elif self._attendance.is_due(peer):
-                self._queue.at(0.0, self._stage.come, [peer])
-        return sum(map(self._attendance.is_due, range(len(self._names))))
+            if component is not None and self._churns[peer]:
+                self._availability.follow(peer, component.presence(name, peer, seed=self._seed, until_s=until_s))
+            elif self._availability.is_due(peer):
+                self._queue.at(0.0, self._stage.start, [peer])
+        return sum(map(self._availability.is_due, range(len(self._names))))
 
     def plan_events(self, when_round: Callable[[int, Callable[[], None]], None]) -> None:
         """Schedule the timeline. `when_round(round, action)` makes the world call `action` when that round begins."""
         for number, (entry, one) in enumerate(zip(self._scenario.timeline, self._timeline, strict=True)):
+            apply = getattr(one, "happen", None) or one.apply  # `happen` is its name in version 0.3.0
             if entry.at_round:
-                when_round(entry.at_round, partial(one.happen, self._stages[number], number))
+                when_round(entry.at_round, partial(apply, self._stages[number], number))
             else:
-                self._queue.at(entry.at_s or 0.0, one.happen, self._stages[number], number)
+                self._queue.at(entry.at_s or 0.0, apply, self._stages[number], number)
 
     def _is_graceful(self, peer: int) -> bool:
         """Draw whether the session that ends now ends with an announced departure."""

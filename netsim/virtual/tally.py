@@ -12,17 +12,17 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from peer.core.rounds.influence import LEAST_PART, LEAST_ROUNDS, Cause
+from peer.core.rounds.influence import MIN_PART, MIN_ROUNDS, WeightLossCause
 
 
-class Part(NamedTuple):
+class ReceivedWeight(NamedTuple):
     """The part of its due weight that a peer has got, 0..1. `left_out` is the cause if that is too little."""
 
     value: float
-    left_out: Cause | None
+    left_out: WeightLossCause | None
 
 
-class Tally:
+class WeightTally:
     """The counts of all peers. C code writes to the first three arrays."""
 
     def __init__(self, num_peers: int) -> None:
@@ -41,7 +41,7 @@ class Tally:
         np.add.at(self._kept, authors, kept)
         np.add.at(self._too_few, authors, too_few)
 
-    def part_of(self, peer: int) -> Part | None:
+    def part_of(self, peer: int) -> ReceivedWeight | None:
         """Return the result for a peer, or None if its models were never due."""
         if not self.due[peer]:
             return None
@@ -49,9 +49,9 @@ class Tally:
         weighed = self._weighed[peer]
         kept = min(1.0, self._kept[peer] / weighed) if weighed else 1.0
         value = float(in_time * kept)
-        if value >= LEAST_PART or self.due[peer] < LEAST_ROUNDS:
-            return Part(value, None)
+        if value >= MIN_PART or self.due[peer] < MIN_ROUNDS:
+            return ReceivedWeight(value, None)
         if in_time <= kept:
-            return Part(value, Cause.LATE)
+            return ReceivedWeight(value, WeightLossCause.LATE)
         is_too_few = 2 * self._too_few[peer] >= (1.0 - kept) * weighed
-        return Part(value, Cause.TOO_FEW if is_too_few else Cause.REJECTED)
+        return ReceivedWeight(value, WeightLossCause.TOO_FEW if is_too_few else WeightLossCause.REJECTED)

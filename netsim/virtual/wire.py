@@ -278,10 +278,10 @@ def _check_capacity(capacity: float) -> None:
         raise ValueError(f"a capacity is bytes per second, 0 or more, got {capacity}")
 
 
-class Party(Protocol):
+class WireEndpoint(Protocol):
     """A peer as the wire sees it."""
 
-    is_there: bool
+    is_online: bool
 
     def receive(self, sender: int, message: Message) -> None:
         """Handle a message."""
@@ -294,12 +294,12 @@ class Party(Protocol):
 
 
 class Wire:
-    """Connects `num_parties` peers. The owner sets `parties` once they exist."""
+    """Connects `num_endpoints` peers. The owner sets `endpoints` once they exist."""
 
     def __init__(
         self,
         queue: EventQueue,
-        num_parties: int,
+        num_endpoints: int,
         *,
         seed: int,
         latency: Distribution,
@@ -307,8 +307,8 @@ class Wire:
         loss: float,
         silence_s: float,
     ) -> None:
-        n = num_parties
-        self.parties: Sequence[Party] = ()
+        n = num_endpoints
+        self.endpoints: Sequence[WireEndpoint] = ()
         self.loss = loss
         self.bytes_in = [0] * n
         self.bytes_out = [0] * n
@@ -317,7 +317,7 @@ class Wire:
         self.num_broken = 0
         self.links: list[set[int]] = [set() for _ in range(n)]
         self._queue = queue
-        self._num_parties = n
+        self._num_endpoints = n
         self._seed = seed
         self._latency = latency
         self._constant = latency.quantile(0.5) if latency.least == latency.mean else None
@@ -353,7 +353,7 @@ class Wire:
         if self._constant is not None:
             return self._constant
         a, b = (one, other) if one < other else (other, one)
-        key = a * self._num_parties + b
+        key = a * self._num_endpoints + b
         found = self._pairs.get(key)
         if found is None:
             found = draw(self._latency, self._seed, "latency", a, b)
@@ -388,12 +388,12 @@ class Wire:
         return delay_s if self._jitter is None else delay_s + self._jitter.quantile(self._chance.random())
 
     def _deliver(self, sender: int, receiver: int, message: Message, size_bytes: int) -> None:
-        party = self.parties[receiver]
-        if not party.is_there or (self._side is not None and self._side[sender] != self._side[receiver]):
+        endpoint = self.endpoints[receiver]
+        if not endpoint.is_online or (self._side is not None and self._side[sender] != self._side[receiver]):
             self.num_lost += 1
             return
         self.bytes_in[receiver] += size_bytes
-        party.receive(sender, message)
+        endpoint.receive(sender, message)
 
     # Transfers ------------------------------------------------------------------------------------------------------
 
@@ -436,7 +436,7 @@ class Wire:
         self._queue.after(self._delay(*ends), self._arrive, transfer, owner=ends)
 
     def _arrive(self, transfer: _Transfer) -> None:
-        if not self.parties[transfer.receiver].is_there or not self.can_reach(transfer.sender, transfer.receiver):
+        if not self.endpoints[transfer.receiver].is_online or not self.can_reach(transfer.sender, transfer.receiver):
             self._break(transfer)
             return
         self.bytes_out[transfer.sender] += transfer.size_bytes
@@ -473,17 +473,17 @@ class Wire:
     def _answer(self, pair: tuple[int, int]) -> None:
         self._dialing.discard(pair)
         one, other = pair
-        if not (self.parties[one].is_there and self.parties[other].is_there and self.can_reach(one, other)):
+        if not (self.endpoints[one].is_online and self.endpoints[other].is_online and self.can_reach(one, other)):
             return
         if other in self.links[one] or self._banned.get(pair, 0.0) > self._queue.now:
             return
         for peer, linked in (pair, (other, one)):
             self.links[peer].add(linked)
             self._unnoticed[peer].pop(linked, None)
-        self.parties[one].link_up(other)
-        self.parties[other].link_up(one)
+        self.endpoints[one].link_up(other)
+        self.endpoints[other].link_up(one)
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:
         """Break the links and transfers of a peer that goes offline."""
         for other in sorted(self.links[peer]):
             self.links[other].discard(peer)
@@ -520,7 +520,7 @@ class Wire:
     def _notice(self, peer: int, gone: int, number: int) -> None:
         if self._unnoticed[peer].get(gone) == number:
             del self._unnoticed[peer][gone]
-            self.parties[peer].link_down(gone)
+            self.endpoints[peer].link_down(gone)
 
     def partition(self, sides: Sequence[int] | None) -> None:
         """Separate the peers with different `sides`. None ends the partition."""

@@ -4,7 +4,7 @@
                                        │                           │
     timeline, churn, batteries ────────┘                           └──▶ learning (aggregation/)     watch, measures
 
-The scenario's timeline (`netsim.events`) calls `crash`, `come`, `leave`, `partition` and so on. Worlds of real
+The scenario's timeline (`netsim.events`) calls `crash`, `start`, `leave`, `partition` and so on. Worlds of real
 daemons have the same methods.
 """
 
@@ -21,29 +21,29 @@ from netsim.scenario.peers import names_of
 from netsim.scenario.reading import swarm_of
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.event_queue import EventQueue
-from netsim.virtual.gossip import Gossip
-from netsim.virtual.invariants import Watch
+from netsim.virtual.gossip import GossipMembership
+from netsim.virtual.invariants import InvariantChecker
 from netsim.virtual.membership import Directory, Membership
-from netsim.virtual.models.learning import Learning
+from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.population import Population, distribution, key_of, population_of
-from netsim.virtual.protocols import play
+from netsim.virtual.protocols import build_protocol
 from netsim.virtual.schedule import EventSchedule
-from netsim.virtual.tally import Tally
+from netsim.virtual.tally import WeightTally
 from netsim.virtual.wire import Wire
-from netsim.virtual.world_access import Conserving, Exchange, FrozenPeers, Progress, WorldAccess
+from netsim.virtual.world_access import Conserving, ExchangeProtocol, FrozenPeers, RoundTracker, WorldAccess
 from peer.config.protocols import mixes_in_step
 from peer.core.messages import PeerId
-from peer.core.rounds.early_stopping import Solitude
+from peer.core.rounds.early_stopping import IsolationDetector
 from topology.families import registry as families
-from topology.families.base import Family, Placed, scatter
-from topology.registry import Piece
+from topology.families.base import Family, SpatialFamily, scatter
+from topology.registry import ComponentSpec
 from topology.samplers import registry as samplers
 
 LOOK_S = 5.0  # between two checks of the batteries
 BAN_S = 600.0
 PROGRESS_EVERY_S = 60.0
 
-MakeLearning = Callable[["World"], Learning]
+MakeLearning = Callable[["World"], RoundModels]
 
 
 class Batteries:
@@ -68,14 +68,14 @@ class Batteries:
     def is_empty(self, peer: int) -> bool:
         return self._left_j.get(peer, 1.0) <= 0.0
 
-    def come(self, peer: int) -> None:
+    def start(self, peer: int) -> None:
         if peer in self._left_j:
             self._since_s[peer] = self._world.queue.now
             if not self._is_looking:
                 self._is_looking = True
                 self._world.queue.after(LOOK_S, self._look)
 
-    def go(self, peer: int) -> None:
+    def stop(self, peer: int) -> None:
         if peer in self._since_s:
             self._settle(peer)
             del self._since_s[peer]
@@ -106,7 +106,7 @@ class Batteries:
 
 
 class World:
-    """One run. `make_learning(world)` returns the models, and `play` runs the world to its end.
+    """One run. `make_learning(world)` returns the models, and `build_protocol` runs the world to its end.
 
     `identities` maps peer ids to public keys; by default they are made up. `make_exchange` builds the protocol.
     `WorldAccess` describes the methods that the shells use.
@@ -119,7 +119,7 @@ class World:
         make_learning: MakeLearning,
         *,
         identities: Mapping[PeerId, bytes] | None = None,
-        make_exchange: Callable[[Piece, WorldAccess], Exchange] = play,
+        make_exchange: Callable[[ComponentSpec, WorldAccess], ExchangeProtocol] = build_protocol,
     ) -> None:
         self.scenario = scenario
         self.seed = seed
@@ -129,7 +129,7 @@ class World:
         self.names: tuple[PeerId, ...] = tuple(sorted(self.authors))
         self.index_of = {name: i for i, name in enumerate(self.names)}
         self.counters: Counter[str] = Counter()
-        self.tally = Tally(len(self.names))
+        self.tally = WeightTally(len(self.names))
         self.events: list[EventRecord] = []
         self.stop_reason = ""
         family = families.build(scenario.topology.family.name, scenario.topology.family.params)
@@ -144,23 +144,23 @@ class World:
         )
         self.directory = self._membership(family)
         self.frozen = FrozenPeers(self.queue, self.wire)
-        place = family.positions if isinstance(family, Placed) else scatter
+        place = family.positions if isinstance(family, SpatialFamily) else scatter
         self.population: Population = population_of(
             scenario, seed, self.names, self.directory.whole, place(self.names, seed)
         )
-        self._is_there = [False] * len(self.names)
+        self._is_online = [False] * len(self.names)
         self._waiting: set[int] = set()  # online peers that have not started to learn
-        self.solitude = Solitude(0.0, expects_others=False)
+        self.isolation = IsolationDetector(0.0, expects_others=False)
         self._founder: int | None = None  # the first peer that was online
         self._slowness = [1.0] * len(self.names)
         self.steps_changed: Callable[[int], None] = lambda _: None  # only the C exchange caches them
         self._step_time = distribution(scenario.world.step_s)
         self._step_s = self._step_time.mean if self._step_time.least == self._step_time.mean else None
-        self.progress = Progress(len(self.names))
+        self.progress = RoundTracker(len(self.names))
         self._at_round: list[tuple[int, Callable[[], None]]] = []
         self._on_round: list[Callable[[int], None]] = []
         in_step = mixes_in_step(scenario.method.algorithm)
-        self.watch = Watch(f"{scenario.name}, seed {seed}", self.queue, self.names, in_step=in_step)
+        self.watch = InvariantChecker(f"{scenario.name}, seed {seed}", self.queue, self.names, in_step=in_step)
         if self.population.is_limited:
             self.wire.limit(self.population.up_bytes_s, self.population.down_bytes_s)
         if self.population.has_nats:
@@ -168,14 +168,14 @@ class World:
         self.learning = make_learning(self)
         self.batteries = Batteries(self)
         self.protocol = make_exchange(scenario.protocol, self)
-        self.wire.parties = self.protocol.peers
+        self.wire.endpoints = self.protocol.peers
         self._plan()
 
     def _membership(self, family: Family) -> Membership:
         topology = self.scenario.topology
         sampler = self.sampler = samplers.build(topology.sampler.name, topology.sampler.params)
         if self.scenario.world.membership == "gossip":
-            return Gossip(
+            return GossipMembership(
                 self.queue,
                 self.wire,
                 self.authors,
@@ -204,12 +204,12 @@ class World:
 
     def play(self) -> None:
         """Run until all peers are done, a stop rule applies, or no event is left."""
-        self.look_at_sums()
+        self.check_sums()
         self.queue.run(self.scenario.stop.time_s or math.inf)
         if not self.stop_reason:
             self.stop_reason = "time" if len(self.queue) else "nothing left to happen"
-        self._look_at_progress()
-        self.look_at_sums()
+        self._check_progress()
+        self.check_sums()
 
     def stop(self, reason: str) -> None:
         """End the run after this event."""
@@ -227,28 +227,28 @@ class World:
         schedule.plan_events(self.when_round)
         self.queue.at(PROGRESS_EVERY_S, self._look)
 
-    def look_at_sums(self) -> None:
+    def check_sums(self) -> None:
         """Check that the protocol's conserved sum has not changed."""
         if isinstance(self.protocol, Conserving):
             self.watch.balance(self.protocol.imbalance())
 
-    def _look_at_progress(self) -> None:
-        now, stood_s = self.queue.now, self.frozen.stood_s
-        begun = (peer for peer in self.there() if peer not in self._waiting)
-        self.watch.progress({peer: self.protocol.late_by(peer, now) - stood_s(peer) for peer in begun})
+    def _check_progress(self) -> None:
+        now, frozen_s = self.queue.now, self.frozen.frozen_s
+        begun = (peer for peer in self.online() if peer not in self._waiting)
+        self.watch.progress({peer: self.protocol.late_by(peer, now) - frozen_s(peer) for peer in begun})
 
     def _look(self) -> None:
-        self._look_at_progress()
+        self._check_progress()
         if len(self.queue):
             self.queue.after(PROGRESS_EVERY_S, self._look)
 
     # Online peers ---------------------------------------------------------------------------------------------------
 
-    def there(self) -> list[int]:
-        return [peer for peer, there in enumerate(self._is_there) if there]
+    def online(self) -> list[int]:
+        return [peer for peer, online in enumerate(self._is_online) if online]
 
-    def is_there(self, peer: int) -> bool:
-        return self._is_there[peer]
+    def is_online(self, peer: int) -> bool:
+        return self._is_online[peer]
 
     def everybody(self) -> list[int]:
         return list(range(len(self.names)))
@@ -263,7 +263,7 @@ class World:
 
     def has_begun(self, peer: int) -> bool:
         """Return whether a peer is online and has started to learn."""
-        return self._is_there[peer] and peer not in self._waiting
+        return self._is_online[peer] and peer not in self._waiting
 
     def _begin_all(self) -> None:
         """Start all waiting peers that are ready."""
@@ -278,25 +278,25 @@ class World:
             self.protocol.begin(peer)
 
     def _neighbours_changed(self, peer: int) -> None:
-        if self._is_there[peer] and peer not in self.frozen:
+        if self._is_online[peer] and peer not in self.frozen:
             self.protocol.neighbours_changed(peer)
             if self.queue.now > 0.0:
                 self._begin_if_ready(peer)
 
     # Actions of the timeline ----------------------------------------------------------------------------------------
 
-    def come(self, peers: Iterable[int]) -> None:
+    def start(self, peers: Iterable[int]) -> None:
         """Bring peers online, for the first time or from their checkpoints."""
         for peer in peers:
-            if self._is_there[peer] or self.batteries.is_empty(peer):
+            if self._is_online[peer] or self.batteries.is_empty(peer):
                 continue
-            self._is_there[peer] = True
+            self._is_online[peer] = True
             self._waiting.add(peer)
             self.progress.count(peer, +1)
             self._note_arrival(peer)
-            self.directory.come(peer)
-            self.batteries.come(peer)
-            self.protocol.come(peer)
+            self.directory.start(peer)
+            self.batteries.start(peer)
+            self.protocol.start(peer)
             if self.queue.now > 0.0:
                 self._begin_all()
 
@@ -304,12 +304,12 @@ class World:
         """Count an arrival. A peer expects other members at its start, unless no other peer has ever been online."""
         self.counters["arrivals"] += 1
         self._founder = peer if self._founder is None else self._founder
-        if peer != self._founder or self.solitude.alone_from > -math.inf:
-            self.solitude = Solitude(self.queue.now, expects_others=True)
-        self._note_company()
+        if peer != self._founder or self.isolation.alone_from > -math.inf:
+            self.isolation = IsolationDetector(self.queue.now, expects_others=True)
+        self._note_isolation()
 
-    def _note_company(self) -> None:
-        self.solitude.note(self.queue.now, others_train=self.progress.num_there > 1)
+    def _note_isolation(self) -> None:
+        self.isolation.note(self.queue.now, others_train=self.progress.num_there > 1)
 
     def crash(self, peers: Iterable[int]) -> None:
         """Stop peers without a goodbye, as by kill -9 or a power cut."""
@@ -321,36 +321,36 @@ class World:
 
     def _go(self, peers: Iterable[int], *, says_goodbye: bool) -> None:
         for peer in peers:
-            if not self._is_there[peer]:
+            if not self._is_online[peer]:
                 continue
             if peer in self.frozen:
                 self.frozen.end(peer)
-            self._is_there[peer] = False
+            self._is_online[peer] = False
             self._waiting.discard(peer)
             self.progress.count(peer, -1)
-            self._note_company()
+            self._note_isolation()
             self.counters["departures" if says_goodbye else "crashes"] += 1
-            self.protocol.go(peer, says_goodbye=says_goodbye)
-            self.directory.go(peer, says_goodbye=says_goodbye)
-            self.wire.go(peer, says_goodbye=says_goodbye)
-            self.batteries.go(peer)
+            self.protocol.stop(peer, says_goodbye=says_goodbye)
+            self.directory.stop(peer, says_goodbye=says_goodbye)
+            self.wire.stop(peer, says_goodbye=says_goodbye)
+            self.batteries.stop(peer)
             self.watch.forget(peer)
         self.look_at_rounds()
 
     def freeze(self, peers: Iterable[int]) -> None:
         """Suspend peers, as by SIGSTOP."""
         for peer in peers:
-            if self._is_there[peer] and peer not in self.frozen:
+            if self._is_online[peer] and peer not in self.frozen:
                 self.counters["standstills"] += 1
                 self.frozen.begin(peer)
-                self.directory.fall_silent(peer)
+                self.directory.mute(peer)
 
     def thaw(self, peers: Iterable[int]) -> None:
         """Resume frozen peers."""
         for peer in peers:
             if peer in self.frozen:
                 self.frozen.end(peer)
-                self.directory.speak_again(peer)
+                self.directory.unmute(peer)
                 self.protocol.neighbours_changed(peer)
         self._dial_all()
 
@@ -369,7 +369,7 @@ class World:
         self._dial_all()
 
     def _dial_all(self) -> None:
-        for peer in self.there():
+        for peer in self.online():
             if peer not in self.frozen:
                 self.protocol.dial(peer)
 
@@ -397,10 +397,10 @@ class World:
             self.counters["data_losses"] += 1
             self.steps_changed(peer)
 
-    def choose(self, who: Piece, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
+    def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         """Return the peers that a target selects for entry `number` of the timeline; by default among online peers."""
         graph = self.directory.whole if self.queue.now == 0.0 or among is not None else self.directory.graph
-        return self.population.hit_by(who, number, graph, self.there() if among is None else among, seed=self.seed)
+        return self.population.hit_by(who, number, graph, self.online() if among is None else among, seed=self.seed)
 
     def split(self, how: str, shares: Sequence[float], number: int) -> list[tuple[int, ...]]:
         return self.population.parts(how, shares, number, seed=self.seed)
@@ -462,9 +462,9 @@ class World:
     def round_done(self, peer: int, round: int) -> None:
         self.counters["node_rounds"] += 1
         self.progress.move(peer, round)
-        self.look_if_done(peer)
+        self.check_done(peer)
 
-    def look_if_done(self, peer: int) -> None:
+    def check_done(self, peer: int) -> None:
         if not self.progress.is_done[peer] and self.protocol.is_done(peer):
             self.progress.end(peer)
         if self.progress.has_news:
@@ -475,19 +475,19 @@ class World:
         self.look_at_rounds()
 
     def look_at_rounds(self) -> None:
-        while self.progress.follow_median(self._is_there):
+        while self.progress.follow_median(self._is_online):
             reached = self.progress.reached
             while self._at_round and self._at_round[0][0] <= reached:
                 self.queue.at(self.queue.now, self._at_round.pop(0)[1])
             for action in self._on_round:
                 self.queue.at(self.queue.now, action, reached)
         if self.progress.are_all_done:
-            self.queue.at(self.queue.now, self._perhaps_done)
+            self.queue.at(self.queue.now, self._stop_if_done)
 
-    def _perhaps_done(self) -> None:
+    def _stop_if_done(self) -> None:
         if self.progress.are_all_done:
             self.stop("rounds")
 
     @property
-    def rounds_there(self) -> list[int]:
-        return [self.round_of(peer) for peer in self.there()]
+    def online_rounds(self) -> list[int]:
+        return [self.round_of(peer) for peer in self.online()]

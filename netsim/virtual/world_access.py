@@ -1,4 +1,4 @@
-"""The interface between a world and its protocol (`WorldAccess`, `Exchange`), and the parts that both use."""
+"""The interface between a world and its protocol (`WorldAccess`, `ExchangeProtocol`), and the parts that both use."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any, Protocol, runtime_checkable
 
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.event_queue import Action, EventQueue, Owner
-from netsim.virtual.invariants import Watch
+from netsim.virtual.invariants import InvariantChecker
 from netsim.virtual.membership import Membership
-from netsim.virtual.models.learning import Learning
+from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.population import Population
-from netsim.virtual.tally import Tally
-from netsim.virtual.wire import Party, Wire
+from netsim.virtual.tally import WeightTally
+from netsim.virtual.wire import Wire, WireEndpoint
 from peer.core.messages import PeerId
-from peer.core.rounds.early_stopping import Solitude
+from peer.core.rounds.early_stopping import IsolationDetector
 
 
-class Progress:
+class RoundTracker:
     """Tracks the round of the median online peer, and whether all are done. The `num_...` fields count online peers."""
 
     def __init__(self, num_peers: int) -> None:
@@ -60,12 +60,12 @@ class Progress:
         """Whether the median peer is beyond `reached`, or all are done."""
         return 2 * self.num_ahead > self.num_there or self.num_done == self.num_there
 
-    def follow_median(self, there: Sequence[bool]) -> bool:
+    def follow_median(self, online: Sequence[bool]) -> bool:
         """Advance `reached` by one round if the median peer is ahead, and return whether it was."""
         if not 2 * self.num_ahead > self.num_there > 0:
             return False
         self.reached += 1
-        self.num_ahead = sum(here and r > self.reached for here, r in zip(there, self.rounds, strict=True))
+        self.num_ahead = sum(here and r > self.reached for here, r in zip(online, self.rounds, strict=True))
         return True
 
 
@@ -81,7 +81,7 @@ class FrozenPeers:
         self._wire = wire
         self._since_s: dict[int, float] = {}
         self._waiting: list[tuple[int, Owner, Action, tuple[Any, ...]]] = []  # (frozen peer, its event)
-        self._stood_s: dict[int, float] = {}
+        self._frozen_s: dict[int, float] = {}
 
     def __contains__(self, peer: int) -> bool:
         return peer in self._since_s
@@ -89,12 +89,12 @@ class FrozenPeers:
     def begin(self, peer: int) -> None:
         self._since_s[peer] = self._queue.now
         self._queue.holds = self._holds
-        self._queue.after(self._wire.silence_s, self._fall_silent, peer, self._queue.now)
+        self._queue.after(self._wire.silence_s, self._mute, peer, self._queue.now)
 
     def end(self, peer: int) -> None:
         """Thaw a peer, and run its waiting events now."""
         queue = self._queue
-        self._stood_s[peer] = self.stood_s(peer)
+        self._frozen_s[peer] = self.frozen_s(peer)
         del self._since_s[peer]
         waiting, self._waiting = self._waiting, []
         for sleeper, owner, action, args in waiting:
@@ -105,13 +105,13 @@ class FrozenPeers:
         if not self._since_s:
             queue.holds = None
 
-    def stood_s(self, peer: int) -> float:
+    def frozen_s(self, peer: int) -> float:
         """Return the total time that a peer has been frozen."""
         since_s = self._since_s.get(peer)
         now_s = 0.0 if since_s is None else self._queue.now - since_s
-        return self._stood_s.get(peer, 0.0) + now_s
+        return self._frozen_s.get(peer, 0.0) + now_s
 
-    def _fall_silent(self, peer: int, since_s: float) -> None:
+    def _mute(self, peer: int, since_s: float) -> None:
         if self._since_s.get(peer) == since_s:
             self._wire.cut(peer)
 
@@ -137,13 +137,13 @@ class WorldAccess(Protocol):
     queue: EventQueue
     wire: Wire
     directory: Membership
-    learning: Learning
-    watch: Watch
-    tally: Tally
+    learning: RoundModels
+    watch: InvariantChecker
+    tally: WeightTally
     frozen: FrozenPeers
     counters: Counter[str]
-    progress: Progress
-    solitude: Solitude  # of a peer while no other one is online
+    progress: RoundTracker
+    isolation: IsolationDetector  # of a peer while no other one is online
     steps_changed: Callable[[int], None]
     """Called with a peer whose local steps have changed in number or duration."""
 
@@ -162,7 +162,7 @@ class WorldAccess(Protocol):
     def round_done(self, peer: int, round: int) -> None:
         """Report that a peer has finished a round and begins `round`."""
 
-    def look_if_done(self, peer: int) -> None:
+    def check_done(self, peer: int) -> None:
         """Check whether a peer is done."""
 
     def look_at_rounds(self) -> None:
@@ -172,20 +172,20 @@ class WorldAccess(Protocol):
         """Move all peers to `round`, for protocols in which only a sample trains."""
 
 
-class Exchange(Protocol):
+class ExchangeProtocol(Protocol):
     """An exchange protocol as the world sees it."""
 
     @property
-    def peers(self) -> Sequence[Party]:
+    def peers(self) -> Sequence[WireEndpoint]:
         """The receivers of the wire's messages."""
 
-    def come(self, peer: int) -> None:
+    def start(self, peer: int) -> None:
         """Bring a peer online, from its checkpoint if it has one."""
 
     def begin(self, peer: int) -> None:
         """Let a peer start to learn, now that enough members are online."""
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:
         """Take a peer offline. Its links break after this call."""
 
     def neighbours_changed(self, peer: int) -> None:
@@ -212,7 +212,7 @@ class Exchange(Protocol):
 
 @runtime_checkable
 class Conserving(Protocol):
-    """An `Exchange` that conserves a sum over all peers despite any fault."""
+    """An `ExchangeProtocol` that conserves a sum over all peers despite any fault."""
 
     def imbalance(self) -> float:
         """Return the relative drift of the sum since the first call, or 0 if it is unknown."""

@@ -14,8 +14,14 @@ import trio
 from msgspec import UNSET, UnsetType
 
 from peer.atomic import atomic_write, plain_reason
-from peer.core.admission.discovery_keys import DoorKey, DoorKeys, found_by, key_with, replaced
-from peer.core.admission.messages import Welcome
+from peer.core.admission.discovery_keys import (
+    DiscoveryKey,
+    DoorKeys,
+    announced_keys,
+    key_by_fingerprint,
+    with_current_key,
+)
+from peer.core.admission.messages import JoinAccepted
 from peer.core.messages import Digest, Grants, PeerId
 from peer.errors import ConfigError, StoreError
 from peer.identity import Identity
@@ -46,13 +52,13 @@ class MembershipCard(msgspec.Struct, frozen=True, kw_only=True):
     def keys(self) -> DoorKeys:
         """All door keys, the current one first."""
         newer = () if isinstance(self.newer_keys, UnsetType) else self.newer_keys
-        return (*newer, DoorKey(self.door_key))
+        return (*newer, DiscoveryKey(self.door_key))
 
     def __repr__(self) -> str:
         return f"MembershipCard({len(self.grants)} grants, door_key=<hidden>)"
 
 
-def card_of(welcome: Welcome) -> MembershipCard:
+def card_of(welcome: JoinAccepted) -> MembershipCard:
     """Return the card of a device that was just admitted."""
     return MembershipCard(door_key=welcome.door_key, grants=welcome.grants, newer_keys=welcome.newer_keys or UNSET)
 
@@ -85,7 +91,7 @@ def write_card(path: Path, card: MembershipCard) -> None:
     atomic_write(path, msgspec.json.format(msgspec.json.encode(with_check(card))) + b"\n")
 
 
-def key_of(maker: Identity, at: int) -> bytes:
+def derive_discovery_key(maker: Identity, at: int) -> bytes:
     """Derive the door key that a founder creates at time `at`. A restored founder can derive the same key again."""
     return maker.secret_for(f"door/{at}")
 
@@ -93,7 +99,7 @@ def key_of(maker: Identity, at: int) -> bytes:
 class Keyring:
     """This device's membership card, kept up to date when founders replace the door key.
 
-        a founder publishes the new key's mark ─▶ `set_marks` ─▶ `ask` requests the key ─▶ `take` saves the card
+        a founder publishes the new key's mark ─▶ `set_fingerprints` ─▶ `ask` requests the key ─▶ `take` saves the card
 
     The first members get the key from the founder, and the rest get it from them. `now_s` is the swarm's Unix time.
     """
@@ -102,7 +108,7 @@ class Keyring:
         self._path = path
         self._card = card
         self._identity = identity
-        self._marks: Mapping[int, bytes] = {}
+        self._fingerprints: Mapping[int, bytes] = {}
         self._news = trio.Event()
 
     @property
@@ -120,32 +126,34 @@ class Keyring:
 
     def names(self, now_s: float, *, by_sleepers: bool) -> tuple[bytes, ...]:
         """Return the keys from which this device derives its discovery names."""
-        return found_by(self._card.keys, now_s, by_sleepers=by_sleepers)
+        return announced_keys(self._card.keys, now_s, by_sleepers=by_sleepers)
 
     def renew(self, grants: Grants) -> None:
         """Replace the grants."""
         self._write(msgspec.structs.replace(self._card, grants=grants))
 
-    def set_marks(self, marks: Mapping[int, bytes], now_s: float) -> None:
+    def set_fingerprints(self, marks: Mapping[int, bytes], now_s: float) -> None:
         """Record the marks of the door keys that founders have published, by their time."""
-        self._marks = marks
+        self._fingerprints = marks
         if marks:
-            self.take([DoorKey(key_of(self._identity, max(marks)))], now_s)  # matches if this device created the key
+            self.take(
+                [DiscoveryKey(derive_discovery_key(self._identity, max(marks)))], now_s
+            )  # matches if this device created the key
         self._news.set()
 
     @property
     def _lacks(self) -> bytes | None:
         """The mark of the current key, if this device does not use that key yet."""
-        mark = self._marks[max(self._marks)] if self._marks else None
-        return None if mark is None or key_with(mark, self._card.keys[:1]) else mark
+        mark = self._fingerprints[max(self._fingerprints)] if self._fingerprints else None
+        return None if mark is None or key_by_fingerprint(mark, self._card.keys[:1]) else mark
 
-    def take(self, offered: Iterable[DoorKey], now_s: float) -> bool:
+    def take(self, offered: Iterable[DiscoveryKey], now_s: float) -> bool:
         """Switch to the current key if it is among `offered`, and return whether that happened."""
         mark = self._lacks
-        key = key_with(mark, [*offered, *self._card.keys]) if mark is not None else None
+        key = key_by_fingerprint(mark, [*offered, *self._card.keys]) if mark is not None else None
         if key is None:
             return False
-        *newer, _ = replaced(self._card.keys, key, int(now_s))
+        *newer, _ = with_current_key(self._card.keys, key, int(now_s))
         self._write(msgspec.structs.replace(self._card, newer_keys=tuple(newer)))
         log.info("door_key_taken")
         return True

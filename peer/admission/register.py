@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from peer.admission.statements import names_in
 from peer.admission.tickets import TicketNote
-from peer.core.admission.policy import Judge, Statements
+from peer.core.admission.policy import AdmissionPolicy, Statements
 from peer.core.hybrid_clock import unix_ms
 from peer.core.messages import Grant, Grants, PeerId
 from peer.identity import peer_id_of, public_key_of
@@ -17,26 +17,26 @@ from peer.status.members import BanRow, FounderRow, MemberRow, Register, TicketR
 NAME, JOINED = ("member", "name"), ("member", "joined")
 
 
-class Written(NamedTuple):
+class MemberDocument(NamedTuple):
     """A member's document, and the statements in it."""
 
     entries: Entries
     statements: Statements
 
 
-class Sources(NamedTuple):
+class RegisterInputs(NamedTuple):
     """The inputs for the register. `grants` are those that devices show, and `live` are the online members."""
 
     own: PeerId
-    judge: Judge
-    documents: Mapping[PeerId, Written]
+    policy: AdmissionPolicy
+    documents: Mapping[PeerId, MemberDocument]
     grants: Mapping[PeerId, Grants]
     live: Collection[PeerId]
     notes: Iterable[TicketNote]
     now_s: float
 
 
-def register_of(found: Sources) -> Register:
+def register_of(found: RegisterInputs) -> Register:
     """Return the whole register."""
     return Register(
         members=tuple(members_of(found)),
@@ -47,7 +47,7 @@ def register_of(found: Sources) -> Register:
     )
 
 
-def names_of(documents: Mapping[PeerId, Written]) -> dict[str, str]:
+def names_of(documents: Mapping[PeerId, MemberDocument]) -> dict[str, str]:
     """Return the names that devices publish, or that were recorded when they were banned."""
     names: dict[str, str] = {}
     for document in documents.values():
@@ -58,29 +58,29 @@ def names_of(documents: Mapping[PeerId, Written]) -> dict[str, str]:
     return {peer: name for peer, name in names.items() if name}
 
 
-def members_of(found: Sources) -> Iterable[MemberRow]:
+def members_of(found: RegisterInputs) -> Iterable[MemberRow]:
     """Yield the online members, and the offline ones that have neither left nor been banned."""
-    judge = found.judge
+    policy = found.policy
     joined = {peer for peer, document in found.documents.items() if JOINED in document.entries}
     for peer in sorted({*found.live, *joined}):
         grants = found.grants.get(peer, ())
         key = public_key_of(peer)  # not from the grants, because a document may show another device's
-        if judge.fault_of(key, grants):
+        if policy.rejection_reason(key, grants):
             continue
-        may_invite = judge.may_invite(key, grants)
+        may_invite = policy.may_invite(key, grants)
         written = found.documents.get(peer)
         at = read(*JOINED, written.entries[JOINED]) if written is not None and JOINED in written.entries else None
         yield MemberRow(
             peer=peer,
-            role="founder" if peer in judge.founders else "may invite" if may_invite else "member",
+            role="founder" if peer in policy.founders else "may invite" if may_invite else "member",
             by=_by(grants[-1]) if grants else "",
             since_s=_seconds(grants[-1].at if grants else at),
             is_here=peer in found.live,
         )
 
 
-def _founders(found: Sources) -> Iterable[FounderRow]:
-    founders = found.judge.founders
+def _founders(found: RegisterInputs) -> Iterable[FounderRow]:
+    founders = found.policy.founders
     for place, founder in enumerate(founders):
         votes = {
             by: one.statements.named[founder] for by, one in found.documents.items() if founder in one.statements.named
@@ -91,23 +91,23 @@ def _founders(found: Sources) -> Iterable[FounderRow]:
         yield FounderRow(peer=founder, by=by or "", since_s=_seconds(named[by] if by is not None else elected))
 
 
-def _bans(found: Sources) -> Iterable[BanRow]:
+def _bans(found: RegisterInputs) -> Iterable[BanRow]:
     votes: dict[PeerId, dict[PeerId, Ban]] = {}
     for author, document in found.documents.items():
         for peer in document.statements.bans:
             votes.setdefault(peer, {})[author] = read("bans", peer, document.entries["bans", peer])
-    for peer in sorted({*votes, *found.judge.banned}):
+    for peer in sorted({*votes, *found.policy.banned}):
         bans = votes.get(peer, {})
         yield BanRow(
             peer=peer,
-            is_banned=peer in found.judge.banned,
+            is_banned=peer in found.policy.banned,
             by=tuple(sorted(bans)),
             reason="; ".join(sorted({ban.reason for ban in bans.values() if ban.reason})),
             since_s=_seconds(min((ban.at for ban in bans.values()), default=None)),
         )
 
 
-def _tickets(found: Sources) -> Iterable[TicketRow]:
+def _tickets(found: RegisterInputs) -> Iterable[TicketRow]:
     """Yield the open tickets: those that this device issued, and those of others that have been used."""
     last = [grants[-1] for grants in found.grants.values() if grants and grants[-1].invitation]
     notes = {note.id: note for note in found.notes}
@@ -115,10 +115,10 @@ def _tickets(found: Sources) -> Iterable[TicketRow]:
     for name in (*notes, *sorted(others)):
         invitation = bytes.fromhex(name)
         came = {grant.member for grant in last if grant.invitation == invitation}
-        used = max(len(came), found.judge.num_used(invitation, by_others_than=PeerId("")))
+        used = max(len(came), found.policy.num_used(invitation, by_others_than=PeerId("")))
         note = notes.get(name) or TicketNote(id=name, uses=others[name].uses)
         has_ended = 0 < note.expires <= found.now_s or 0 < note.uses <= used
-        if not has_ended and not found.judge.is_closed(invitation):
+        if not has_ended and not found.policy.is_closed(invitation):
             by = found.own if name in notes else _by(others[name])
             yield TicketRow(id=name, label=note.label, used=used, uses=note.uses, ends_s=note.expires or None, by=by)
 

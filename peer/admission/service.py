@@ -1,6 +1,6 @@
 """`AdmissionService`: admits, bans and promotes devices by reading and writing the members' documents.
 
-    documents ──changed──▶ AdmissionService ─┬─ judge       decides who is a member, for records, links and protocols
+    documents ──changed──▶ AdmissionService ─┬─ policy      decides who is a member, for records, links and protocols
         ▲                                    ├─ gatekeeper  answers newcomers at `/murmuration/join/1`
         │                                    ├─ settings    the founders' changes (`peer.admission.settings`)
         └────────── writes ──────────────────┴─ commands    `murmuration swarm ticket | allow | ban | promote ...`
@@ -18,17 +18,41 @@ import structlog
 import trio
 
 from peer.admission import statements
-from peer.admission.keyring import key_of
-from peer.admission.register import Sources, Written, members_of, names_of, register_of
+from peer.admission.keyring import derive_discovery_key
+from peer.admission.register import MemberDocument, RegisterInputs, members_of, names_of, register_of
 from peer.admission.seats import Seats
-from peer.admission.settings import Settings
-from peer.admission.tickets import DAY_S, MAX_VALID_S, Terms, TicketBook, make_ticket, note_of, note_secret, places_of
+from peer.admission.settings import LiveSettings
+from peer.admission.tickets import (
+    DAY_S,
+    MAX_VALID_S,
+    InvitationTerms,
+    TicketBook,
+    make_ticket,
+    member_addresses,
+    note_of,
+    note_secret,
+)
 from peer.config.net_settings import DiscoverySettings
 from peer.config.swarm_file import SwarmFile, canonical
-from peer.core.admission.discovery_keys import DoorEntry, DoorKey, DoorKeys, digest_of, knew_all, mark_of_key
-from peer.core.admission.grants import passes_through
-from peer.core.admission.messages import Elsewhere, JoinAnswer, Knock, Place, Refused, TooOld, Welcome
-from peer.core.admission.policy import Ballot, Gatekeeper, Judge, Statements
+from peer.core.admission.discovery_keys import (
+    DiscoveryKey,
+    DoorKeys,
+    KeyAnnouncement,
+    digest_of,
+    key_fingerprint,
+    newest_key_knew_all,
+)
+from peer.core.admission.grants import intermediate_keys
+from peer.core.admission.messages import (
+    ClientTooOld,
+    JoinAccepted,
+    JoinAnswer,
+    JoinRedirect,
+    JoinRejected,
+    JoinRequest,
+    MemberAddress,
+)
+from peer.core.admission.policy import AdmissionPolicy, JoinHandler, Statements, VoteTally
 from peer.core.admission.revisions import DatedRevision
 from peer.core.admission.ticket import SHORT_ID, TicketError, read_ticket, ticket_text
 from peer.core.hybrid_clock import LOGICAL_BITS, unix_ms
@@ -46,7 +70,7 @@ REFERRED_S = 300.0  # how long a relay serves a newcomer that it has referred to
 log = structlog.get_logger()
 
 
-class Documents(Protocol):
+class DocumentAccess(Protocol):
     """The part of `SharedState` that admission needs."""
 
     def entries_by_author(self) -> Mapping[PublicKey, Entries]: ...
@@ -55,7 +79,7 @@ class Documents(Protocol):
 
     def liars(self) -> Collection[PublicKey]: ...
 
-    def tell_time(self) -> int: ...
+    def timestamp(self) -> int: ...
 
     async def write(self, changes: statements.Changes) -> None: ...
 
@@ -65,7 +89,7 @@ class Documents(Protocol):
 class AdmissionService:
     """One daemon's admission service.
 
-    `members()` returns the online members. `door_keys()` is empty in an open swarm. `own_grants()` returns this
+    `members()` returns the online members. `discovery_keys()` is empty in an open swarm. `own_grants()` returns this
     device's grants, and `on_grants` is called when better ones are found.
     """
 
@@ -73,10 +97,10 @@ class AdmissionService:
         self,
         swarm: SwarmFile,
         identity: Identity,
-        judge: Judge,
-        documents: Documents,
+        policy: AdmissionPolicy,
+        documents: DocumentAccess,
         *,
-        door_keys: Callable[[], DoorKeys],
+        discovery_keys: Callable[[], DoorKeys],
         members: Callable[[], Mapping[PeerId, PeerRecord]],
         own_grants: Callable[[], Grants],
         on_grants: Callable[[Grants], None],
@@ -84,9 +108,9 @@ class AdmissionService:
     ) -> None:
         self._swarm = swarm
         self._identity = identity
-        self.judge = judge
+        self.policy = policy
         self._documents = documents
-        self._door_keys = door_keys
+        self._discovery_keys = discovery_keys
         self._members = members
         self._own_grants, self._on_grants = own_grants, on_grants
         self._tickets = tickets
@@ -95,24 +119,26 @@ class AdmissionService:
         self.discovery = DiscoverySettings()  # decides whether tickets lead through the public network
         self._lock = trio.Lock()
         self.num_changes = 0  # counts the readings that may have changed a verdict
-        self._statements: dict[PublicKey, Written] = {}
-        self._gatekeeper = Gatekeeper(
-            judge, identity.public_key, sign=identity.sign, own_grants=own_grants, verify=verify, peer_id_of=peer_id_of
+        self._statements: dict[PublicKey, MemberDocument] = {}
+        self._join_handler = JoinHandler(
+            policy, identity.public_key, sign=identity.sign, own_grants=own_grants, verify=verify, peer_id_of=peer_id_of
         )
-        self._seats = Seats(self._seated, lambda peer: peer in judge.banned)
-        self.settings = Settings(swarm, identity.peer_id, self, is_founder=lambda: identity.peer_id in judge.founders)
+        self._seats = Seats(self._seated, lambda peer: peer in policy.banned)
+        self.settings = LiveSettings(
+            swarm, identity.peer_id, self, is_founder=lambda: identity.peer_id in policy.founders
+        )
         self.read()
 
     def read(self) -> None:
-        """Pass the current documents to the judge."""
+        """Pass the current documents to the policy."""
         before, self._statements = self._statements, {}
         for author, entries in self._documents.entries_by_author().items():
             known = before.get(author)
             if known is None or known.entries is not entries:  # a changed document is a new object
-                known = Written(entries, statements.statements_in(entries))
+                known = MemberDocument(entries, statements.statements_in(entries))
             self._statements[author] = known
         self._seats.note_arrived({peer_id_of(author) for author in self._statements})
-        if self.judge.read(
+        if self.policy.read(
             {peer_id_of(author): document.statements for author, document in self._statements.items()},
             [peer_id_of(author) for author in self._documents.electors()],
             [peer_id_of(author) for author in self._documents.liars()],
@@ -123,14 +149,14 @@ class AdmissionService:
     def introduce(self) -> None:
         """Publish this device's grants in its document. Its statements count only after that."""
         if grants := self._own_grants():
-            self._documents.put(statements.allowed({self._identity.peer_id: grants}))
+            self._documents.put(statements.publish_grants({self._identity.peer_id: grants}))
 
     def _renew(self) -> None:
         """Switch to better grants. A member may have adopted this device after its inviter's ban, or promoted it."""
         present, own = self._own_grants(), self._identity.public_key
-        sound = self.judge.sound_chain(own, present)
-        if sound and self._identity.peer_id in self.judge.founders and not sound[-1].may_invite:
-            sound = self.judge.inviting_chain(own) or sound
+        sound = self.policy.valid_chain(own, present)
+        if sound and self._identity.peer_id in self.policy.founders and not sound[-1].may_invite:
+            sound = self.policy.inviting_chain(own) or sound
         if sound and sound != present:
             self._on_grants(sound)
             self.introduce()
@@ -141,13 +167,13 @@ class AdmissionService:
         """Return the founders' changes to the swarm's settings."""
         return [
             DatedRevision(at, founder, revision)
-            for founder in self.judge.founders
+            for founder in self.policy.founders
             for at, revision in self._statements_of(public_key_of(founder)).revisions.items()
         ]
 
-    def tell_time(self) -> int:
+    def timestamp(self) -> int:
         """Return the time of the hybrid clock."""
-        return self._documents.tell_time()
+        return self._documents.timestamp()
 
     def check_limit(self, limit: int) -> None:
         """Raise `ConfigError` if `limits.max_members` cannot change to `limit`."""
@@ -161,60 +187,60 @@ class AdmissionService:
 
     # Newcomers -------------------------------------------------------------------------------------------------------
 
-    async def answer(self, knock: Knock, peer: PeerId) -> JoinAnswer:
+    async def answer(self, request: JoinRequest, peer: PeerId) -> JoinAnswer:
         """Answer a request to join."""
         try:
             newcomer = public_key_of(peer)
         except ValueError:  # a key of another kind
-            return Refused("not_invited")
+            return JoinRejected("not_invited")
         async with self._lock:
             known = self._members().get(peer)
-            decision = self._gatekeeper.decide(
-                knock,
+            decision = self._join_handler.decide(
+                request,
                 newcomer,
                 known.grants if known is not None else (),
                 now_s=self.now_s(),
-                at=self._documents.tell_time(),
+                at=self._documents.timestamp(),
             )
-            if not decision.fault and (rejection := self._without_seat(peer, knock)):
+            if not decision.fault and (rejection := self._without_seat(peer, request)):
                 return rejection
-            if knock.only_looks and not decision.fault:
-                return Welcome(canonical(self._swarm))
+            if request.only_looks and not decision.fault:
+                return JoinAccepted(canonical(self._swarm))
             if decision.use is not None:
-                changes = statements.used(decision.use, peer) | self._settled()
+                changes = statements.record_use(decision.use, peer) | self._settled()
                 try:
                     await self._write(changes)
                 except (StateError, StoreError) as error:
                     log.warning("admission_not_written", peer=peer, reason=str(error))
-                    return Refused("no_room")
+                    return JoinRejected("no_room")
                 log.info("newcomer_admitted", peer=peer, may_invite=decision.use.may_invite)
-            if not decision.fault and known is None and self.judge.charter.is_private:
+            if not decision.fault and known is None and self.policy.rules.is_private:
                 self._seats.reserve(peer)
         if decision.fault == "not_here":
             self._refer(peer)
-            return Elsewhere(self._places(lambda record: self.judge.may_invite(record.author, record.grants)))
+            return JoinRedirect(self._places(lambda record: self.policy.may_invite(record.author, record.grants)))
         if decision.fault:
             log.info("newcomer_refused", peer=peer, reason=decision.fault)
-            return Refused(decision.fault)
-        *newer, first = self._door_keys() or (DoorKey(b""),)
-        return Welcome(canonical(self._swarm), decision.grants, first.key, self._places(), newer_keys=tuple(newer))
+            return JoinRejected(decision.fault)
+        *newer, first = self._discovery_keys() or (DiscoveryKey(b""),)
+        return JoinAccepted(canonical(self._swarm), decision.grants, first.key, self._places(), newer_keys=tuple(newer))
 
-    def _without_seat(self, peer: PeerId, knock: Knock) -> Refused | TooOld | None:
+    def _without_seat(self, peer: PeerId, request: JoinRequest) -> JoinRejected | ClientTooOld | None:
         """Return the answer to a newcomer that the limit of members keeps out, or None."""
         if peer in self._members():
             return None
         taken, limit = self._seats.taken(), self.settings.coming().limits.max_members
         if peer not in taken and len(taken) >= limit:
             log.warning("swarm_full", peer=peer, max_members=limit)
-            return Refused("no_room", limit)
-        if limit != self._swarm.limits.max_members and not knock.knows_limit:
+            return JoinRejected("no_room", limit)
+        if limit != self._swarm.limits.max_members and not request.knows_limit:
             log.info("newcomer_refused", peer=peer, reason="its version is older than 0.4.0")
-            return TooOld()
+            return ClientTooOld()
         return None
 
     def _seated(self) -> set[PeerId]:
         """Return the members that count against the limit."""
-        if not self.judge.charter.is_private:
+        if not self.policy.rules.is_private:
             return set(self._members())
         self.read()  # a member may have left
         return {PeerId(row.peer) for row in members_of(self._sources())}
@@ -233,11 +259,11 @@ class AdmissionService:
         """Compact the older uses of invitations. Keep a use that conflicts with another issuer's and has lost."""
         own = self._statements_of(self._identity.public_key)
         elsewhere = {invitation for other in self._of_others() for invitation, _ in other.admitted}
-        return statements.settled(own, lambda invitation, peer: invitation not in elsewhere or self._belongs(peer))
+        return statements.compact_uses(own, lambda invitation, peer: invitation not in elsewhere or self._belongs(peer))
 
     def _belongs(self, peer: PeerId) -> bool:
         grants = self._shown().get(peer, ())
-        return bool(grants) and not self.judge.fault_of(public_key_of(peer), grants)
+        return bool(grants) and not self.policy.rejection_reason(public_key_of(peer), grants)
 
     def _statements_of(self, author: PublicKey) -> Statements:
         return self._statements[author].statements if author in self._statements else Statements()
@@ -251,12 +277,12 @@ class AdmissionService:
         shown = {peer: chains[peer] for peer, chains in allowed.items() if peer in chains}
         return shown | {peer: record.grants for peer, record in self._members().items()}
 
-    def _places(self, is_named: Callable[[PeerRecord], bool] | None = None) -> tuple[Place, ...]:
+    def _places(self, is_named: Callable[[PeerRecord], bool] | None = None) -> tuple[MemberAddress, ...]:
         """Return the addresses of online members, this device first."""
         own = self._identity.peer_id
         members = sorted(self._members().items(), key=lambda member: member[0] != own)
         named = {peer: record.addresses for peer, record in members if is_named is None or is_named(record)}
-        return places_of(named)[:MAX_NAMED]
+        return member_addresses(named)[:MAX_NAMED]
 
     async def tidy(self) -> None:
         """Delete this member's obsolete statements. Replace the door key if founders made keys concurrently."""
@@ -265,9 +291,9 @@ class AdmissionService:
             return
         shown = {peer: record.grants for peer, record in self._members().items()}
         before = int(self.now_s() - MAX_VALID_S - DAY_S) * 1000 << LOGICAL_BITS
-        changes = statements.needless(own.statements, self._of_others(), shown, self._identity.peer_id, before)
-        changes |= statements.outdated(own.entries, before) | self.settings.needless()
-        if not knew_all(self._door_entries()):
+        changes = statements.delete_obsolete(own.statements, self._of_others(), shown, self._identity.peer_id, before)
+        changes |= statements.delete_outdated(own.entries, before) | self.settings.needless()
+        if not newest_key_knew_all(self._key_announcements()):
             changes |= self._with_new_key()
         if changes:
             async with self._lock:
@@ -275,11 +301,11 @@ class AdmissionService:
 
     def now_s(self) -> float:
         """Return the swarm's Unix time, so that a wrong local clock neither shortens nor extends tickets."""
-        return unix_ms(self._documents.tell_time()) / 1000
+        return unix_ms(self._documents.timestamp()) / 1000
 
     async def _write(self, changes: statements.Changes) -> None:
         if changes and (grants := self._own_grants()):  # `introduce` may not have been written yet
-            changes |= statements.allowed({self._identity.peer_id: grants})
+            changes |= statements.publish_grants({self._identity.peer_id: grants})
         if changes:
             await self._documents.write(changes)
             self.read()
@@ -291,14 +317,14 @@ class AdmissionService:
         self.read()  # names and other changes that do not affect admission
         return register_of(self._sources())
 
-    def _sources(self) -> Sources:
+    def _sources(self) -> RegisterInputs:
         documents = {peer_id_of(author): document for author, document in self._statements.items()}
         own, live, notes = self._identity.peer_id, self._members().keys(), self._tickets.tickets()
-        return Sources(own, self.judge, documents, self._shown(), live, notes, self.now_s())
+        return RegisterInputs(own, self.policy, documents, self._shown(), live, notes, self.now_s())
 
-    def ticket(self, terms: Terms) -> str:
+    def ticket(self, terms: InvitationTerms) -> str:
         """Issue a ticket, which is secret. Raises `ConfigError` if this device may not invite, or `StoreError`."""
-        if self.judge.charter.policy == "invite":
+        if self.policy.rules.policy == "invite":
             self._must_invite()
         ticket = make_ticket(
             self._swarm,
@@ -316,40 +342,40 @@ class AdmissionService:
 
     def ticket_secrets(self) -> set[bytes]:
         """Return the secrets under which the holders of our unexpired tickets look for us in the public network."""
-        if self.judge.charter.policy != "invite":
-            return {self.judge.charter.swarm}
+        if self.policy.rules.policy != "invite":
+            return {self.policy.rules.swarm}
         now_s = self.now_s()
         self._expiries = {expires for expires in self._expiries if expires > now_s}
         return {note_secret(self._identity, expires) for expires in self._expiries}
 
     async def move(self, ticket: str) -> None:
         """Announce that the swarm continues in another one, which `ticket` opens. Raises `ConfigError`."""
-        if self._identity.peer_id not in self.judge.founders:
+        if self._identity.peer_id not in self.policy.founders:
             raise ConfigError("only founders can move a swarm; `murmuration swarm founders` shows who they are")
-        if not self.judge.charter.is_private:
+        if not self.policy.rules.is_private:
             raise ConfigError(
                 "strangers can read the shared state of an open swarm, so give the ticket to each member yourself"
             )
         try:
-            changes = statements.moved(ticket, self._documents.tell_time())
+            changes = statements.announce_move(ticket, self._documents.timestamp())
         except ValueError as error:
             raise ConfigError(f"this ticket is too long ({error}): give it to each member") from None
         await self.say(changes)
 
     def successor(self) -> str:
         """Return the ticket of the swarm that succeeds this one, or ""."""
-        moves = [move for one in self.judge.founders for move in statements.moves_in(self._entries(one)).items()]
+        moves = [move for one in self.policy.founders for move in statements.moves_in(self._entries(one)).items()]
         return max(moves, default=(0, ""))[1]
 
     async def allow(self, peer: PeerId, *, may_invite: bool = False) -> None:
         """Admit a device by its peer id."""
         self._must_invite()
         async with self._lock:
-            if peer in self.judge.banned:
+            if peer in self.policy.banned:
                 raise MurmurationError(f"{peer} is banned; `murmuration swarm unban {peer}` first")
-            at = self._documents.tell_time()
-            grants = self._gatekeeper.grant(public_key_of(peer), at, may_invite=may_invite)
-            await self._write(statements.allowed({peer: grants}))
+            at = self._documents.timestamp()
+            grants = self._join_handler.grant(public_key_of(peer), at, may_invite=may_invite)
+            await self._write(statements.publish_grants({peer: grants}))
 
     async def ban(self, peer: PeerId, reason: str, *, with_invited: bool) -> bool:
         """Vote to ban a device, and return whether it is banned now."""
@@ -357,90 +383,98 @@ class AdmissionService:
             raise MurmurationError("a device cannot ban itself; stop it to leave the swarm")
         self._must_outrank(peer, "cannot be banned")
         async with self._lock:
-            guests = None if with_invited or not self._gatekeeper.may_invite else self._guests_of(public_key_of(peer))
+            guests = (
+                None if with_invited or not self._join_handler.may_invite else self._invitees_of(public_key_of(peer))
+            )
             try:
-                name = names_of({peer: Written(self._entries(peer), Statements())}).get(peer, "")
-                changes = statements.banned(peer, reason, self._documents.tell_time(), guests, name)
+                name = names_of({peer: MemberDocument(self._entries(peer), Statements())}).get(peer, "")
+                changes = statements.vote_to_ban(peer, reason, self._documents.timestamp(), guests, name)
             except ValueError as error:
                 raise MurmurationError(f"{peer} has invited {error}; ban it --with-invited") from None
             changes |= self._without_ticket(peer) | self._without_founder(peer) | self._with_new_key(against=peer)
             await self._write(changes)
-        return peer in self.judge.banned
+        return peer in self.policy.banned
 
     async def promote(self, peer: PeerId) -> bool:
         """Vote to make a member a founder, and return whether it is one now."""
-        is_founder = self._identity.peer_id in self.judge.founders
+        is_founder = self._identity.peer_id in self.policy.founders
         has_voted = peer in self._statements_of(self._identity.public_key).named
-        if peer in self.judge.founders and (is_founder or has_voted):  # other members may still confirm an election
+        if peer in self.policy.founders and (is_founder or has_voted):  # other members may still confirm an election
             raise MurmurationError(f"{peer} is a founder already")
         if not self._swarm.membership.founder:
             raise ConfigError(
                 "this swarm has no founder, and is open to all devices; a ban applies only to the device that makes it"
             )
-        if not is_founder and not self.judge.charter.is_private:
+        if not is_founder and not self.policy.rules.is_private:
             raise ConfigError("only founders can name founders in an open swarm")
         record = self._members().get(peer)
         if record is None:
             raise MurmurationError(f"{peer} is not a known member; `murmuration peers` lists the members")
         async with self._lock:
-            changes = statements.promoted(peer, self._documents.tell_time())
-            if is_founder and self.judge.charter.is_private:  # the first release knows only one founder
-                grants = self._gatekeeper.grant(record.author, self._documents.tell_time(), may_invite=True)
-                changes |= statements.allowed({peer: grants})
+            changes = statements.vote_to_promote(peer, self._documents.timestamp())
+            if is_founder and self.policy.rules.is_private:  # the first release knows only one founder
+                grants = self._join_handler.grant(record.author, self._documents.timestamp(), may_invite=True)
+                changes |= statements.publish_grants({peer: grants})
             await self._write(changes)
-        return peer in self.judge.founders
+        return peer in self.policy.founders
 
-    def ballot(self, peer: PeerId) -> Ballot:
+    def ballot(self, peer: PeerId) -> VoteTally:
         """Return the votes for a member as founder, and the number that is needed."""
-        return self.judge.ballot(peer)
+        return self.policy.ballot(peer)
 
     async def demote(self, peer: PeerId) -> bool:
         """Vote to demote a founder, and return whether it is still one."""
-        if peer not in self.judge.founders:
+        if peer not in self.policy.founders:
             raise MurmurationError(f"{peer} is not a founder; `murmuration swarm founders` lists the founders")
         self._must_outrank(peer, "stays one")
         async with self._lock:
-            changes = statements.demoted(peer, self._documents.tell_time())
+            changes = statements.vote_to_demote(peer, self._documents.timestamp())
             changes |= self._without_founder(peer) | self._with_new_key(against=peer)
             await self._write({**self._bans_of(peer), **changes})
-        return peer in self.judge.founders
+        return peer in self.policy.founders
 
     def _bans_of(self, peer: PeerId) -> statements.Changes:
         """Return a founder's bans with their exempted guests, except bans of founders and bans that we have too."""
         theirs, own = self._entries(peer), self._entries(self._identity.peer_id)
         banned = [PeerId(key) for root, key in theirs if root == "bans" and (root, key) not in own]
-        entries = [key for one in banned if one not in self.judge.founders for key in statements.unbanned(one)]
+        entries = [key for one in banned if one not in self.policy.founders for key in statements.withdraw_ban(one)]
         return {key: theirs[key] for key in entries if key in theirs}
 
     def _must_outrank(self, peer: PeerId, what: str) -> None:
         """Raise `MurmurationError` if `peer` is a founder and this device is not an earlier founder."""
-        founders = self.judge.founders
+        founders = self.policy.founders
         if peer not in founders:
             return
         own = self._identity.peer_id
         if own not in founders or founders.index(peer) <= founders.index(own):
             raise MurmurationError(f"{peer} is a founder, and {what}: only founders named before it could do that")
 
-    def doors(self) -> dict[int, bytes]:
+    def key_fingerprints(self) -> dict[int, bytes]:
         """Return the marks of the founders' door keys, by their time."""
-        return {at: entry.mark for at, entry in self._door_entries().items()}
+        return {at: entry.mark for at, entry in self._key_announcements().items()}
 
-    def _door_entries(self, *, but_of: Collection[PeerId] = ()) -> dict[int, DoorEntry]:
-        founders = [founder for founder in self.judge.founders if founder not in but_of]
-        return {at: entry for one in founders for at, entry in self._statements_of(public_key_of(one)).doors.items()}
+    def _key_announcements(self, *, but_of: Collection[PeerId] = ()) -> dict[int, KeyAnnouncement]:
+        founders = [founder for founder in self.policy.founders if founder not in but_of]
+        return {
+            at: entry
+            for one in founders
+            for at, entry in self._statements_of(public_key_of(one)).key_fingerprints.items()
+        }
 
     def _with_new_key(self, *, against: PeerId | None = None) -> statements.Changes:
         """Return the changes that replace the door key, if this is a founder. `against` is the device to lock out."""
-        if not self.judge.charter.is_private or self._identity.peer_id not in self.judge.founders:
+        if not self.policy.rules.is_private or self._identity.peer_id not in self.policy.founders:
             return {}
-        at = max(self._documents.tell_time(), 1 + max(self._door_entries(), default=0))  # clocks may have been wrong
-        others = self._door_entries(but_of=[self._identity.peer_id, *([against] if against else [])])
-        entry = DoorEntry(mark_of_key(key_of(self._identity, at)), digest_of(others.values()))
-        return statements.locked(self._statements_of(self._identity.public_key), entry, at)
+        at = max(
+            self._documents.timestamp(), 1 + max(self._key_announcements(), default=0)
+        )  # clocks may have been wrong
+        others = self._key_announcements(but_of=[self._identity.peer_id, *([against] if against else [])])
+        entry = KeyAnnouncement(key_fingerprint(derive_discovery_key(self._identity, at)), digest_of(others.values()))
+        return statements.announce_key(self._statements_of(self._identity.public_key), entry, at)
 
     def _without_founder(self, peer: PeerId) -> statements.Changes:
         """Return the changes that preserve the swarm's settings if `peer` stops being a founder."""
-        return self.settings.without(peer) if peer in self.judge.founders else {}
+        return self.settings.without(peer) if peer in self.policy.founders else {}
 
     def _entries(self, peer: PeerId) -> Entries:
         author = public_key_of(peer)
@@ -452,10 +486,10 @@ class AdmissionService:
         used = {grants[-1].invitation} if grants and grants[-1].uses != 1 else set()
         noted = [one.statements.admitted for one in self._statements.values()]  # includes devices that never ran
         used |= {invitation for admitted in noted for invitation, by in admitted if by == peer}
-        if not self._gatekeeper.may_invite:
+        if not self._join_handler.may_invite:
             return {}
-        at = self._documents.tell_time()
-        return {key: text for each in used if each for key, text in statements.closed(each, at).items()}
+        at = self._documents.timestamp()
+        return {key: text for each in used if each for key, text in statements.close_invitation(each, at).items()}
 
     async def withdraw(self, ticket: str) -> None:
         """Close a ticket. Devices that joined with it stay. Raises `ConfigError`.
@@ -464,7 +498,7 @@ class AdmissionService:
         """
         self._must_invite()
         async with self._lock:
-            await self._write(statements.closed(self._invitation_in(ticket), self._documents.tell_time()))
+            await self._write(statements.close_invitation(self._invitation_in(ticket), self._documents.timestamp()))
 
     def _invitation_in(self, ticket: str) -> bytes:
         if SHORT_ID.fullmatch(ticket):
@@ -482,19 +516,19 @@ class AdmissionService:
             )
         return invitation.id
 
-    def _guests_of(self, inviter: PublicKey) -> list[Grant]:
+    def _invitees_of(self, inviter: PublicKey) -> list[Grant]:
         """Return the grants of all members that `inviter` invited, directly or indirectly."""
         chains = [grants for grants in self._shown().values() if grants]
-        return [grants[-1] for grants in chains if inviter in passes_through(grants)]
+        return [grants[-1] for grants in chains if inviter in intermediate_keys(grants)]
 
     async def unban(self, peer: PeerId) -> bool:
         """Withdraw the vote to ban a device, and return whether the votes of others still ban it."""
         async with self._lock:
-            await self._write(statements.unbanned(peer))
-        return peer in self.judge.banned
+            await self._write(statements.withdraw_ban(peer))
+        return peer in self.policy.banned
 
     def _must_invite(self) -> None:
-        if not self.judge.charter.is_private:
+        if not self.policy.rules.is_private:
             raise ConfigError('this swarm is open (membership.admission = "open"), so devices need no permission')
-        if not self._gatekeeper.may_invite:
+        if not self._join_handler.may_invite:
             raise ConfigError("this device may not admit others; ask the founder, or a member that may invite")

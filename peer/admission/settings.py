@@ -14,16 +14,16 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from peer.admission.statements import Changes, forgotten, revised
+from peer.admission.statements import Changes, announce_revision, delete_revisions
 from peer.atomic import atomic_write
-from peer.config.changes import can_change, changed, differing, effective, needs_new_file
+from peer.config.changes import can_change, changed, differing, effective_settings, needs_new_file
 from peer.config.column_map import command_to_add
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
-from peer.core.admission.revisions import DatedRevision, Revision, in_force, overtaken
+from peer.core.admission.revisions import DatedRevision, Revision, in_force, superseded
 from peer.core.messages import PeerId, PublicKey
 from peer.errors import ConfigError
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from peer.state.schema import Entries, read
 
 LEAD_S = 90.0  # twice the time for a change to reach all members after a partition (`benchmarks.swarm_life`)
@@ -32,12 +32,12 @@ ROUND = ("member", "active_round")  # the document key for a member's round
 FILE = "swarm.json"  # a copy of the swarm file from this device's first run, to detect edits
 
 
-class Documents(Protocol):
-    """The part of `AdmissionService` that `Settings` needs."""
+class RevisionSource(Protocol):
+    """The part of `AdmissionService` that `LiveSettings` needs."""
 
     def revisions(self) -> list[DatedRevision]: ...
 
-    def tell_time(self) -> int: ...
+    def timestamp(self) -> int: ...
 
     def check_limit(self, limit: int) -> None: ...
 
@@ -53,11 +53,11 @@ class RoundPace(NamedTuple):
     pause_s: float = 0.0  # the idle part of `round_s`
 
 
-class Settings:
+class LiveSettings:
     """The settings as the device `own` sees them. `genesis` is the swarm file, and `present` includes the revisions."""
 
     def __init__(
-        self, genesis: SwarmFile, own: PeerId, documents: Documents, *, is_founder: Callable[[], bool]
+        self, genesis: SwarmFile, own: PeerId, documents: RevisionSource, *, is_founder: Callable[[], bool]
     ) -> None:
         self.genesis = self.present = genesis
         self._own = own
@@ -78,7 +78,7 @@ class Settings:
         if active == self._active:
             return False
         before, self._active = self.present, active
-        self.present = effective(self.genesis, active, self._reached)
+        self.present = effective_settings(self.genesis, active, self._reached)
         return self.present != before
 
     async def set(self, changes: Mapping[str, Any], pace: RoundPace) -> DatedRevision:
@@ -98,7 +98,7 @@ class Settings:
                 )
         if needs_new_file(self.genesis, after):
             raise ConfigError("topology: the other members do not have this graph file; choose another graph")
-        check_pieces(after, Path("the new settings"))
+        check_components(after, Path("the new settings"))
         if after == self.coming():
             raise ConfigError("the settings already have these values")
         return await self._publish(Revision(dict(changes), self._begins(pace, changes)))
@@ -116,7 +116,7 @@ class Settings:
 
     def coming(self) -> SwarmFile:
         """Return the settings after all scheduled revisions have taken effect."""
-        return effective(self.genesis, self._documents.revisions(), 2**53)
+        return effective_settings(self.genesis, self._documents.revisions(), 2**53)
 
     def history(self) -> list[tuple[DatedRevision, bool]]:
         """Return all changes, the oldest first, each with whether it is still in force."""
@@ -127,14 +127,14 @@ class Settings:
     def without(self, founder: PeerId) -> Changes:
         """Return the revisions that keep the settings unchanged when `founder` is demoted."""
         revisions = self._documents.revisions()
-        rest = effective(self.genesis, [one for one in revisions if one.author != founder], 2**53)
+        rest = effective_settings(self.genesis, [one for one in revisions if one.author != founder], 2**53)
         kept = {path: now for path, (_, now) in differing(rest, self.coming()).items() if now is not None}
         return self._written(kept) if kept else {}
 
     def _written(self, kept: Mapping[str, Any]) -> Changes:
         """Encode these settings in as many revisions as needed. A setting that is too long for one is left out."""
         try:
-            return revised(Revision(dict(kept)), self._documents.tell_time())
+            return announce_revision(Revision(dict(kept)), self._documents.timestamp())
         except ValueError:
             names, middle = list(kept), len(kept) // 2
             halves = (names[:middle], names[middle:]) if middle else ()
@@ -147,24 +147,24 @@ class Settings:
         if len(own) <= KEPT_REVISIONS:
             return {}
         others = [one for one in revisions if one.author != self._own]
-        return forgotten(one.at for one in overtaken(own, others, own[-KEPT_REVISIONS].at))
+        return delete_revisions(one.at for one in superseded(own, others, own[-KEPT_REVISIONS].at))
 
     def _begins(self, pace: RoundPace, paths: Collection[str]) -> int:
         """Return the round in which a change takes effect. 0 means at once, as when training would end before it."""
         if set(paths) == {"limits.max_members"}:  # a newcomer waits, and rounds do not depend on it
             return 0
         begins = _from_round(pace)
-        total = effective(self.genesis, self._documents.revisions(), begins).rounds.total
+        total = effective_settings(self.genesis, self._documents.revisions(), begins).rounds.total
         return 0 if 0 < total <= begins else begins
 
     async def _publish(self, revision: Revision) -> DatedRevision:
-        at = self._documents.tell_time()
+        at = self._documents.timestamp()
         written = DatedRevision(at, self._own, revision)
-        limit = effective(self.genesis, [*self._documents.revisions(), written], 2**53).limits.max_members
+        limit = effective_settings(self.genesis, [*self._documents.revisions(), written], 2**53).limits.max_members
         if limit != self.coming().limits.max_members:
             self._documents.check_limit(limit)
         try:
-            changes = revised(revision, at)
+            changes = announce_revision(revision, at)
         except ValueError as error:
             raise ConfigError(f"this change is too large ({error}); change fewer settings at once") from None
         await self._documents.say(changes)
@@ -187,7 +187,7 @@ def _from_round(pace: RoundPace) -> int:
     return pace.round + 2 + math.ceil(LEAD_S / max(pace.round_s, 0.01))
 
 
-def told_round(documents: Mapping[PublicKey, Entries]) -> int:
+def median_round(documents: Mapping[PublicKey, Entries]) -> int:
     """Return the median of the rounds that members publish, or 0. A lying member cannot move the median far."""
     rounds = sorted(read(*ROUND, entries[ROUND]) for entries in documents.values() if ROUND in entries)
     return rounds[len(rounds) // 2] if rounds else 0
@@ -209,7 +209,7 @@ def check_unchanged(folder: Path, swarm: SwarmFile, path: Path) -> None:
     )
 
 
-def note_file(folder: Path, swarm: SwarmFile) -> None:
+def save_file_copy(folder: Path, swarm: SwarmFile) -> None:
     """Save a copy of the swarm file for `check_unchanged`. Raises `StoreError`."""
     noted = _noted(folder)
     if noted is None or swarm_id(noted) != swarm_id(swarm):

@@ -27,8 +27,8 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from peer.core.admission.discovery_keys import MARK_BYTES, DoorEntry
-from peer.core.admission.grants import mark_of
+from peer.core.admission.discovery_keys import FINGERPRINT_BYTES, KeyAnnouncement
+from peer.core.admission.grants import grant_fingerprint
 from peer.core.admission.policy import SHORT_BYTES, Statements
 from peer.core.admission.revisions import Revision
 from peer.core.messages import Count, Grant, Grants, PeerId
@@ -36,7 +36,7 @@ from peer.identity import public_key_of
 from peer.state.schema import MAX_DEPTH, Ban, Entries, as_text, depth_of, read
 
 FOUNDER, DISMISSED, REVISION, CALLED, MOVED = "founder", "dismissed", "revision", "called", "moved"
-DOOR = "door"
+DISCOVERY_KEY = "door"
 
 Changes = dict[tuple[str, str], str | None]
 
@@ -55,7 +55,7 @@ def statements_in(entries: Entries) -> Statements:
     bans, admitted, allowed = set[PeerId](), dict[tuple[bytes, PeerId], int](), dict[PeerId, Grants]()
     settled, closed, guests = Counter[bytes](), set[bytes](), dict[PeerId, frozenset[bytes]]()
     named, dismissed, revisions = dict[PeerId, int](), set[PeerId](), dict[int, Revision]()
-    doors = dict[int, DoorEntry]()
+    key_fingerprints = dict[int, KeyAnnouncement]()
     for (root, key), text in entries.items():
         first, is_pair, second = key.partition("/")
         try:
@@ -69,9 +69,9 @@ def statements_in(entries: Entries) -> Statements:
                 dismissed.add(PeerId(second))
             elif root == "admitted" and first == REVISION:
                 revisions[_time_in(second)] = _revision_in(msgspec.json.decode(text, type=str).encode())
-            elif root == "admitted" and first == DOOR:
-                mark, known, *_ = *_unpacked(text, MARK_BYTES), b""
-                doors[_time_in(second)] = DoorEntry(mark, known)
+            elif root == "admitted" and first == DISCOVERY_KEY:
+                mark, known, *_ = *_unpacked(text, FINGERPRINT_BYTES), b""
+                key_fingerprints[_time_in(second)] = KeyAnnouncement(mark, known)
             elif root == "admitted" and is_pair and not second:
                 closed.add(bytes.fromhex(first))
             elif root == "admitted" and is_pair:
@@ -79,7 +79,7 @@ def statements_in(entries: Entries) -> Statements:
             elif root == "admitted":
                 settled.update(_unpacked(text, SHORT_BYTES))
             elif root == "allowed" and is_pair:
-                guests[PeerId(first)] = guests.get(PeerId(first), frozenset()).union(_unpacked(text, MARK_BYTES))
+                guests[PeerId(first)] = guests.get(PeerId(first), frozenset()).union(_unpacked(text, FINGERPRINT_BYTES))
             elif root == "allowed":
                 allowed[PeerId(key)] = _grants_in(base64.b64decode(msgspec.json.decode(text, type=str)))
         except (ValueError, RecursionError):  # msgspec's errors are ValueErrors
@@ -94,11 +94,11 @@ def statements_in(entries: Entries) -> Statements:
         named=named,
         dismissed=frozenset(dismissed),
         revisions=revisions,
-        doors=doors,
+        key_fingerprints=key_fingerprints,
     )
 
 
-def moved(ticket: str, at: int) -> Changes:
+def announce_move(ticket: str, at: int) -> Changes:
     """Announce the successor swarm, which `ticket` opens. Raises `ValueError` if the ticket is too long."""
     if len(ticket) > MAX_REVISION:
         raise ValueError(f"{len(ticket)} characters")
@@ -156,9 +156,9 @@ def _unpacked(text: str, size: int) -> list[bytes]:
     return [data[start : start + size] for start in range(0, len(data) - size + 1, size)]
 
 
-def banned(peer: PeerId, reason: str, at: int, guests: Iterable[Grant] | None, name: str = "") -> Changes:
+def vote_to_ban(peer: PeerId, reason: str, at: int, guests: Iterable[Grant] | None, name: str = "") -> Changes:
     """Vote to ban `peer`, which is called `name`. `guests` are the grants of its guests that stay; None bans all."""
-    marks = sorted({mark_of(grant) for grant in guests or ()})
+    marks = sorted({grant_fingerprint(grant) for grant in guests or ()})
     if len(marks) > MAX_PIECES * PIECE:
         raise ValueError(f"more than {MAX_PIECES * PIECE} guests")
     pieces = (marks[number * PIECE : (number + 1) * PIECE] for number in range(MAX_PIECES))
@@ -167,23 +167,23 @@ def banned(peer: PeerId, reason: str, at: int, guests: Iterable[Grant] | None, n
     return changes | {("allowed", f"{peer}/{i}"): _packed(piece) if piece else None for i, piece in enumerate(pieces)}
 
 
-def unbanned(peer: PeerId) -> Changes:
+def withdraw_ban(peer: PeerId) -> Changes:
     """Withdraw a vote to ban."""
     guests = [("allowed", f"{peer}/{number}") for number in range(MAX_PIECES)]
     return dict.fromkeys([("bans", peer), ("admitted", f"{CALLED}/{peer}"), *guests])
 
 
-def allowed(chains: Mapping[PeerId, Grants]) -> Changes:
+def publish_grants(chains: Mapping[PeerId, Grants]) -> Changes:
     """Publish the chains of grants that make these devices members."""
     return {("allowed", peer): _packed([msgspec.msgpack.encode(grants)]) for peer, grants in chains.items()}
 
 
-def used(grant: Grant, by: PeerId) -> Changes:
+def record_use(grant: Grant, by: PeerId) -> Changes:
     """Record that the device `by` has used the invitation of this grant."""
     return {("admitted", f"{grant.invitation.hex()}/{by}"): as_text(grant.at)} if grant.uses else {}
 
 
-def settled(own: Statements, holds: Callable[[bytes, PeerId], bool]) -> Changes:
+def compact_uses(own: Statements, holds: Callable[[bytes, PeerId], bool]) -> Changes:
     """Compact the oldest uses if there are many. A use needs `holds`, so that compacting readmits no device."""
     if len(own.admitted) <= MAX_LISTED:
         return {}
@@ -195,28 +195,28 @@ def settled(own: Statements, holds: Callable[[bytes, PeerId], bool]) -> Changes:
     return changes | {("admitted", str(uses[-1][2])): _packed(invitation[:SHORT_BYTES] for invitation, _, _ in uses)}
 
 
-def closed(invitation: bytes, at: int) -> Changes:
+def close_invitation(invitation: bytes, at: int) -> Changes:
     """Close an invitation."""
     return {("admitted", f"{invitation.hex()}/"): as_text(at)}
 
 
-def promoted(peer: PeerId, at: int) -> Changes:
+def vote_to_promote(peer: PeerId, at: int) -> Changes:
     """Vote to make `peer` a founder."""
     return {("admitted", f"{FOUNDER}/{peer}"): as_text(at), ("admitted", f"{DISMISSED}/{peer}"): None}
 
 
-def demoted(peer: PeerId, at: int) -> Changes:
+def vote_to_demote(peer: PeerId, at: int) -> Changes:
     """Vote to demote the founder `peer`."""
     return {("admitted", f"{FOUNDER}/{peer}"): None, ("admitted", f"{DISMISSED}/{peer}"): as_text(at)}
 
 
-def locked(own: Statements, entry: DoorEntry, at: int) -> Changes:
+def announce_key(own: Statements, entry: KeyAnnouncement, at: int) -> Changes:
     """Announce a new door key, and delete the author's earlier ones."""
-    changes: Changes = {("admitted", f"{DOOR}/{before}"): None for before in own.doors}
-    return changes | {("admitted", f"{DOOR}/{at}"): _packed(entry)}
+    changes: Changes = {("admitted", f"{DISCOVERY_KEY}/{before}"): None for before in own.key_fingerprints}
+    return changes | {("admitted", f"{DISCOVERY_KEY}/{at}"): _packed(entry)}
 
 
-def revised(revision: Revision, at: int) -> Changes:
+def announce_revision(revision: Revision, at: int) -> Changes:
     """Announce changed settings. Raises `ValueError` if the revision is too large for one value."""
     data = msgspec.json.encode(revision)
     _revision_in(data)  # the same check that all other members apply
@@ -226,18 +226,18 @@ def revised(revision: Revision, at: int) -> Changes:
     return {("admitted", f"{REVISION}/{at}"): text}
 
 
-def forgotten(revisions: Iterable[int]) -> Changes:
+def delete_revisions(revisions: Iterable[int]) -> Changes:
     """Delete the revisions with these times."""
     return {("admitted", f"{REVISION}/{at}"): None for at in revisions}
 
 
-def outdated(entries: Entries, before: int) -> Changes:
+def delete_outdated(entries: Entries, before: int) -> Changes:
     """Delete compacted uses and closed invitations from before the time `before`, because they have expired."""
     times = {key: text if key.endswith("/") else key for (root, key), text in entries.items() if root == "admitted"}
     return {("admitted", key): None for key, at in times.items() if at.isdecimal() and int(at) < before}
 
 
-def needless(
+def delete_obsolete(
     own: Statements, others: Iterable[Statements], shown: Mapping[PeerId, Grants], own_id: PeerId, before: int
 ) -> Changes:
     """Delete obsolete statements to free room in the document.

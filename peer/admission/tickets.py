@@ -15,7 +15,7 @@ from peer.atomic import atomic_write
 from peer.config.net_settings import DiscoverySettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.admission.grants import AdmissionRules, Invitation
-from peer.core.admission.messages import MAX_PLACES, Place
+from peer.core.admission.messages import MAX_PLACES, MemberAddress
 from peer.core.admission.ticket import MAX_PUBLIC_NODES, PublicEntry, Ticket
 from peer.core.messages import Grants, PeerId
 from peer.core.routing.addresses import is_circuit, split_peer
@@ -72,7 +72,7 @@ class TicketBook:
         atomic_write(self._path, msgspec.json.format(msgspec.json.encode(book)) + b"\n")
 
 
-class Terms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class InvitationTerms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The terms of an invitation."""
 
     uses: int = 1  # 0: any number
@@ -81,21 +81,21 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     label: str = ""  # the intended recipient; only the issuer sees it
 
 
-def charter_of(swarm: SwarmFile) -> AdmissionRules:
+def rules_of(swarm: SwarmFile) -> AdmissionRules:
     """Return the admission rules of a swarm file."""
     knobs = swarm.membership
     founder = public_key_of(PeerId(knobs.founder)) if knobs.founder else b""
     return AdmissionRules(swarm_id(swarm), knobs.admission, founder, members_invite=knobs.inviters == "members")
 
 
-def places_of(members: Mapping[PeerId, Sequence[str]]) -> tuple[Place, ...]:
+def member_addresses(members: Mapping[PeerId, Sequence[str]]) -> tuple[MemberAddress, ...]:
     """Return each member's best address and one more. That is a circuit if it has one, because a circuit works."""
     places = []
     for peer, addresses in members.items():
         ways = [way for way, _ in map(split_peer, addresses) if len(way.encode()) <= MAX_ADDRESS_BYTES]
         if ways:
             ways[1:] = sorted(ways[1:], key=lambda way: not is_circuit(way))
-            places.append(Place(public_key_of(peer), tuple(ways[:ADDRESSES_EACH])))
+            places.append(MemberAddress(public_key_of(peer), tuple(ways[:ADDRESSES_EACH])))
     return tuple(places[:MAX_PLACES])
 
 
@@ -109,22 +109,22 @@ def note_secret(inviter: Identity, expires: int) -> bytes:
 
 def make_ticket(
     swarm: SwarmFile,
-    places: tuple[Place, ...],
+    places: tuple[MemberAddress, ...],
     *,
     inviter: Identity,
     grants: Grants,
-    terms: Terms,
+    terms: InvitationTerms,
     now_s: float,
     discovery: DiscoverySettings,
 ) -> Ticket:
     """Return a new ticket. It contains an invitation if the swarm admits by invitation."""
-    charter = charter_of(swarm)
+    rules = rules_of(swarm)
     public = None
     if discovery.public_network:
-        secret = note_secret(inviter, int(now_s) + terms.valid_s) if charter.policy == "invite" else b""
+        secret = note_secret(inviter, int(now_s) + terms.valid_s) if rules.policy == "invite" else b""
         public = PublicEntry(secret, discovery.public_nodes[:MAX_PUBLIC_NODES])
-    if charter.policy != "invite":
-        return Ticket(charter.swarm, swarm.name, places, public=public)
+    if rules.policy != "invite":
+        return Ticket(rules.swarm, swarm.name, places, public=public)
     key = Identity.generate()
     plain = Invitation(
         key.public_key,
@@ -134,11 +134,11 @@ def make_ticket(
         may_invite=terms.may_invite,
         grants=grants,
     )
-    invitation = msgspec.structs.replace(plain, signature=inviter.sign(plain.signed_part(charter.swarm)))
-    return Ticket(charter.swarm, swarm.name, places, invitation, key.seed, public)
+    invitation = msgspec.structs.replace(plain, signature=inviter.sign(plain.signed_part(rules.swarm)))
+    return Ticket(rules.swarm, swarm.name, places, invitation, key.seed, public)
 
 
-def note_of(ticket: Ticket, terms: Terms) -> TicketNote | None:
+def note_of(ticket: Ticket, terms: InvitationTerms) -> TicketNote | None:
     """Return the issuer's note on a ticket, or None if the ticket has no invitation."""
     invitation = ticket.invitation
     if invitation is None:

@@ -9,7 +9,7 @@ import re
 import shlex
 from pathlib import Path
 
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 
 _WORD = r"(?:[^\s`']|'[^`']*')+"  # one argument, which may be quoted
 ON_THIS_DEVICE = (
@@ -25,7 +25,7 @@ _SOURCE = re.compile(r"(?<=--from )DIR\b")
 
 def for_device(text: str, folder: Path) -> str:
     """Return `text` with `folder` in each command that is meant for this device."""
-    name = visible(shlex.quote(str(folder)))
+    name = escape_unprintable(shlex.quote(str(folder)))
     text = _SOURCE.sub(lambda _: name, text)
     if folder == Path():
         return text

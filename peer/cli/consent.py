@@ -11,7 +11,7 @@ import msgspec
 from peer.cli.terminal import PEER_FILE, is_terminal
 from peer.config.peer_file import PeerFile
 from peer.errors import ConfigError
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 
 if TYPE_CHECKING:
     from peer.config.swarm_file import SwarmFile
@@ -24,7 +24,7 @@ def with_consent(peer: PeerFile, swarm: SwarmFile, folder: Path, given: str = ""
     Raises `ConfigError` if `given` is another hash.
     """
     from peer.config.template import change_setting
-    from peer.train.team.task_files import check_file, file_without_consent, is_meant, task_files
+    from peer.train.team.task_files import check_file, file_without_consent, matches_hash_prefix, task_files
 
     file = file_without_consent(peer, swarm)
     if file is None:
@@ -32,7 +32,7 @@ def with_consent(peer: PeerFile, swarm: SwarmFile, folder: Path, given: str = ""
     files = [one for one in task_files(swarm.task) if one.is_code]
     for one in files:
         check_file(one, peer.swarm.file)
-    if given and not is_meant(file, given):
+    if given and not matches_hash_prefix(file, given):
         what = f"{file.name} with its modules" if len(files) > 1 else file.name
         raise ConfigError(f"--trust {given}: {what} has the SHA-256 {file.sha256}; the file was not run")
     sources = {one.name: one.path_in(peer.swarm.file.parent).read_bytes() for one in files}
@@ -50,7 +50,7 @@ def _agrees(sources: dict[str, bytes], sha256: str, founder: str) -> bool:
         answer = click.prompt("Run it on this device? yes, no, or s to see it", default="no").strip().lower()
         if answer in ("s", "show", "see"):
             for name, source in sources.items():
-                click.echo(f"{visible(name)}:\n{_listing(source)}" if len(sources) > 1 else _listing(source))
+                click.echo(f"{escape_unprintable(name)}:\n{_listing(source)}" if len(sources) > 1 else _listing(source))
         elif answer in ("yes", "no", "n"):
             return bool(answer == "yes")
 
@@ -65,11 +65,11 @@ def _facts(sources: dict[str, bytes], sha256: str, founder: str) -> list[str]:
     return [
         f"The swarm trains with Python code from {founder or 'its founder'}:",
         *(
-            f"  file     {visible(name)}, {len(one.splitlines())} lines, {len(one)} bytes"
+            f"  file     {escape_unprintable(name)}, {len(one.splitlines())} lines, {len(one)} bytes"
             for name, one in sources.items()
         ),
         f"  SHA-256  {sha256}",
-        f"  imports  {visible(imports)}",
+        f"  imports  {escape_unprintable(imports)}",
         "It would run with your rights: it can read, change and send everything that you can on this device.",
     ]
 
@@ -77,4 +77,4 @@ def _facts(sources: dict[str, bytes], sha256: str, founder: str) -> list[str]:
 def _listing(source: bytes) -> str:
     """Return the file with line numbers. Invisible characters are escaped, because they could hide code."""
     lines = source.decode("utf-8", "backslashreplace").splitlines()
-    return "\n".join(f"{number:>4}  {visible(line.expandtabs(4))}" for number, line in enumerate(lines, 1))
+    return "\n".join(f"{number:>4}  {escape_unprintable(line.expandtabs(4))}" for number, line in enumerate(lines, 1))

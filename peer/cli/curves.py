@@ -22,9 +22,9 @@ from peer.config.peer_file import PeerFile
 from peer.control.calls import HISTORY
 from peer.control.client import NoAnswerError
 from peer.errors import MurmurationError, need
-from peer.quoting import short, visible
+from peer.quoting import escape_unprintable, short_id
 from peer.status.device import Status
-from peer.trackers import MLflow, Row, RunName, TensorBoard, Tracker, WeightsAndBiases
+from peer.trackers import CurveRow, MLflow, RunName, TensorBoard, Tracker, WeightsAndBiases
 
 if TYPE_CHECKING:
     from peer.status.history import Point
@@ -63,8 +63,8 @@ def curves(folder: Path, tensorboard: str | None, mlflow: str | None, wandb: str
             with _failures_of(kind.title):
                 tracker = kind(place, run)
             stack.callback(_close, tracker)
-            feeds.append(Feed(tracker))
-            click.echo(f"{kind.title}: {visible(tracker.where)}")
+            feeds.append(TrackerFeed(tracker))
+            click.echo(f"{kind.title}: {escape_unprintable(tracker.where)}")
         if once:
             rows = _new_rows(peer, feeds)
             for feed in feeds:
@@ -75,7 +75,7 @@ def curves(folder: Path, tensorboard: str | None, mlflow: str | None, wandb: str
                 follow(lambda: _new_rows(peer, feeds), feeds)
 
 
-class Feed:
+class TrackerFeed:
     """Sends each figure to `tracker` once. A figure of the newest round is sent again if it changes."""
 
     def __init__(self, tracker: Tracker) -> None:
@@ -83,7 +83,7 @@ class Feed:
         self.round = tracker.last_round
         self._values: Mapping[str, float] | None = None  # of that round; None: an earlier command has sent them
 
-    def send(self, rows: Sequence[Row]) -> None:
+    def send(self, rows: Sequence[CurveRow]) -> None:
         """Send the new figures in `rows`. Raises `MurmurationError` if the tracker fails."""
         rows = [row for row in rows if row.round >= self.round]
         if not rows:
@@ -94,17 +94,17 @@ class Feed:
                 self.tracker.write(new)
         self.round, self._values = rows[-1].round, rows[-1].values
 
-    def _unsent(self, row: Row) -> Row:
+    def _unsent(self, row: CurveRow) -> CurveRow:
         if row.round > self.round:
             return row
         sent = row.values if self._values is None else self._values
         return row._replace(values={name: value for name, value in row.values.items() if value != sent.get(name)})
 
 
-def follow(new_rows: Callable[[], Sequence[Row]], feeds: Sequence[Feed]) -> None:
+def follow(new_rows: Callable[[], Sequence[CurveRow]], feeds: Sequence[TrackerFeed]) -> None:
     """Send new rows until Ctrl-C. A stopped daemon or a failing tracker is reported once, and tried again."""
     is_online = True
-    retry_at: dict[Feed, float] = {}
+    retry_at: dict[TrackerFeed, float] = {}
     while True:
         try:
             rows = new_rows()
@@ -122,7 +122,7 @@ def follow(new_rows: Callable[[], Sequence[Row]], feeds: Sequence[Feed]) -> None
         time.sleep(INTERVAL_S)
 
 
-def _try(feed: Feed, rows: Sequence[Row], retry_at: dict[Feed, float]) -> None:
+def _try(feed: TrackerFeed, rows: Sequence[CurveRow], retry_at: dict[TrackerFeed, float]) -> None:
     try:
         feed.send(rows)
     except MurmurationError as error:
@@ -134,7 +134,7 @@ def _try(feed: Feed, rows: Sequence[Row], retry_at: dict[Feed, float]) -> None:
             click.echo(f"{feed.tracker.title} works again.", err=True)
 
 
-def _new_rows(peer: PeerFile, feeds: Sequence[Feed]) -> list[Row]:
+def _new_rows(peer: PeerFile, feeds: Sequence[TrackerFeed]) -> list[CurveRow]:
     from peer.status.history import Since  # not for `--help`: it loads structlog
 
     status = status_of(peer)
@@ -144,7 +144,7 @@ def _new_rows(peer: PeerFile, feeds: Sequence[Feed]) -> list[Row]:
     return [row_of(point, status.metric) for point in points if point.round > 0]
 
 
-def row_of(point: Point, metric: str) -> Row:
+def row_of(point: Point, metric: str) -> CurveRow:
     """Return the figures of `point` by the names of their curves. `metric` is the name of the task's metric."""
     metric = _plain(metric) or "metric"
     values = {
@@ -159,14 +159,14 @@ def row_of(point: Point, metric: str) -> Row:
         "swarm/disagreement": point.disagreement,
         "swarm/members": point.members,
     }
-    return Row(point.round, point.at_s, {name: value for name, value in values.items() if value is not None})
+    return CurveRow(point.round, point.at_s, {name: value for name, value in values.items() if value is not None})
 
 
 def run_name(status: Status) -> RunName:
     """Return the run of a device in its swarm."""
-    name = status.name or short(status.peer)
+    name = status.name or short_id(status.peer)
     settings = {"swarm": status.swarm, "swarm_id": status.swarm_id, "device": name, "peer": status.peer}
-    return RunName(f"{_plain(name)}-{short(status.peer)}-{status.swarm_id[:6]}", name, status.swarm, settings)
+    return RunName(f"{_plain(name)}-{short_id(status.peer)}-{status.swarm_id[:6]}", name, status.swarm, settings)
 
 
 def _plain(text: str) -> str:
@@ -179,7 +179,9 @@ def _failures_of(title: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # each tracker has its own errors
-        raise MurmurationError(f"{title}: {visible(' '.join(str(error).split())) or type(error).__name__}") from error
+        raise MurmurationError(
+            f"{title}: {escape_unprintable(' '.join(str(error).split())) or type(error).__name__}"
+        ) from error
 
 
 def _close(tracker: Tracker) -> None:

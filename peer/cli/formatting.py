@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 
 if TYPE_CHECKING:
     from rich.progress import Progress, ProgressColumn
@@ -26,13 +26,13 @@ def plain_table(
     table = Table(box=None, pad_edge=False, header_style="dim")
     for heading in headings:
         table.add_column(
-            Text(visible(heading)),
+            Text(escape_unprintable(heading)),
             justify="right" if heading in right else "left",
             no_wrap=heading in uncut,
             overflow="ignore" if heading in uncut else "fold",
         )
     for row in rows:
-        table.add_row(*(Text(visible(cell)) for cell in row))
+        table.add_row(*(Text(escape_unprintable(cell)) for cell in row))
     return table
 
 

@@ -19,8 +19,8 @@ from peer.config.swarm_file import SwarmFile, example_swarm, swarm_id
 from peer.config.template import peer_toml, swarm_toml
 from peer.errors import ConfigError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_in, write_new
-from peer.quoting import visible
-from peer.train.team.task_files import is_there, task_files
+from peer.quoting import escape_unprintable
+from peer.train.team.task_files import path_exists, task_files
 
 SWARM_FILE = "swarm.toml"
 DATA_HELP = "This device's data: a file, a folder or a pattern in quotes. It is never sent."
@@ -31,9 +31,9 @@ def make_file(path: Path, content: str | bytes, *, is_secret: bool = False) -> N
     """Write a file unless it exists, and print which happened. Raises `ConfigError`."""
     try:
         write_new(path, content.encode() if isinstance(content, str) else content, mode=0o600 if is_secret else 0o644)
-        note_made(near(path))
+        note_made(relative_path(path))
     except FileExistsError:
-        click.echo(f"kept    {near(path)}")
+        click.echo(f"kept    {relative_path(path)}")
     except StoreError as error:
         raise ConfigError(str(error)) from error
 
@@ -41,11 +41,11 @@ def make_file(path: Path, content: str | bytes, *, is_secret: bool = False) -> N
 def make_key(key: Path, *, passphrase: bool) -> str | None:
     """Create the device's key unless it exists. Returns the passphrase of a new key. Raises `IdentityError`."""
     if key.exists():
-        click.echo(f"kept    {near(key)}")
+        click.echo(f"kept    {relative_path(key)}")
         return None
     given = new_passphrase() if passphrase else None
     Identity.create(key, given)
-    note_made(near(key))
+    note_made(relative_path(key))
     return given
 
 
@@ -56,14 +56,14 @@ def key_in(folder: Path) -> Path:
 
 def proposed_name(folder: Path) -> str:
     """Return FOLDER@HOST, the default name of a new device."""
-    host = visible(socket.gethostname().partition(".")[0])[: MAX_NAME // 2]
-    return f"{visible(folder.resolve().name)[: MAX_NAME - len(host) - 1]}@{host}".strip("@")
+    host = escape_unprintable(socket.gethostname().partition(".")[0])[: MAX_NAME // 2]
+    return f"{escape_unprintable(folder.resolve().name)[: MAX_NAME - len(host) - 1]}@{host}".strip("@")
 
 
 def chosen_name(proposed: str, *, takes_default: bool) -> str:
     """Return the name of a new device. A terminal user is asked, and otherwise the proposed name is printed."""
     if takes_default or not is_terminal():
-        click.echo(f"name    {visible(proposed)} (members see it; identity.name in {PEER_FILE})")
+        click.echo(f"name    {escape_unprintable(proposed)} (members see it; identity.name in {PEER_FILE})")
         return proposed
     name: str = click.prompt("Name of this device, which members see", default=proposed, value_proc=_checked_name)
     return name
@@ -86,7 +86,7 @@ def quoted(path: Path) -> str:
     return shlex.quote(str(path))
 
 
-def everywhere() -> tuple[str, ...]:
+def listen_addresses() -> tuple[str, ...]:
     """Return listen addresses on all interfaces, with a port that is free now.
 
     The port must stay fixed, because tickets and address books contain it.
@@ -104,7 +104,7 @@ def everywhere() -> tuple[str, ...]:
 
 def check_data(text: str) -> None:
     """Raise `ConfigError` if `--data` is given and matches no file."""
-    if text and not is_there(Path(text).expanduser().absolute()):
+    if text and not path_exists(Path(text).expanduser().absolute()):
         raise ConfigError(f"--data {text}: no such file or folder")
 
 
@@ -119,7 +119,7 @@ def data_given(text: str, *, example: str) -> Path:
             raise ConfigError(f"this swarm trains on each device's local data; give the path of yours: {example}")
         given = text or click.prompt("This device's data: a file or folder")
         path = Path(given).expanduser().absolute()
-        if is_there(path):
+        if path_exists(path):
             return path
         click.echo(f"{given}: no such file or folder")
 
@@ -132,7 +132,7 @@ def store_for(swarm: SwarmFile) -> StoreSettings:
     )
 
 
-def near(path: Path) -> Path:
+def relative_path(path: Path) -> Path:
     """Return `path` relative to the current folder, if it is inside it."""
     path = path.absolute()
     return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path

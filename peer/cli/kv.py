@@ -13,7 +13,7 @@ import msgspec
 from peer.cli.terminal import echo_json, folder_argument, peer_file_in
 from peer.control.calls import KV_GET, KV_LIST, KV_SET, KV_WATCH, KeyRequest, KeyRow, SetRequest
 from peer.control.client import NoAnswerError
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 
 SOON_S = 3.0  # the user is warned if a write is sent later than this
 
@@ -111,8 +111,8 @@ def _write(folder: Path, request: SetRequest) -> None:
 
 
 def _show(row: KeyRow) -> None:
-    value = "deleted" if row.value is None else visible(msgspec.json.encode(row.value).decode())
-    click.echo(f"{visible(row.key)}  {value}")
+    value = "deleted" if row.value is None else escape_unprintable(msgspec.json.encode(row.value).decode())
+    click.echo(f"{escape_unprintable(row.key)}  {value}")
 
 
 def _json_in(value: str) -> Any:

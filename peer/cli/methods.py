@@ -10,11 +10,11 @@ import click
 import msgspec
 
 from aggregation.catalogue import KINDS as METHOD_KINDS
-from aggregation.catalogue import RECIPE, Entry, entries, entry_of, recipe_entries
+from aggregation.catalogue import RECIPE, CatalogueEntry, entries, entry_of, recipe_entries
 from peer.config.protocols import protocols
 from peer.errors import ConfigError
 from peer.train.task import tasks
-from topology.errors import BrokenPieceError
+from topology.errors import BrokenComponentError
 from topology.registry import Registry
 from topology.samplers import registry as samplers
 
@@ -35,8 +35,8 @@ def methods(what: str | None, as_json: bool) -> None:
     installed packages are listed too.
     """
     chosen = _chosen(what)
-    found = [entry for entry in chosen if not isinstance(entry, BrokenPieceError)]
-    broken = [entry for entry in chosen if isinstance(entry, BrokenPieceError)]
+    found = [entry for entry in chosen if not isinstance(entry, BrokenComponentError)]
+    broken = [entry for entry in chosen if isinstance(entry, BrokenComponentError)]
     if as_json:
         click.echo(msgspec.json.format(msgspec.json.encode(found), indent=2))  # bytes, so UTF-8 on any terminal
     elif found and what in {entry.name for entry in found}:
@@ -48,7 +48,7 @@ def methods(what: str | None, as_json: bool) -> None:
         click.echo(f"murmuration: {error}", err=True)
 
 
-def _chosen(what: str | None) -> list[Entry | BrokenPieceError]:
+def _chosen(what: str | None) -> list[CatalogueEntry | BrokenComponentError]:
     if what is None:
         return [*recipe_entries(), *(entry for registry in KINDS for entry in entries(registry))]
     if RECIPE in _singular(what):
@@ -56,12 +56,12 @@ def _chosen(what: str | None) -> list[Entry | BrokenPieceError]:
     of_kind = [registry for registry in KINDS if _singular(what) & _words(registry)]
     if of_kind:
         return [entry for registry in of_kind for entry in entries(registry)]
-    named: list[Entry | BrokenPieceError] = [entry for entry in recipe_entries() if entry.name == what]
+    named: list[CatalogueEntry | BrokenComponentError] = [entry for entry in recipe_entries() if entry.name == what]
     for registry in KINDS:
         if what in registry.names():
             try:
                 named.append(entry_of(registry, what))
-            except BrokenPieceError as error:
+            except BrokenComponentError as error:
                 named.append(error)
     if named:
         return named
@@ -82,7 +82,7 @@ def _singular(what: str) -> set[str]:
     return {word, word.removesuffix("s"), word.removesuffix("ies") + "y"}
 
 
-def _print_lists(found: list[Entry]) -> None:
+def _print_lists(found: list[CatalogueEntry]) -> None:
     from rich.console import Console
     from rich.text import Text
 
@@ -123,11 +123,11 @@ def _reflowed(text: str) -> str:
     return re.sub(r"(?<=\S)\n(?=\S)(?!(?:Shapes?|Source|Cost|Channels?|State):)", " ", text)
 
 
-def _parameter_line(entry: Entry) -> str:
+def _parameter_line(entry: CatalogueEntry) -> str:
     return "parameters: " + ", ".join(f"{p.name} = {p.default}" if p.default else p.name for p in entry.parameters)
 
 
-def _print_whole(entry: Entry) -> None:
+def _print_whole(entry: CatalogueEntry) -> None:
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text

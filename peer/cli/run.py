@@ -35,12 +35,12 @@ from peer.cli.terminal import (
 )
 from peer.cli.tickets import may_make_tickets
 from peer.control.calls import PAUSE, PauseRequest
-from peer.control.client import NoAnswerError, NoDaemonError, RefusedError
+from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
 from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need
-from peer.imports import import_structlog, lasting_objects
-from peer.quoting import visible
+from peer.imports import import_structlog, long_lived_objects
+from peer.quoting import escape_unprintable
 from peer.status.device import Status
-from peer.train.client.prewarming import Spare, is_worth_starting
+from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -97,30 +97,32 @@ def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bo
     from peer.config.components import check_script
     from peer.config.reading import read_swarm_file
     from peer.identity import Identity
-    from peer.planning.checks import check_attacker, check_pieces
+    from peer.planning.checks import check_attacker, check_components
     from peer.train.team.task_files import check_local_data, consent_needed
 
     peer = peer_file_in(folder)
     swarm = read_swarm_file(peer.swarm.file)
     if peer.train.enabled and not script:
         need("torch")
-    check_pieces(swarm, peer.swarm.file, trains=peer.train.enabled)
+    check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
     check_attacker(peer.attack, folder / PEER_FILE)
     peer = with_consent(peer, swarm, folder, trust)
     check_local_data(peer, swarm, folder / PEER_FILE)
     check_script(script, peer, swarm, folder)
     identity = Identity.load(peer.identity.key, passphrase_for(peer.identity.key))
-    spare = _spare(peer) if peer.train.enabled and not script and not consent_needed(peer, swarm) else None
+    prewarmed = (
+        _prewarm_trainer(peer) if peer.train.enabled and not script and not consent_needed(peer, swarm) else None
+    )
     import_structlog()
     from peer.logs import configure_logs
 
     def serve(on_stop: Callable[[], None] = lambda: None) -> None:
-        with lasting_objects():  # after the checks, because trio and libp2p are slow to import
+        with long_lived_objects():  # after the checks, because trio and libp2p are slow to import
             import trio
 
             from peer.daemon import run_daemon
 
-        trio.run(until_interrupted, partial(run_daemon, peer, swarm, identity, script, spare), on_stop)
+        trio.run(until_interrupted, partial(run_daemon, peer, swarm, identity, script, prewarmed), on_stop)
 
     if shows_log or not _has_view(peer.log):
         configure_logs(msgspec.structs.replace(peer.log, file=None) if shows_log else peer.log)
@@ -136,13 +138,13 @@ def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bo
         click.echo(f"Stopped. Start again: {again}", err=True)
 
 
-def _spare(peer: PeerFile) -> Spare | None:
+def _prewarm_trainer(peer: PeerFile) -> PrewarmedTrainer | None:
     """Return the spare that `join` has left, or a new one. It imports torch while this process imports libp2p."""
-    spare = Spare.inherited()
-    if spare is None and is_worth_starting():
+    prewarmed = PrewarmedTrainer.inherited()
+    if prewarmed is None and is_worth_starting():
         with contextlib.suppress(OSError):  # the daemon tries again, and reports the cause
-            spare = Spare.start(peer.train.threads)
-    return spare and click.get_current_context().with_resource(spare)
+            prewarmed = PrewarmedTrainer.start(peer.train.threads)
+    return prewarmed and click.get_current_context().with_resource(prewarmed)
 
 
 def _has_view(log: LogSettings) -> bool:
@@ -192,7 +194,7 @@ class RunView:
         """Return the device's status and the next steps, or None unless this process's daemon answers."""
         try:
             status = status_of(self._peer)
-        except (NoAnswerError, RefusedError):
+        except (NoAnswerError, RequestRefusedError):
             return None
         if status.pid != os.getpid():
             return None
@@ -208,7 +210,7 @@ class RunView:
             ("\n  Invite a device  ", "dim"),
             command_for("swarm ticket", self._folder) if may_invite else "ask the swarm's founder for a ticket",
             ("\n  Read the log     ", "dim"),
-            visible(f"tail -f {shlex.quote(str(self._log_file))}"),
+            escape_unprintable(f"tail -f {shlex.quote(str(self._log_file))}"),
             "\nCtrl-C saves and stops.",
         )
 
@@ -238,7 +240,7 @@ class RunView:
 
         while self.output:
             line = self.output.popleft().rpartition("\r")[2]  # the last state of a progress bar
-            console.print(Text(visible(Text.from_ansi(line).plain.expandtabs())), soft_wrap=True)
+            console.print(Text(escape_unprintable(Text.from_ansi(line).plain.expandtabs())), soft_wrap=True)
 
 
 @click.command()

@@ -32,8 +32,8 @@ from peer.cli.terminal import (
     single_keys,
 )
 from peer.control.calls import PAGE, PEERS, STATUS, VIEW
-from peer.quoting import short, visible
-from peer.results.metrics import ACCURACY, shown
+from peer.quoting import escape_unprintable, short_id
+from peer.results.metrics import ACCURACY, format_metric
 from peer.status.members import PeerRow
 
 if TYPE_CHECKING:
@@ -134,13 +134,13 @@ def _peer_cells(row: PeerRow, metric: str, now: float) -> tuple[str, ...]:
     abilities = [word for word, can in (("trains", row.trains), ("relays", row.relays)) if can]
     abilities += [word for word in row.capabilities if not word.startswith("can:")]  # those are for programs
     return (
-        short(row.peer),
+        short_id(row.peer),
         row.name or UNKNOWN,
         row.state,
         seconds(max(0.0, now - row.since_s)),
         row.path or UNKNOWN,
         UNKNOWN if row.round is None else str(row.round),
-        shown(metric, row.accuracy),
+        format_metric(metric, row.accuracy),
         number(row.loss),
         UNKNOWN if row.worth is None else f"{row.worth:.2f}",
         *_weight_cells(row),
@@ -173,26 +173,32 @@ def screen(view: View, folder: Path = Path()) -> RenderableType:
 
     total = f" of {view.total_rounds:,}" if view.total_rounds else ""
     name = "" if view.metric == ACCURACY else f"{view.metric} "
-    at = f" at {visible(name)}{shown(view.metric, view.accuracy)}" if view.accuracy is not None else ""
+    at = (
+        f" at {escape_unprintable(name)}{format_metric(view.metric, view.accuracy)}"
+        if view.accuracy is not None
+        else ""
+    )
     head = Text.assemble(
-        (visible(view.swarm), "dim"), "  ", (view.headline + at, "bold"), f"  round {view.round:,}{total}"
+        (escape_unprintable(view.swarm), "dim"), "  ", (view.headline + at, "bold"), f"  round {view.round:,}{total}"
     )
     texts = (f"{finding.topic}: {finding.says} {for_device(finding.do, folder)}".strip() for finding in view.cares)
-    problems = [Text.assemble(("! ", "bold yellow"), visible(text)) for text in texts]
+    problems = [Text.assemble(("! ", "bold yellow"), escape_unprintable(text)) for text in texts]
     members = _members(view)
     if more := view.num_members - members.row_count:
         members.add_row(Text(f"and {more} more", style="dim"))
-    return Group(head, Text(visible(view.explains), style="dim"), *problems, Text(), members, Text(), Text(_day(view)))
+    return Group(
+        head, Text(escape_unprintable(view.explains), style="dim"), *problems, Text(), members, Text(), Text(_day(view))
+    )
 
 
 def _members(view: View) -> Table:
     rows = (
         (
-            row.name or short(row.peer),
+            row.name or short_id(row.peer),
             row.state,
             row.path or UNKNOWN,
             UNKNOWN if row.round is None else f"{row.round:,}",
-            shown(view.metric, row.accuracy),
+            format_metric(view.metric, row.accuracy),
             *_weight_cells(row),
         )
         for row in view.members[:MAX_TOP_ROWS]

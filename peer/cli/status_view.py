@@ -21,12 +21,12 @@ import msgspec
 from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, seconds, share
 from peer.control.calls import STATUS, VIEW, Call, Empty
-from peer.control.client import NoAnswerError, RefusedError
+from peer.control.client import NoAnswerError, RequestRefusedError
 from peer.core.messages import HARMLESS_FAULTS
 from peer.core.routing.reachability import ReachStatus
 from peer.monitoring.diagnostics import why_alone
-from peer.quoting import listed, short, visible
-from peer.results.metrics import ACCURACY, AUC, shown, uncertainty
+from peer.quoting import escape_unprintable, listed, short_id
+from peer.results.metrics import ACCURACY, AUC, format_metric, uncertainty
 from peer.status.device import (
     SCHEMA,
     DataStatus,
@@ -36,7 +36,7 @@ from peer.status.device import (
     SharedStatus,
     Status,
     WeightRow,
-    common_figure,
+    describe_common_metric,
 )
 from peer.status.members import PeerRow
 
@@ -74,18 +74,18 @@ def decode(answer: bytes) -> Status:
 
 def swarm_view_of(peer: PeerFile) -> SwarmView | None:
     """Return the daemon's problems and members. None if it serves only its status, as while its key is in use."""
-    with contextlib.suppress(NoAnswerError, RefusedError):
+    with contextlib.suppress(NoAnswerError, RequestRefusedError):
         return Call(VIEW.method, VIEW.path, Empty, SwarmView).send(peer)
     return None
 
 
 def wrapped(head: str, text: str, width: int, *, indent: int) -> list[str]:
     """Wrap `text` after `head`. A path or a `command` stays on one line, so that it can be copied."""
-    joined = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), visible(text))
+    joined = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), escape_unprintable(text))
     lines = textwrap.wrap(
         joined,
         width,
-        initial_indent=visible(head),
+        initial_indent=escape_unprintable(head),
         subsequent_indent=" " * indent,
         break_long_words=False,
         break_on_hyphens=False,
@@ -116,7 +116,7 @@ def _labelled(rows: Sequence[tuple[str, str]], width: int) -> list[Text]:
     from rich.text import Text
 
     lines = []
-    rows = [(visible(label), value) for label, value in rows if value]
+    rows = [(escape_unprintable(label), value) for label, value in rows if value]
     indent = max(LABEL_WIDTH, *(len(label) for label, _ in rows)) + 2
     for label, value in rows:
         line = Text("\n".join(wrapped(f"{label}  ".rjust(indent), value, width, indent=indent)))
@@ -132,7 +132,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
     waiting = _waiting(status)
     is_training = status.state in ("gathering", "mixing") or status.waiting_for == BETWEEN_ROUNDS
     rows = [
-        ("device", status.name or _names(swarm).get(status.peer) or short(status.peer)),
+        ("device", status.name or _names(swarm).get(status.peer) or short_id(status.peer)),
         ("swarm", status.swarm),
         ("state", "training" if is_training else status.state + ("" if is_explained else waiting)),
         ("not checked", _not_judged(status)),
@@ -140,7 +140,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         ("data", _data(status.data)),
         (AUC, _ranked(status)),
         (status.metric, _newest_quality(status)),
-        ("all members", "; ".join(filter(None, common_figure(status)))),
+        ("all members", "; ".join(filter(None, describe_common_metric(status)))),
         ("neighbours", _neighbour_names(status, swarm)),
         ("in the model", _weights(status, swarm)),
         ("privacy", _privacy(status.privacy)),
@@ -162,7 +162,7 @@ def _weights(status: Status, swarm: SwarmView | None) -> str:
         return ""
     names = _names(swarm) | {status.peer: "this device"}
     rows = sorted(status.weights, key=lambda row: not row.left_out)
-    weights = [f"{names.get(row.peer) or short(row.peer)} {weight_text(row.due, row.got)}" for row in rows]
+    weights = [f"{names.get(row.peer) or short_id(row.peer)} {weight_text(row.due, row.got)}" for row in rows]
     return f"{listed(weights, MAX_NAMES)}; sites count {status.sites_count}"
 
 
@@ -176,9 +176,9 @@ def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
         others = status.num_members - 1
         if others > 0:
             return f"none; other members online: {others}"
-        return visible(f"none; no other member is connected: {why_alone(status.reach)}")
+        return escape_unprintable(f"none; no other member is connected: {why_alone(status.reach)}")
     names = _names(swarm)
-    neighbours = sorted((names.get(row.peer) or short(row.peer)) + _remark(row) for row in status.neighbours)
+    neighbours = sorted((names.get(row.peer) or short_id(row.peer)) + _remark(row) for row in status.neighbours)
     return listed(neighbours, MAX_NAMES)
 
 
@@ -192,8 +192,8 @@ def _newest_quality(status: Status) -> str:
     value = status.accuracy_local if status.accuracy_mixed is None else status.accuracy_mixed
     data = "the common test set" if status.has_common_test else "this device's held-out data"
     ranked = None if status.has_common_test else status.ranked
-    constant = "" if ranked is None else f"; a constant answer has {shown(ACCURACY, ranked.constant_accuracy)}"
-    return "" if value is None else f"{shown(status.metric, value)} on {data}{constant}"
+    constant = "" if ranked is None else f"; a constant answer has {format_metric(ACCURACY, ranked.constant_accuracy)}"
+    return "" if value is None else f"{format_metric(status.metric, value)} on {data}{constant}"
 
 
 def _ranked(status: Status) -> str:
@@ -211,7 +211,7 @@ def _gain(status: Status) -> list[Text]:
     if metric == ACCURACY:
         line = f"Together {100 * gain.together:.0f} %, alone {100 * gain.alone:.0f} %"
     else:
-        line = f"Together {number(gain.together)}, alone {number(gain.alone)} ({visible(metric)})"
+        line = f"Together {number(gain.together)}, alone {number(gain.alone)} ({escape_unprintable(metric)})"
     if gain.alternative:
         return [Text(), Text.assemble((line, "bold"), f", {gain.basis}", no_wrap=True, overflow="ignore")]
     basis = f", on {gain.rows:,} held-out samples of {gain.members} devices" if gain.rows else ""
@@ -254,7 +254,7 @@ def view(status: Status, swarm: SwarmView | None = None, folder: Path = Path()) 
     facts.add_column(overflow="fold")
     for name, value in _rows(status):
         if value:
-            facts.add_row(Text(visible(name)), Text(visible(for_device(value, folder))))
+            facts.add_row(Text(escape_unprintable(name)), Text(escape_unprintable(for_device(value, folder))))
     return Group(facts, *_links(status, swarm), *_gain(status))
 
 
@@ -270,7 +270,10 @@ def _links(status: Status, swarm: SwarmView | None) -> list[RenderableType]:
         rows = (_neighbour(row, names.get(row.peer, ""), weights.get(row.peer)) for row in status.neighbours)
         parts += [Text(), plain_table(headings, rows, right=("round", "lag", "age", "due", "weight"))]
     if status.addresses:
-        parts += [Text(), *(Text(visible(address), no_wrap=True, overflow="ignore") for address in status.addresses)]
+        parts += [
+            Text(),
+            *(Text(escape_unprintable(address), no_wrap=True, overflow="ignore") for address in status.addresses),
+        ]
     return parts
 
 
@@ -313,7 +316,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
 
 
 def _quality(status: Status) -> str:
-    value = partial(shown, status.metric)
+    value = partial(format_metric, status.metric)
     if status.accuracy_mixed is None:
         return "" if status.accuracy_local is None else f"{value(status.accuracy_local)} after local steps"
     if not status.is_mixed:
@@ -326,13 +329,13 @@ def _measured_on(status: Status) -> str:
         return "data held out on this device"
     if status.accuracy_own is None:
         return ""
-    return f"the common test set; on local data {shown(status.metric, status.accuracy_own)}"
+    return f"the common test set; on local data {format_metric(status.metric, status.accuracy_own)}"
 
 
 def _common(status: Status) -> str:
     if status.why_not_common:
         return f"held-out results stay on each device, because {status.why_not_common}"
-    return "; ".join(filter(None, common_figure(status)))
+    return "; ".join(filter(None, describe_common_metric(status)))
 
 
 def _shared(shared: SharedStatus) -> str:
@@ -345,9 +348,13 @@ def _refusals(shared: SharedStatus) -> str:
     """Return the reasons why members reject this device."""
     if not shared.refused_by:
         return ""
-    from peer.core.admission.rejections import FAULTS
+    from peer.core.admission.rejections import REJECTION_REASONS
 
-    return "; ".join(f"{FAULTS[fault]} (by {count})" for fault, count in shared.refused_by.items() if fault in FAULTS)
+    return "; ".join(
+        f"{REJECTION_REASONS[fault]} (by {count})"
+        for fault, count in shared.refused_by.items()
+        if fault in REJECTION_REASONS
+    )
 
 
 def _other_swarms(count: int) -> str:
@@ -382,7 +389,7 @@ def _reach_rows(reach: ReachStatus | None) -> list[tuple[str, str]]:
         ("reachability", f"{reach.verdict}{likely} ({reach.reason}){nat}"),
         ("seen at", ", ".join(reach.observed)),
         ("router", f"{reach.mapped_by} forwards {', '.join(reach.mapped)}" if reach.mapped else ""),
-        ("relays", ", ".join(short(relay) for relay in reach.relays)),
+        ("relays", ", ".join(short_id(relay) for relay in reach.relays)),
         ("relaying", relaying if reach.is_relay else ""),
         ("paths", f"{reach.num_direct} direct, {reach.num_relayed} relayed" if reach.num_relayed else ""),
     ]
@@ -416,7 +423,7 @@ def _privacy(privacy: PrivacyStatus | None) -> str:
 
 def _neighbour(row: NeighbourRow, name: str, weight: WeightRow | None) -> tuple[str, ...]:
     return (
-        name or short(row.peer),
+        name or short_id(row.peer),
         f"up, {row.path}" if row.linked and row.path else "up" if row.linked else "down",
         UNKNOWN if row.round is None else str(row.round),
         UNKNOWN if row.lag_rounds is None else str(row.lag_rounds),

@@ -23,7 +23,7 @@ from peer.config.peer_file import PeerFile
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.control.client import NoDaemonError
 from peer.errors import ConfigError, MurmurationError
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 
 if TYPE_CHECKING:
     import trio
@@ -82,23 +82,23 @@ def _other_folder(folder: Path, words: Sequence[str]) -> str:
         return ""
     others = f" Other devices: {', '.join(map(str, found[1:6]))}." if found[1:] else ""
     command = shlex.join(("murmuration", *words[:start], str(found[0]), *words[min(start + 1, end) :]))
-    return visible(f"{wrong}.{others} Name the device: {command}")
+    return escape_unprintable(f"{wrong}.{others} Name the device: {command}")
 
 
 def name_of(folder: Path) -> str:
     """Return the name of a device's folder, for a sentence."""
-    return visible(str(folder) if folder.name not in ("", "..") else folder.resolve().name)
+    return escape_unprintable(str(folder) if folder.name not in ("", "..") else folder.resolve().name)
 
 
 def command_for(command: str, folder: Path) -> str:
     """Return the command line of `command` for the device in `folder`, quoted for a shell."""
-    return visible(f"murmuration {command} {shlex.quote(str(folder))}")
+    return escape_unprintable(f"murmuration {command} {shlex.quote(str(folder))}")
 
 
 def start_command(folder: Path, peer: PeerFile) -> str:
     """Return the command line that starts the device in `folder`, even if its swarm file is invalid."""
     try:
-        return visible(run_command(folder, peer, read_swarm_file(peer.swarm.file)))
+        return escape_unprintable(run_command(folder, peer, read_swarm_file(peer.swarm.file)))
     except ConfigError:
         return command_for("run", folder)
 

@@ -20,20 +20,20 @@ from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
 from peer.control.calls import PEERS, REGISTER, TICKET
 from peer.control.client import NoDaemonError
-from peer.core.admission.grants import fault_in_chain, may_invite
-from peer.core.admission.messages import Place
+from peer.core.admission.grants import chain_rejection, may_invite
+from peer.core.admission.messages import MemberAddress
 from peer.core.admission.ticket import Ticket, TicketError, read_ticket, ticket_text
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import endpoint_of, is_name, scope_of
 from peer.core.routing.kademlia import ip_of
 from peer.errors import ConfigError
 from peer.identity import Identity, peer_id_of, public_key_in, public_key_of, verify
-from peer.quoting import PlainTerminal, short, visible
+from peer.quoting import PlainTerminal, escape_unprintable, short_id
 from peer.train.team.task_files import reads_local_data
 from topology.text import NotTextError, text_of
 
 if TYPE_CHECKING:
-    from peer.admission.tickets import Terms
+    from peer.admission.tickets import InvitationTerms
 
 MAX_BYTES = 64 * 1024  # of a file with a ticket
 MIN_ENDING = 6  # characters of a peer id that name a member; `murmuration peers` shows eight
@@ -102,7 +102,7 @@ def show_code(text: str) -> None:
 def invitation_lines(peer: PeerFile, text: str, label: str) -> list[str]:
     """Return the terms of this device's new ticket, and the command that joins with it."""
     ticket = read_ticket(text)
-    inviter = peer.identity.name or short(peer_id_of(public_key_in(peer.identity.key)))
+    inviter = peer.identity.name or short_id(peer_id_of(public_key_in(peer.identity.key)))
     folder = folder_named(label) or folder_named(f"{ticket.name}-member")
     if (invitation := ticket.invitation) is None:
         terms = [f"{inviter} invites devices to the swarm {ticket.name}."]
@@ -115,7 +115,7 @@ def invitation_lines(peer: PeerFile, text: str, label: str) -> list[str]:
     if swarm.membership.admission == "allow-list":
         terms.append("Each device also needs `murmuration swarm allow` with its peer id.")
     return [
-        *map(visible, terms),
+        *map(escape_unprintable, terms),
         "",
         "On the other device, type:",
         "",
@@ -177,7 +177,7 @@ def terms_of(ticket: Ticket) -> list[str]:
         lines += [f"member      {address}/p2p/{peer_id_of(place.member)}" for address in place.addresses]
     if ticket.public is not None:
         lines.append(f"public      through {', '.join(ticket.public.nodes) or 'the well-known nodes of IPFS'}")
-    return list(map(visible, lines))
+    return list(map(escape_unprintable, lines))
 
 
 def _when(expires: int) -> str:
@@ -194,7 +194,7 @@ def seconds_in(text: str) -> int:
     return int(number) * units[unit]
 
 
-def new_ticket(peer: PeerFile, terms: Terms) -> str:
+def new_ticket(peer: PeerFile, terms: InvitationTerms) -> str:
     """Make a ticket, with or without a daemon. Raises `MurmurationError` if this device cannot make one."""
     try:
         return TICKET.send(peer, terms).ticket
@@ -204,7 +204,7 @@ def new_ticket(peer: PeerFile, terms: Terms) -> str:
 
 def display_name(peer: str, names: Mapping[str, str]) -> str:
     """Return a member's name, or else the end of its id."""
-    return visible(names.get(peer) or short(peer))
+    return escape_unprintable(names.get(peer) or short_id(peer))
 
 
 def names_of(peer: PeerFile) -> dict[str, str]:
@@ -243,17 +243,17 @@ def member_id(peer: PeerFile, given: str) -> str:
 def may_make_tickets(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> bool:
     """Return whether the swarm's rules and this device's membership card allow it to make tickets."""
     from peer.admission.keyring import read_card
-    from peer.admission.tickets import charter_of
+    from peer.admission.tickets import rules_of
 
-    charter = charter_of(swarm)
-    if charter.policy != "invite":
+    rules = rules_of(swarm)
+    if rules.policy != "invite":
         return True
     card, key = read_card(peer.swarm.card), identity.public_key
     grants = card.grants if card is not None else ()
-    return not fault_in_chain(charter, key, grants, verify) and may_invite(charter, key, grants)
+    return not chain_rejection(rules, key, grants, verify) and may_invite(rules, key, grants)
 
 
-def _ticket_without_daemon(peer: PeerFile, terms: Terms) -> str:
+def _ticket_without_daemon(peer: PeerFile, terms: InvitationTerms) -> str:
     """Make a ticket that contains only this device's addresses."""
     from peer.admission.keyring import read_card
     from peer.admission.tickets import TicketBook, make_ticket, note_of
@@ -264,7 +264,7 @@ def _ticket_without_daemon(peer: PeerFile, terms: Terms) -> str:
     grants = card.grants if card is not None else ()
     if not may_make_tickets(peer, swarm, identity):
         raise ConfigError("this device may not admit others; ask the founder, or a member that may invite")
-    places, now_s = _own_places(peer, identity), time.time()
+    places, now_s = _own_addresses(peer, identity), time.time()
     ticket = make_ticket(
         swarm, places, inviter=identity, grants=grants, terms=terms, now_s=now_s, discovery=peer.discovery
     )
@@ -273,8 +273,8 @@ def _ticket_without_daemon(peer: PeerFile, terms: Terms) -> str:
     return ticket_text(ticket)
 
 
-def _own_places(peer: PeerFile, identity: Identity) -> tuple[Place, ...]:
-    from peer.admission.tickets import places_of
+def _own_addresses(peer: PeerFile, identity: Identity) -> tuple[MemberAddress, ...]:
+    from peer.admission.tickets import member_addresses
     from peer.net.transport import expand
 
     listening = [(address, endpoint_of(address)) for address in expand(peer.net.listen)]
@@ -286,4 +286,4 @@ def _own_places(peer: PeerFile, identity: Identity) -> tuple[Place, ...]:
             "this device's port is not known yet, because net.listen has port 0; "
             "start it with `murmuration run` and wait a few seconds, or write a port there"
         )
-    return places_of({identity.peer_id: addresses})
+    return member_addresses({identity.peer_id: addresses})

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from peer.config.declarations import Knob, Section, knobs_of
+from peer.config.declarations import Section, Setting, declared_settings
 from peer.config.reading import settings_of, unknown_key
 from peer.config.swarm_file import SwarmFile
-from peer.config.toml_text import plain
+from peer.config.toml_text import as_tables
 from peer.core.admission.revisions import DatedRevision, Table, in_force, revised, with_settings
 from peer.errors import ConfigError
 
@@ -52,17 +52,17 @@ Devices can work together while they briefly disagree on these. All other settin
 PARAMETERS_IN_PLACE = ("method.outer",)
 """Components that can change only their parameters. Another outer optimizer would not find its state in checkpoints."""
 
-IsUnderstood = Callable[[str, Knob, object], bool]
+IsUnderstood = Callable[[str, Setting, object], bool]
 """Returns whether the setting at a path would have this value if it were omitted."""
 
 
 def can_change(path: str) -> bool:
     """Return whether the setting at this path can change in a running swarm."""
-    within = any(path.startswith(f"{piece}.") for piece in PARAMETERS_IN_PLACE) and not path.endswith(".name")
+    within = any(path.startswith(f"{spec}.") for spec in PARAMETERS_IN_PLACE) and not path.endswith(".name")
     return within or any(path == setting or path.startswith(f"{setting}.") for setting in IN_PLACE)
 
 
-def effective(genesis: SwarmFile, revisions: Iterable[DatedRevision], round: int) -> SwarmFile:
+def effective_settings(genesis: SwarmFile, revisions: Iterable[DatedRevision], round: int) -> SwarmFile:
     """Return the settings for `round`: the original file `genesis` with the changes in force. The id is unaffected."""
     active = in_force(revisions, round)
     if not active:
@@ -92,7 +92,7 @@ def differing(one: SwarmFile, other: SwarmFile) -> dict[str, tuple[Any, Any]]:
 
 
 def _flat(table: Table) -> dict[str, Any]:
-    sections = {name for name, knob in knobs_of(SwarmFile).items() if knob.section is not None}
+    sections = {name for name, setting in declared_settings(SwarmFile).items() if setting.section is not None}
     found: dict[str, Any] = {}
     for key, value in table.items():
         found |= {f"{key}.{name}": entry for name, entry in value.items()} if key in sections else {key: value}
@@ -104,15 +104,15 @@ def _check_path(path: str, table: Table) -> None:
     section: type[Section] = SwarmFile
     prefix = ""
     for name in path.split("."):
-        knob = knobs_of(section).get(name)
-        if knob is None:
+        setting = declared_settings(section).get(name)
+        if setting is None:
             if name != "name" and (meant := _meant_by(name, table)):
                 raise ConfigError(f"{path} is not a setting; did you mean {meant}?")
             raise ConfigError(unknown_key(name, prefix, section, SwarmFile))
-        if knob.section is None:
+        if setting.section is None:
             return
-        section, prefix = knob.section, f"{prefix}{name}."
-    raise ConfigError(f"{path} is a table of settings; name one of them: {', '.join(knobs_of(section))}")
+        section, prefix = setting.section, f"{prefix}{name}."
+    raise ConfigError(f"{path} is a table of settings; name one of them: {', '.join(declared_settings(section))}")
 
 
 def _meant_by(name: str, table: Table) -> str | None:
@@ -126,7 +126,7 @@ def _meant_by(name: str, table: Table) -> str | None:
 
 
 def _table_of(swarm: SwarmFile) -> dict[str, Any]:
-    table: dict[str, Any] = plain(swarm)
+    table: dict[str, Any] = as_tables(swarm)
     table.pop("recipe", None)  # its components are already expanded
     return table
 

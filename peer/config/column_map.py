@@ -65,7 +65,7 @@ def code_of(cell: str, known: Mapping[str, int]) -> int:
     return known.get(cell.strip(), known.get(name, UNKNOWN)) if name else ABSENT
 
 
-def spare_code(value: str, num_known: int, spares: int) -> int:
+def hashed_code(value: str, num_known: int, spares: int) -> int:
     """Return the code of an unknown category. A hash makes it the same on all devices."""
     return num_known + zlib.crc32(category_key(value).encode()) % (spares + 1)
 
@@ -83,7 +83,7 @@ _FORMULA = re.compile(
 )
 
 
-class Column(NamedTuple):
+class SwarmColumn(NamedTuple):
     """A column of the swarm."""
 
     words: Sequence[str] | None = None  # its known values; empty for a numeric column; None: any value

@@ -28,7 +28,7 @@ from peer.config.protocols import is_secret
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.errors import ConfigError
 from topology.errors import BadParameterError
-from topology.registry import Piece, Registry
+from topology.registry import ComponentSpec, Registry
 
 if TYPE_CHECKING:
     from aggregation.codecs.base import Codec
@@ -54,7 +54,7 @@ _OF_CHOCO = ("codec", "gamma")  # parameters of a wrapper that belong to such an
 
 
 @dataclass
-class Choice:
+class ComponentChoice:
     """The components of a swarm or scenario, and their traits. A component from another package has no traits."""
 
     method: MethodSettings
@@ -84,26 +84,26 @@ class Choice:
         return algorithms.is_builtin(name) and getattr(algorithms.piece(name), hook) is not getattr(Algorithm, hook)
 
 
-def _built(registry: Registry[_Component], piece: Piece | None) -> _Component | None:
-    return registry.build(piece.name, piece.params) if piece is not None and registry.is_builtin(piece.name) else None
+def _built(registry: Registry[_Component], spec: ComponentSpec | None) -> _Component | None:
+    return registry.build(spec.name, spec.params) if spec is not None and registry.is_builtin(spec.name) else None
 
 
-def _embeds(c: Choice) -> bool:
+def _embeds(c: ComponentChoice) -> bool:
     return algorithms.is_builtin(c.method.algorithm.name) and algorithms.piece(c.method.algorithm.name).embeds
 
 
-def _steps_need_mix(c: Choice) -> bool:
+def _steps_need_mix(c: ComponentChoice) -> bool:
     is_plain = c.sends(model_alone) and not c.sends(public_copy_alone)
     has_hooks = not is_plain or c.overrides("direction") or c.overrides("local_done")
     return c.algorithm is not None and has_hooks and not c.algorithm.overlaps
 
 
-def _score_needs_data(c: Choice) -> bool:
+def _score_needs_data(c: ComponentChoice) -> bool:
     score = c.method.contribution
     return score is not None and (not contribution.is_builtin(score.name) or contribution.piece(score.name).needs_data)
 
 
-CONFLICTS: Mapping[str, Mapping[str, Callable[[Choice], bool]]] = {
+CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
     "script": {
         "step {step!r}: each script has its own optimizer; leave method.step out": (
             lambda c: c.method.step != MethodSettings().step
@@ -183,18 +183,18 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[Choice], bool]]] = {
 """Feature -> why it cannot be used -> the test for that case. A reason may name the protocol and the method's parts."""
 
 
-def check_conflicts(feature: str, choice: Choice, message: str = "{}") -> None:
+def check_conflicts(feature: str, choice: ComponentChoice, message: str = "{}") -> None:
     """Raise `BadParameterError` for the first conflict of `feature`. Its reason replaces the `{}` in `message`."""
     for reason, applies in CONFLICTS[feature].items():
         if applies(choice):
             parts = {name: getattr(choice.method, name) for name in choice.method.__struct_fields__}
-            names = {name: part.name for name, part in parts.items() if isinstance(part, Piece)}
+            names = {name: part.name for name, part in parts.items() if isinstance(part, ComponentSpec)}
             raise BadParameterError(message.format(reason.format(protocol=choice.protocol, **names)))
 
 
 def check_codec(method: MethodSettings, protocol: str = "rounds") -> None:
-    """Raise `PieceError` if the codec cannot send models, or conflicts with the method or the protocol."""
-    choice = Choice(method, protocol)
+    """Raise `ComponentError` if the codec cannot send models, or conflicts with the method or the protocol."""
+    choice = ComponentChoice(method, protocol)
     if method.codec is None or choice.codec is None:
         return
     check_conflicts("codec", choice)
@@ -205,10 +205,12 @@ def check_codec(method: MethodSettings, protocol: str = "rounds") -> None:
         check_conflicts("partial models", choice, f"codec {name!r} sends a part of each model; {{}}")
 
 
-def check_privacy(privacy: PrivacySettings, task: Piece, protocol: Piece, method: MethodSettings) -> None:
+def check_privacy(
+    privacy: PrivacySettings, task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings
+) -> None:
     """Raise `BadParameterError` if a device would send something that the noise does not protect."""
     if privacy.is_on:
-        check_conflicts("privacy", Choice(method, protocol.name, task.name))
+        check_conflicts("privacy", ComponentChoice(method, protocol.name, task.name))
         given = {name for name, value in task.params.items() if value}
         if task.name == "table" and given & {"numbers", "dates"} and not given & {"scales", "start"}:
             raise BadParameterError(
@@ -217,7 +219,7 @@ def check_privacy(privacy: PrivacySettings, task: Piece, protocol: Piece, method
             )
 
 
-def check_profiles(sampler: Piece, protocol: Piece, privacy: PrivacySettings) -> None:
+def check_profiles(sampler: ComponentSpec, protocol: ComponentSpec, privacy: PrivacySettings) -> None:
     """Raise `BadParameterError` if the sampler needs the members' classes, but they cannot be published."""
     if sampler.name != "affinity":
         return
@@ -229,14 +231,14 @@ def check_profiles(sampler: Piece, protocol: Piece, privacy: PrivacySettings) ->
         )
 
 
-def why_hidden(swarm: SwarmFile) -> str:
+def why_metrics_hidden(swarm: SwarmFile) -> str:
     """Return why a device must not send figures that depend on its data, or "" if it may."""
     if swarm.privacy.is_on:
         return "noise hides what each device learns ([privacy])"
     return "the merge is secret (protocol.secret)" if is_secret(swarm.protocol) else ""
 
 
-def codec_word(method: MethodSettings) -> str:
+def codec_name(method: MethodSettings) -> str:
     """Return the name of the snapshots' encoding, as manifests contain it."""
     return "f32" if method.codec is None else method.codec.name
 

@@ -17,14 +17,14 @@ from typing import Any
 
 import msgspec
 
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Base of every table of a settings file. An unknown key is an error."""
 
 
-def knob(
+def setting(
     meaning: str, *, unit: str = "", larger: str = "", smaller: str = "", example: object = None, **bounds: Any
 ) -> msgspec.Meta:
     """Describe one setting, for `Annotated`.
@@ -37,7 +37,7 @@ def knob(
     return msgspec.Meta(description=meaning, extra=extra, **bounds)
 
 
-class Knob(msgspec.Struct, frozen=True, kw_only=True):
+class Setting(msgspec.Struct, frozen=True, kw_only=True):
     """A declared setting, in the form that the reader, the templates and the reference use."""
 
     name: str
@@ -68,20 +68,20 @@ class Knob(msgspec.Struct, frozen=True, kw_only=True):
         return {"s": "seconds"}.get(self.unit, self.unit)
 
     @property
-    def is_piece(self) -> bool:
+    def is_component(self) -> bool:
         """Whether the setting names a component."""
-        return isinstance(self.kind, msgspec.inspect.StructType) and self.kind.cls is Piece
+        return isinstance(self.kind, msgspec.inspect.StructType) and self.kind.cls is ComponentSpec
 
 
 @functools.cache
-def knobs_of(section: type[Section]) -> Mapping[str, Knob]:
+def declared_settings(section: type[Section]) -> Mapping[str, Setting]:
     """Return the settings of a table by name, in the order of their declaration."""
     info = msgspec.inspect.type_info(section)
     assert isinstance(info, msgspec.inspect.StructType)
-    return MappingProxyType({field.name: _knob_of(field) for field in info.fields})
+    return MappingProxyType({field.name: _setting_of(field) for field in info.fields})
 
 
-def _knob_of(field: msgspec.inspect.Field) -> Knob:
+def _setting_of(field: msgspec.inspect.Field) -> Setting:
     meaning, extra, plain = "", {}, field.type
     if isinstance(plain, msgspec.inspect.Metadata):
         meaning = (plain.extra_json_schema or {}).get("description", "")
@@ -95,7 +95,7 @@ def _knob_of(field: msgspec.inspect.Field) -> Knob:
         meaning = (plain.cls.__doc__ or "").strip()
     default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
     known = {key: extra.get(key, "") for key in ("unit", "larger", "smaller")}
-    return Knob(
+    return Setting(
         name=field.encode_name,
         kind=plain,
         default=default,

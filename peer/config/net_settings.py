@@ -9,18 +9,18 @@ import base58
 import msgspec
 
 from peer.config.addresses import parse_address
-from peer.config.declarations import Section, knob
+from peer.config.declarations import Section, setting
 from peer.errors import ConfigError
 
 _LENGTHS = (34, 38)  # bytes of a peer id: the hash of a long key, or an Ed25519 key itself
 
 
-def check_addresses(setting: str, addresses: Iterable[str]) -> None:
-    """Raise `ConfigError` that names `setting` if an address has a malformed peer id, as after a typing error."""
+def check_addresses(key: str, addresses: Iterable[str]) -> None:
+    """Raise `ConfigError` for the setting `key` if an address has a malformed peer id, as after a typing error."""
     for address in addresses:
         for peer in address.split("/p2p/")[1:]:
             if not _is_peer_id(peer.partition("/")[0]):
-                raise ConfigError(f"{setting}: {address} does not end in a valid peer id; copy the whole address again")
+                raise ConfigError(f"{key}: {address} does not end in a valid peer id; copy the whole address again")
 
 
 def _is_peer_id(text: str) -> bool:
@@ -35,7 +35,7 @@ def _is_peer_id(text: str) -> bool:
 ProfileName = Literal["local", "lan", "wan"]
 
 
-class Timing(msgspec.Struct, frozen=True, kw_only=True):
+class NetTimeouts(msgspec.Struct, frozen=True, kw_only=True):
     """Time limits in seconds for three kinds of network, as in memberlist's Local, LAN and WAN configurations.
 
     A profile sets all time limits at once, and `[net]` can override single ones. The profiles are made for round-trip
@@ -50,11 +50,11 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     handshake_s: float
 
 
-PROFILES: dict[ProfileName, Timing] = {
-    "local": Timing(
+PROFILES: dict[ProfileName, NetTimeouts] = {
+    "local": NetTimeouts(
         dial_backoff_s=0.1, dial_backoff_max_s=2.0, keepalive_s=5.0, request_timeout_s=5.0, stall_s=5.0, handshake_s=5.0
     ),
-    "lan": Timing(
+    "lan": NetTimeouts(
         dial_backoff_s=0.5,
         dial_backoff_max_s=30.0,
         keepalive_s=10.0,
@@ -62,7 +62,7 @@ PROFILES: dict[ProfileName, Timing] = {
         stall_s=10.0,
         handshake_s=10.0,
     ),
-    "wan": Timing(
+    "wan": NetTimeouts(
         dial_backoff_s=2.0,
         dial_backoff_max_s=300.0,
         keepalive_s=30.0,
@@ -73,8 +73,8 @@ PROFILES: dict[ProfileName, Timing] = {
 }
 
 
-Multiaddr = Annotated[str, knob("An address in libp2p's notation.", max_length=256, pattern="^/")]
-_Seconds = Annotated[float, knob("", ge=0.01, le=86_400)]
+Multiaddr = Annotated[str, setting("An address in libp2p's notation.", max_length=256, pattern="^/")]
+_Seconds = Annotated[float, setting("", ge=0.01, le=86_400)]
 
 GIB = 1024**3
 PUBLIC_DHT = "/ipfs/kad/1.0.0"
@@ -85,7 +85,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
 
     listen: Annotated[
         tuple[Multiaddr, ...],
-        knob(
+        setting(
             "Addresses to listen on, such as /ip4/0.0.0.0/tcp/4001 and /ip4/0.0.0.0/udp/4001/quic-v1. Port 0 takes a "
             "free one. Other machines cannot reach 127.0.0.1.",
             max_length=8,
@@ -93,11 +93,11 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = ("/ip4/127.0.0.1/tcp/0",)
     profile: Annotated[
         ProfileName,
-        knob("The kind of network between the devices. It sets the defaults of the time limits below."),
+        setting("The kind of network between the devices. It sets the defaults of the time limits below."),
     ] = "lan"
     metrics: Annotated[
         str,
-        knob(
+        setting(
             'Address that serves only the metrics, such as "0.0.0.0:9465". Anyone who can reach it can read them. '
             "Empty: off.",
             max_length=64,
@@ -105,7 +105,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = ""
     max_links: Annotated[
         int,
-        knob(
+        setting(
             "Maximum number of links to other members. Neighbours have priority.",
             ge=1,
             le=4096,
@@ -115,7 +115,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = 32
     dial_backoff_s: Annotated[
         _Seconds | None,
-        knob(
+        setting(
             "First wait before a failed address is dialed again. It doubles with each failure; half of it is random.",
             unit="s",
             larger="a member that was briefly offline is found later",
@@ -125,7 +125,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = None
     dial_backoff_max_s: Annotated[
         _Seconds | None,
-        knob(
+        setting(
             "Longest wait between two dials of one address.",
             unit="s",
             larger="a member that reconnects after days is found later",
@@ -135,7 +135,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = None
     keepalive_s: Annotated[
         _Seconds | None,
-        knob(
+        setting(
             "Idle time before a link sends a ping. A link that receives nothing for three times as long is closed.",
             unit="s",
             larger="a lost neighbour is noticed later",
@@ -145,7 +145,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = None
     request_timeout_s: Annotated[
         _Seconds | None,
-        knob(
+        setting(
             "Time limit for a dial, and for the first answer to a request.",
             unit="s",
             larger="an unresponsive peer blocks a slot for longer",
@@ -155,7 +155,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = None
     stall_s: Annotated[
         _Seconds | None,
-        knob(
+        setting(
             "A transfer is aborted after this time without progress.",
             unit="s",
             larger="a peer that stalls on purpose blocks a slot for longer",
@@ -165,7 +165,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = None
     handshake_s: Annotated[
         _Seconds | None,
-        knob(
+        setting(
             "Time limit for an incoming connection to prove its identity, choose a protocol and greet.",
             unit="s",
             larger="idle connections block slots for longer",
@@ -176,7 +176,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
 
     upload_bytes_per_s: Annotated[
         int,
-        knob(
+        setting(
             "Upload limit for models and files. All receivers share it equally. 0: no limit.",
             unit="bytes/s",
             ge=0,
@@ -187,7 +187,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = 0
     upload_bytes_per_s_per_peer: Annotated[
         int,
-        knob(
+        setting(
             "Upload limit for each receiver. 0: no limit.",
             unit="bytes/s",
             ge=0,
@@ -198,9 +198,11 @@ class NetSettings(Section, frozen=True, kw_only=True):
     ] = 0
 
     @property
-    def timing(self) -> Timing:
+    def timing(self) -> NetTimeouts:
         """The time limits of the profile, with the overrides from this table."""
-        chosen = {name: getattr(self, name) for name in Timing.__struct_fields__ if getattr(self, name) is not None}
+        chosen = {
+            name: getattr(self, name) for name in NetTimeouts.__struct_fields__ if getattr(self, name) is not None
+        }
         return msgspec.structs.replace(PROFILES[self.profile], **chosen)
 
     def __post_init__(self) -> None:
@@ -221,14 +223,14 @@ class ReachSettings(Section, frozen=True, kw_only=True):
 
     relay: Annotated[
         Literal["auto", "always", "never"],
-        knob(
+        setting(
             "Whether this device relays for members that cannot be reached directly. auto: while it is reachable. "
             "always: also in an isolated LAN."
         ),
     ] = "auto"
     relays: Annotated[
         tuple[Multiaddr, ...],
-        knob(
+        setting(
             "Relays to use in preference to the swarm's. Each address ends in /p2p/<id>.",
             example=["/ip4/192.0.2.1/tcp/4001/p2p/12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"],
             max_length=16,
@@ -236,22 +238,23 @@ class ReachSettings(Section, frozen=True, kw_only=True):
     ] = ()
     announce: Annotated[
         tuple[Multiaddr, ...],
-        knob(
+        setting(
             "Additional addresses to announce, e.g. a port that the router forwards to this device.",
             example=["/ip4/192.0.2.1/tcp/4001"],
             max_length=4,
         ),
     ] = ()
-    portmap: Annotated[bool, knob("Ask the router by UPnP and NAT-PMP to forward the listening ports.")] = True
+    portmap: Annotated[bool, setting("Ask the router by UPnP and NAT-PMP to forward the listening ports.")] = True
     punch: Annotated[
-        bool, knob("Open direct connections through routers on both sides (hole punching). false: use relays.")
+        bool, setting("Open direct connections through routers on both sides (hole punching). false: use relays.")
     ] = True
     autonat: Annotated[
-        bool, knob("Test whether this device is reachable by asking other peers to dial it, and do the same for them.")
+        bool,
+        setting("Test whether this device is reachable by asking other peers to dial it, and do the same for them."),
     ] = True
     relay_reservations: Annotated[
         int,
-        knob(
+        setting(
             "Maximum number of peers that use this device as their relay. Each takes one of 96 inbound connections.",
             ge=1,
             le=80,
@@ -261,7 +264,7 @@ class ReachSettings(Section, frozen=True, kw_only=True):
     ] = 64
     relay_circuit_bytes: Annotated[
         int,
-        knob(
+        setting(
             "Bytes that a relayed connection may carry in each direction before it must be reopened. 0: no limit.",
             unit="bytes",
             ge=0,
@@ -272,7 +275,7 @@ class ReachSettings(Section, frozen=True, kw_only=True):
     ] = GIB
     relay_circuit_s: Annotated[
         float,
-        knob(
+        setting(
             "Lifetime of a relayed connection. 0: no limit.",
             unit="s",
             ge=0.0,
@@ -283,7 +286,7 @@ class ReachSettings(Section, frozen=True, kw_only=True):
     ] = 3600.0
     relay_bytes_per_s: Annotated[
         float,
-        knob(
+        setting(
             "Limit for relayed traffic, over all connections and both directions. 0: no limit.",
             unit="bytes/s",
             ge=0.0,
@@ -304,42 +307,43 @@ class DiscoverySettings(Section, frozen=True, kw_only=True):
 
     mdns: Annotated[
         Literal["swarm", "any", "off"],
-        knob(
+        setting(
             "Find members in the LAN by multicast DNS, if net.listen has an address there. swarm: use a service name "
             "that only this swarm knows. any: use libp2p's common name, so other libp2p programs see this device too."
         ),
     ] = "swarm"
     rendezvous: Annotated[
         bool,
-        knob(
+        setting(
             "Register and look for members at rendezvous points: the peers in `swarm.bootstrap`, and relays. While "
             "this device relays, it is a rendezvous point for any swarm."
         ),
     ] = True
     dht: Annotated[
         bool,
-        knob("Join a Kademlia DHT through the peers in `swarm.bootstrap`, to find members and the newest model."),
+        setting("Join a Kademlia DHT through the peers in `swarm.bootstrap`, to find members and the newest model."),
     ] = True
     dht_serve: Annotated[
         Literal["auto", "always", "never"],
-        knob(
+        setting(
             "Whether this device answers DHT queries and stores a few megabytes of records. auto: while it is "
             "reachable. always: also in an isolated LAN. The DHT of IPFS is never served."
         ),
     ] = "auto"
     dht_protocol: Annotated[
-        str, knob("Protocol name of the DHT. Only peers with the same name meet.", max_length=64, pattern=r"^/[!-~]+$")
+        str,
+        setting("Protocol name of the DHT. Only peers with the same name meet.", max_length=64, pattern=r"^/[!-~]+$"),
     ] = "/murmuration/kad/1.0.0"
     public_network: Annotated[
         bool,
-        knob(
+        setting(
             "Connect to members through the public libp2p network (IPFS) while no member has a public address. Its "
             "nodes see this device's IP address, but neither the swarm nor its models."
         ),
     ] = False
     public_nodes: Annotated[
         tuple[Multiaddr, ...],
-        knob(
+        setting(
             "Nodes through which this device joins the public network. Each address ends in /p2p/<id>. Empty: the "
             "nodes of the last run, or else the well-known nodes of IPFS.",
             example=["/ip4/192.0.2.1/tcp/4001/p2p/12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"],

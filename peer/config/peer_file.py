@@ -13,10 +13,10 @@ from typing import Annotated, Literal
 from aggregation.attacks import registry as attacks
 from peer.config.addresses import parse_loopback
 from peer.config.column_map import ColumnMap
-from peer.config.declarations import Section, knob
+from peer.config.declarations import Section, setting
 from peer.config.net_settings import GIB, DiscoverySettings, Multiaddr, NetSettings, ReachSettings
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 NOT_GIVEN: Mapping[str, str] = {
     "dissensus": "needs to know the neighbours of its victims",
@@ -25,15 +25,15 @@ NOT_GIVEN: Mapping[str, str] = {
 }
 """Attacks that need more knowledge than attackers have, live or simulated."""
 
-Accomplice = Annotated[str, knob("A peer id.", pattern="^12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$")]
+Accomplice = Annotated[str, setting("A peer id.", pattern="^12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$")]
 
 
 class AttackerSettings(Section, frozen=True, kw_only=True):
     """For testing a swarm's defences: this device sends hostile models. It still trains and mixes normally."""
 
     attack: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "The attack. Unlike a simulated attacker, a device knows only the models of its last mix. Not set: an "
             "honest device.",
             example={"name": "sign-flip"},
@@ -41,7 +41,7 @@ class AttackerSettings(Section, frozen=True, kw_only=True):
     ] = None
     accomplices: Annotated[
         tuple[Accomplice, ...],
-        knob(
+        setting(
             "Peer ids of the other attackers. Their models do not count as honest ones. Protocol `pairs` ignores this.",
             example=["12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"],
             max_length=1024,
@@ -49,14 +49,14 @@ class AttackerSettings(Section, frozen=True, kw_only=True):
     ] = ()
 
 
-def check_attack(piece: Piece) -> None:
-    """Raise `PieceError` for an unknown attack, or one that needs knowledge that attackers lack."""
-    attacks.check(piece.name, piece.params)
-    if attacks.is_builtin(piece.name) and piece.name in NOT_GIVEN:
-        raise BadParameterError(f"attack {piece.name!r} {NOT_GIVEN[piece.name]}, which Murmuration does not allow")
+def check_attack(spec: ComponentSpec) -> None:
+    """Raise `ComponentError` for an unknown attack, or one that needs knowledge that attackers lack."""
+    attacks.check(spec.name, spec.params)
+    if attacks.is_builtin(spec.name) and spec.name in NOT_GIVEN:
+        raise BadParameterError(f"attack {spec.name!r} {NOT_GIVEN[spec.name]}, which Murmuration does not allow")
 
 
-Sha256 = Annotated[str, knob("", pattern="^[0-9a-f]{64}$")]
+Sha256 = Annotated[str, setting("", pattern="^[0-9a-f]{64}$")]
 
 DEVICES = r"^(auto|cpu|mps|(cuda|xpu)(:[0-9]{1,3})?)$"
 """The pattern of `train.device`."""
@@ -65,10 +65,10 @@ DEVICES = r"^(auto|cpu|mps|(cuda|xpu)(:[0-9]{1,3})?)$"
 class TrainSettings(Section, frozen=True, kw_only=True):
     """The trainer process."""
 
-    enabled: Annotated[bool, knob("false: the device only connects and relays, and is not a neighbour.")] = True
+    enabled: Annotated[bool, setting("false: the device only connects and relays, and is not a neighbour.")] = True
     device: Annotated[
         str,
-        knob(
+        setting(
             "Where torch computes: auto, cpu, cuda (NVIDIA, AMD), xpu (Intel) or mps (Apple); cuda:1 is a second GPU. "
             "auto takes the first kind of GPU that works, or else the CPU.",
             pattern=DEVICES,
@@ -76,7 +76,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = "auto"
     threads: Annotated[
         int,
-        knob(
+        setting(
             "Threads of torch on the CPU.",
             ge=1,
             le=1024,
@@ -86,7 +86,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = 1
     trusts: Annotated[
         tuple[Sha256, ...],
-        knob(
+        setting(
             "SHA-256 hashes of task files that may run here, with all rights of this user. `murmuration join` asks "
             "before it adds one.",
             example=["9f2c"],
@@ -95,7 +95,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = ()
     workers: Annotated[
         int,
-        knob(
+        setting(
             "Processes that load local training data. 0: the trainer loads them. A stream uses one at most.",
             unit="processes",
             ge=0,
@@ -106,14 +106,14 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = 0
     precision: Annotated[
         Literal["auto", "float32", "bfloat16"],
-        knob(
+        setting(
             "Precision of the model's forward pass in tasks on local data. auto: bfloat16 for the tasks text, language "
             "and images if the hardware has it, else float32. Weights, losses and metrics stay float32."
         ),
     ] = "auto"
     micro_batch: Annotated[
         int,
-        knob(
+        setting(
             "Samples that are computed at once; their gradients are accumulated over the batch. 0: the whole batch, or "
             "less if memory is short.",
             unit="samples",
@@ -125,7 +125,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = 0
     statistics: Annotated[
         Literal["auto", "shared", "local"],
-        knob(
+        setting(
             "The batch normalisation statistics for applying and measuring the model. shared: the averages of all "
             "members, which training always updates. local: recomputed on this device's training data. auto: the ones"
             " with the lower loss there. With `[privacy]` or a secret merge, they are always shared."
@@ -133,7 +133,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = "auto"
     step_s: Annotated[
         float,
-        knob(
+        setting(
             "Minimum duration of a local step; the trainer sleeps for the remainder. 0: full speed.",
             unit="s",
             ge=0.0,
@@ -144,7 +144,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = 0.0
     checkpoint_every_s: Annotated[
         float,
-        knob(
+        setting(
             "Minimum time between two checkpoints. One is also written after the last round, at a pause and at a stop. "
             "Swarms with `[privacy]` always use 0, because a repeated round reveals more of the data.",
             unit="s",
@@ -156,7 +156,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = 60.0
     start_timeout_s: Annotated[
         float,
-        knob(
+        setting(
             "Replaces hang_timeout_s while the trainer loads the model and the data.",
             unit="s",
             ge=1.0,
@@ -167,7 +167,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = 600.0
     hang_timeout_s: Annotated[
         float,
-        knob(
+        setting(
             "The trainer is restarted if it is silent for this long and uses neither processor nor disk. A busy "
             "trainer may be silent for at least ten times as long.",
             unit="s",
@@ -179,7 +179,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = 120.0
     restart_backoff_s: Annotated[
         float,
-        knob(
+        setting(
             "First wait before a crashed trainer is restarted. It doubles with each crash in a row.",
             unit="s",
             ge=0.01,
@@ -190,7 +190,7 @@ class TrainSettings(Section, frozen=True, kw_only=True):
     ] = 1.0
     restart_backoff_max_s: Annotated[
         float,
-        knob(
+        setting(
             "Longest wait before a crashed trainer is restarted.",
             unit="s",
             ge=0.01,
@@ -213,14 +213,14 @@ class WhenSettings(Section, frozen=True, kw_only=True):
 
     power: Annotated[
         Literal["any", "mains"],
-        knob("mains: do not train on battery. A device without a battery counts as on mains."),
+        setting("mains: do not train on battery. A device without a battery counts as on mains."),
     ] = "any"
     metered: Annotated[
-        bool, knob("false: do not train while NetworkManager reports a metered connection, such as a phone's.")
+        bool, setting("false: do not train while NetworkManager reports a metered connection, such as a phone's.")
     ] = True
     idle_min: Annotated[
         float,
-        knob(
+        setting(
             "Train only after keyboard and mouse have been idle for this long, according to systemd-logind. 0: always.",
             unit="min",
             ge=0.0,
@@ -231,7 +231,7 @@ class WhenSettings(Section, frozen=True, kw_only=True):
     ] = 0.0
     hours: Annotated[
         str,
-        knob("Train only between these local times. Empty: at any time.", example="22:00-07:00"),
+        setting("Train only between these local times. Empty: at any time.", example="22:00-07:00"),
     ] = ""
 
     def __post_init__(self) -> None:
@@ -244,17 +244,17 @@ class DataSettings(Section, frozen=True, kw_only=True):
 
     path: Annotated[
         Path | None,
-        knob("This device's data: a file, a folder or a pattern. It is never sent.", example="patients.csv"),
+        setting("This device's data: a file, a folder or a pattern. It is never sent.", example="patients.csv"),
     ] = None
     test: Annotated[
         Path | None,
-        knob(
+        setting(
             "Local test data, never used for training. Not set: the share `holdout` of `path`.", example="held-out.csv"
         ),
     ] = None
     holdout: Annotated[
         float,
-        knob(
+        setting(
             "Share of `path` that is held out for testing.",
             ge=0.0,
             le=0.9,
@@ -264,7 +264,7 @@ class DataSettings(Section, frozen=True, kw_only=True):
     ] = 0.1
     reload_after_s: Annotated[
         float,
-        knob(
+        setting(
             "Changed data is loaded when its files have been unchanged for this long. 0: only when the trainer starts.",
             unit="s",
             ge=0.0,
@@ -275,7 +275,7 @@ class DataSettings(Section, frozen=True, kw_only=True):
     ] = 30.0
     measured: Annotated[
         int,
-        knob(
+        setting(
             "Maximum number of test samples that are measured after each round. `murmuration evaluate` uses all.",
             unit="samples",
             ge=1,
@@ -286,11 +286,11 @@ class DataSettings(Section, frozen=True, kw_only=True):
     ] = 1000
     how: Annotated[
         Literal["dirichlet", "iid"],
-        knob("How a public data set is split: by Dirichlet-distributed label shares, or at random."),
+        setting("How a public data set is split: by Dirichlet-distributed label shares, or at random."),
     ] = "dirichlet"
     alpha: Annotated[
         float,
-        knob(
+        setting(
             "Concentration of the Dirichlet split.",
             gt=0.0,
             le=1e6,
@@ -298,12 +298,12 @@ class DataSettings(Section, frozen=True, kw_only=True):
             smaller="peers have fewer labels each",
         ),
     ] = 0.5
-    of: Annotated[int, knob("Number of shares in the split.", ge=1, le=1_000_000)] = 1
-    index: Annotated[int, knob("This device's share: 0 to `of` - 1.", ge=0, le=999_999)] = 0
-    seed: Annotated[int, knob("Seed of the split. All devices that share a set need the same.", ge=0, le=2**53)] = 1
+    of: Annotated[int, setting("Number of shares in the split.", ge=1, le=1_000_000)] = 1
+    index: Annotated[int, setting("This device's share: 0 to `of` - 1.", ge=0, le=999_999)] = 0
+    seed: Annotated[int, setting("Seed of the split. All devices that share a set need the same.", ge=0, le=2**53)] = 1
     samples: Annotated[
         Path | None,
-        knob(
+        setting(
             "File with the numbers of this device's samples in the set, one a line, from 0. It replaces the split. "
             "With an empty file, the device only mixes.",
             example="samples.txt",
@@ -311,14 +311,14 @@ class DataSettings(Section, frozen=True, kw_only=True):
     ] = None
     columns: Annotated[
         dict[str, str] | None,
-        knob(
+        setting(
             "Maps the swarm's columns to other names or units in this device's tables.",
             example={"age": "Age (years)", "weight": "weight_kg * 2.2", "temperature": "temp_f / 1.8 - 17.8"},
         ),
     ] = None
     values: Annotated[
         dict[str, dict[str, str]] | None,
-        knob(
+        setting(
             "For each column, maps this device's values to the swarm's. An empty text is a missing value.",
             example={"smoker": {"false": "0", "true": "1"}, "pressure": {"-9": ""}},
         ),
@@ -346,10 +346,10 @@ MAX_NAME = 64  # characters
 class IdentitySettings(Section, frozen=True, kw_only=True):
     """The key and the name of this device."""
 
-    key: Annotated[Path, knob("File with the private key, mode 0600.")] = Path("identity.key")
+    key: Annotated[Path, setting("File with the private key, mode 0600.")] = Path("identity.key")
     name: Annotated[
         str,
-        knob(
+        setting(
             "The name that all members see. A new device gets FOLDER@HOST. Empty: the end of its peer id.",
             max_length=MAX_NAME,
         ),
@@ -359,14 +359,14 @@ class IdentitySettings(Section, frozen=True, kw_only=True):
 class SwarmSettings(Section, frozen=True, kw_only=True):
     """The swarm of this device, and how to find it."""
 
-    file: Annotated[Path, knob("The swarm file; all members have the same one.")] = Path("swarm.toml")
+    file: Annotated[Path, setting("The swarm file; all members have the same one.")] = Path("swarm.toml")
     card: Annotated[
         Path,
-        knob("File with this device's proof of membership, mode 0600. An open swarm needs none."),
+        setting("File with this device's proof of membership, mode 0600. An open swarm needs none."),
     ] = Path("membership.json")
     bootstrap: Annotated[
         tuple[Multiaddr, ...],
-        knob(
+        setting(
             "Addresses of members to contact first. One that answers is enough to find the others. "
             "Empty: wait to be dialed.",
             example=["/ip4/192.0.2.1/tcp/4001"],
@@ -375,7 +375,7 @@ class SwarmSettings(Section, frozen=True, kw_only=True):
     ] = ()
     start_from: Annotated[
         Literal["newest", "seed"],
-        knob(
+        setting(
             "The first model of a device without a checkpoint. seed: the common initial model. newest: the swarm's "
             "newest model, if the DHT finds one."
         ),
@@ -385,10 +385,10 @@ class SwarmSettings(Section, frozen=True, kw_only=True):
 class StoreSettings(Section, frozen=True, kw_only=True):
     """Disk space for models and checkpoints."""
 
-    folder: Annotated[Path, knob("State folder of this device.")] = Path("state")
+    folder: Annotated[Path, setting("State folder of this device.")] = Path("state")
     max_bytes: Annotated[
         int,
-        knob(
+        setting(
             "Disk limit for checkpoints and sent models. About (2 * keep + 2 + neighbours) models must fit.",
             unit="bytes",
             ge=1024**2,
@@ -399,7 +399,7 @@ class StoreSettings(Section, frozen=True, kw_only=True):
     ] = 2 * GIB
     content_bytes: Annotated[
         int,
-        knob(
+        setting(
             "Disk limit for received models and provided files (folder `content`). The least useful files are deleted "
             "first, but never those that are pinned or in use.",
             unit="bytes",
@@ -411,7 +411,7 @@ class StoreSettings(Section, frozen=True, kw_only=True):
     ] = 4 * GIB
     checkpoint_every_rounds: Annotated[
         int,
-        knob(
+        setting(
             "Minimum number of rounds between two checkpoints.",
             unit="rounds",
             ge=1,
@@ -422,7 +422,7 @@ class StoreSettings(Section, frozen=True, kw_only=True):
     ] = 1
     keep: Annotated[
         int,
-        knob(
+        setting(
             "Number of checkpoints and sent models to keep. A neighbour may still need the one before the newest.",
             ge=2,
             le=1000,
@@ -437,11 +437,11 @@ class ControlSettings(Section, frozen=True, kw_only=True):
 
     socket: Annotated[
         Path,
-        knob("Unix socket of the daemon, mode 0600; `murmuration status` uses it. At most 107 bytes long."),
+        setting("Unix socket of the daemon, mode 0600; `murmuration status` uses it. At most 107 bytes long."),
     ] = Path("control.sock")
     http: Annotated[
         str,
-        knob(
+        setting(
             'Loopback address for metrics, health and status, such as "127.0.0.1:9464"; port 0 takes a free one. All '
             "users of this machine can read it. Empty: off.",
             max_length=64,
@@ -459,14 +459,16 @@ class ControlSettings(Section, frozen=True, kw_only=True):
 class LogSettings(Section, frozen=True, kw_only=True):
     """The daemon's log."""
 
-    level: Annotated[Literal["debug", "info", "warning", "error"], knob("Least severe event that is written.")] = "info"
+    level: Annotated[Literal["debug", "info", "warning", "error"], setting("Least severe event that is written.")] = (
+        "info"
+    )
     format: Annotated[
         Literal["auto", "json", "console"],
-        knob("json: one object a line. console: text for people. auto: console on a terminal, otherwise json."),
+        setting("json: one object a line. console: text for people. auto: console on a terminal, otherwise json."),
     ] = "auto"
     file: Annotated[
         Path | None,
-        knob(
+        setting(
             "Log file. At 10 MB it is renamed to FILE.1, and three files are kept. Not set: standard error, or "
             "state/log while a terminal shows the progress.",
             example="state/log",
@@ -474,7 +476,7 @@ class LogSettings(Section, frozen=True, kw_only=True):
     ] = None
     rounds_every_s: Annotated[
         float,
-        knob(
+        setting(
             "Minimum time between two logged rounds, after the first ten. Level debug logs every round.",
             unit="s",
             ge=0.0,

@@ -17,7 +17,7 @@ from aggregation.errors import build_nested
 from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone
 from peer.config.net_settings import PROFILES
 from peer.config.swarm_file import MethodSettings
-from peer.core.merge.secret_member import LEAST_MEMBERS
+from peer.core.merge.secret_member import MIN_MEMBERS
 from peer.core.modest.messages import (
     ActivityWindow,
     AggregationTimeout,
@@ -33,7 +33,7 @@ from peer.core.modest.messages import (
 from peer.core.pairs.messages import PairConfig
 from peer.core.push_sum import MassConfig
 from topology.errors import BadParameterError
-from topology.registry import Piece, Registry
+from topology.registry import ComponentSpec, Registry
 from topology.schedules import Schedule
 from topology.schedules import registry as schedules
 
@@ -109,7 +109,7 @@ class Rounds:
         self._given_schedule: Schedule = build_nested(schedules, config.schedule)
         self.schedule: Schedule = Never() if config.secret else self._given_schedule
 
-    def check(self, codec: Piece | None, total_rounds: int) -> None:
+    def check(self, codec: ComponentSpec | None, total_rounds: int) -> None:
         """Raise `BadParameterError` if these parameters conflict with the codec or the number of rounds."""
         if (self.config.merge or self.config.group) and not total_rounds:
             name = "merge" if self.config.merge else "group"
@@ -338,7 +338,7 @@ _UNUSED = {
 }
 
 
-def unused_setting(protocol: Piece, method: msgspec.Struct) -> str:
+def unused_setting(protocol: ComponentSpec, method: msgspec.Struct) -> str:
     """Return the name of a setting in `method` that is set although the protocol ignores it, or ""."""
     return _first_set(method, _UNUSED.get(protocol.name, ()))
 
@@ -348,37 +348,37 @@ def _first_set(method: msgspec.Struct, names: tuple[str, ...]) -> str:
     return next((name for name in names if getattr(method, name) != defaults[name]), "")
 
 
-def is_secret(protocol: Piece) -> bool:
+def is_secret(protocol: ComponentSpec) -> bool:
     """Return whether devices see only the mean of all models, and never a single one."""
     built = protocols.build(protocol.name, protocol.params)
     return isinstance(built, Rounds) and built.config.secret
 
 
-def check_secret(protocol: Piece, method: MethodSettings, num_members: int) -> None:
+def check_secret(protocol: ComponentSpec, method: MethodSettings, num_members: int) -> None:
     """Raise `BadParameterError` if a secret merge has too few members, or a method that needs single models."""
     if not is_secret(protocol):
         return
     if name := _first_set(method, ("mixer", "weights", "contribution")):
         raise BadParameterError(f"secret: method.{name} needs single models, which no device sees; leave it out")
-    if num_members < LEAST_MEMBERS:
+    if num_members < MIN_MEMBERS:
         raise BadParameterError(
-            f"secret: with fewer than {LEAST_MEMBERS} members, each could compute the other's model; wait for that many"
+            f"secret: with fewer than {MIN_MEMBERS} members, each could compute the other's model; wait for that many"
             " (rounds.start_members)"
         )
 
 
-def mixes_in_step(algorithm: Piece) -> bool:
+def mixes_in_step(algorithm: ComponentSpec) -> bool:
     """Return whether both ends of an edge must mix the models that they sent each other in the same round."""
     return algorithms.is_builtin(algorithm.name) and algorithms.piece(algorithm.name).in_step
 
 
-def protocol_for(algorithm: Piece) -> Piece:
+def protocol_for(algorithm: ComponentSpec) -> ComponentSpec:
     """Return the protocol that can carry the messages of a built-in algorithm."""
     kinds = {channel.delivery for channel in algorithms.build(algorithm.name, algorithm.params).channels}
-    return Piece({Delivery.PAIR: "pairs", Delivery.MASS: "pushes"}.get(next(iter(kinds)), "rounds"))
+    return ComponentSpec({Delivery.PAIR: "pairs", Delivery.MASS: "pushes"}.get(next(iter(kinds)), "rounds"))
 
 
-def check_channels(protocol: Piece, algorithm: Piece) -> None:
+def check_channels(protocol: ComponentSpec, algorithm: ComponentSpec) -> None:
     """Raise `BadParameterError` if the protocol cannot carry the algorithm's messages."""
     channels = algorithms.build(algorithm.name, algorithm.params).channels
     carried = {

@@ -17,12 +17,12 @@ import msgspec
 from msgspec import inspect
 
 from peer.config.components import with_copies
-from peer.config.declarations import Knob, Section, knobs_of
+from peer.config.declarations import Section, Setting, declared_settings
 from peer.config.net_settings import check_addresses
 from peer.config.peer_file import PeerFile
 from peer.config.recipes import Places, with_recipe
 from peer.config.swarm_file import SwarmFile
-from peer.config.toml_text import shown, toml_key
+from peer.config.toml_text import short_toml, toml_key
 from peer.errors import ConfigError, UnavailableError
 from topology.nesting import TooDeepError, parse_toml
 from topology.text import NotTextError, text_of
@@ -76,7 +76,7 @@ def read_toml(path: Path, *, advice: str) -> dict[str, Any]:
 def settings_of(given: Mapping[str, Any], whole: type[S], name: str, *, places: Places | None = None) -> S:
     """Convert parsed TOML to `whole`. Raises `ConfigError` that begins with `name`. For `places`, see `with_recipe`."""
     try:
-        if "recipe" in knobs_of(whole):
+        if "recipe" in declared_settings(whole):
             given = with_copies(with_recipe(given, places=places))
         return msgspec.convert(_checked_table(given, whole, "", whole), whole, dec_hook=_path_of)
     except ConfigError as error:
@@ -88,12 +88,12 @@ def settings_of(given: Mapping[str, Any], whole: type[S], name: str, *, places: 
 def unknown_key(key: str, path: str, section: type[Section], whole: type[Section]) -> str:
     """Return the message for a key that `section` lacks. `section` is at `path` in a file of type `whole`."""
     full = f"{path}{toml_key(key)}"
-    elsewhere = [place for place, knob in _all_knobs(whole) if knob.name == key]
+    elsewhere = [place for place, setting in _all_settings(whole) if setting.name == key]
     if elsewhere:
         table, _, _ = elsewhere[0].rpartition(".")
         where = f"under [{table}]" if table else "at the top of the file, before the first [table]"
         return f"{full} is not a setting; {key} belongs {where}"
-    known = knobs_of(section)
+    known = declared_settings(section)
     close = difflib.get_close_matches(key, known, n=1, cutoff=0.5)
     if not close:
         return f"{full} is not a setting; known here: {', '.join(known)}"
@@ -109,13 +109,13 @@ def explain(error: msgspec.ValidationError, given: Mapping[str, Any], whole: typ
     section: type[Section] = whole
     value: Any = given
     for step in _STEP.finditer(path):
-        knob = knobs_of(section)[step["name"]]
+        setting = declared_settings(section)[step["name"]]
         value = value[step["name"]]
-        inner = knob.section
-        if step["place"] is not None and knob.item_section is not None:
-            inner, value = knob.item_section, value[int(step["place"])]
+        inner = setting.section
+        if step["place"] is not None and setting.item_section is not None:
+            inner, value = setting.item_section, value[int(step["place"])]
         if inner is None:
-            return wrong_value(path, _item(value, path), knob)
+            return wrong_value(path, _item(value, path), setting)
         section = inner
     if not isinstance(value, Mapping):
         name, item, _ = path.partition("[")
@@ -124,30 +124,32 @@ def explain(error: msgspec.ValidationError, given: Mapping[str, Any], whole: typ
     return _explain_table(text, f"{path}." if path else "", section)
 
 
-def wrong_value(path: str, value: object, knob: Knob) -> str:
+def wrong_value(path: str, value: object, setting: Setting) -> str:
     """Return the message for a value of the wrong type, unit or range."""
-    return f"{path} = {shown(value)}: write {expectation(knob)}"
+    return f"{path} = {short_toml(value)}: write {expectation(setting)}"
 
 
-def missing(path: str, knob: Knob) -> str:
+def missing(path: str, setting: Setting) -> str:
     """Return the message for a required setting that is missing."""
-    return f"{path} is missing; write {expectation(knob)}"
+    return f"{path} is missing; write {expectation(setting)}"
 
 
-def expectation(knob: Knob) -> str:
+def expectation(setting: Setting) -> str:
     """Describe the valid values of a setting, with an example."""
-    values = expected_values(knob)
+    values = expected_values(setting)
     if values:
-        return ("one of " if len(values) > 1 else "") + ", ".join(shown(value) for value in values)
-    example = knob.example if knob.example is not None else knob.default
-    such_as = "" if example in (None, (), "", msgspec.NODEFAULT) else f", e.g. {shown(example)}"
-    has_form = isinstance(knob.kind, inspect.VarTupleType) or getattr(knob.kind, "pattern", None)
-    return f"{_kind(knob)}{bounds(knob.kind)}{such_as}" + (f" ({_first_clause(knob.meaning)})" if has_form else "")
+        return ("one of " if len(values) > 1 else "") + ", ".join(short_toml(value) for value in values)
+    example = setting.example if setting.example is not None else setting.default
+    such_as = "" if example in (None, (), "", msgspec.NODEFAULT) else f", e.g. {short_toml(example)}"
+    has_form = isinstance(setting.kind, inspect.VarTupleType) or getattr(setting.kind, "pattern", None)
+    return f"{_kind(setting)}{bounds(setting.kind)}{such_as}" + (
+        f" ({_first_clause(setting.meaning)})" if has_form else ""
+    )
 
 
-def expected_values(knob: Knob) -> tuple[Any, ...]:
+def expected_values(setting: Setting) -> tuple[Any, ...]:
     """Return the choices of a setting, or nothing if it is not a choice."""
-    return tuple(sorted(knob.kind.values)) if isinstance(knob.kind, inspect.LiteralType) else ()
+    return tuple(sorted(setting.kind.values)) if isinstance(setting.kind, inspect.LiteralType) else ()
 
 
 def bounds(kind: inspect.Type) -> str:
@@ -162,7 +164,7 @@ def bounds(kind: inspect.Type) -> str:
 
 
 def _explain_table(text: str, prefix: str, section: type[Section]) -> str:
-    known = knobs_of(section)
+    known = declared_settings(section)
     if absent := re.fullmatch(r"Object missing required field `(\w+)`", text):
         return missing(f"{prefix}{absent[1]}", known[absent[1]])
     name, colon, rest = text.partition(": ")
@@ -171,7 +173,7 @@ def _explain_table(text: str, prefix: str, section: type[Section]) -> str:
     return f"{prefix or 'the file'}: {text}"
 
 
-def _kind(knob: Knob) -> str:
+def _kind(setting: Setting) -> str:
     words = {
         inspect.FloatType: "a number",
         inspect.IntType: "a whole number",
@@ -182,8 +184,8 @@ def _kind(knob: Knob) -> str:
         inspect.DictType: "a table",
         inspect.StructType: "a table with a name",
     }
-    unit = f" of {knob.unit_word}" if knob.unit else ""
-    return words[type(knob.kind)] + unit
+    unit = f" of {setting.unit_word}" if setting.unit else ""
+    return words[type(setting.kind)] + unit
 
 
 def _item(value: Any, path: str) -> Any:
@@ -200,13 +202,13 @@ def _number(bound: float) -> str:
     return str(int(bound)) if float(bound).is_integer() else f"{bound:g}"
 
 
-def _all_knobs(section: type[Section], prefix: str = "") -> Iterator[tuple[str, Knob]]:
-    for knob in knobs_of(section).values():
-        inner = knob.section or knob.item_section
+def _all_settings(section: type[Section], prefix: str = "") -> Iterator[tuple[str, Setting]]:
+    for setting in declared_settings(section).values():
+        inner = setting.section or setting.item_section
         if inner is None:
-            yield f"{prefix}{knob.name}", knob
+            yield f"{prefix}{setting.name}", setting
         else:
-            yield from _all_knobs(inner, f"{prefix}{knob.name}.")
+            yield from _all_settings(inner, f"{prefix}{setting.name}.")
 
 
 def read_text(path: Path, *, advice: str) -> str:
@@ -259,19 +261,19 @@ def _checked_table(
     given: Mapping[str, Any], section: type[Section], prefix: str, whole: type[Section]
 ) -> dict[str, Any]:
     """Return the table with each component as `{name, params}`. Raises `ConfigError` for an unknown key."""
-    known = knobs_of(section)
+    known = declared_settings(section)
     checked: dict[str, Any] = {}
     for key, value in given.items():
-        knob = known.get(key)
-        if knob is None:
+        setting = known.get(key)
+        if setting is None:
             raise ConfigError(unknown_key(key, prefix, section, whole))
-        if knob.is_piece:
-            checked[key] = _checked_piece(value, f"{prefix}{key}", knob)
-        elif knob.section is not None and isinstance(value, Mapping):
-            checked[key] = _checked_table(value, knob.section, f"{prefix}{key}.", whole)
-        elif knob.item_section is not None and isinstance(value, list):
+        if setting.is_component:
+            checked[key] = _checked_component(value, f"{prefix}{key}", setting)
+        elif setting.section is not None and isinstance(value, Mapping):
+            checked[key] = _checked_table(value, setting.section, f"{prefix}{key}.", whole)
+        elif setting.item_section is not None and isinstance(value, list):
             checked[key] = [
-                _checked_table(item, knob.item_section, f"{prefix}{key}[{place}].", whole)
+                _checked_table(item, setting.item_section, f"{prefix}{key}[{place}].", whole)
                 if isinstance(item, Mapping)
                 else item
                 for place, item in enumerate(value)
@@ -281,13 +283,13 @@ def _checked_table(
     return checked
 
 
-def _checked_piece(value: object, path: str, knob: Knob) -> dict[str, Any]:
+def _checked_component(value: object, path: str, setting: Setting) -> dict[str, Any]:
     if isinstance(value, str):
         raise ConfigError(f'{path} = "{value}": write {path} = {{ name = "{value}" }}')
     if not isinstance(value, Mapping):
-        raise ConfigError(wrong_value(path, value, knob))
+        raise ConfigError(wrong_value(path, value, setting))
     if not isinstance(value.get("name"), str):
-        raise ConfigError(missing(f"{path}.name", knob))
+        raise ConfigError(missing(f"{path}.name", setting))
     return {"name": value["name"], "params": {key: entry for key, entry in value.items() if key != "name"}}
 
 

@@ -14,8 +14,8 @@ from peer.config.declarations import Section
 from peer.config.protocols import protocol_for
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from peer.errors import ConfigError
-from topology.errors import PieceError
-from topology.registry import Piece
+from topology.errors import ComponentError
+from topology.registry import ComponentSpec
 
 PLAIN = "d-psgd"
 """The recipe of files that name none."""
@@ -37,12 +37,12 @@ def with_recipe(given: Mapping[str, Any], *, places: Places | None = None) -> di
         return dict(given)
     try:
         chosen = recipe(name)
-        whole = {**method, **{part: _changed(piece, method.get(part)) for part, piece in _parts(name).items()}}
+        whole = {**method, **{part: _changed(spec, method.get(part)) for part, spec in _parts(name).items()}}
         missing = [path for path in chosen.to_give if not _has(whole, path)]
         if missing:
             raise ConfigError(f"recipe = {name!r} depends on the problem: set method.{', method.'.join(missing)}")
         protocol = _changed(_protocol(chosen.protocol, whole.get("algorithm")), given.get("protocol"))
-    except PieceError as error:
+    except ComponentError as error:
         raise ConfigError(f"recipe: {error}") from error
     table = {**given, "method": whole, "protocol": protocol}
     if places is not None:
@@ -51,7 +51,7 @@ def with_recipe(given: Mapping[str, Any], *, places: Places | None = None) -> di
     return table
 
 
-def beside_recipe(table: Mapping[str, Any], *, places: Places | None = None) -> dict[str, Any]:
+def without_recipe(table: Mapping[str, Any], *, places: Places | None = None) -> dict[str, Any]:
     """Undo `with_recipe`: remove from expanded tables everything that their recipe implies."""
     name = table.get("recipe") or PLAIN
     table = whole = copy.deepcopy(dict(table))
@@ -76,7 +76,7 @@ def implied_by_recipe(swarm: SwarmFile) -> frozenset[str]:
         "method": {key: _plain(value) for key, value in method.items() if value is not None},
         "protocol": _plain(swarm.protocol),
     }
-    own = beside_recipe(table)
+    own = without_recipe(table)
     implied = {f"method.{key}" for key in set(table["method"]) - set(own["method"])}
     return frozenset(implied | (set(table) - set(own)))
 
@@ -90,8 +90,8 @@ def _parts(name: str) -> dict[str, Any]:
     return {key: _plain(part) for key, part in parts.items() if part is not None}
 
 
-def _plain(part: Piece | int) -> Any:
-    return {"name": part.name, **part.params} if isinstance(part, Piece) else part
+def _plain(part: ComponentSpec | int) -> Any:
+    return {"name": part.name, **part.params} if isinstance(part, ComponentSpec) else part
 
 
 def _changed(theirs: Any, own: object) -> Any:
@@ -133,13 +133,15 @@ def _unset(table: dict[str, Any], steps: list[str], value: Any) -> None:
 
 def _has(method: Mapping[str, Any], path: str) -> bool:
     part, _, parameter = path.partition(".")
-    piece = method[part]
-    return not isinstance(piece, Mapping) or parameter in piece
+    spec = method[part]
+    return not isinstance(spec, Mapping) or parameter in spec
 
 
-def _protocol(own: Piece | None, algorithm: object) -> dict[str, Any]:
+def _protocol(own: ComponentSpec | None, algorithm: object) -> dict[str, Any]:
     """Return the recipe's protocol `own`, or else the protocol that can carry the algorithm's messages."""
     if own is None and isinstance(algorithm, Mapping) and algorithms.is_builtin(str(algorithm.get("name"))):
-        own = protocol_for(Piece(algorithm["name"], {key: algorithm[key] for key in algorithm if key != "name"}))
-    protocol: dict[str, Any] = _plain(own or Piece("rounds"))
+        own = protocol_for(
+            ComponentSpec(algorithm["name"], {key: algorithm[key] for key in algorithm if key != "name"})
+        )
+    protocol: dict[str, Any] = _plain(own or ComponentSpec("rounds"))
     return protocol

@@ -12,7 +12,7 @@ from aggregation.sites import SiteRule, Way
 from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import Modest, is_secret, protocols
 from peer.config.swarm_file import MethodSettings, PrivacySettings
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 WEIGHTED_MEANS = ("linear", "coverage-mean", "lora-svd")
 """Mixing rules that follow the mixing weights. Robust rules ignore sizes, because an attacker can claim any size."""
@@ -30,20 +30,20 @@ BOUNDED_STEPS = ("adam",)
 """Local steps whose length does not grow with the gradient, so that a higher learning rate cannot make them diverge."""
 
 
-class Settings(Protocol):
+class SharedSettings(Protocol):
     """The settings that a swarm file and a scenario share."""
 
     @property
-    def task(self) -> Piece: ...
+    def task(self) -> ComponentSpec: ...
     @property
-    def protocol(self) -> Piece: ...
+    def protocol(self) -> ComponentSpec: ...
     @property
     def method(self) -> MethodSettings: ...
     @property
     def privacy(self) -> PrivacySettings: ...
 
 
-def site_rule(settings: Settings, sampler: Piece) -> SiteRule | None:
+def site_rule(settings: SharedSettings, sampler: ComponentSpec) -> SiteRule | None:
     """Return how sites count, or None if their sizes are ignored."""
     method = settings.method
     if method.site_weights == "off" or _is_hidden(settings):
@@ -55,7 +55,7 @@ def site_rule(settings: Settings, sampler: Piece) -> SiteRule | None:
     return SiteRule(_way(settings, sampler), method.max_share, method.max_stretch if may_stretch else 1.0)
 
 
-def sample_size(settings: Settings) -> int:
+def sample_size(settings: SharedSettings) -> int:
     """Return the number of members whose models are in one mean, or 0 if the graph decides that."""
     protocol = protocols.build(settings.protocol.name, settings.protocol.params)
     return protocol.core.sample_size if isinstance(protocol, Modest) else 0
@@ -66,7 +66,7 @@ def counts_rows(rule: SiteRule | None) -> bool:
     return rule is not None and rule.way != "equal"
 
 
-def why_not_by_rows(settings: Settings) -> str:
+def why_not_by_rows(settings: SharedSettings) -> str:
     """Return why sites cannot count by their rows with this method, or "" if they can."""
     method = settings.method
     if _is_hidden(settings):
@@ -78,18 +78,18 @@ def why_not_by_rows(settings: Settings) -> str:
     return ""
 
 
-def _is_hidden(settings: Settings) -> bool:
+def _is_hidden(settings: SharedSettings) -> bool:
     return settings.privacy.is_on or is_secret(settings.protocol)
 
 
-def _averaging_rule(mixer: Piece) -> str:
+def _averaging_rule(mixer: ComponentSpec) -> str:
     """Return the name of the rule that weighs the neighbours."""
     if mixer.name == "variance-corrected":
         return str(mixer.params.get("rule", {}).get("name", "linear"))
     return mixer.name
 
 
-def _way(settings: Settings, sampler: Piece) -> Way:
+def _way(settings: SharedSettings, sampler: ComponentSpec) -> Way:
     method = settings.method
     if method.algorithm.name in BY_GRADIENT:
         return "gradient"

@@ -12,15 +12,15 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from peer.config.declarations import Section, knob
+from peer.config.declarations import Section, setting
 from peer.errors import ConfigError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 MIB = 1024**2
 
 RecipeName = Annotated[
     str,
-    knob(
+    setting(
         "A published method (`murmuration methods recipes`). It sets protocol and the components in [method]. An entry "
         "in this file with a name replaces the recipe's component; one without a name changes its parameters.",
         example="monna",
@@ -35,32 +35,40 @@ SiteWeights = Literal["off", "rows", "equal"]
 class MethodSettings(Section, frozen=True, kw_only=True):
     """How models are trained and mixed."""
 
-    step: Annotated[Piece, knob("The local step: the optimizer and its learning rate.")] = Piece("sgd", {"lr": 0.1})
-    mixer: Annotated[Piece, knob("The mixing rule: combines received models with the local one.")] = Piece("linear")
-    weights: Annotated[Piece, knob("The weight of each neighbour's model in the mix.")] = Piece("metropolis")
-    algorithm: Annotated[Piece, knob("The state that a device keeps and sends besides its model.")] = Piece("gossip")
+    step: Annotated[ComponentSpec, setting("The local step: the optimizer and its learning rate.")] = ComponentSpec(
+        "sgd", {"lr": 0.1}
+    )
+    mixer: Annotated[ComponentSpec, setting("The mixing rule: combines received models with the local one.")] = (
+        ComponentSpec("linear")
+    )
+    weights: Annotated[ComponentSpec, setting("The weight of each neighbour's model in the mix.")] = ComponentSpec(
+        "metropolis"
+    )
+    algorithm: Annotated[ComponentSpec, setting("The state that a device keeps and sends besides its model.")] = (
+        ComponentSpec("gossip")
+    )
     outer: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "Outer optimizer, applied to the change of each round. Not set: the mix is the next model.",
             example={"name": "diloco"},
         ),
     ] = None
     selector: Annotated[
-        Piece,
-        knob("The tensors that are trained and exchanged. The others keep their initial values."),
-    ] = Piece("all")
+        ComponentSpec,
+        setting("The tensors that are trained and exchanged. The others keep their initial values."),
+    ] = ComponentSpec("all")
     layout: Annotated[
         Literal["written", "canonical"],
-        knob(
+        setting(
             "How the tensors of a team's model are laid out. written: by their names in the model. canonical: by their "
             "names without wrappers such as DataParallel and torch.compile, and with the small frozen layers of a "
             "script, which it may unfreeze later."
         ),
     ] = "written"
     codec: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "Compression of sent models. half: two bytes a parameter. block-quant: one byte. top-k, random-k: only "
             "some parameters, best with mixer coverage-mean. ef21, econtrol, gmf: only changes, by an inner codec; "
             "this is read as algorithm choco. Not set: float32.",
@@ -68,8 +76,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         ),
     ] = None
     contribution: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "The score that each device gives its neighbours' models (`murmuration peers`). The weights "
             "`contribution` use it. Not set: no scores.",
             example={"name": "fedce"},
@@ -77,7 +85,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = None
     contribution_every: Annotated[
         int,
-        knob(
+        setting(
             "Rounds between two computations of the contribution scores.",
             unit="rounds",
             ge=1,
@@ -88,7 +96,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = 5
     local_epochs: Annotated[
         int,
-        knob(
+        setting(
             "Passes over the local data in each round.",
             ge=1,
             le=1000,
@@ -98,7 +106,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = 1
     local_steps: Annotated[
         int,
-        knob(
+        setting(
             "Local steps in each round. 0: use local_epochs.",
             unit="steps",
             ge=0,
@@ -108,8 +116,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         ),
     ] = 0
     step_count: Annotated[
-        Piece | None,
-        knob(
+        ComponentSpec | None,
+        setting(
             "Varies the number of local steps by round or by device. between: the usual number, within bounds. Not "
             "set: always the same.",
             example={"name": "qsr"},
@@ -117,7 +125,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = None
     gossip_steps: Annotated[
         int,
-        knob(
+        setting(
             "Exchanges in each round, after the local steps. deadline_s applies to all of them together.",
             unit="exchanges",
             ge=1,
@@ -128,14 +136,14 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = 1
     first_weights: Annotated[
         Literal["common", "own"],
-        knob(
+        setting(
             "The initial model. common: the same on all devices. own: each device draws its weights at random. Use own "
             "with mixer variance-corrected, because plain means of different initial models learn slowly."
         ),
     ] = "common"
     batch_size: Annotated[
         int,
-        knob(
+        setting(
             "Samples per local step.",
             unit="samples",
             ge=1,
@@ -146,7 +154,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = 32
     site_weights: Annotated[
         SiteWeights,
-        knob(
+        setting(
             "How much each site counts. rows: by its number of training samples. equal: all the same. With both, "
             "all sites do the same number of local steps. off: all models have the same weight, and each site's "
             "steps follow its own samples. Robust mixing rules treat rows as equal."
@@ -154,7 +162,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = "off"
     max_share: Annotated[
         float,
-        knob(
+        setting(
             'Largest share of one site in the model, with site_weights = "rows".',
             gt=0.0,
             le=1.0,
@@ -164,7 +172,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = 1.0
     max_stretch: Annotated[
         float,
-        knob(
+        setting(
             "A site with less than the mean number of rows does fewer local steps at a higher learning rate, at most "
             'by this factor. Only with site_weights = "rows" and the step adam.',
             ge=1.0,
@@ -175,7 +183,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     ] = 1.0
     evaluate_local_every: Annotated[
         int,
-        knob(
+        setting(
             "Rounds between two evaluations of the model before mixing (accuracy_local). The mixed model is evaluated "
             "in every round.",
             unit="rounds",
@@ -190,10 +198,10 @@ class MethodSettings(Section, frozen=True, kw_only=True):
 class RoundSettings(Section, frozen=True, kw_only=True):
     """When a round ends."""
 
-    total: Annotated[int, knob("Number of rounds to train. 0: no limit.", unit="rounds", ge=0, le=2**31)] = 0
+    total: Annotated[int, setting("Number of rounds to train. 0: no limit.", unit="rounds", ge=0, le=2**31)] = 0
     start_members: Annotated[
         int,
-        knob(
+        setting(
             "A new device starts training when it knows this many members with a trainer, itself included. It also "
             "starts when another member has started.",
             unit="members",
@@ -205,7 +213,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     ] = 1
     interval_s: Annotated[
         float,
-        knob(
+        setting(
             "Minimum time between the starts of two rounds. 0: full speed.",
             unit="s",
             ge=0.0,
@@ -216,7 +224,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     ] = 0.0
     patience: Annotated[
         int,
-        knob(
+        setting(
             "After this many rounds without progress, devices pause between rounds, each time 1.5 times as long. 0: "
             "never. 200 suits most swarms. Only for protocol `rounds`; simulations ignore it.",
             unit="rounds",
@@ -228,7 +236,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     ] = 0
     rest_max_s: Annotated[
         float,
-        knob(
+        setting(
             "Longest pause between two rounds while there is no progress.",
             unit="s",
             ge=1.0,
@@ -239,7 +247,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     ] = 600.0
     quorum: Annotated[
         float,
-        knob(
+        setting(
             "A device mixes as soon as it has this round's models from ceil(quorum * linked neighbours). If sites "
             "count by their rows, it also needs this share of the rows.",
             ge=0.0,
@@ -250,7 +258,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     ] = 0.75
     deadline_s: Annotated[
         float,
-        knob(
+        setting(
             "Longest wait for neighbours after the local steps. A device with nothing to mix also waits for the first "
             "transfer in progress.",
             unit="s",
@@ -262,7 +270,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     ] = 10.0
     max_wait_s: Annotated[
         float,
-        knob(
+        setting(
             "Longest wait for a quorum while a missing neighbour still trains or sends its model. A neighbour that "
             "does neither costs one deadline, and is then skipped until it trains again. 0: each round waits for "
             "deadline_s.",
@@ -275,7 +283,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     ] = 0.0
     max_age_rounds: Annotated[
         int,
-        knob(
+        setting(
             "A model is not mixed if it is more than this many rounds older than the local one.",
             unit="rounds",
             ge=0,
@@ -291,7 +299,7 @@ class LimitSettings(Section, frozen=True, kw_only=True):
 
     model_max_bytes: Annotated[
         int,
-        knob(
+        setting(
             "Largest model that a device fetches.",
             unit="bytes",
             ge=1024,
@@ -302,7 +310,7 @@ class LimitSettings(Section, frozen=True, kw_only=True):
     ] = 256 * MIB
     norm_cap_factor: Annotated[
         float,
-        knob(
+        setting(
             "A received model v is rejected if ||v|| > factor * max(||x||, 1), where x is the local model.",
             ge=1.0,
             le=1e6,
@@ -312,7 +320,7 @@ class LimitSettings(Section, frozen=True, kw_only=True):
     ] = 10.0
     max_members: Annotated[
         int,
-        knob(
+        setting(
             "Maximum number of members. A full swarm rejects further devices.",
             unit="members",
             ge=2,
@@ -328,14 +336,14 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
 
     admission: Annotated[
         Literal["open", "invite", "allow-list"],
-        knob(
+        setting(
             "Which devices may join. open: all that have this file. invite: those with a ticket, and allowed ones. "
             "allow-list: only allowed ones (`murmuration swarm allow`)."
         ),
     ] = "open"
     founder: Annotated[
         str,
-        knob(
+        setting(
             "Peer id of the first founder. `murmuration swarm new` writes it. An open swarm needs none.",
             example="12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq",
             pattern="^(12D3KooW[1-9A-HJ-NP-Za-km-z]{44})?$",
@@ -343,14 +351,14 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
     ] = ""
     inviters: Annotated[
         Literal["founder", "members"],
-        knob(
+        setting(
             "Which members may admit others. founder: the founder, and members whose ticket allows it. members: all "
             "of them."
         ),
     ] = "founder"
     probe_interval_s: Annotated[
         float,
-        knob(
+        setting(
             "Time between two pings that a member sends.",
             unit="s",
             ge=0.05,
@@ -361,7 +369,7 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
     ] = 2.0
     probe_timeout_s: Annotated[
         float,
-        knob(
+        setting(
             "Wait for the answer to a ping, before other members are asked to ping too. It should cover several round "
             "trips, and must be less than probe_interval_s.",
             unit="s",
@@ -373,7 +381,7 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
     ] = 1.0
     indirect_probes: Annotated[
         int,
-        knob(
+        setting(
             "Number of other members that are asked to ping a member that does not answer.",
             unit="members",
             ge=0,
@@ -384,7 +392,7 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
     ] = 3
     suspicion_mult: Annotated[
         float,
-        knob(
+        setting(
             "A suspected member is removed from the graph unless it responds within suspicion_mult * max(1, "
             "log10(members)) * probe_interval_s. That time is six times as long until other members confirm the "
             "suspicion.",
@@ -410,7 +418,7 @@ class PrivacySettings(Section, frozen=True, kw_only=True):
 
     noise: Annotated[
         float,
-        knob(
+        setting(
             "Standard deviation of the noise that a device adds to its model after the local steps, in units of clip. "
             "0: no noise and no clipping. `murmuration status` shows the resulting epsilon.",
             ge=0.0,
@@ -421,7 +429,7 @@ class PrivacySettings(Section, frozen=True, kw_only=True):
     ] = 0.0
     clip: Annotated[
         float,
-        knob(
+        setting(
             "Maximum norm of the change to the model in one round of local steps. Larger changes are scaled down.",
             gt=0.0,
             le=1e6,
@@ -431,7 +439,7 @@ class PrivacySettings(Section, frozen=True, kw_only=True):
     ] = 1.0
     delta: Annotated[
         float,
-        knob(
+        setting(
             "The probability that the epsilon in `murmuration status` does not hold.",
             gt=0.0,
             lt=1.0,
@@ -448,24 +456,24 @@ class PrivacySettings(Section, frozen=True, kw_only=True):
 class SwarmFile(Section, frozen=True, kw_only=True):
     """The whole of `swarm.toml`."""
 
-    name: Annotated[str, knob("Name of the swarm, for people.", example="digits", min_length=1, max_length=64)]
-    seed: Annotated[int, knob("Seed of the initial model and the graph.", ge=0, le=2**53)] = 1
-    task: Annotated[Piece, knob("The model, data and loss.", example={"name": "digits-mlp"})]
-    topology: Annotated[Piece, knob("The graph of neighbours.")] = Piece("regular", {"degree": 4})
+    name: Annotated[str, setting("Name of the swarm, for people.", example="digits", min_length=1, max_length=64)]
+    seed: Annotated[int, setting("Seed of the initial model and the graph.", ge=0, le=2**53)] = 1
+    task: Annotated[ComponentSpec, setting("The model, data and loss.", example={"name": "digits-mlp"})]
+    topology: Annotated[ComponentSpec, setting("The graph of neighbours.")] = ComponentSpec("regular", {"degree": 4})
     sampler: Annotated[
-        Piece,
-        knob(
+        ComponentSpec,
+        setting(
             "Chooses a device's neighbours for each round. static: all in the graph. graph-matching: one of them, "
             "which suits large models. Samplers that draw from all members may need a link between any two."
         ),
-    ] = Piece("static")
+    ] = ComponentSpec("static")
     protocol: Annotated[
-        Piece,
-        knob(
+        ComponentSpec,
+        setting(
             "How devices exchange models: rounds, modest, pairs or pushes. `murmuration methods protocol` explains "
             "them."
         ),
-    ] = Piece("rounds")
+    ] = ComponentSpec("rounds")
     recipe: RecipeName = ""
     method: MethodSettings = MethodSettings()
     rounds: RoundSettings = RoundSettings()
@@ -501,7 +509,7 @@ def read_canonical(data: bytes) -> SwarmFile:
 
 def example_swarm() -> SwarmFile:
     """Return the swarm that `murmuration init` proposes: a small one that learns scikit-learn's digits."""
-    return SwarmFile(name="digits", task=Piece("digits-mlp"), rounds=RoundSettings(interval_s=1.0))
+    return SwarmFile(name="digits", task=ComponentSpec("digits-mlp"), rounds=RoundSettings(interval_s=1.0))
 
 
 def _without_defaults(section: Section) -> dict[str, Any]:

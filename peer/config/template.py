@@ -18,7 +18,7 @@ from typing import Any
 
 from peer.atomic import atomic_write
 from peer.config.changes import OF_SITES, IsUnderstood
-from peer.config.declarations import Knob, Section, knobs_of
+from peer.config.declarations import Section, Setting, declared_settings
 from peer.config.peer_file import PeerFile
 from peer.config.reading import expected_values
 from peer.config.recipes import implied_by_recipe
@@ -59,55 +59,59 @@ SWARM_HEAD = (
 
 def peer_toml(peer: PeerFile) -> str:
     """Return `peer.toml` for `peer`; settings at their default are commented out."""
-    return _file(PEER_HEAD, peer, lambda _path, knob, value: bool(value == knob.default))
+    return _file(PEER_HEAD, peer, lambda _path, setting, value: bool(value == setting.default))
 
 
 def swarm_toml(swarm: SwarmFile) -> str:
     """Return `swarm.toml` for `swarm`. Only the settings that its recipe implies are commented out."""
     implied = implied_by_recipe(swarm)
 
-    def is_understood(path: str, knob: Knob, value: object) -> bool:
-        return path in implied or (value == knob.default and not NEWER.isdisjoint({path, path.partition(".")[0]}))
+    def is_understood(path: str, setting: Setting, value: object) -> bool:
+        return path in implied or (value == setting.default and not NEWER.isdisjoint({path, path.partition(".")[0]}))
 
     return _file(SWARM_HEAD, swarm, is_understood)
 
 
 def _file(head: str, settings: Section, is_understood: IsUnderstood) -> str:
     lines = [*_comment(head), ""]
-    for name, knob in knobs_of(type(settings)).items():
+    for name, setting in declared_settings(type(settings)).items():
         value = getattr(settings, name)
-        if knob.section is None:
-            lines += _setting(knob, value, is_understood(name, knob, value))
-    for name, knob in knobs_of(type(settings)).items():
-        if knob.section is not None and not (name in FOR_TESTS and getattr(settings, name) == knob.default):
-            lines += _table(name, knob.section, getattr(settings, name), is_understood)
+        if setting.section is None:
+            lines += _setting(setting, value, is_understood(name, setting, value))
+    for name, setting in declared_settings(type(settings)).items():
+        if setting.section is not None and not (name in FOR_TESTS and getattr(settings, name) == setting.default):
+            lines += _table(name, setting.section, getattr(settings, name), is_understood)
     return "\n".join(lines).rstrip() + "\n"
 
 
 def _table(name: str, section: type[Section], settings: Section, is_understood: IsUnderstood) -> list[str]:
     lines, is_used = [*_comment((section.__doc__ or "").strip()), ""], name not in NEWER
-    for key, knob in knobs_of(section).items():
+    for key, setting in declared_settings(section).items():
         value = getattr(settings, key)
-        is_comment = is_understood(f"{name}.{key}", knob, value)
+        is_comment = is_understood(f"{name}.{key}", setting, value)
         is_used |= not is_comment
-        lines += _setting(knob, value, is_comment)
+        lines += _setting(setting, value, is_comment)
     return [f"[{name}]" if is_used else f"#[{name}]", *lines]
 
 
-def _setting(knob: Knob, value: object, is_understood: bool) -> list[str]:
+def _setting(setting: Setting, value: object, is_understood: bool) -> list[str]:
     is_unset = value is None  # TOML has no null, so an example is shown
     mark = "#" if is_unset or is_understood else ""
-    return [*_comment(explanation(knob)), f"{mark}{knob.name} = {toml_value(knob.example if is_unset else value)}", ""]
+    return [
+        *_comment(explanation(setting)),
+        f"{mark}{setting.name} = {toml_value(setting.example if is_unset else value)}",
+        "",
+    ]
 
 
-def explanation(knob: Knob) -> str:
+def explanation(setting: Setting) -> str:
     """Return the full explanation of a setting as one paragraph."""
-    choice = ", ".join(toml_value(value) for value in expected_values(knob))
+    choice = ", ".join(toml_value(value) for value in expected_values(setting))
     parts = [
-        knob.meaning,
-        f"One of {choice}." if len(expected_values(knob)) > 1 else "",
-        f"Larger: {knob.larger}." if knob.larger else "",
-        f"Smaller: {knob.smaller}." if knob.smaller else "",
+        setting.meaning,
+        f"One of {choice}." if len(expected_values(setting)) > 1 else "",
+        f"Larger: {setting.larger}." if setting.larger else "",
+        f"Smaller: {setting.smaller}." if setting.smaller else "",
     ]
     return " ".join(part for part in parts if part)
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def toml_value(value: object) -> str:
     """Return a value as one line of TOML: text, number, list, inline table, component or path."""
-    if isinstance(value, Piece):
+    if isinstance(value, ComponentSpec):
         return toml_value({"name": value.name, **value.params})
     if isinstance(value, Mapping):
         return "{ " + ", ".join(f"{toml_key(str(key))} = {toml_value(entry)}" for key, entry in value.items()) + " }"
@@ -34,19 +34,19 @@ def toml_key(key: str) -> str:
     return key if is_bare else toml_value(key)
 
 
-def shown(value: object) -> str:
+def short_toml(value: object) -> str:
     """Return a value as TOML, shortened for a message."""
     text = toml_value(value)
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-def plain(value: Any) -> Any:
+def as_tables(value: Any) -> Any:
     """Return settings as TOML tables. A component becomes `{ name = ..., parameter = ... }`, and None is omitted."""
-    if isinstance(value, Piece):
+    if isinstance(value, ComponentSpec):
         return {"name": value.name, **copy.deepcopy(value.params)}
     if isinstance(value, msgspec.Struct):
         fields = {name: getattr(value, name) for name in value.__struct_fields__}
-        return {name: plain(field) for name, field in fields.items() if field is not None}
+        return {name: as_tables(field) for name, field in fields.items() if field is not None}
     if isinstance(value, tuple):
-        return [plain(item) for item in value]
+        return [as_tables(item) for item in value]
     return value

@@ -19,22 +19,22 @@ from peer.control import client
 from peer.core.messages import PeerId, Word
 from peer.status import device
 from peer.status.content import (
+    CallDone,
+    CallFailed,
+    CallProgress,
     CidRequest,
-    Done,
-    Failed,
-    Fetched,
+    FetchResult,
     GcRequest,
     Line,
     ModelList,
     ModelRow,
     OnProgress,
-    Progress,
     ProvideRequest,
 )
 from peer.status.members import PeerList, Register
 
 if TYPE_CHECKING:
-    from peer.admission.tickets import Terms
+    from peer.admission.tickets import InvitationTerms
     from peer.config.peer_file import PeerFile
     from peer.status.history import Points, Since
     from peer.status.view import View
@@ -59,18 +59,18 @@ class Call(Generic[RequestT, AnswerT]):
         return _resolve(self._request)
 
     def send(self, peer: PeerFile, request: RequestT | None = None) -> AnswerT:
-        """Call the daemon of a device. Raises `RefusedError` with the daemon's message, or `NoAnswerError`."""
+        """Call the daemon of a device. Raises `RequestRefusedError` with the daemon's message, or `NoAnswerError`."""
         return self.decode(self.send_raw(peer, request))
 
     def send_raw(self, peer: PeerFile, request: RequestT | None = None) -> bytes:
         """Return the JSON of the answer. It includes fields that only a newer daemon knows."""
         if self.method == "GET":
-            return client.ask(peer.control.socket, self.path)
-        return client.order(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
+            return client.http_get(peer.control.socket, self.path)
+        return client.http_post(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
 
     def lines(self, peer: PeerFile, request: RequestT | None) -> Generator[bytes, None, None]:
         """Yield the JSON lines of a streamed answer. Closing the generator cancels the daemon's work."""
-        return client.follow(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
+        return client.http_stream(peer.control.socket, self.path, msgspec.json.encode(request or Empty()))
 
     def decode(self, document: bytes) -> AnswerT:
         answer: AnswerT = _decode(document, _resolve(self._answer))
@@ -78,18 +78,18 @@ class Call(Generic[RequestT, AnswerT]):
 
 
 class LongCall(Call[RequestT, AnswerT]):
-    """A call whose answer is JSON lines: any number of `Progress`, then `Done` or `Failed`."""
+    """A call whose answer is JSON lines: any number of `CallProgress`, then `CallDone` or `CallFailed`."""
 
     def send(self, peer: PeerFile, request: RequestT | None = None, on_progress: OnProgress | None = None) -> AnswerT:
         with contextlib.closing(self.lines(peer, request)) as lines:
             for line in lines:
                 match _decode(line, Line):
-                    case Progress() as progress if on_progress is not None:
+                    case CallProgress() as progress if on_progress is not None:
                         on_progress(progress)
-                    case Done() as done:
+                    case CallDone() as done:
                         return self.decode(bytes(done.result))
-                    case Failed() as failed:
-                        raise client.RefusedError(failed.reason)
+                    case CallFailed() as failed:
+                        raise client.RequestRefusedError(failed.reason)
         raise client.NoAnswerError(f"the daemon at {peer.control.socket} ended before it had answered; see its log")
 
 
@@ -244,7 +244,9 @@ KV_LIST = Call("POST", "/kv/list", KeyRequest, KeyList)
 KV_WATCH = Call("POST", "/kv/watch", KeyRequest, KeyRow)  # read with `lines`: a row for each change
 
 REGISTER = Call("GET", "/swarm/register", Empty, Register)
-TICKET: Call[Terms, TicketMade] = Call("POST", "/swarm/ticket", "peer.admission.tickets:Terms", TicketMade)
+TICKET: Call[InvitationTerms, TicketMade] = Call(
+    "POST", "/swarm/ticket", "peer.admission.tickets:InvitationTerms", TicketMade
+)
 WITHDRAW = Call("POST", "/swarm/withdraw", TicketMade, MembershipResult)
 ALLOW = Call("POST", "/swarm/allow", MemberRequest, MembershipResult)
 BAN = Call("POST", "/swarm/ban", MemberRequest, MembershipResult)
@@ -265,4 +267,4 @@ UNPIN = Call("POST", "/store/unpin", CidRequest, ModelRow)
 GC: Call[GcRequest, GcReport] = Call("POST", "/store/gc", GcRequest, "peer.store.content:GcReport")
 VERIFY: LongCall[Empty, VerifyReport] = LongCall("POST", "/store/verify", Empty, "peer.store.content:VerifyReport")
 PROVIDE = LongCall("POST", "/provide", ProvideRequest, ModelRow)
-FETCH = LongCall("POST", "/fetch", CidRequest, Fetched)
+FETCH = LongCall("POST", "/fetch", CidRequest, FetchResult)

@@ -26,7 +26,7 @@ class NoDaemonError(NoAnswerError):
     """No daemon listens there."""
 
 
-class RefusedError(MurmurationError):
+class RequestRefusedError(MurmurationError):
     """The daemon rejected a request. The message is the daemon's."""
 
 
@@ -41,24 +41,24 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(str(self._path))
 
 
-def ask(unix_socket: Path, path: str) -> bytes:
-    """Return the body of `GET path`. Raises as `order` does."""
+def http_get(unix_socket: Path, path: str) -> bytes:
+    """Return the body of `GET path`. Raises as `http_post` does."""
     with _answer(unix_socket, "GET", path, None, TIMEOUT_S) as answer:
         body = answer.read(MAX_ANSWER_BYTES + 1)
         _check(unix_socket, answer, body)
     return body
 
 
-def order(unix_socket: Path, path: str, request: bytes) -> bytes:
-    """Return the body of `POST path`. Raises `RefusedError` with the daemon's message, or `NoAnswerError`."""
+def http_post(unix_socket: Path, path: str, request: bytes) -> bytes:
+    """Return the body of `POST path`. Raises `RequestRefusedError` with the daemon's message, or `NoAnswerError`."""
     with _answer(unix_socket, "POST", path, request, LONG_TIMEOUT_S) as answer:
         body = answer.read(MAX_ANSWER_BYTES + 1)
         _check(unix_socket, answer, body)
     return body
 
 
-def follow(unix_socket: Path, path: str, request: bytes) -> Generator[bytes, None, None]:
-    """Yield the lines of the answer to `POST path` as they arrive. Raises as `order` does."""
+def http_stream(unix_socket: Path, path: str, request: bytes) -> Generator[bytes, None, None]:
+    """Yield the lines of the answer to `POST path` as they arrive. Raises as `http_post` does."""
     with _answer(unix_socket, "POST", path, request, LONG_TIMEOUT_S) as answer:
         if answer.status != http.HTTPStatus.OK:
             _check(unix_socket, answer, answer.read(MAX_LINE_BYTES))
@@ -111,9 +111,11 @@ def _answer(
 
 def _check(unix_socket: Path, answer: http.client.HTTPResponse, body: bytes) -> None:
     if answer.status in (http.HTTPStatus.CONFLICT, http.HTTPStatus.BAD_REQUEST):
-        raise RefusedError(body.decode(errors="replace").strip())
+        raise RequestRefusedError(body.decode(errors="replace").strip())
     if answer.status == http.HTTPStatus.NOT_FOUND:
-        raise RefusedError(f"the daemon at {unix_socket} does not know this command; does it run another version?")
+        raise RequestRefusedError(
+            f"the daemon at {unix_socket} does not know this command; does it run another version?"
+        )
     if answer.status != http.HTTPStatus.OK or len(body) > MAX_ANSWER_BYTES:
         detail = f"it answered {answer.status} {answer.reason}, {len(body)} bytes"
         raise NoAnswerError(f"the daemon at {unix_socket} did not answer properly; see its log ({detail})")

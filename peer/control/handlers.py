@@ -20,12 +20,12 @@ import msgspec
 import trio
 from starlette.types import Send
 
-from peer.admission.settings import RoundPace, Settings
-from peer.admission.tickets import Terms
+from peer.admission.settings import LiveSettings, RoundPace
+from peer.admission.tickets import InvitationTerms
 from peer.atomic import plain_reason
 from peer.config.changes import OF_SITES, differing
 from peer.config.swarm_file import SwarmFile
-from peer.config.toml_text import plain
+from peer.config.toml_text import as_tables
 from peer.control import calls
 from peer.control.calls import (
     Changed,
@@ -44,25 +44,25 @@ from peer.control.calls import (
     TicketMade,
     WrittenRow,
 )
-from peer.control.page import Invitation, PageActions
+from peer.control.page import JoinCommand, PageActions
 from peer.control.routing import JsonLines, Routes, send_line
 from peer.core.admission.revisions import DatedRevision
 from peer.core.hybrid_clock import MAX_SKEW_MS, unix_ms
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import peer_id_of
-from peer.state.key_values import Standing
+from peer.state.key_values import CurrentValue
 from peer.state.member_report import KNOWS_SETTINGS, KNOWS_SITES
 from peer.state.shared_state import SharedState
 from peer.status.content import (
+    CallProgress,
     CidRequest,
-    Content,
-    Fetched,
+    ContentService,
+    FetchResult,
     GcRequest,
     ModelList,
     ModelRow,
     OnProgress,
-    Progress,
     ProvideRequest,
     pin,
 )
@@ -107,14 +107,14 @@ def _pause(pauses: TrainingPauses | None, request: PauseRequest) -> PauseResult:
 
 
 def page_actions(
-    folder: Path, swarm: SwarmFile, ticket: Callable[[Terms], str], pauses: TrainingPauses | None
+    folder: Path, swarm: SwarmFile, ticket: Callable[[InvitationTerms], str], pauses: TrainingPauses | None
 ) -> PageActions:
     """Return the actions of the status page for the device in `folder`."""
 
-    def invite() -> Invitation:
-        command = f"murmuration join {ticket(Terms(label='from the page'))} my-device"
+    def invite() -> JoinCommand:
+        command = f"murmuration join {ticket(InvitationTerms(label='from the page'))} my-device"
         note = f"The last word is the new device's folder. {TICKET_NOTES[swarm.membership.admission]}"
-        return Invitation(command=command, note=note)
+        return JoinCommand(command=command, note=note)
 
     return PageActions(invite, partial(_pause, pauses), partial(exported, folder))
 
@@ -154,7 +154,7 @@ def admission_routes(admission: AdmissionService, hand_over: Callable[[], Awaita
         return admission.register()
 
     @routes.handle(calls.TICKET)
-    async def ticket(terms: Terms) -> TicketMade:
+    async def ticket(terms: InvitationTerms) -> TicketMade:
         return TicketMade(ticket=admission.ticket(terms))
 
     @routes.handle(calls.WITHDRAW)
@@ -202,7 +202,7 @@ def admission_routes(admission: AdmissionService, hand_over: Callable[[], Awaita
     return routes
 
 
-def settings_routes(settings: Settings, pace: Callable[[], RoundPace], members: Callable[[], PeerList]) -> Routes:
+def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], members: Callable[[], PeerList]) -> Routes:
     """Return the routes that show and change the settings of a running swarm."""
     routes = Routes()
 
@@ -222,7 +222,7 @@ def settings_routes(settings: Settings, pace: Callable[[], RoundPace], members: 
     @routes.handle(calls.SETTINGS)
     async def show(_: Empty) -> SettingsView:
         return SettingsView(
-            settings=plain(settings.present),
+            settings=as_tables(settings.present),
             changed={path: first for path, (first, _) in differing(settings.genesis, settings.present).items()},
             history=tuple(_change_row(change, holds) for change, holds in settings.history()),
             round=pace().round,
@@ -295,7 +295,7 @@ async def _set(state: SharedState, request: SetRequest) -> WrittenRow:
     return WrittenRow(**msgspec.structs.asdict(row), told_in_s=told_in_s, stands_for_s=stands_for_s)
 
 
-def _key_row(key: str, standing: Standing | None) -> KeyRow:
+def _key_row(key: str, standing: CurrentValue | None) -> KeyRow:
     if standing is None:
         return KeyRow(key=key, value=None)
     author = peer_id_of(standing.author)
@@ -309,7 +309,7 @@ class _KeyChanges(JsonLines):
         super().__init__()
         self._values = state.values
         self._prefix = prefix
-        self._unsent: dict[str, Standing | None] = {}
+        self._unsent: dict[str, CurrentValue | None] = {}
         self._changed = trio.Event()
 
     async def send_lines(self, send: Send) -> None:
@@ -329,13 +329,13 @@ class _KeyChanges(JsonLines):
         finally:
             del self._values.listeners[self._note]
 
-    def _note(self, key: str, standing: Standing | None) -> None:
+    def _note(self, key: str, standing: CurrentValue | None) -> None:
         if key.startswith(self._prefix):
             self._unsent[key] = standing
             self._changed.set()
 
 
-def content_routes(content: Content, store: ContentStore) -> Routes:
+def content_routes(content: ContentService, store: ContentStore) -> Routes:
     """Return the routes for files. `content` does the work that needs the network; `store` blocks, so in threads."""
     routes = Routes()
 
@@ -360,13 +360,13 @@ def content_routes(content: Content, store: ContentStore) -> Routes:
         return await content.provide(Path(request.path), request.name)
 
     @routes.handle_long(calls.FETCH)
-    async def fetch(request: CidRequest, on_progress: OnProgress) -> Fetched:
+    async def fetch(request: CidRequest, on_progress: OnProgress) -> FetchResult:
         return await content.fetch(request.digest, on_progress)
 
     @routes.handle_long(calls.VERIFY)
     async def verify(_: Empty, on_progress: OnProgress) -> VerifyReport:
         def note(done_bytes: int, total_bytes: int) -> None:
-            on_progress(Progress(done_bytes=done_bytes, total_bytes=total_bytes))
+            on_progress(CallProgress(done_bytes=done_bytes, total_bytes=total_bytes))
             trio.from_thread.check_cancelled()
 
         return await trio.to_thread.run_sync(store.verify, note)

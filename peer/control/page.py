@@ -50,19 +50,19 @@ HEADERS = {
 }
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LoginRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A browser's request to exchange a token for the cookie."""
 
     token: Annotated[str, msgspec.Meta(max_length=64)]
 
 
-class Entered(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to `Entry`. The page sends `key` with each action."""
+class LoginReply(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer to `LoginRequest`. The page sends `key` with each action."""
 
     key: str
 
 
-class Invitation(msgspec.Struct, frozen=True, kw_only=True):
+class JoinCommand(msgspec.Struct, frozen=True, kw_only=True):
     """The command that joins the swarm with a new ticket. Secret."""
 
     command: str
@@ -72,7 +72,7 @@ class Invitation(msgspec.Struct, frozen=True, kw_only=True):
 class PageActions(NamedTuple):
     """The work behind the page's buttons. Each function may raise `MurmurationError`."""
 
-    invite: Callable[[], Invitation]
+    invite: Callable[[], JoinCommand]
     pause: Callable[[PauseRequest], PauseResult]
     export: Callable[[Path], Awaitable[Path]]  # writes a ZIP file of the model into an empty folder
 
@@ -193,12 +193,14 @@ def page_app(
         return Response(html, media_type="text/html", headers=HEADERS | policy)
 
     async def post_enter(request: Request) -> Response:
-        entry = await read_request(request, Entry)
+        entry = await read_request(request, LoginRequest)
         if isinstance(entry, Response):
             return entry
         if not access.redeem(entry.token):
             return _refusal()
-        answer = Response(msgspec.json.encode(Entered(key=access.key)), media_type="application/json", headers=HEADERS)
+        answer = Response(
+            msgspec.json.encode(LoginReply(key=access.key)), media_type="application/json", headers=HEADERS
+        )
         answer.set_cookie(cookie_name, access.cookie, httponly=True, samesite="strict")
         return answer
 
@@ -234,8 +236,8 @@ def page_app(
 def _action_routes(actions: PageActions) -> Routes:
     routes, one_export = Routes(), trio.Lock()
 
-    @routes.handle(Call("POST", "/invite", Empty, Invitation))
-    async def invite(_: Empty) -> Invitation:
+    @routes.handle(Call("POST", "/invite", Empty, JoinCommand))
+    async def invite(_: Empty) -> JoinCommand:
         return actions.invite()
 
     @routes.handle(PAUSE)

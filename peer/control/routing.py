@@ -23,7 +23,7 @@ from peer.control.calls import (
     RequestT,
 )
 from peer.errors import MurmurationError
-from peer.status.content import Done, Failed, Line, OnProgress, Progress
+from peer.status.content import CallDone, CallFailed, CallProgress, Line, OnProgress
 
 MAX_REQUEST_BYTES = 64 * 1024
 
@@ -124,7 +124,7 @@ class _ProgressLines(JsonLines):
         super().__init__()
         self._work = work
         self._is_over = trio.Event()
-        self._line: Line = Progress()  # the newest
+        self._line: Line = CallProgress()  # the newest
 
     async def send_lines(self, send: Send) -> None:
         sent: Line | None = None
@@ -143,12 +143,12 @@ class _ProgressLines(JsonLines):
     async def _run(self) -> None:
         try:
             result = await self._work(self._note)
-            self._line = Done(result=msgspec.Raw(msgspec.json.encode(result)))
+            self._line = CallDone(result=msgspec.Raw(msgspec.json.encode(result)))
         except MurmurationError as error:
-            self._line = Failed(reason=str(error))
+            self._line = CallFailed(reason=str(error))
         self._is_over.set()
 
-    def _note(self, progress: Progress) -> None:
+    def _note(self, progress: CallProgress) -> None:
         self._line = progress
 
 

@@ -40,7 +40,7 @@ from peer.control.calls import (
 from peer.control.routing import LoopbackOnly, Routes
 from peer.control.sockets import listening_loopback_socket, listening_tcp_socket, listening_unix_socket
 from peer.status.device import Status
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 
 READ_TIMEOUT_S = 10  # for a request on a TCP port
 
@@ -55,7 +55,7 @@ class ControlAddress(NamedTuple):
 async def serve_control(
     settings: ControlSettings,
     status: Callable[[], Status],
-    metrics: Metrics,
+    metrics: DaemonMetrics,
     *,
     owner_routes: Sequence[Route] = (),
     metrics_at: str = "",

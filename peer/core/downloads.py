@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 
-from peer.core.messages import Chunks, Get, PeerId
+from peer.core.messages import ChunkRequest, Chunks, PeerId
 
 HORIZON_S = 0.5
 MIN_PIPELINE = 2  # one chunk is in transit while the next is requested
@@ -94,7 +94,7 @@ class TransferCore:
             for index in provider.owed:
                 self._release(index, peer)
 
-    def requests(self, peer: PeerId, now: float) -> list[Get]:
+    def requests(self, peer: PeerId, now: float) -> list[ChunkRequest]:
         """Return the next requests for `peer`, in order, and add them to its pipeline."""
         provider = self._providers.get(peer)
         if provider is None:
@@ -102,10 +102,10 @@ class TransferCore:
         room = self._room(provider)
         gets = []
         while room > 0 and (run := self._take_run(min(room, MAX_RUN))):
-            gets.append(Get(run[0], len(run)))
+            gets.append(ChunkRequest(run[0], len(run)))
             room -= len(run)
         if not gets and not provider.owed and (late := self._late_chunk(peer, provider, now)) is not None:
-            gets.append(Get(late, 1))
+            gets.append(ChunkRequest(late, 1))
         for get in gets:
             self._ask(peer, provider, get, now)
         return gets
@@ -114,10 +114,10 @@ class TransferCore:
         """Count the only chunk of a small file as requested, because it follows the root block automatically."""
         if self._free:
             heappop(self._free)
-        self._ask(peer, self._providers[peer], Get(0, 1), now)
+        self._ask(peer, self._providers[peer], ChunkRequest(0, 1), now)
         self._providers[peer].asked.clear()
 
-    def look_again_at(self, peer: PeerId, now: float) -> float:
+    def next_request_at(self, peer: PeerId, now: float) -> float:
         """Return when to call `requests` again for an idle provider."""
         provider = self._providers.get(peer)
         return now + max(LOOK_AGAIN_S, self._chunk_s(provider) if provider is not None else 0.0)
@@ -160,7 +160,7 @@ class TransferCore:
         self._arrived.discard(index)
         self._missing.discard(index)
 
-    def spoiled(self, index: int) -> None:
+    def corrupted(self, index: int) -> None:
         """Record that an arrived chunk failed its hash check and must be fetched again."""
         self._arrived.discard(index)
         if index in self._missing and index not in self._holders:
@@ -187,7 +187,7 @@ class TransferCore:
             run.append(heappop(self._free))
         return run
 
-    def _ask(self, peer: PeerId, provider: _Provider, get: Get, now: float) -> None:
+    def _ask(self, peer: PeerId, provider: _Provider, get: ChunkRequest, now: float) -> None:
         if not provider.owed:
             provider.since = now
         provider.asked.append((get.first, get.count))

@@ -39,7 +39,7 @@ class ClockReport(NamedTuple):
         return self.is_set, self.num_hops, min(self.num_clocks, 3)
 
 
-class Agreed(NamedTuple):
+class AgreedTime(NamedTuple):
     """The result of a vote."""
 
     time_ms: int
@@ -68,16 +68,16 @@ class ClockVotes:
         """Adjust the reports after the steady clock was suspended for `ms`."""
         self.reports = {peer: report.plus(ms) for peer, report in self.reports.items()}
 
-    def agree(self, own: ClockReport, *, is_sure: bool) -> Agreed:
+    def agree(self, own: ClockReport, *, is_sure: bool) -> AgreedTime:
         """Hold the vote. `own` is the local report, and `is_sure` is from the previous result."""
         votes = [own, *self.reports.values()]
         median_ms = _median(votes)
         if 2 * _num_near(votes, median_ms) > len(votes):
-            return Agreed(median_ms, len(votes))
+            return AgreedTime(median_ms, len(votes))
         seen = self._settle(own, votes, is_sure=is_sure)
         least = max(3, len(votes))  # with only two clocks, both ends see the same
         options = [seen] + [
-            Agreed(report.time_ms, report.num_clocks, report.num_hops + 1)
+            AgreedTime(report.time_ms, report.num_clocks, report.num_hops + 1)
             for report in self.reports.values()
             if report.num_clocks >= least and report.num_hops + 1 < MAX_HOPS
         ]
@@ -86,18 +86,18 @@ class ClockVotes:
             return seen._replace(is_sure=True)
         return min((one for one in options if _is_near(one.time_ms, best.time_ms)), key=lambda one: one.num_hops)
 
-    def _settle(self, own: ClockReport, votes: Sequence[ClockReport], *, is_sure: bool) -> Agreed:
+    def _settle(self, own: ClockReport, votes: Sequence[ClockReport], *, is_sure: bool) -> AgreedTime:
         """Apply rule 3."""
         kept = [vote for vote in votes if vote.is_set or not vote.num_clocks]
         if len(votes) > 2:
-            return Agreed(_median(kept or votes), len(votes))
+            return AgreedTime(_median(kept or votes), len(votes))
         if not kept and _is_near(votes[1].time_ms, own.time_ms):
-            return Agreed(own.time_ms, len(votes), is_sure=is_sure)
+            return AgreedTime(own.time_ms, len(votes), is_sure=is_sure)
         median_ms = _median(kept or votes)
         is_right = [_is_near(vote.wall_ms, median_ms) for vote in votes if vote.is_set] == [True]
-        return Agreed(median_ms, len(votes), is_sure=is_right)
+        return AgreedTime(median_ms, len(votes), is_sure=is_right)
 
-    def ahead_ms(self, wall_ms: int, agreed: Agreed) -> int:
+    def ahead_ms(self, wall_ms: int, agreed: AgreedTime) -> int:
         """Return the lead of the local wall clock over the agreed time, or over the peer's clock if unsure."""
         if agreed.is_sure:
             return wall_ms - agreed.time_ms
@@ -148,7 +148,7 @@ class HybridClock:
         self._is_resumed = False  # resumed, and no peer has reported its time since
         self._is_sure = False  # the last vote was conclusive
         self._votes = ClockVotes()
-        self._agreed = Agreed(self._lead_ms)
+        self._agreed = AgreedTime(self._lead_ms)
         self._last_report = self._local_report()
         self._newest = newest  # the last timestamp, possibly from an earlier run
 
@@ -162,7 +162,7 @@ class HybridClock:
             self._is_resumed = True
         self._newest = max(self._newest, newest)
 
-    def tell(self) -> int:
+    def timestamp(self) -> int:
         """Return a timestamp later than all that were issued or received.
 
         Timestamps decrease only if the corrected time is set back by more than `max_skew_ms`.
@@ -176,7 +176,7 @@ class HybridClock:
         """Return whether a timestamp is too far in the future to accept yet."""
         return unix_ms(at) > self.now_ms() + self.max_skew_ms
 
-    def hear(self, at: int) -> bool:
+    def observe(self, at: int) -> bool:
         """Receive a remote timestamp. Return False and ignore it if it is too far ahead."""
         if self.is_ahead(at):
             return False
@@ -207,7 +207,7 @@ class HybridClock:
         self._votes.reports.pop(peer, None)
         self._agree()
 
-    def told(self) -> ClockReport:
+    def own_report(self) -> ClockReport:
         """Return the report for linked peers."""
         self._detect_jump()
         return self._local_report().plus(self._steady_ms())._replace(time_ms=self.now_ms())
@@ -234,7 +234,7 @@ class HybridClock:
     def _agree(self) -> None:
         """Adopt the result of the vote. Without links, keep the correction."""
         if not self._votes.reports:
-            self._agreed = Agreed(self._lead_ms)
+            self._agreed = AgreedTime(self._lead_ms)
         else:
             self._agreed = self._votes.agree(self._local_report(), is_sure=self._is_sure)
             self._is_sure = self._agreed.is_sure

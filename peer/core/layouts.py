@@ -12,7 +12,7 @@ MAX_TENSORS = 4096  # further tensors count for the hash, but cannot be named
 MAX_NAME = 160
 
 
-class TensorForm(msgspec.Struct, frozen=True, array_like=True):
+class TensorSpec(msgspec.Struct, frozen=True, array_like=True):
     """One tensor of a model. `role` is its kind if it is exchanged, and otherwise "frozen" with its type."""
 
     name: Annotated[str, msgspec.Meta(max_length=MAX_NAME)]
@@ -20,14 +20,14 @@ class TensorForm(msgspec.Struct, frozen=True, array_like=True):
     role: Word
 
 
-class Layout(Message, frozen=True):
+class ModelLayout(Message, frozen=True, tag="Layout"):
     """The hash of a member's `ParamSpace`, and its tensors. A message without tensors only compares the hashes."""
 
     space: Digest
-    tensors: Annotated[tuple[TensorForm, ...], msgspec.Meta(max_length=MAX_TENSORS)] = ()
+    tensors: Annotated[tuple[TensorSpec, ...], msgspec.Meta(max_length=MAX_TENSORS)] = ()
 
 
-def difference(own: Layout, theirs: Layout) -> str:
+def difference(own: ModelLayout, theirs: ModelLayout) -> str:
     """Describe the first difference between two layouts whose hashes differ."""
     here, there = ({one.name: one for one in layout.tensors} for layout in (own, theirs))
     only_here = [one for name, one in here.items() if name not in there]
@@ -50,5 +50,5 @@ def difference(own: Layout, theirs: Layout) -> str:
     return "the frozen weights have other values"
 
 
-def _role(tensor: TensorForm) -> str:
+def _role(tensor: TensorSpec) -> str:
     return tensor.role if tensor.role.startswith("frozen") else f"exchanged as {tensor.role}"

@@ -128,7 +128,7 @@ class Offer(Message, frozen=True):
     manifest: Manifest
 
 
-class Seen(Message, frozen=True):
+class OfferAck(Message, frozen=True, tag="Seen"):
     """Acknowledges the offer with this `seq`, so that the author stops repeating it."""
 
     seq: Count
@@ -140,15 +140,15 @@ class Working(Message, frozen=True):
     round: Count
 
 
-class Want(Message, frozen=True):
+class FileRequest(Message, frozen=True, tag="Want"):
     """Requests the file whose root block has this hash. The requester never reuses a `request_id`."""
 
     request_id: Count
     sha256: Digest
 
 
-class Model(Message, frozen=True):
-    """Answers `Want`. The root block follows this frame as `root_bytes` raw bytes.
+class FileHeader(Message, frozen=True, tag="Model"):
+    """Answers `FileRequest`. The root block follows this frame as `root_bytes` raw bytes.
 
     A file of at most one chunk follows immediately, so a small model takes a single round trip.
     """
@@ -159,21 +159,21 @@ class Model(Message, frozen=True):
     root_bytes: Count = 0
 
 
-class Refuse(Message, frozen=True):
-    """Rejects `Want`, either for now (`busy`) or because the sender does not have the file (`unknown`)."""
+class FileRefused(Message, frozen=True, tag="Refuse"):
+    """Rejects `FileRequest`, either for now (`busy`) or because the sender does not have the file (`unknown`)."""
 
     request_id: Count
     reason: Word
 
 
 class Queued(Message, frozen=True):
-    """Answers `Want` with a position in the upload queue. It is repeated until the upload starts."""
+    """Answers `FileRequest` with a position in the upload queue. It is repeated until the upload starts."""
 
     request_id: Count
     place: Count
 
 
-class Get(Message, frozen=True):
+class ChunkRequest(Message, frozen=True, tag="Get"):
     """Requests `count` chunks of the file, starting at index `first`."""
 
     first: Count
@@ -181,7 +181,7 @@ class Get(Message, frozen=True):
 
 
 class Chunks(Message, frozen=True):
-    """Answers the oldest `Get`. The raw bytes follow. `count` may be less than requested, or even 0."""
+    """Answers the oldest `ChunkRequest`. The raw bytes follow. `count` may be less than requested, or even 0."""
 
     first: Count
     count: Count

@@ -11,10 +11,10 @@ which holds only its digest. The receiver fetches the bytes.
                    └──Cancel──▶ void                             the answer never changes afterwards
 
 The sender repeats a parcel until it gets an answer, and never takes a share back alone. It sends `Cancel`, and the
-receiver answers `Took`, or `Void` as a promise never to take it. So a share is never at both ends. The receiver does
-not answer while it fetches the bytes, so large shares are not cancelled for being slow. While a receiver is
-unreachable, the sender must keep its shares, and their mass is missing. No protocol can avoid that, because the sender
-cannot know whether a silent peer has taken a share.
+receiver answers `ParcelTaken`, or `ParcelVoided` as a promise never to take it. So a share is never at both ends. The
+receiver does not answer while it fetches the bytes, so large shares are not cancelled for being slow. While a receiver
+is unreachable, the sender must keep its shares, and their mass is missing. No protocol can avoid that, because the
+sender cannot know whether a silent peer has taken a share.
 
 Memory is bounded. The sender's numbers grow across all receivers and restarts. Each message carries `settled`, and the
 sender never uses a lower number with that receiver again. At most `window` numbers above it are in use.
@@ -39,7 +39,7 @@ from typing import Annotated
 import msgspec
 
 from peer.core.messages import Count, Message, PeerId
-from peer.core.timers import Backoff, Timers, Uniform
+from peer.core.timers import Backoff, Timers, UniformSource
 from topology.hashing import ordered
 
 ROUNDS_AHEAD = 2  # of initial credit; with 1, half of the peers would have none at any time
@@ -63,19 +63,19 @@ class Cancel(Message, frozen=True):
     settled: Count
 
 
-class Took(Message, frozen=True):
+class ParcelTaken(Message, frozen=True, tag="Took"):
     """The receiver has taken the parcel."""
 
     number: Count
 
 
-class Void(Message, frozen=True):
+class ParcelVoided(Message, frozen=True, tag="Void"):
     """The receiver has not taken the parcel and never will."""
 
     number: Count
 
 
-MassMessage = Parcel | Cancel | Took | Void
+MassMessage = Parcel | Cancel | ParcelTaken | ParcelVoided
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ class MassConfig:
     cancel_retry: Backoff = Backoff(base_s=2.0, cap_s=300.0)
 
 
-class Take(msgspec.Struct, frozen=True):
+class ShareArrived(msgspec.Struct, frozen=True):
     """Event: a share has arrived, and must be mixed exactly once."""
 
     sender: PeerId
@@ -98,7 +98,7 @@ class Take(msgspec.Struct, frozen=True):
     share: ShareName
 
 
-class Settled(msgspec.Struct, frozen=True):
+class ShareDelivered(msgspec.Struct, frozen=True):
     """Event: the receiver has the share, so the sender may drop its copy."""
 
     receiver: PeerId
@@ -106,7 +106,7 @@ class Settled(msgspec.Struct, frozen=True):
     share: ShareName
 
 
-class Refund(msgspec.Struct, frozen=True):
+class ShareRefunded(msgspec.Struct, frozen=True):
     """Event: the receiver will never take the share, so it returns to the sender."""
 
     receiver: PeerId
@@ -121,7 +121,7 @@ class MassMisbehaved(msgspec.Struct, frozen=True):
     kind: str
 
 
-MassEvent = Take | Settled | Refund | MassMisbehaved
+MassEvent = ShareArrived | ShareDelivered | ShareRefunded | MassMisbehaved
 
 
 class SentParcel(msgspec.Struct, frozen=True, array_like=True):
@@ -134,7 +134,7 @@ class SentParcel(msgspec.Struct, frozen=True, array_like=True):
     is_settled: bool = False
 
 
-class Accounts(msgspec.Struct, frozen=True, array_like=True):
+class SavedLedger(msgspec.Struct, frozen=True, array_like=True):
     """A journal entry for one sender: all numbers below `settled` are settled, and these later ones are decided."""
 
     sender: PeerId
@@ -148,11 +148,11 @@ class MassJournal(msgspec.Struct, frozen=True, array_like=True):
 
     next_number: int = 0
     sent: tuple[SentParcel, ...] = ()
-    received: tuple[Accounts, ...] = ()
+    received: tuple[SavedLedger, ...] = ()
 
 
 @dataclass(eq=False, slots=True)
-class Sent:
+class OpenParcel:
     """An open parcel. `timer` is the time to repeat or cancel it."""
 
     receiver: PeerId
@@ -165,7 +165,7 @@ class Sent:
 
 
 @dataclass(slots=True)
-class Received:
+class SenderLedger:
     """The state of one sender's numbers."""
 
     settled: int = 0
@@ -192,16 +192,18 @@ class Received:
 class PushSumCore:
     """Sends and receives the parcels of one peer. `journal` is the saved state; `rng` spreads the repetitions."""
 
-    def __init__(self, config: MassConfig, *, rng: Uniform, now: float, journal: MassJournal | None = None) -> None:
+    def __init__(
+        self, config: MassConfig, *, rng: UniformSource, now: float, journal: MassJournal | None = None
+    ) -> None:
         self.config = config
         self.counters: Counter[str] = Counter()
         self._rng = rng
         self._next_number = 0
         self.num_open = 0  # parcels that are not settled
         # For each receiver, its parcels from the oldest open one on. Settled parcels are None.
-        self._runs: dict[PeerId, dict[int, Sent | None]] = {}
-        self._received: OrderedDict[PeerId, Received] = OrderedDict()
-        self._timers: Timers[Sent] = Timers()
+        self._runs: dict[PeerId, dict[int, OpenParcel | None]] = {}
+        self._received: OrderedDict[PeerId, SenderLedger] = OrderedDict()
+        self._timers: Timers[OpenParcel] = Timers()
         self._queue: list[tuple[PeerId, Message]] = []
         self._events: list[MassEvent] = []
         if journal is not None:
@@ -214,12 +216,12 @@ class PushSumCore:
             if old.is_settled:
                 run[old.number] = None
                 continue
-            sent = Sent(old.receiver, old.number, old.share, now + self.config.cancel_after_s, old.is_cancelled)
+            sent = OpenParcel(old.receiver, old.number, old.share, now + self.config.cancel_after_s, old.is_cancelled)
             run[old.number] = sent
             self.num_open += 1
             self._timers.set(sent, now)
         for one in journal.received:
-            self._received[one.sender] = Received(one.settled, set(one.taken), set(one.void))
+            self._received[one.sender] = SenderLedger(one.settled, set(one.taken), set(one.void))
 
     def journal(self) -> MassJournal:
         """Return the state that must survive a crash, in a fixed order."""
@@ -233,7 +235,7 @@ class PushSumCore:
                 for number, sent in run.items()
             ),
             tuple(
-                Accounts(sender, one.settled, tuple(sorted(one.taken)), tuple(sorted(one.void)))
+                SavedLedger(sender, one.settled, tuple(sorted(one.taken)), tuple(sorted(one.void)))
                 for sender, one in self._received.items()
             ),
         )
@@ -249,7 +251,7 @@ class PushSumCore:
             return None
         number = self._next_number
         self._next_number += 1
-        sent = Sent(receiver, number, share, now + self.config.cancel_after_s)
+        sent = OpenParcel(receiver, number, share, now + self.config.cancel_after_s)
         self._runs.setdefault(receiver, {})[number] = sent
         self.num_open += 1
         self.counters["parcels_given"] += 1
@@ -305,9 +307,9 @@ class PushSumCore:
             case Cancel():
                 if not self._is_arriving(sender, message.number):
                     self._decide(sender, message.number, message.settled, share=None)
-            case Took():
+            case ParcelTaken():
                 self._settle(sender, message.number, is_void=False)
-            case Void():
+            case ParcelVoided():
                 self._settle(sender, message.number, is_void=True)
             case _:
                 self._events.append(MassMisbehaved(sender, "unexpected_message"))
@@ -335,16 +337,16 @@ class PushSumCore:
 
     # As sender ------------------------------------------------------------------------------------------------------
 
-    def _open(self, receiver: PeerId, number: int) -> Sent | None:
+    def _open(self, receiver: PeerId, number: int) -> OpenParcel | None:
         return self._runs.get(receiver, {}).get(number)
 
-    def _cancel(self, sent: Sent, now: float) -> None:
+    def _cancel(self, sent: OpenParcel, now: float) -> None:
         sent.is_cancelled = True
         sent.attempts = 0
         self.counters["parcels_cancelled"] += 1
         self._repeat(sent, now)
 
-    def _repeat(self, sent: Sent, now: float) -> None:
+    def _repeat(self, sent: OpenParcel, now: float) -> None:
         settled = next(iter(self._runs[sent.receiver]))
         message = Cancel(sent.number, settled) if sent.is_cancelled else Parcel(sent.number, settled, sent.share)
         self._queue.append((sent.receiver, message))
@@ -366,7 +368,7 @@ class PushSumCore:
         if not run:
             del self._runs[receiver]
         self.counters["parcels_refunded" if is_void else "parcels_delivered"] += 1
-        self._events.append((Refund if is_void else Settled)(receiver, number, sent.share))
+        self._events.append((ShareRefunded if is_void else ShareDelivered)(receiver, number, sent.share))
 
     # As receiver ----------------------------------------------------------------------------------------------------
 
@@ -389,19 +391,19 @@ class PushSumCore:
             else:
                 one.taken.add(number)
                 self.counters["parcels_taken"] += 1
-                self._events.append(Take(sender, number, share))
+                self._events.append(ShareArrived(sender, number, share))
         self._answer(sender, one, number)
 
-    def _answer(self, sender: PeerId, one: Received, number: int) -> None:
-        self._queue.append((sender, Took(number) if number in one.taken else Void(number)))
+    def _answer(self, sender: PeerId, one: SenderLedger, number: int) -> None:
+        self._queue.append((sender, ParcelTaken(number) if number in one.taken else ParcelVoided(number)))
 
-    def _has_room(self, sender: PeerId, one: Received) -> bool:
+    def _has_room(self, sender: PeerId, one: SenderLedger) -> bool:
         if one.num_numbers < self.config.window:
             return True
         self._events.append(MassMisbehaved(sender, "too_many_parcels"))
         return False
 
-    def _accounts(self, sender: PeerId, number: int, settled: int) -> Received | None:
+    def _accounts(self, sender: PeerId, number: int, settled: int) -> SenderLedger | None:
         """Return the state of the sender's numbers, or None if this number needs no answer."""
         if number < settled:
             self._events.append(MassMisbehaved(sender, "settled_number"))
@@ -410,10 +412,10 @@ class PushSumCore:
         one.settle(settled)
         return one if number >= one.settled else None  # a late copy: the sender has its answer
 
-    def _accounts_of(self, sender: PeerId) -> Received:
+    def _accounts_of(self, sender: PeerId) -> SenderLedger:
         one = self._received.get(sender)
         if one is None:
-            one = self._received[sender] = Received()
+            one = self._received[sender] = SenderLedger()
             if len(self._received) > self.config.max_senders:
                 self._received.popitem(last=False)
         self._received.move_to_end(sender)

@@ -46,7 +46,7 @@ RECORDS = 2
 EMPTY = bytes(DIGEST_BYTES)
 
 
-class Compare(Message, frozen=True):
+class RootDigest(Message, frozen=True, tag="Compare"):
     """Starts a comparison with the sender's root digest. It also carries a `clocks.ClockReport`."""
 
     topic: Count
@@ -77,11 +77,11 @@ class Heads(Message, frozen=True):
     is_answer: bool = False
 
 
-ReconciliationMessage = Compare | Buckets | Heads
+ReconciliationMessage = RootDigest | Buckets | Heads
 
 
 @dataclass(slots=True)
-class Difference:
+class VersionDiff:
     """The findings from one message, and the reply to it. Only keys that the message compared appear here."""
 
     reply: ReconciliationMessage | None = None
@@ -116,7 +116,7 @@ def heads_in(heads: bytes) -> Iterator[tuple[bytes, bytes]]:
         yield heads[start : start + KEY_BYTES], heads[start + KEY_BYTES : start + HEAD_BYTES]
 
 
-class Versions:
+class VersionSet:
     """One replica's versions for one `topic`, and its side of the protocol."""
 
     def __init__(self, topic: int, rng: Random) -> None:
@@ -143,36 +143,36 @@ class Versions:
         if self._buckets[index].pop(key, None) is not None:
             self._digests[index] = self._root = None
 
-    def compare(self) -> Compare:
+    def compare(self) -> RootDigest:
         if self._root is None:
             self._root = _hash(b"".join(self._all_digests()))
-        return Compare(self.topic, self._root)
+        return RootDigest(self.topic, self._root)
 
     def announce(self, keys: Iterable[bytes]) -> Heads:
         """Return an announcement of at most `MAX_HEADS` of these keys."""
         held = [(key, version) for key in keys if (version := self.get(key))]
         return Heads(self.topic, b"".join(key + version for key, version in held[:MAX_HEADS]))
 
-    def receive(self, message: ReconciliationMessage) -> Difference:
+    def receive(self, message: ReconciliationMessage) -> VersionDiff:
         """Evaluate a message from another replica. No content makes this raise."""
         if message.topic != self.topic:
-            return Difference()
+            return VersionDiff()
         match message:
-            case Compare():
+            case RootDigest():
                 is_same = message.root == self.compare().root
-                return Difference(Buckets(self.topic, b"" if is_same else b"".join(self._all_digests())))
+                return VersionDiff(Buckets(self.topic, b"" if is_same else b"".join(self._all_digests())))
             case Buckets():
                 return self._receive_buckets(message.digests)
             case Heads():
                 return self._receive_heads(message)
 
-    def _receive_buckets(self, theirs: bytes) -> Difference:
+    def _receive_buckets(self, theirs: bytes) -> VersionDiff:
         if len(theirs) != NUM_BUCKETS * DIGEST_BYTES:
-            return Difference(same=2**NUM_BUCKETS - 1 if not theirs else 0)
+            return VersionDiff(same=2**NUM_BUCKETS - 1 if not theirs else 0)
         ours = self._all_digests()
         differing = [i for i in range(NUM_BUCKETS) if ours[i] != theirs[i * DIGEST_BYTES : (i + 1) * DIGEST_BYTES]]
         same = 2**NUM_BUCKETS - 1 - sum(1 << index for index in differing)
-        return Difference(self._list_buckets(differing) if differing else None, same=same)
+        return VersionDiff(self._list_buckets(differing) if differing else None, same=same)
 
     def _list_buckets(self, indices: list[int]) -> Heads:
         """Return the heads of the buckets that fit into one message, starting at a random bucket."""
@@ -190,8 +190,8 @@ class Versions:
                 break
         return Heads(self.topic, bytes(heads), whole.to_bytes(NUM_BUCKETS // 8, "little"))
 
-    def _receive_heads(self, message: Heads) -> Difference:
-        found = Difference()
+    def _receive_heads(self, message: Heads) -> VersionDiff:
+        found = VersionDiff()
         for key, version in heads_in(message.heads):
             ours = self.get(key)
             if version > ours:
@@ -206,7 +206,7 @@ class Versions:
                 found.reply = msgspec.structs.replace(self.announce(found.newer_here), is_answer=True)
         return found
 
-    def _find_unnamed(self, message: Heads, found: Difference) -> None:
+    def _find_unnamed(self, message: Heads, found: VersionDiff) -> None:
         """Add the local keys that are absent from completely listed buckets."""
         named = {key for key, _ in heads_in(message.heads)}
         whole = int.from_bytes(message.whole, "little")

@@ -10,11 +10,11 @@ from peer.core.messages import PeerId
 from peer.core.timers import UnitTime
 from topology.hashing import position
 
-SOON_BEHIND, MOST_BEHIND = 2.0, 8.0
-"""In exchanges. Random exchanges at 1.5 times the needed rate are seldom more than `MOST_BEHIND` behind."""
+SOON_BEHIND, MAX_BEHIND = 2.0, 8.0
+"""In exchanges. Random exchanges at 1.5 times the needed rate are seldom more than `MAX_BEHIND` behind."""
 
 
-class KeepingPace:
+class StepThrottle:
     """Keeps local steps from running ahead of exchanges, for methods that would diverge (DADAO).
 
         behind ← behind + least        after each round of local steps
@@ -58,7 +58,7 @@ class KeepingPace:
 
     def may_begin(self, exchanges_since: float) -> bool:
         """Return whether a round may begin. `exchanges_since` is the start of the oldest running exchange."""
-        return not self._is_needed or (self._behind <= MOST_BEHIND and exchanges_since >= self._last_began)
+        return not self._is_needed or (self._behind <= MAX_BEHIND and exchanges_since >= self._last_began)
 
     def begins(self, now: float) -> None:
         self._began_at, self._last_began = self._time.at(now), now
@@ -73,7 +73,7 @@ class KeepingPace:
         """Whether extra exchanges are needed. Check this after each round of local steps."""
         return self._is_needed and self._behind > SOON_BEHIND
 
-    def besides(self, neighbours: Sequence[PeerId]) -> list[PeerId]:
+    def extra_partners(self, neighbours: Sequence[PeerId]) -> list[PeerId]:
         """Choose partners for the extra exchanges among the linked neighbours."""
         if not neighbours:
             return []

@@ -9,7 +9,7 @@ from typing import Generic, Protocol, TypeVar
 _MAX_EXPONENT = 62  # keeps 2**k finite after any number of attempts
 
 
-class Uniform(Protocol):
+class UniformSource(Protocol):
     """The only method of `random.Random` that the cores use."""
 
     def uniform(self, a: float, b: float, /) -> float:
@@ -28,7 +28,7 @@ class Backoff:
     base_s: float
     cap_s: float
 
-    def delay(self, attempt: int, rng: Uniform) -> float:
+    def delay(self, attempt: int, rng: UniformSource) -> float:
         """Return the seconds to wait after consecutive failure number `attempt`, counted from 0."""
         half = self.base_s * 2.0 ** (attempt if attempt < _MAX_EXPONENT else _MAX_EXPONENT) / 2
         if half > self.cap_s / 2:

@@ -43,7 +43,7 @@ class TokenBucket:
 
 
 @dataclass(slots=True, eq=False)
-class Turn:
+class SendRequest:
     """One piece of data that waits to be sent."""
 
     peer: PeerId
@@ -57,7 +57,7 @@ class _Receiver:
     bucket: TokenBucket
     end: float  # tag at which its last piece ends
     at: float = 0.0  # time of its last turn
-    waiting: deque[Turn] = field(default_factory=deque)
+    waiting: deque[SendRequest] = field(default_factory=deque)
 
 
 class UplinkCore:
@@ -83,16 +83,16 @@ class UplinkCore:
     def is_limited(self) -> bool:
         return self._total.rate < math.inf or bool(self._per_peer)
 
-    def join(self, peer: PeerId, size: int, now: float) -> Turn:
+    def join(self, peer: PeerId, size: int, now: float) -> SendRequest:
         receiver = self._receivers.get(peer)
         if receiver is None:
             receiver = self._receivers[peer] = _Receiver(TokenBucket(self._per_peer, now), self._virtual)
-        turn = Turn(peer, size, max(self._virtual, receiver.end))
+        turn = SendRequest(peer, size, max(self._virtual, receiver.end))
         receiver.end = turn.start + size
         receiver.waiting.append(turn)
         return turn
 
-    def leave(self, turn: Turn) -> None:
+    def leave(self, turn: SendRequest) -> None:
         """Cancel a turn that has not been granted."""
         receiver = self._receivers.get(turn.peer)
         if receiver is not None and not turn.is_granted and turn in receiver.waiting:
@@ -102,7 +102,7 @@ class UplinkCore:
                 if later.start > turn.start:
                     later.start -= turn.size
 
-    def grant(self, now: float) -> list[Turn]:
+    def grant(self, now: float) -> list[SendRequest]:
         """Return the turns that may be sent now."""
         granted = []
         while self._total.wait_s(now) == 0.0 and (receiver := self._next(now)) is not None:
@@ -167,7 +167,7 @@ class UploadSlots:
         self._waiting: list[Upload] = []  # oldest first
 
     @property
-    def num_going_on(self) -> int:
+    def num_active(self) -> int:
         return len(self._running)
 
     def join(self, peer: Hashable, *, is_guest: bool) -> Upload | None:

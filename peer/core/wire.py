@@ -4,12 +4,25 @@ from __future__ import annotations
 
 from peer.core.membership.swim import ProbeMessage, RecordsWanted, Suspicions
 from peer.core.merge.group import GroupMessage
-from peer.core.messages import Chunks, Get, Goodbye, Hello, Model, Offer, Queued, Records, Refuse, Seen, Want, Working
+from peer.core.messages import (
+    ChunkRequest,
+    Chunks,
+    FileHeader,
+    FileRefused,
+    FileRequest,
+    Goodbye,
+    Hello,
+    Offer,
+    OfferAck,
+    Queued,
+    Records,
+    Working,
+)
 from peer.core.modest.messages import ModestMessage
 from peer.core.pairs.messages import PairMessage
 from peer.core.push_sum import MassMessage
 from peer.core.replication.chains import ReplicationMessage
-from peer.core.rounds.stream import Moved
+from peer.core.rounds.stream import DeltaOffer
 
 SwimMessage = ProbeMessage | Records | Suspicions
 
@@ -19,8 +32,8 @@ MemberMessage = SwimMessage | ModestMessage | GroupMessage
 LinkMessage = (
     Hello
     | Offer
-    | Moved
-    | Seen
+    | DeltaOffer
+    | OfferAck
     | Working
     | PairMessage
     | MassMessage
@@ -31,4 +44,4 @@ LinkMessage = (
 )
 """Messages that are allowed on a link stream."""
 
-AnyMessage = LinkMessage | Want | Model | Refuse | Queued | Get | Chunks
+AnyMessage = LinkMessage | FileRequest | FileHeader | FileRefused | Queued | ChunkRequest | Chunks

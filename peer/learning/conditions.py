@@ -23,7 +23,7 @@ _NETWORK = ("org.freedesktop.NetworkManager", "/org/freedesktop/NetworkManager",
 _SESSIONS = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
 
 
-class Seen(msgspec.Struct, frozen=True, kw_only=True):
+class MachineState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the machine. None means unknown."""
 
     on_mains: bool | None = None
@@ -31,14 +31,14 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
     idle_s: float | None = None  # since the last use of keyboard or mouse
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class UnmetConditions(msgspec.Struct, frozen=True):
     """The conditions that training waits for ("" if none), and the settings that cannot be checked here."""
 
     waits_for: str = ""
     unknown: tuple[str, ...] = ()
 
 
-def judge(when: WhenSettings, seen: Seen, now: datetime.datetime) -> Verdict:
+def check_conditions(when: WhenSettings, seen: MachineState, now: datetime.datetime) -> UnmetConditions:
     """Compare the conditions in `when` with the state of the machine."""
     looked_at: list[tuple[str, bool | None, str]] = []  # setting, whether it is met, its description
     if when.power == "mains":
@@ -51,15 +51,15 @@ def judge(when: WhenSettings, seen: Seen, now: datetime.datetime) -> Verdict:
         looked_at.append(("when.idle_min", is_idle, f"keyboard and mouse to be idle for {when.idle_min:g} min"))
     if when.hours:
         looked_at.append(("when.hours", _is_within(when.hours, now.time()), f"the hours {when.hours}"))
-    return Verdict(
+    return UnmetConditions(
         " and ".join(what for _, holds, what in looked_at if holds is False),
         tuple(name for name, holds, _ in looked_at if holds is None),
     )
 
 
-def look(when: WhenSettings, supplies: Path = POWER_SUPPLIES) -> Seen:
+def read_machine_state(when: WhenSettings, supplies: Path = POWER_SUPPLIES) -> MachineState:
     """Read the parts of the machine's state that `when` needs. Blocks for milliseconds, at worst for seconds."""
-    return Seen(
+    return MachineState(
         on_mains=_on_mains(supplies) if when.power == "mains" else None,
         is_metered=None if when.metered else _is_metered(),
         idle_s=_idle_s() if when.idle_min else None,

@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from aggregation.algorithms.pairwise import needs_exchanges
-from peer.config.components import codec_word, why_hidden
+from peer.config.components import codec_name, why_metrics_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols
 from peer.config.sites import counts_rows, sample_size, site_rule
@@ -21,25 +21,25 @@ from peer.core.messages import Manifest
 from peer.core.modest.protocol import ModestCore
 from peer.core.pairs.protocol import MAX_LIVES, PairCore
 from peer.core.push_sum import PushSumCore, ShareBudget
-from peer.core.rounds.early_stopping import CommonProgress, Resting
+from peer.core.rounds.early_stopping import PlateauBackoff, PlateauDetector
 from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.influence import Influence
-from peer.core.rounds.partners import Meetings
+from peer.core.rounds.partners import EdgeClocks
 from peer.core.rounds.snapshots import ExchangeConfig
-from peer.core.step_throttle import KeepingPace
-from peer.core.timers import Backoff, Uniform, UnitTime
+from peer.core.step_throttle import StepThrottle
+from peer.core.timers import Backoff, UniformSource, UnitTime
 from peer.errors import ConfigError
 from peer.identity import Identity, is_authentic, peer_id_of, signed
-from peer.learning.protocols.events import LEAST_EXCHANGES, EventSettings, PairRecord, PushRecord
-from peer.learning.protocols.merge import GroupMerge
+from peer.learning.protocols.events import MIN_EXCHANGES, EventSettings, PairRecord, PushRecord
+from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.modest import ModestLearning
 from peer.learning.protocols.pairs import GraphFit, PairLearning
 from peer.learning.protocols.pushes import PushLearning
 from peer.learning.protocols.round_exchange import RoundPartners, kept_snapshots
 from peer.learning.protocols.rounds import Freeze, RoundLearning
-from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMerge, masked_bytes
+from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMergeShell, masked_bytes
 from peer.learning.protocols.transfers import ModelTransfers
-from peer.learning.shell import Learning
+from peer.learning.shell import LearningLoop
 from peer.learning.sites import Sites
 from peer.learning.trainer_setup import note_secret_mean
 from peer.learning.trainer_supervisor import TrainerSupervisor
@@ -53,7 +53,7 @@ from peer.store.dag import Root, sign_root
 from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.store.snapshots import committed
 from peer.store.tensor_file import snapshot_size
-from peer.train.client.requests import Executor, Opened, Trained
+from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
 from topology.samplers import registry as samplers
 
 FIRST_UNIT_S = 1.0  # assumed duration of a round of local steps, until the first is measured
@@ -77,10 +77,10 @@ class LearningFactory:
         *,
         founded_rounds: int,
         incarnation: Callable[[], int],
-        common: CommonProgress,
+        common: PlateauDetector,
         on_round: Callable[[], None],
         notices: Notices,
-        rng: Uniform,
+        rng: UniformSource,
     ) -> None:
         self._notices = notices
         self._founded_rounds = founded_rounds
@@ -94,12 +94,12 @@ class LearningFactory:
         self._num_published = 0
         self._sites = self._make_sites()
         committed(peer.store.folder / "snapshots")
-        self._show_set_aside()
+        self._show_quarantined()
 
-    def learning(self, *, has_more_rounds: bool = False) -> Learning:
+    def learning(self, *, has_more_rounds: bool = False) -> LearningLoop:
         """Return the loop of the swarm's protocol. `has_more_rounds`: rounds were added after the last one."""
-        piece = self._swarm.protocol
-        match protocols.build(piece.name, piece.params):
+        spec = self._swarm.protocol
+        match protocols.build(spec.name, spec.params):
             case Modest() as protocol:
                 return self._modest(protocol, has_more_rounds=has_more_rounds)
             case Pairs() as protocol:
@@ -111,11 +111,11 @@ class LearningFactory:
 
     def _make_sites(self) -> Sites:
         swarm, own_id = self._swarm, self._identity.peer_id
-        by_exchanges = Influence(own_id, least=LEAST_EXCHANGES, kept=2 * LEAST_EXCHANGES)
+        by_exchanges = Influence(own_id, least=MIN_EXCHANGES, kept=2 * MIN_EXCHANGES)
         return Sites(
             self._node,
             site_rule(swarm, swarm.sampler),
-            is_hidden=bool(why_hidden(swarm)),
+            is_hidden=bool(why_metrics_hidden(swarm)),
             all_report=swarm.method.site_weights != "off",
             sample_size=sample_size(swarm),
             influence=by_exchanges if swarm.protocol.name in ("pairs", "pushes") else None,
@@ -153,10 +153,10 @@ class LearningFactory:
     def _pairs(self, protocol: Pairs) -> PairLearning:
         node, swarm = self._node, self._swarm
         now = trio.current_time()
-        meetings = Meetings(
+        meetings = EdgeClocks(
             self._identity.peer_id, rate=protocol.config.rate, seed=swarm.seed, time=UnitTime(now, FIRST_UNIT_S)
         )
-        pace = KeepingPace(
+        pace = StepThrottle(
             self._identity.peer_id,
             seed=swarm.seed,
             time=meetings.time,
@@ -223,12 +223,12 @@ class LearningFactory:
             meets_evenly=meets_evenly,
         )
 
-    def _transfers(self, supervisor: TrainerSupervisor, opened: Opened) -> ModelTransfers:
+    def _transfers(self, supervisor: TrainerSupervisor, opened: TrainerOpened) -> ModelTransfers:
         self._check_model(opened)
         return ModelTransfers(self._node, supervisor, size_bytes=opened.model_bytes, rng=self._rng)
 
     def _rounds(self, protocol: Rounds) -> RoundLearning:
-        def sign_snapshot(trained: Trained, round: int, degree: int) -> Manifest:
+        def sign_snapshot(trained: SnapshotWritten, round: int, degree: int) -> Manifest:
             return self._sign_snapshot(trained, round, degree, (learning.progress.opened or self._opened).samples)
 
         learning: RoundLearning = RoundLearning(
@@ -239,7 +239,7 @@ class LearningFactory:
             sign_snapshot=sign_snapshot,
             start_members=self._swarm.rounds.start_members,
             interval_s=self._swarm.rounds.interval_s,
-            resting=None if protocol.config.secret else self._resting(),
+            resting=None if protocol.config.secret else self._plateau(),
             restart=self._restart,
             rng=self._rng,
             on_round=self._on_round,
@@ -264,16 +264,16 @@ class LearningFactory:
         return has_met or bool(self._peer.swarm.bootstrap)
 
     def _partners(self) -> RoundPartners | None:
-        piece = self._swarm.sampler
-        sampler = samplers.build(piece.name, piece.params)
+        spec = self._swarm.sampler
+        sampler = samplers.build(spec.name, spec.params)
         return RoundPartners(self._node, sampler, self._swarm.seed) if sampler.changes else None
 
     def _merge(
-        self, protocol: Rounds, supervisor: TrainerSupervisor, opened: Opened, freeze: Freeze
-    ) -> GroupMerge | SecretMerge:
+        self, protocol: Rounds, supervisor: TrainerSupervisor, opened: TrainerOpened, freeze: Freeze
+    ) -> GroupMergeShell | SecretMergeShell:
         node, rounds, folder = self._node, self._swarm.rounds, self._peer.store.folder
         if protocol.config.secret:
-            return SecretMerge(
+            return SecretMergeShell(
                 node,
                 MaskedTransfers(
                     node, supervisor, size_bytes=masked_bytes(opened.width), rng=self._rng, purpose=LAST_EXCHANGE
@@ -288,13 +288,13 @@ class LearningFactory:
                 record=folder / "secret-merge-2",
                 before=folder / "secret-merge",
                 rng=self._rng,
-                on_read=self._show_set_aside,
-                tell=partial(self._notices.say, "last exchange"),
+                on_read=self._show_quarantined,
+                notify=partial(self._notices.say, "last exchange"),
             )
         transfers = ModelTransfers(
             node, supervisor, size_bytes=opened.model_bytes, rng=self._rng, purpose=LAST_EXCHANGE
         )
-        return GroupMerge(
+        return GroupMergeShell(
             node,
             transfers,
             partial(freeze, transfers),
@@ -303,16 +303,16 @@ class LearningFactory:
             epoch=0 if rounds.total == self._founded_rounds else rounds.total,
             rows=self._sites.newest.rows,
             config=GroupConfig(patience_s=rounds.deadline_s),
-            on_read=self._show_set_aside,
+            on_read=self._show_quarantined,
         )
 
-    def _show_set_aside(self) -> None:
+    def _show_quarantined(self) -> None:
         """Show the operator the damaged files that were found since the last call."""
-        self._notices.find_set_aside(self._peer.store.folder)
+        self._notices.find_quarantined(self._peer.store.folder)
 
-    def _check_model(self, opened: Opened) -> None:
+    def _check_model(self, opened: TrainerOpened) -> None:
         """Remember the trainer's description of the model. Raises `ConfigError` if it is too large to be fetched."""
-        self._show_set_aside()
+        self._show_quarantined()
         size_bytes = max(opened.model_bytes, snapshot_size(opened.width))  # the limit also applies before encoding
         if size_bytes > self._swarm.limits.model_max_bytes:
             raise ConfigError(
@@ -321,7 +321,7 @@ class LearningFactory:
             )
         self._opened = opened
 
-    def _exchange(self, protocol: Rounds, opened: Opened) -> ExchangeCore:
+    def _exchange(self, protocol: Rounds, opened: TrainerOpened) -> ExchangeCore:
         self._check_model(opened)
         rounds, timing = self._swarm.rounds, self._peer.net.timing
         return ExchangeCore(
@@ -329,7 +329,7 @@ class LearningFactory:
                 self._node.membership.config.swarm,
                 opened.space,
                 max_model_bytes=self._swarm.limits.model_max_bytes,
-                codec=codec_word(self._swarm.method),
+                codec=codec_name(self._swarm.method),
                 total_rounds=rounds.total,
                 gossip_steps=self._swarm.method.gossip_steps,
                 exchanges=protocol.schedule.exchanges,
@@ -349,7 +349,7 @@ class LearningFactory:
             rng=self._rng,
         )
 
-    def _describe(self, trained: Trained, round: int) -> Describe:
+    def _describe(self, trained: SnapshotWritten, round: int) -> Describe:
         """Return the function that fills in and signs a snapshot's root block. `round` counts exchanges."""
         round //= self._swarm.method.gossip_steps
 
@@ -367,7 +367,7 @@ class LearningFactory:
 
         return describe
 
-    def _sign_snapshot(self, trained: Trained, round: int, degree: int, samples: int) -> Manifest:
+    def _sign_snapshot(self, trained: SnapshotWritten, round: int, degree: int, samples: int) -> Manifest:
         self._num_published += 1
         if self._opened.is_whole:
             method_round = round // self._swarm.method.gossip_steps
@@ -385,16 +385,16 @@ class LearningFactory:
                 degree=degree,
                 size_bytes=trained.size_bytes,
                 sha256=trained.sha256,
-                codec=codec_word(self._swarm.method),
+                codec=codec_name(self._swarm.method),
                 produced_ms=time.time_ns() // 1_000_000,
             ),
         )
 
-    def _resting(self) -> Resting | None:
+    def _plateau(self) -> PlateauBackoff | None:
         rounds = self._swarm.rounds
         if not rounds.patience:
             return None
-        return Resting(
+        return PlateauBackoff(
             patience=rounds.patience,
             interval_s=rounds.interval_s,
             max_s=rounds.rest_max_s,

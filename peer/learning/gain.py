@@ -4,7 +4,7 @@ For a table, the trainer compares it with scikit-learn's models on local rows (`
 compared with the last model that a device trained before it first mixed:
 
     that device   keeps the model, and publishes its CID
-    each member   downloads it, measures it on its held-out rows, and publishes the sum (`AloneModels`)
+    each member   downloads it, measures it on its held-out rows, and publishes the sum (`SoloBaselines`)
     that device   adds up these sums, and the same members' sums for the mixed model (`HeldOutMetric`)
 """
 
@@ -22,15 +22,15 @@ from peer.config.swarm_file import SwarmFile
 from peer.core.membership.view import MembershipCore
 from peer.errors import NetError, StoreError, TrainerError
 from peer.learning.held_out import HeldOutMetric
-from peer.learning.shell import Learning
+from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import SwarmContent
 from peer.results.metrics import Sums
-from peer.state.held_out import AloneModel
+from peer.state.held_out import SoloModel
 from peer.state.member_report import MAX_ALONE
 from peer.status.device import GainStatus
-from peer.store.content_objects import Stored
-from peer.train.client.requests import CompareWithAlone, Measure, Opened
+from peer.store.content_objects import StoredObject
+from peer.train.client.requests import CompareWithAlone, Measure, TrainerOpened
 
 LOOK_S = 2.0
 COMPARE_S = 10.0  # between two comparisons while the rounds go on
@@ -51,14 +51,14 @@ class SiteGain:
         self._membership = membership
         self.newest: GainStatus | None = None
 
-    async def run(self, learning: Learning) -> None:
+    async def run(self, learning: LearningLoop) -> None:
         """Have the trainer compare each new model, until cancelled. It continues with the next learning loop."""
         compared, due_at, progress = None, -math.inf, learning.progress
         while self._is_on:
             await trio.sleep(LOOK_S / 4)
             model = progress.mixed, progress.own_accuracy, progress.opened
             is_due = progress.state == "done" or trio.current_time() >= due_at
-            if model == compared or not (is_due and self._has_company(learning)):
+            if model == compared or not (is_due and self._has_peers(learning)):
                 continue
             try:
                 self.newest = (await learning.supervisor.call(CompareWithAlone())).found
@@ -67,28 +67,28 @@ class SiteGain:
                 log.info("gain_not_measured", error=str(error))
                 await trio.sleep(MEASURE_S)  # the comparison may be what exhausts the trainer's memory
 
-    def _has_company(self, learning: Learning) -> bool:
+    def _has_peers(self, learning: LearningLoop) -> bool:
         mixed = learning.progress.mixed
         if self.newest is not None or (mixed is not None and mixed.num_mixed):
             return True
         return mixed is None and learning.round > 0 and len(self._membership.learners()) > 1
 
 
-class AloneModels:
+class SoloBaselines:
     """Keeps the model that this device trained alone, and measures those of all members on the local held-out rows."""
 
     def __init__(
         self, content: SwarmContent, common: HeldOutMetric, supervisor: Callable[[], TrainerSupervisor]
     ) -> None:
         self._content, self._common, self._supervisor = content, common, supervisor
-        self.own: AloneModel | None = None
-        self._sums: dict[AloneModel, Sums | None] = {}  # None: the trainer cannot measure it
-        self._opened: Opened | None = None  # the trainer that measured them; the next one may have other rows
-        self._retries: dict[AloneModel, tuple[float, float]] = {}  # the time of the next try, and the pause after it
+        self.own: SoloModel | None = None
+        self._sums: dict[SoloModel, Sums | None] = {}  # None: the trainer cannot measure it
+        self._opened: TrainerOpened | None = None  # the trainer that measured them; the next one may have other rows
+        self._retries: dict[SoloModel, tuple[float, float]] = {}  # the time of the next try, and the pause after it
         self._nursery: trio.Nursery | None = None
 
     @property
-    def measured(self) -> dict[AloneModel, Sums]:
+    def measured(self) -> dict[SoloModel, Sums]:
         """The sums of the models that members offer now."""
         return {model: sums for model in self._common.offered if (sums := self._sums.get(model)) is not None}
 
@@ -100,25 +100,25 @@ class AloneModels:
             return
         is_usable = trained.own_accuracy is not None and trained.size_bytes <= MAX_ALONE_BYTES
         if trained.is_alone and mixed.num_mixed and ready.round > 0 and is_usable:
-            self._nursery.start_soon(self._keep, partial(self._content.keep_alone, trained))
+            self._nursery.start_soon(self._keep, partial(self._content.keep_solo_model, trained))
 
     async def run(self) -> None:
         """Measure each offered model once, until cancelled."""
         async with trio.open_nursery() as self._nursery:
-            await self._keep(self._content.kept_alone)
+            await self._keep(self._content.solo_model)
             while True:
                 for model in self._common.offered:
                     await self._measure(model)
                 await trio.sleep(LOOK_S)
 
-    async def _keep(self, kept: Callable[[], Awaitable[Stored | None]]) -> None:
+    async def _keep(self, kept: Callable[[], Awaitable[StoredObject | None]]) -> None:
         try:
             if (stored := await kept()) is not None:
-                self.own = AloneModel(stored.cid, stored.root.round + 1)
+                self.own = SoloModel(stored.cid, stored.root.round + 1)
         except StoreError as error:
             log.info("alone_model_not_kept", error=str(error))
 
-    async def _measure(self, model: AloneModel) -> None:
+    async def _measure(self, model: SoloModel) -> None:
         """Measure a model, unless that is done or must wait."""
         supervisor, now = self._supervisor(), trio.current_time()
         opened = supervisor.progress.opened

@@ -8,31 +8,31 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import trio
 
-from peer.config.components import why_hidden
+from peer.config.components import why_metrics_hidden
 from peer.config.sites import counts_rows, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId
-from peer.core.rounds.early_stopping import CommonProgress
-from peer.quoting import short
-from peer.results.histograms import Ranked, ranked
+from peer.core.rounds.early_stopping import PlateauDetector
+from peer.quoting import short_id
+from peer.results.histograms import RankingMetrics, ranking_metrics
 from peer.results.metrics import Sums
 from peer.state.held_out import (
-    AloneModel,
-    alone_model_in,
-    common_figure,
+    SoloModel,
+    common_metric,
     gain_of,
     histograms_in,
     loss_in,
     row_factors,
+    solo_model_in,
     sums_in,
 )
-from peer.state.member_report import APART, LEAST_PAUSE_S, MAX_ALONE, pause_s, samples_in
+from peer.state.member_report import APART, MAX_ALONE, MIN_PAUSE_S, pause_s, samples_in
 from peer.state.schema import Entries, read
 from peer.state.shared_state import SharedState
 from peer.status.device import CommonStatus, GainStatus
 
-MOST_APART = 0.1  # from this share of members with other models, the sums of all describe no single model
+MAX_APART = 0.1  # from this share of members with other models, the sums of all describe no single model
 MAX_NAMED = 8  # missing members
 
 Documents = Mapping[PeerId, Entries]
@@ -49,7 +49,7 @@ class HeldOutMetric:
     newest: CommonStatus | None = None
     gain: GainStatus | None = None
     num_apart: int = 0  # online members whose models are unlike the others', if they are too many for `newest`
-    offered: Sequence[AloneModel] = ()  # the models to measure: this device's, then those with the most rounds
+    offered: Sequence[SoloModel] = ()  # the models to measure: this device's, then those with the most rounds
     _looks_at = _notes_at = -math.inf
     _seen: trio.Event | None = None  # set if a document has changed since the last look
 
@@ -61,8 +61,8 @@ class HeldOutMetric:
 
     def follow(self, swarm: SwarmFile) -> None:
         """Restart with these settings."""
-        self.why_off = why_hidden(swarm)  # why devices share no sums; "" if they do
-        self.progress = CommonProgress(swarm.rounds.patience)
+        self.why_off = why_metrics_hidden(swarm)  # why devices share no sums; "" if they do
+        self.progress = PlateauDetector(swarm.rounds.patience)
         self._rule = site_rule(swarm, swarm.sampler)
 
     @property
@@ -77,7 +77,7 @@ class HeldOutMetric:
         if now < self._notes_at and not (has_news and now >= self._looks_at):
             return
         pause = pause_s(len(membership.members()))
-        self._looks_at, self._seen = now + pause - LEAST_PAUSE_S, self._state.changed
+        self._looks_at, self._seen = now + pause - MIN_PAUSE_S, self._state.changed
         records = {membership.own_id: membership.own_record} | {p: one.record for p, one in membership.known().items()}
         documents = {peer: self._state.documents.entries(record.author) for peer, record in records.items()}
         online = {peer: documents.get(peer, {}) for peer in membership.learners()}
@@ -89,10 +89,10 @@ class HeldOutMetric:
             self._note_progress(round, _losses(sums, documents) or sums, weights)
         self.newest = self._described(sums, weights, online)
         num_apart = sum(APART in entries for entries in online.values())
-        self.num_apart = num_apart if num_apart >= MOST_APART * len(online) else 0
+        self.num_apart = num_apart if num_apart >= MAX_APART * len(online) else 0
         own, *others = documents.values()
-        longest = sorted(filter(None, map(alone_model_in, others)), key=lambda model: (-model.rounds, model.cid))
-        self.offered = [] if self.why_off else [*filter(None, [alone_model_in(own)]), *longest][:MAX_ALONE]
+        longest = sorted(filter(None, map(solo_model_in, others)), key=lambda model: (-model.rounds, model.cid))
+        self.offered = [] if self.why_off else [*filter(None, [solo_model_in(own)]), *longest][:MAX_ALONE]
         self.gain = None if self.why_off else gain_of(own, others)
 
     def _weights(self, online: Documents) -> Weights | None:
@@ -109,12 +109,12 @@ class HeldOutMetric:
             peer: (weights or {}).get(peer) or self._last_weights.get(peer, 1.0) for peer in {*before, *sums}
         }
         if {one.kind for one in before.values()} != {one.kind for one in sums.values()} and before and sums:
-            self.progress.begin_anew()
-        elif (found := _figure(sums, weights)) is not None:
+            self.progress.restart()
+        elif (found := _metric(sums, weights)) is not None:
             self.progress.note(round, found.value, _jump(before, sums, weights and self._last_weights))
 
     def _described(self, sums: SumsByMember, weights: Weights | None, online: Documents) -> CommonStatus | None:
-        found = _figure(sums, weights)
+        found = _metric(sums, weights)
         if found is None:
             return None
         missing = sorted(_name(peer, entries) for peer, entries in online.items() if peer not in sums)
@@ -127,8 +127,8 @@ class HeldOutMetric:
         )
 
 
-def _figure(sums: SumsByMember, weights: Weights | None) -> CommonStatus | None:
-    return common_figure(sums.values(), None if weights is None else [weights[peer] for peer in sums])
+def _metric(sums: SumsByMember, weights: Weights | None) -> CommonStatus | None:
+    return common_metric(sums.values(), None if weights is None else [weights[peer] for peer in sums])
 
 
 def _losses(sums: SumsByMember, documents: Documents) -> SumsByMember:
@@ -138,17 +138,17 @@ def _losses(sums: SumsByMember, documents: Documents) -> SumsByMember:
     return losses if 2 * rows[0] > rows[1] else {}
 
 
-def _ranked(documents: Documents, weights: Weights) -> Ranked | None:
+def _ranked(documents: Documents, weights: Weights) -> RankingMetrics | None:
     sites = {peer: histograms for peer, entries in documents.items() if (histograms := histograms_in(entries))}
     if not sites:
         return None
     factors = row_factors([histograms[0].rows for histograms in sites.values()], [weights[peer] for peer in sites])
-    return ranked(zip(sites.values(), factors, strict=True))
+    return ranking_metrics(zip(sites.values(), factors, strict=True))
 
 
 def _name(peer: PeerId, entries: Entries) -> str:
     text = entries.get(("member", "name"))
-    return short(peer) if text is None else str(read("member", "name", text))
+    return short_id(peer) if text is None else str(read("member", "name", text))
 
 
 def _jump(before: SumsByMember, now: SumsByMember, weights: Weights | None = None) -> float:
@@ -157,7 +157,7 @@ def _jump(before: SumsByMember, now: SumsByMember, weights: Weights | None = Non
     if not both or before.keys() == now.keys():
         return 0.0
     parts = (now, {one: now[one] for one in both}, {one: before[one] for one in both}, before)
-    figures = [_figure(part, weights) for part in parts]
+    figures = [_metric(part, weights) for part in parts]
     now_all, now_both, before_both, before_all = [math.nan if one is None else one.value for one in figures]
     jump = now_all - now_both + before_both - before_all
     return jump if math.isfinite(jump) else 0.0

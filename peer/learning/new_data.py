@@ -32,7 +32,7 @@ TOPIC, CHANGES = "new data", "changed data"
 log = structlog.get_logger()
 
 
-class NewData:
+class DataWatcher:
     """Watches the files in `settings`. `state` is the device's state folder. `on_new()` is called after a reload."""
 
     def __init__(

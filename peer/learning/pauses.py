@@ -26,7 +26,7 @@ import structlog
 import trio
 
 from peer.config.peer_file import WhenSettings
-from peer.learning.conditions import Seen, Verdict, judge, look
+from peer.learning.conditions import MachineState, UnmetConditions, check_conditions, read_machine_state
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.status.device import PAUSED
@@ -49,13 +49,13 @@ class TrainingPauses:
         state: Path,
         when: WhenSettings,
         *,
-        look: Callable[[WhenSettings], Seen] = look,
+        look: Callable[[WhenSettings], MachineState] = read_machine_state,
         wall_s: Callable[[], float] = time.time,
     ) -> None:
         self._file = PauseFile(state)
         self._when, self._look, self._wall_s = when, look, wall_s
         self._pause = self._file.read()
-        self._verdict = Verdict()
+        self._verdict = UnmetConditions()
         self._unmet_at = -math.inf  # the last time that a condition was not met
         self._changed = trio.Event()
         self._held: TrainerSupervisor | None = None  # set while training is stopped
@@ -84,7 +84,7 @@ class TrainingPauses:
         """Stop the trainer whenever there is a reason, until cancelled. `supervisor()` returns the current one."""
         async with trio.open_nursery() as nursery:
             if self._when != WhenSettings():
-                await self._look_once()
+                await self._poll_once()
                 nursery.start_soon(self._follow_conditions)
             while True:
                 if reason := self.reason:
@@ -109,7 +109,7 @@ class TrainingPauses:
     async def _hold(self, supervisor: TrainerSupervisor) -> bool:
         self._held = supervisor
         self._news()
-        return await supervisor.hold_back(self._over)
+        return await supervisor.suspend(self._over)
 
     async def _over(self) -> None:
         """Wait until the user's pause is over and all conditions have been met for `STEADY_S`."""
@@ -130,12 +130,12 @@ class TrainingPauses:
     async def _follow_conditions(self) -> None:
         while True:
             await trio.sleep(LOOK_S)
-            await self._look_once()
+            await self._poll_once()
 
-    async def _look_once(self) -> None:
+    async def _poll_once(self) -> None:
         seen = await trio.to_thread.run_sync(self._look, self._when)
         now = datetime.datetime.fromtimestamp(self._wall_s()).astimezone()
-        verdict = judge(self._when, seen, now)
+        verdict = check_conditions(self._when, seen, now)
         if verdict.waits_for:
             self._unmet_at = trio.current_time()
         if verdict != self._verdict:

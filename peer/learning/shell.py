@@ -6,8 +6,8 @@ A *core* (`peer/core/`) makes the decisions of a protocol and does no I/O. A *sh
                                           ── messages ─▶ shell.send ─▶ links
 
 `CoreShell` is the base class of the shells; the simulator has the same in `netsim/virtual/exchanges/shell.py`.
-`Learning` is the interface of the learning loops. `ModelTransfers` stores and fetches models. `WriteAheadSender` saves
-a protocol's state before its messages leave.
+`LearningLoop` is the interface of the learning loops. `ModelTransfers` stores and fetches models. `WriteAheadSender`
+saves a protocol's state before its messages leave.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ import trio
 
 from peer.admission.settings import ROUND
 from peer.core.interface import Core, Linked
-from peer.core.messages import Message, PeerId, Want
+from peer.core.messages import FileRequest, Message, PeerId
 from peer.identity import public_key_of
 from peer.learning.sites import Sites
-from peer.learning.trainer_supervisor import Progress, TrainerSupervisor
+from peer.learning.trainer_supervisor import LearningProgress, TrainerSupervisor
 from peer.node.node import Node
 from peer.state.schema import read
 
@@ -39,11 +39,11 @@ R = TypeVar("R", bound=msgspec.Struct)
 log = structlog.get_logger()
 
 
-class Learning(Protocol):
+class LearningLoop(Protocol):
     """The learning loop of one protocol, as the daemon sees it."""
 
     supervisor: TrainerSupervisor
-    progress: Progress
+    progress: LearningProgress
     sites: Sites
 
     @property
@@ -58,7 +58,7 @@ class Learning(Protocol):
         """Learn, then keep serving. Only cancellation ends this, after the state is saved."""
 
 
-async def enough_learners(node: Node, sites: Sites, number: int, progress: Progress) -> None:
+async def wait_for_learners(node: Node, sites: Sites, number: int, progress: LearningProgress) -> None:
     """Wait until `number` members are ready to train, this one included, or until another member has started.
 
     The second condition keeps a new device from waiting for members that have left permanently.
@@ -69,7 +69,7 @@ async def enough_learners(node: Node, sites: Sites, number: int, progress: Progr
         await sites.changed(LOOK_S)
 
 
-async def others_met(node: Node, number: int, started_at: float, progress: Progress) -> None:
+async def wait_for_members(node: Node, number: int, started_at: float, progress: LearningProgress) -> None:
     """Wait until `node` knows `number` members with a trainer, itself included, but at most `MEETING_S` from the start.
 
     A daemon that has just started knows no members yet, and would otherwise merge alone.
@@ -91,7 +91,10 @@ def _has_begun(node: Node) -> bool:
 
 
 class CoreShell(ABC, Generic[C]):
-    """Connects `core` to a running `node`. Implements `peer.node.node.Shell`, which describes the node's calls."""
+    """Connects `core` to a running `node`.
+
+    Implements `peer.node.node.ProtocolShell`, which describes the node's calls.
+    """
 
     def __init__(self, node: Node, core: C) -> None:
         self.core = core
@@ -107,7 +110,7 @@ class CoreShell(ABC, Generic[C]):
 
     def send(self, messages: Sequence[tuple[PeerId, Message]]) -> None:
         for peer, message in messages:
-            self._node.tell(peer, message)
+            self._node.send_to_member(peer, message)
 
     def more_timers(self) -> Sequence[float | None]:
         """Return the times at which the shell itself needs `handle_timer`."""
@@ -143,5 +146,5 @@ class CoreShell(ABC, Generic[C]):
             self.do(event, now)
         self.send(self.core.messages_to_send(now))
 
-    def gives(self, peer: PeerId, want: Want) -> bool | None:  # noqa: ARG002  the digest is enough to fetch a file
+    def may_serve(self, peer: PeerId, want: FileRequest) -> bool | None:  # noqa: ARG002  the digest is enough to fetch a file
         return None

@@ -18,7 +18,7 @@ from peer.core.rounds.influence import Influence
 from peer.identity import public_key_of
 from peer.node.node import Node
 from peer.state.member_report import KNOWS_SITES, SAMPLES, capabilities_in, samples_in
-from peer.state.schema import Figure, as_text
+from peer.state.schema import MetricValue, as_text
 
 
 class Sites:
@@ -54,7 +54,7 @@ class Sites:
         self._own_rows, state = samples, self._node.state
         shown = 0 if self._is_hidden else samples
         if state is not None and samples_in(state.own_entries) != shown:
-            state.put({SAMPLES: as_text(Figure(0, shown))})
+            state.put({SAMPLES: as_text(MetricValue(0, shown))})
 
     def rows(self) -> dict[PeerId, int]:
         """Return the size of each online member that trains, as far as it is known."""

@@ -8,16 +8,16 @@ from pathlib import Path
 from msgspec.structs import asdict, replace
 
 from peer.atomic import atomic_write
-from peer.config.components import why_hidden
+from peer.config.components import why_metrics_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
 from peer.learning.protocols.round_exchange import kept_snapshots
 from peer.planning.checks import overlap_of
 from peer.store.snapshots import committed
-from peer.train.client.requests import Saved
+from peer.train.client.requests import SavedCheckpoint
 from peer.train.client.settings import TrainConfig
-from peer.train.team.task_files import located
+from peer.train.team.task_files import with_absolute_paths
 
 SNAPSHOTS = "snapshots"
 """The trainer's folder inside the state directory."""
@@ -25,13 +25,13 @@ SNAPSHOTS = "snapshots"
 MEAN_FILE = "secret-mean"
 """The file in the state directory that names the checkpoint with the mean of a secret merge."""
 
-OF_THE_SWARM = (*MethodSettings.__struct_fields__, "total_rounds", "norm_cap_factor", "max_members")
+SWARM_FIELDS = (*MethodSettings.__struct_fields__, "total_rounds", "norm_cap_factor", "max_members")
 """Fields of `TrainConfig` that follow the swarm's settings when these change while it runs."""
 
 
 def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainConfig:
     """Return the settings of this device's trainer."""
-    train, hides_data = peer.train, bool(why_hidden(swarm))
+    train, hides_data = peer.train, bool(why_metrics_hidden(swarm))
     if hides_data:
         train = replace(train, statistics="shared")
     if swarm.privacy.is_on:  # a round that is repeated after another mix costs privacy again (`PrivateRounds`)
@@ -42,7 +42,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         swarm=swarm_id(swarm),
         seed=swarm.seed,
         node=identity.peer_id,
-        task=located(swarm.task, peer.swarm.file.parent),
+        task=with_absolute_paths(swarm.task, peer.swarm.file.parent),
         protocol=swarm.protocol.name,
         total_rounds=swarm.rounds.total,
         data=peer.data,
@@ -80,9 +80,9 @@ def round_of_secret_mean(folder: Path, swarm: SwarmFile) -> int | None:
         return None
 
 
-def newest_checkpoint(peer: PeerFile) -> Saved | None:
+def newest_checkpoint(peer: PeerFile) -> SavedCheckpoint | None:
     """Return the round and the age of the newest checkpoint, or None if there is none."""
     for one in committed(peer.store.folder / SNAPSHOTS):
         if one.header.kind == "checkpoint":
-            return Saved(one.header.round, age_s=max(0.0, time.time() - one.path.stat().st_mtime))
+            return SavedCheckpoint(one.header.round, age_s=max(0.0, time.time() - one.path.stat().st_mtime))
     return None

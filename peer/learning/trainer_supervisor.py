@@ -1,7 +1,7 @@
 """Keeps the trainer running: one request at a time, and a new trainer after each crash.
 
 Callers take turns in the order of their calls. After a crash, the next call waits and then opens a new trainer. The
-wait grows with each crash since `went_well`. A trainer that cannot use the device's data restarts when its files
+wait grows with each crash since `reset_backoff`. A trainer that cannot use the device's data restarts when its files
 change. One that keeps running out of memory restarts only once an hour.
 """
 
@@ -19,12 +19,12 @@ import structlog
 import trio
 
 from peer.core.rounds.snapshots import RoundReady
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
-from peer.results.metrics import Measured
+from peer.results.metrics import EvaluationResult
 from peer.status.device import CORRECTION, State
 from peer.train.client import requests
-from peer.train.client.requests import Executor, Mixed, Opened, Request, Saved, Trained
+from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest
 from peer.train.out_of_memory import reports_shortage
 from peer.train.readers.changes import stamps_of
 
@@ -34,13 +34,13 @@ MAX_TRIES = 2  # of a request that crashes the trainer
 DISK_RETRY = Backoff(base_s=1.0, cap_s=60.0)
 
 T = TypeVar("T")
-Work = Request[T] | Callable[[], Awaitable[T]]
+Work = TrainerRequest[T] | Callable[[], Awaitable[T]]
 """A request, or a function whose requests must not be interleaved with others."""
 
 log = structlog.get_logger()
 
 
-async def corrected(paths: Sequence[Path], ask: Callable[[], None]) -> None:
+async def wait_for_correction(paths: Sequence[Path], ask: Callable[[], None]) -> None:
     """Call `ask`, then return when a file changes, appears or disappears. `paths` are files, folders or patterns."""
     look = partial(trio.to_thread.run_sync, stamps_of, paths, abandon_on_cancel=True)
     before = await look()
@@ -50,22 +50,22 @@ async def corrected(paths: Sequence[Path], ask: Callable[[], None]) -> None:
 
 
 @dataclass
-class Progress:
+class LearningProgress:
     """The last known state of the learning, for the status and the metrics."""
 
     state: State = "starting"
     waiting_for: str = ""
-    opened: Opened | None = None
-    trained: Trained | None = None
+    opened: TrainerOpened | None = None
+    trained: SnapshotWritten | None = None
     mixed: Mixed | None = None
     ready: RoundReady | None = None
     accuracy: float | None = None  # of the current model
-    own_accuracy: Measured | None = None  # the same on this device's held-out data
+    own_accuracy: EvaluationResult | None = None  # the same on this device's held-out data
     saved_round: int | None = None
     saved_at: float | None = None  # trio clock
     save_error: str = ""
     num_crashes: int = 0
-    num_failures: int = 0  # crashes since `went_well`
+    num_failures: int = 0  # crashes since `reset_backoff`
     last_error: str = ""
     round_s: float = 0.0  # duration of the last round
     round_began: float = -math.inf
@@ -78,7 +78,7 @@ class Progress:
         return 0 if self.opened is None else self.opened.samples
 
     @property
-    def figure(self) -> float | None:
+    def main_metric(self) -> float | None:
         """The local figure by which progress is judged: from the held-out loss, unless there is a common test set."""
         has_common_test = self.opened is not None and self.opened.has_common_test
         return self.accuracy if has_common_test or self.own_accuracy is None else self.own_accuracy.progress
@@ -102,8 +102,10 @@ class TrainerSupervisor:
     `has_checkpoints` is false if the device does not resume from the trainer's checkpoints.
     """
 
-    def __init__(self, executor: Executor, *, restart: Backoff, rng: Uniform, has_checkpoints: bool = True) -> None:
-        self.progress = Progress()
+    def __init__(
+        self, executor: Executor, *, restart: Backoff, rng: UniformSource, has_checkpoints: bool = True
+    ) -> None:
+        self.progress = LearningProgress()
         self._has_checkpoints = has_checkpoints
         self._executor = executor
         self._restart = restart
@@ -119,7 +121,7 @@ class TrainerSupervisor:
         self._heartbeat: object = None  # the trainer's last one at the previous `has_worked`
         self.hands_over = False  # the next learning loop takes over the running trainer
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         """Open the trainer for the first time, retrying until it works."""
         async with self._turn:
             if self._is_open and self.progress.opened is not None:  # a pause at the start has opened it
@@ -144,7 +146,7 @@ class TrainerSupervisor:
                     if makes_way and self._turn.statistics().tasks_waiting:
                         self._executor.hurry()
                     try:
-                        return await (self._executor.do(work) if isinstance(work, Request) else work())
+                        return await (self._executor.do(work) if isinstance(work, TrainerRequest) else work())
                     except TrainerError as error:
                         self._is_open = False
                         self._note_crash(error)
@@ -206,14 +208,14 @@ class TrainerSupervisor:
         """Whether a sound trainer waits for its next request."""
         return not self._turn.locked() and not self.progress.num_failures
 
-    def went_well(self) -> None:
+    def reset_backoff(self) -> None:
         """Reset the restart delay."""
         self.progress.num_failures = self._num_shortages = 0
 
     def wait_state(self, waiting_for: str) -> None:
         self.progress.state, self.progress.waiting_for = "waiting", waiting_for
 
-    def note_saved(self, saved: Saved | None) -> bool:
+    def note_saved(self, saved: SavedCheckpoint | None) -> bool:
         """Record the result of a checkpoint (None if none was due), and return whether one was written."""
         if saved is None:
             return False
@@ -224,7 +226,7 @@ class TrainerSupervisor:
         self.progress.saved_round, self.progress.saved_at = saved.round, trio.current_time() - saved.age_s
         return True
 
-    async def hold_back(self, until: Callable[[], Awaitable[None]]) -> bool:
+    async def suspend(self, until: Callable[[], Awaitable[None]]) -> bool:
         """Save and stop the trainer, and open a new one when `until` returns. Calls wait meanwhile.
 
         Returns False if the supervisor was closed instead.
@@ -254,12 +256,12 @@ class TrainerSupervisor:
             if not self.hands_over:
                 await self._executor.aclose()
 
-    async def _open(self) -> Opened:
+    async def _open(self) -> TrainerOpened:
         """Open the trainer, waiting longer after each crash."""
         before = (self.progress.state, self.progress.waiting_for)
         while True:
             if self._unfit is not None:
-                await corrected(self._unfit.files, partial(self.wait_state, f"{CORRECTION}{self._unfit}"))
+                await wait_for_correction(self._unfit.files, partial(self.wait_state, f"{CORRECTION}{self._unfit}"))
                 log.info("data_changed")
                 self._unfit, self.progress.num_failures = None, 0
             if self._num_shortages >= MAX_TRIES:
@@ -304,6 +306,6 @@ class TrainerSupervisor:
         log.warning("trainer_failed", error=str(error), num_crashes=self.progress.num_crashes)
 
     def retire(self) -> None:
-        """Hand the trainer to another supervisor. `hold_back` returns False from now on."""
+        """Hand the trainer to another supervisor. `suspend` returns False from now on."""
         self._is_closed = True
         self._break.cancel()

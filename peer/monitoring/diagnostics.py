@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 
 from peer.config.peer_file import PeerFile
-from peer.core.admission.rejections import TOLD_TWO_STORIES, explain_rejection
+from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import endpoint_of, scope_of
 from peer.core.routing.reachability import ReachStatus
@@ -32,8 +32,8 @@ SOURCE_NAMES = {
 }
 PUBLIC = "public network"
 FAILS_AGAIN = 2
-LEAST_FREE_BYTES = 100_000_000
-LEAST_FREE_FILES = 1000
+MIN_FREE_BYTES = 100_000_000
+MIN_FREE_FILES = 1000
 OLD_BACKUP_S = 180 * 86_400  # after half a year, few of the addresses in a backup may still work
 ANYWHERE = 'net.listen = ["/ip4/0.0.0.0/tcp/4001", "/ip4/0.0.0.0/udp/4001/quic-v1"]'
 
@@ -425,7 +425,7 @@ def ban(case: Evidence) -> Finding | None:
     if status is None or not status.shared.is_banned or case.is_refused:
         return None
     folder = case.peer.control.socket.parent
-    return Finding("membership", "problem", *explain_rejection(TOLD_TWO_STORIES, PeerId(status.peer), str(folder)))
+    return Finding("membership", "problem", *explain_rejection(EQUIVOCATED, PeerId(status.peer), str(folder)))
 
 
 def backup(case: Evidence) -> Finding | None:
@@ -477,11 +477,11 @@ def saving(case: Evidence) -> Finding | None:
 
 def room(case: Evidence) -> Finding | None:
     """Check that the disk has room."""
-    if case.free_files is not None and case.free_files < LEAST_FREE_FILES:
+    if case.free_files is not None and case.free_files < MIN_FREE_FILES:
         says = f"The disk can store only {_count(case.free_files, 'more file')}, even if it has free space (`df -i`)."
         do = "Delete files that you do not need. Training waits when a model cannot be saved."
         return Finding("disk", "problem", says, do)
-    if case.free_bytes is None or case.free_bytes >= LEAST_FREE_BYTES:
+    if case.free_bytes is None or case.free_bytes >= MIN_FREE_BYTES:
         return None
     says = f"The disk is almost full: {case.free_bytes / 1e6:.0f} MB are free where this device keeps its state."
     return Finding("disk", "problem", says, "Make room. Training waits when a model cannot be saved.")

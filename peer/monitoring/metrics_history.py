@@ -14,10 +14,10 @@ import trio
 from peer.learning.held_out import HeldOutMetric
 from peer.results.metrics import ACCURACY
 from peer.status.device import Finding, Status
-from peer.status.history import History, Point, finite
+from peer.status.history import Point, RoundHistory, finite
 from peer.status.members import PeerList
 from peer.status.view import View, view_of
-from peer.store.daily_totals import DayCount, counts_of
+from peer.store.daily_totals import DailyCounter, counts_of
 
 LOOK_S = 2.0
 ROUND_S = 0.1  # the least time between two points, because each needs a status
@@ -37,9 +37,9 @@ class MetricsHistory:
         common: HeldOutMetric,
     ) -> None:
         self._common = common
-        self.history = History(path)
+        self.history = RoundHistory(path)
         self._status, self._members, self._findings = status, members, findings
-        self._count = DayCount(self.history.day, {os.getpid(): counts_of(os.getpid())})
+        self._count = DailyCounter(self.history.day, {os.getpid(): counts_of(os.getpid())})
         self._day = self.history.day
         self._others: tuple[float, ...] = ()  # the accuracies that members report
         self._asked_at = self._added_at = -math.inf

@@ -12,14 +12,14 @@ import structlog
 
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import toml_key
-from peer.core.admission.rejections import TOLD_TWO_STORIES, explain_rejection
+from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.membership.duplicate_key import OtherDevice
 from peer.core.messages import PeerId
 from peer.notices import Notices
 from peer.store.content_objects import INDEX
-from peer.train.client.requests import LabelDoubts
+from peer.train.client.requests import LabelSuspects
 from peer.train.client.settings import UNLIKE
-from topology.errors import PieceError
+from topology.errors import ComponentError
 
 LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
 CONVERT = "Ignore this if all sites use one unit. If this site has another, convert it in peer.toml, under [data]"
@@ -43,7 +43,7 @@ def note_refusals(
 ) -> None:
     """Show a notice while more members reject this device than are linked to it. `faults` lists their reasons."""
     if len(faults) > num_links:
-        fault = TOLD_TWO_STORIES if is_liar else Counter(faults).most_common(1)[0][0]
+        fault = EQUIVOCATED if is_liar else Counter(faults).most_common(1)[0][0]
         notices.say("membership", *explain_rejection(fault, own_id, str(folder)))
     else:
         notices.end("membership")
@@ -58,7 +58,7 @@ def note_move(notices: Notices, folder: Path, *, has_moved: bool) -> None:
         notices.end("moved")
 
 
-def note_graph(notices: Notices, error: PieceError | None) -> None:
+def note_graph(notices: Notices, error: ComponentError | None) -> None:
     """Show a notice while this device cannot build the swarm's new graph. None ends the notice."""
     if error is not None:
         do = "Install the same packages on all devices."
@@ -67,7 +67,7 @@ def note_graph(notices: Notices, error: PieceError | None) -> None:
         notices.end("topology")
 
 
-def note_labels(notices: Notices, doubts: LabelDoubts, name: Callable[[PeerId], str]) -> None:
+def note_labels(notices: Notices, doubts: LabelSuspects, name: Callable[[PeerId], str]) -> None:
     """Show a notice while the labels of this device or of members seem wrong. `name` gives a member's name."""
     mistake = (
         f"{' and '.join(map(repr, doubts.classes))} are swapped" if doubts.classes else "amounts have a wrong sign"

@@ -12,13 +12,13 @@ import msgspec
 import structlog
 import trio
 
-from aggregation.contribution import median_standings
+from aggregation.contribution import median_reputations
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId, PeerRecord, PublicKey
 from peer.core.rounds.exchange import ExchangeCore
-from peer.core.rounds.influence import Recent
+from peer.core.rounds.influence import RecentWeights
 from peer.core.rounds.snapshots import MixSlot
 from peer.core.routing.discovery import SOURCES
 from peer.core.routing.reachability import ReachStatus
@@ -28,8 +28,8 @@ from peer.learning.held_out import HeldOutMetric
 from peer.learning.pauses import TrainingPauses
 from peer.learning.protocols.events import EventLearning
 from peer.learning.protocols.rounds import RoundLearning
-from peer.learning.shell import Learning
-from peer.learning.trainer_supervisor import Progress
+from peer.learning.shell import LearningLoop
+from peer.learning.trainer_supervisor import LearningProgress
 from peer.monitoring.metrics_history import LOOK_S
 from peer.monitoring.notices import note_labels, why_labels_are_unchecked
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
@@ -39,14 +39,14 @@ from peer.net.transport import Transport
 from peer.node.discovery import Discovery
 from peer.node.node import Node
 from peer.notices import Notices
-from peer.quoting import short
+from peer.quoting import short_id
 from peer.results.metrics import ACCURACY
 from peer.state.member_report import samples_in
-from peer.state.schema import JUDGED, read
+from peer.state.schema import CONTRIBUTION_PREFIX, read
 from peer.state.shared_state import SharedState
 from peer.status.device import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, WeightRow
 from peer.status.members import PeerList, PeerRow
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor
 from peer.train.team.task_files import consent_needed
@@ -58,7 +58,7 @@ MAX_WEIGHTS = 256  # rows in the status
 log = structlog.get_logger()
 
 
-def people(
+def peer_rows(
     membership: MembershipCore,
     state: SharedState,
     path_to: Callable[[PeerId], str | None],
@@ -72,7 +72,7 @@ def people(
     """
     own, known = membership.own_record, membership.known()
     judges = {membership.own_id: own.author} | {peer: one.record.author for peer, one in known.items() if one.is_alive}
-    worth = median_standings({peer: _opinions(state, author) for peer, author in judges.items()})
+    worth = median_reputations({peer: _peer_scores(state, author) for peer, author in judges.items()})
     rows = [_row(state, membership.own_id, own, "here", started, "", worth)]
     for peer, member in known.items():
         if member.is_alive:
@@ -88,12 +88,14 @@ def people(
     )
 
 
-def _opinions(state: SharedState, author: PublicKey) -> dict[str, float]:
+def _peer_scores(state: SharedState, author: PublicKey) -> dict[str, float]:
     """Return the scores that a member gives to others. Scores outside of 0 to 1 are ignored."""
     return {
-        key.removeprefix(JUDGED): standing
+        key.removeprefix(CONTRIBUTION_PREFIX): standing
         for (root, key), text in state.documents.entries(author).items()
-        if root == "bench" and key.startswith(JUDGED) and 0.0 <= (standing := read(root, key, text).value) <= 1.0
+        if root == "bench"
+        and key.startswith(CONTRIBUTION_PREFIX)
+        and 0.0 <= (standing := read(root, key, text).value) <= 1.0
     }
 
 
@@ -145,15 +147,15 @@ class StatusReporter:
         peer_id: PeerId,
         node: Node,
         transport: Transport,
-        learning: Learning | None,
+        learning: LearningLoop | None,
         executor: Executor | None,
-        metrics: Metrics,
+        metrics: DaemonMetrics,
         common: HeldOutMetric,
         site_gain: SiteGain | None = None,
         reach: Callable[[], ReachStatus] | None = None,
         discovery: Discovery | None = None,
         notices: Notices | None = None,
-        breaks: TrainingPauses | None = None,
+        pauses: TrainingPauses | None = None,
     ) -> None:
         self.http = ""
         self._peer, self._swarm, self._peer_id = peer, swarm, peer_id
@@ -163,11 +165,11 @@ class StatusReporter:
         self._learning, self._executor = learning, executor
         self._metrics = metrics
         self._common, self._site_gain = common, site_gain
-        self._relay = Progress(state="relay", waiting_for=consent_needed(peer, swarm))
+        self._relay = LearningProgress(state="relay", waiting_for=consent_needed(peer, swarm))
         self._reach = reach
         self._discovery = discovery
         self._notices = notices or Notices()
-        self._breaks = breaks
+        self._pauses = pauses
         self._dht: Dht | None = discovery.dht if discovery is not None and peer.discovery.dht else None
         self._started = trio.current_time()
         self._num_mixed = 0
@@ -175,7 +177,7 @@ class StatusReporter:
         self._num_held_back = 0
         metrics.watch(self.status)
 
-    def begin_anew(self, learning: Learning | None, swarm: SwarmFile) -> None:
+    def restart(self, learning: LearningLoop | None, swarm: SwarmFile) -> None:
         """Switch to the learning loop that has started with new settings."""
         self._learning, self._swarm = learning, swarm
 
@@ -201,7 +203,7 @@ class StatusReporter:
             if self._learning is not None:
                 sites, state = self._learning.sites, self._node.state
                 note_weights(self._notices, self._swarm, self._recent(), self._rounds_without_mix, self._name)
-                is_founder = state is not None and public_key_of(self._peer_id) in state.keeping.founders
+                is_founder = state is not None and public_key_of(self._peer_id) in state.retention.founders
                 note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
 
     def weights(self) -> tuple[WeightRow, ...]:
@@ -218,7 +220,7 @@ class StatusReporter:
         learning, learners = self._learning, self._node.membership.learners()
         return learning is not None and len(learners) > 1 and learning.sites.influence.is_apart(set(learners))
 
-    def _recent(self) -> dict[PeerId, Recent]:
+    def _recent(self) -> dict[PeerId, RecentWeights]:
         learners = set(self._node.membership.learners())
         return {} if self._learning is None or len(learners) < 2 else self._learning.sites.influence.among(learners)
 
@@ -237,13 +239,13 @@ class StatusReporter:
         """Return the name that a member gives itself, or the end of its peer id."""
         state = self._node.state
         text = None if state is None else state.documents.entries(public_key_of(peer)).get(("member", "name"))
-        return short(peer) if text is None else str(read("member", "name", text))
+        return short_id(peer) if text is None else str(read("member", "name", text))
 
     def status(self) -> Status:
         now = trio.current_time()
         node = self._node
         progress = self._learning.progress if self._learning is not None else self._relay
-        held_back = self._breaks.reason if self._breaks is not None and progress.state != "stopping" else ""
+        held_back = self._pauses.reason if self._pauses is not None and progress.state != "stopping" else ""
         neighbours = self._neighbours(now, progress)
         saved_round = progress.saved_round // self._gossip_steps if progress.saved_round is not None else None
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
@@ -260,7 +262,7 @@ class StatusReporter:
             state="waiting" if held_back else progress.state,
             waiting_for=held_back or progress.waiting_for,
             held_back=bool(held_back),
-            not_judged=self._breaks.unknown if self._breaks is not None else (),
+            not_judged=self._pauses.unknown if self._pauses is not None else (),
             round=(self._learning.round if self._learning is not None else 0) or saved_round or 0,
             total_rounds=self._swarm.rounds.total,
             metric=progress.metric,
@@ -312,7 +314,7 @@ class StatusReporter:
             http=self.http,
         )
 
-    def _accuracy_mixed(self, progress: Progress) -> float | None:
+    def _accuracy_mixed(self, progress: LearningProgress) -> float | None:
         """Return the model's accuracy after the last exchange."""
         if progress.mixed is not None:
             return progress.mixed.accuracy
@@ -327,7 +329,7 @@ class StatusReporter:
         exchange = self._learning.exchange if isinstance(self._learning, RoundLearning) else None
         return exchange.core if exchange is not None else None
 
-    def _neighbours(self, now: float, progress: Progress) -> tuple[NeighbourRow, ...]:
+    def _neighbours(self, now: float, progress: LearningProgress) -> tuple[NeighbourRow, ...]:
         exchange = self._exchange
         if exchange is None:
             return self._partners(now)
@@ -374,7 +376,7 @@ class StatusReporter:
             own_entries=len(state.own_entries),
             is_banned=public_key_of(self._peer_id) in state.liars(),
             refused_by=dict(Counter(self._node.links.refused_by.values())),
-            is_founder=public_key_of(self._peer_id) in state.keeping.founders,
+            is_founder=public_key_of(self._peer_id) in state.retention.founders,
         )
 
     def _sources(self) -> dict[str, SourceStatus]:
@@ -400,7 +402,7 @@ class StatusReporter:
         agents = (self._transport.agent_of(peer) for peer in self._node.links.peers())
         return dict(Counter(version for agent in agents if (version := version_in(agent))).most_common(MAX_VERSIONS))
 
-    def _trainer(self, progress: Progress) -> TrainerStatus:
+    def _trainer(self, progress: LearningProgress) -> TrainerStatus:
         executor = self._executor
         if executor is None:
             return TrainerStatus()

@@ -14,21 +14,21 @@ from collections.abc import Callable, Collection, Mapping
 from peer.config.sites import why_not_by_rows
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
-from peer.core.rounds.influence import LEAST_ROUNDS, Cause, Recent
+from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCause
 from peer.notices import Notices
-from peer.planning.checks import least_members
+from peer.planning.checks import min_members
 from peer.quoting import listed
 
 UNEQUAL = 4  # the ratio of the largest size to the smallest, from which sizes differ much
-LEAST_WAIT_S = 600.0  # the `rounds.max_wait_s` that is advised
+MIN_WAIT_S = 600.0  # the `rounds.max_wait_s` that is advised
 
 TOPICS = {
-    Cause.LATE: "left out",
-    Cause.UNLINKED: "not linked",
-    Cause.TOO_FEW: "too few models",
-    Cause.REJECTED: "rejected",
-    Cause.BEHIND: "too slow",
-    Cause.ENDED: "script ended",
+    WeightLossCause.LATE: "left out",
+    WeightLossCause.UNLINKED: "not linked",
+    WeightLossCause.TOO_FEW: "too few models",
+    WeightLossCause.REJECTED: "rejected",
+    WeightLossCause.BEHIND: "too slow",
+    WeightLossCause.ENDED: "script ended",
 }
 NO_MIX, SIZES = "no mix", "site sizes"
 
@@ -36,7 +36,7 @@ NO_MIX, SIZES = "no mix", "site sizes"
 def note_weights(
     notices: Notices,
     swarm: SwarmFile,
-    recent: Mapping[PeerId, Recent],
+    recent: Mapping[PeerId, RecentWeights],
     rounds_without_mix: int,
     name: Callable[[PeerId], str],
 ) -> None:
@@ -49,11 +49,11 @@ def note_weights(
             has_left_out = True
         else:
             notices.end(topic)
-    if rounds_without_mix < LEAST_ROUNDS:
+    if rounds_without_mix < MIN_ROUNDS:
         notices.end(NO_MIX)
         return
-    says = f"No model was mixed in the last {LEAST_ROUNDS} rounds, so this device learns only from its local data."
-    notices.say(NO_MIX, says, "" if has_left_out else _remedy(Cause.LATE, swarm))
+    says = f"No model was mixed in the last {MIN_ROUNDS} rounds, so this device learns only from its local data."
+    notices.say(NO_MIX, says, "" if has_left_out else _remedy(WeightLossCause.LATE, swarm))
 
 
 def note_sizes(notices: Notices, swarm: SwarmFile, rows: Collection[int], *, is_founder: bool) -> None:
@@ -83,34 +83,34 @@ def how_sites_count(swarm: SwarmFile) -> str:
     return "by their rows" + (f", each at most {100 * method.max_share:g} %" if method.max_share < 1 else "")
 
 
-def _problem(cause: Cause, names: str, swarm: SwarmFile) -> str:
-    if cause is Cause.BEHIND:
+def _problem(cause: WeightLossCause, names: str, swarm: SwarmFile) -> str:
+    if cause is WeightLossCause.BEHIND:
         return "This device is slower than its neighbours, so it often discards its local steps to catch up."
-    if cause is Cause.ENDED:
+    if cause is WeightLossCause.ENDED:
         return "This device's script ended long before those of its neighbours, so the model may forget its data."
     reasons = {
-        Cause.LATE: "they arrive too late or not at all",
-        Cause.UNLINKED: "there is no link",
-        Cause.TOO_FEW: f"too few models arrive for the mixer {swarm.method.mixer.name!r}",
-        Cause.REJECTED: f"the mixer {swarm.method.mixer.name!r} rejects them as unlike the others",
+        WeightLossCause.LATE: "they arrive too late or not at all",
+        WeightLossCause.UNLINKED: "there is no link",
+        WeightLossCause.TOO_FEW: f"too few models arrive for the mixer {swarm.method.mixer.name!r}",
+        WeightLossCause.REJECTED: f"the mixer {swarm.method.mixer.name!r} rejects them as unlike the others",
     }
     return f"The models of {names} get less than half of their due weight, because {reasons[cause]}."
 
 
-def _remedy(cause: Cause, swarm: SwarmFile) -> str:
+def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
     plain_mean = "`murmuration swarm set method.mixer linear`"
-    if cause is Cause.UNLINKED:
+    if cause is WeightLossCause.UNLINKED:
         return "Run `murmuration doctor` on both devices."
-    if cause is Cause.ENDED:
+    if cause is WeightLossCause.ENDED:
         return "Give all scripts the same number of steps. If they count epochs, pass `by_epochs=True` to `join`."
-    if cause is Cause.TOO_FEW:
-        needs = f"This mixer needs at least {least_members(swarm.method)} members in each mix."
+    if cause is WeightLossCause.TOO_FEW:
+        needs = f"This mixer needs at least {min_members(swarm.method)} members in each mix."
         return f"{needs} Invite more devices, or let a founder choose the plain mean with {plain_mean}."
-    if cause is Cause.REJECTED:
+    if cause is WeightLossCause.REJECTED:
         return (
             f"Ask the owner to check its data. If all sites are honest, a founder can mix them all with {plain_mean}."
         )
-    check = "Check with `status` on that device that it trains. " if cause is Cause.LATE else ""
+    check = "Check with `status` on that device that it trains. " if cause is WeightLossCause.LATE else ""
     return check + _waiting_longer(swarm)
 
 
@@ -118,7 +118,7 @@ def _waiting_longer(swarm: SwarmFile) -> str:
     """Return how a founder makes the swarm wait for a slow member."""
     if swarm.protocol.name != "rounds":
         return f"Protocol {swarm.protocol.name!r} does not wait for slow devices; a swarm with the default method does."
-    wait_s = max(LEAST_WAIT_S, 4 * swarm.rounds.max_wait_s)
+    wait_s = max(MIN_WAIT_S, 4 * swarm.rounds.max_wait_s)
     commands = [f"`murmuration swarm set rounds.max_wait_s {wait_s:.0f}`"]
     if swarm.rounds.quorum < 1:
         commands.append("`murmuration swarm set rounds.quorum 1`")

@@ -1,7 +1,7 @@
 """Decides which peers to dial and when.
 
 `Dialer` runs one task per wanted peer. One further task dials candidates (possible members), a few at a time, in the
-order that `peer.core.routing.discovery` chooses. `Race` dials one peer at all its addresses.
+order that `peer.core.routing.discovery` chooses. `DialRace` dials one peer at all its addresses.
 
 While a peer is reached through a relay, its direct addresses are retried at growing intervals, because routers restart
 and devices move. While it is reached over QUIC, its TCP addresses are retried in the same way. A limited circuit gives
@@ -23,7 +23,7 @@ import trio
 
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import is_circuit, is_name, is_quic, split_peer
-from peer.core.routing.discovery import LASTING, NEWS_S, RECALLED, Candidate, Candidates, Source
+from peer.core.routing.discovery import FALLBACK_SOURCES, NEWS_S, PERMANENT_SOURCES, Candidate, Candidates, Source
 from peer.core.routing.relaying import PUNCH_S
 from peer.core.timers import Backoff
 from peer.errors import NetError
@@ -81,7 +81,7 @@ async def wait_for_punch(transport: Transport, peer: PeerId) -> bool:
     return is_usable(transport, peer)
 
 
-class Race:
+class DialRace:
     """Dials one peer at all its addresses, by Happy Eyeballs [RFC 8305, §5]. The first connection cancels the rest.
 
     - The next attempt starts when the previous one has failed, or has run for `STAGGER_S`.
@@ -194,7 +194,7 @@ class Dialer:
                 self._nursery = nursery
                 for peer, target in self._wanted.items():
                     nursery.start_soon(self._keep, peer, target)
-                await self._call_candidates(nursery)
+                await self._dial_candidates(nursery)
         finally:
             self._nursery = None  # `set_wanted` is still called while the daemon shuts down
 
@@ -240,7 +240,7 @@ class Dialer:
     def is_expected(self, peer: PeerId) -> bool:
         """Return whether the operator or a member has named `peer`, and not only strangers."""
         named = {source for one in self.candidates if one.peer == peer for source in one.named}
-        return self.is_wanted(peer) or not named.isdisjoint(LASTING | RECALLED)
+        return self.is_wanted(peer) or not named.isdisjoint(PERMANENT_SOURCES | FALLBACK_SOURCES)
 
     @property
     def num_wanted(self) -> int:
@@ -282,7 +282,7 @@ class Dialer:
         until = trio.current_time() + NEWS_S
         while target.is_wanted and not self.is_needed(peer) and not self._links.is_linked(peer):
             left_s = until - trio.current_time()
-            if left_s <= 0.0 or self._links.is_lonely():
+            if left_s <= 0.0 or self._links.has_no_links():
                 return
             await target.wait(left_s)
 
@@ -299,20 +299,20 @@ class Dialer:
         lived_s = trio.current_time() - up_since
         return 0 if lived_s >= self._settings.keepalive_s else attempt  # a short-lived link counts as a failure
 
-    async def _call_candidates(self, nursery: trio.Nursery) -> None:
+    async def _dial_candidates(self, nursery: trio.Nursery) -> None:
         limiter = trio.CapacityLimiter(MAX_CALLS)
         while True:
             self._candidate_news = trio.Event()
-            is_lonely = self._links.is_lonely()
+            has_no_links = self._links.has_no_links()
             if limiter.available_tokens == 0:
                 due = None
-            elif (candidate := self.candidates.next_call(trio.current_time(), is_lonely=is_lonely)) is not None:
+            elif (candidate := self.candidates.next_dial(trio.current_time(), has_no_links=has_no_links)) is not None:
                 await limiter.acquire_on_behalf_of(candidate)
                 nursery.start_soon(self._call, candidate, limiter)
                 await trio.sleep(CALL_STAGGER_S)
                 continue
             else:
-                due = self.candidates.get_timer(is_lonely=is_lonely)
+                due = self.candidates.get_timer(has_no_links=has_no_links)
             with trio.move_on_at(due if due is not None else float("inf")):
                 await self._candidate_news.wait()
 
@@ -399,7 +399,7 @@ class Dialer:
             return is_connected and await wait_for_punch(self._transport, peer)
 
         named = [(place, name) for place, name in map(split_peer, self._allowed(addresses)) if name in (None, peer)]
-        race = Race(attempt, self._limiter, has_answered=partial(self._transport.has_answered, peer))
+        race = DialRace(attempt, self._limiter, has_answered=partial(self._transport.has_answered, peer))
         return await race.run([f"{place}/p2p/{peer}" for place, _ in named])
 
     def _allowed(self, addresses: Sequence[str]) -> list[str]:

@@ -30,20 +30,20 @@ from peer.net.stack import quiet_loggers
 from peer.net.stack.circuits import Circuits, Reservations
 from peer.net.stack.connection import MuxedConnection, MuxedStream
 from peer.net.stack.host import Host
-from peer.net.stack.relay import Hop
+from peer.net.stack.relay import RelayServer
 from peer.net.stack.swarm import BoundedSwarm
-from peer.net.stack.upgrader import Noise, Upgrader
+from peer.net.stack.upgrader import NoiseTransport, Upgrader
 from peer.net.transport import (
     OURS,
-    Door,
     FaultLog,
     Limits,
     Path,
     PathListener,
+    ProtocolFilter,
     Stream,
     StreamHandler,
     Traffic,
-    open_door,
+    allow_all,
 )
 
 
@@ -129,18 +129,18 @@ class Libp2pTransport:
         peer_id = ID.from_pubkey(key_pair.public_key)
         peerstore = PeerStore()
         peerstore.add_key_pair(peer_id, key_pair)
-        noise = Noise(key_pair, noise_privkey=create_noise_key().private_key)
+        noise = NoiseTransport(key_pair, noise_privkey=create_noise_key().private_key)
         upgrader = Upgrader(noise, self._limits, any_key=any_key)
         self.swarm = BoundedSwarm(peer_id, peerstore, upgrader, self._limits, self._fault_log)
         self.host = Host(self.swarm)
         self.peer_id = PeerId(peer_id.to_base58())
         self.traffic = Traffic()
-        self.door: Door = open_door
+        self.protocol_filter: ProtocolFilter = allow_all
         self.dials_fresh = False  # set if any peer may need a punch, even without a reservation (see `dial`)
         self.faults: Counter[str] = self._fault_log.counts
         relay_transport = _RelayTransport(self)
         self.circuits = Circuits(relay_transport, self.swarm, self._fault_log)
-        self.hop = Hop(
+        self.hop = RelayServer(
             relay_transport,
             RelayLimits(),
             self._fault_log,
@@ -174,7 +174,7 @@ class Libp2pTransport:
             if stream.path == "limited" and protocol.startswith(OURS):
                 await stream.reset()  # no fault, because version 0.2.0 does not know limited paths
                 return
-            if not self.door(stream.peer, protocol):
+            if not self.protocol_filter(stream.peer, protocol):
                 self._fault_log.note(NOT_A_MEMBER, stream.peer, protocol=protocol)
                 await stream.reset()
                 return

@@ -21,8 +21,8 @@ import msgspec
 import trio
 from trio.lowlevel import ParkingLot
 
-from peer.core.admission.rejections import FAULTS
-from peer.core.membership.duplicate_key import KeyUse
+from peer.core.admission.rejections import REJECTION_REASONS
+from peer.core.membership.duplicate_key import DuplicateKeyDetector
 from peer.core.messages import NOT_A_MEMBER, Goodbye, Hello, Message, PeerId, Records, Signature
 from peer.core.wire import AnyMessage, LinkMessage
 from peer.errors import FramingError, NetError
@@ -120,10 +120,10 @@ class Greeting(Protocol):
     def hello_to(self, peer: PeerId) -> Hello:
         """Return our first message to `peer`."""
 
-    def fault_in(self, theirs: Hello, peer: PeerId) -> str:
+    def rejection_for(self, theirs: Hello, peer: PeerId) -> str:
         """Return the reason to reject `peer` and its Hello, as a snake_case word. "" accepts the peer."""
 
-    def has_another(self, peer: PeerId, *, is_expected: bool) -> bool:
+    def try_next_hello(self, peer: PeerId, *, is_expected: bool) -> bool:
         """Switch to another Hello for `peer`, which has rejected us as a stranger. Returns False if none is left.
 
         `is_expected` means that we know the peer from local files or from a member, not only from strangers.
@@ -131,23 +131,23 @@ class Greeting(Protocol):
 
 
 class OpenGreeting:
-    """The greeting of an open swarm: a peer with the same swarm id is accepted, unless `fault_of` rejects it."""
+    """The greeting of an open swarm: a peer with the same swarm id is accepted, unless it has a `rejection_reason`."""
 
     is_private = False
 
-    def __init__(self, hello: Hello, fault_of: Callable[[PeerId], str] = lambda peer: "") -> None:  # noqa: ARG005
+    def __init__(self, hello: Hello, rejection_reason: Callable[[PeerId], str] = lambda peer: "") -> None:  # noqa: ARG005
         self._hello = hello
-        self._fault_of = fault_of
+        self._rejection_reason = rejection_reason
 
     def hello_to(self, peer: PeerId) -> Hello:  # noqa: ARG002  # the same to all
         return self._hello
 
-    def fault_in(self, theirs: Hello, peer: PeerId) -> str:
+    def rejection_for(self, theirs: Hello, peer: PeerId) -> str:
         if theirs.version != self._hello.version:
             return "wrong_version"
-        return self._fault_of(peer) if theirs.swarm == self._hello.swarm else "wrong_swarm"
+        return self._rejection_reason(peer) if theirs.swarm == self._hello.swarm else "wrong_swarm"
 
-    def has_another(self, peer: PeerId, *, is_expected: bool) -> bool:  # noqa: ARG002  # the same to all
+    def try_next_hello(self, peer: PeerId, *, is_expected: bool) -> bool:  # noqa: ARG002  # the same to all
         return False
 
 
@@ -232,7 +232,7 @@ class Link:
         initiated: bool,
         keepalive_s: float,
         hello: Hello,
-        key: KeyUse | None = None,
+        key: DuplicateKeyDetector | None = None,
     ) -> None:
         self.peer: PeerId = stream.peer
         self.hello = hello  # the remote's
@@ -255,7 +255,7 @@ class Link:
         self._stream = stream
         self._reader = reader
         self._keepalive_s = keepalive_s
-        self._farewell: bytes | None = None
+        self._goodbye_frame: bytes | None = None
         self._drain_s = 0.0
         self._scope = trio.CancelScope()
         self._written = trio.Event()  # nothing more will be sent
@@ -270,7 +270,7 @@ class Link:
                 nursery.cancel_scope.cancel()
         finally:
             with trio.CancelScope(shield=True):  # neither blocks
-                await (self._stream.aclose() if self._farewell is not None else self._stream.reset())
+                await (self._stream.aclose() if self._goodbye_frame is not None else self._stream.reset())
 
     def end(self, reason: str, fault: str = "") -> None:
         """End the link at once. The first reason is kept."""
@@ -280,8 +280,8 @@ class Link:
 
     def say_goodbye(self, reason: str, drain_s: float = 0.0) -> None:
         """Send the queued frames and a Goodbye. Keep reading for at most `drain_s`, then end the link."""
-        if self._farewell is None:
-            self._farewell = encode_frame(Goodbye(reason))
+        if self._goodbye_frame is None:
+            self._goodbye_frame = encode_frame(Goodbye(reason))
             self._drain_s = drain_s
             self.reason = self.reason or reason
             self.outbox.wake()
@@ -330,8 +330,8 @@ class Link:
                 outbox = self.outbox  # `hand_over_to` may replace it while we wait
                 if data := outbox.take():
                     return data
-                if self._farewell is not None:
-                    data, self._farewell = self._farewell, b""
+                if self._goodbye_frame is not None:
+                    data, self._goodbye_frame = self._goodbye_frame, b""
                     return data or None
                 await outbox.wait()
         return PING
@@ -381,7 +381,7 @@ async def greet(
     initiated: bool,
     settings: LinkSettings,
     refusal: Refusal,
-    key: KeyUse | None = None,
+    key: DuplicateKeyDetector | None = None,
 ) -> Link:
     """Exchange Hellos and return the link. Raises `GreetingError` after closing the stream.
 
@@ -399,7 +399,7 @@ async def greet(
             if initiated:
                 await send_message(stream, hello())
             message = await reader.receive()
-            error = _judge(message, greeting, stream.peer)
+            error = _check_hello(message, greeting, stream.peer)
             if error is None and isinstance(message, Hello) and (refused := await refusal(message)) is not None:
                 error = GreetingError(refused.reason, goodbye=refused)
             elif not initiated and isinstance(message, Hello) and not (error and greeting.is_private):
@@ -427,7 +427,7 @@ async def greet(
                 await stream.reset()
 
 
-def _judge(message: LinkMessage | None, greeting: Greeting, peer: PeerId) -> GreetingError | None:
+def _check_hello(message: LinkMessage | None, greeting: Greeting, peer: PeerId) -> GreetingError | None:
     """Check the remote's first message. Returns None if it is an acceptable Hello."""
     if message is None:
         return GreetingError("closed")
@@ -435,8 +435,8 @@ def _judge(message: LinkMessage | None, greeting: Greeting, peer: PeerId) -> Gre
         return GreetingError(f"goodbye:{message.reason}", goodbye=message)
     if not isinstance(message, Hello):
         return GreetingError("no_hello", fault="no_hello")
-    reason = greeting.fault_in(message, peer)
-    return GreetingError(reason, fault=NOT_A_MEMBER if reason in FAULTS else reason) if reason else None
+    reason = greeting.rejection_for(message, peer)
+    return GreetingError(reason, fault=NOT_A_MEMBER if reason in REJECTION_REASONS else reason) if reason else None
 
 
 async def refuse(stream: Stream, reason: str, within_s: float) -> None:

@@ -1,8 +1,8 @@
 """All links of a daemon: at most one to each peer.
 
 The owner names the peers that it wants (`set_wanted`), sends messages (`send`) and reads `events`. The events of one
-peer are `LinkUp`, then `Received` in order, then `LinkDown`. The channel is bounded, and links stop reading while it is
-full. So a peer that floods us only fills the window of its stream.
+peer are `LinkUp`, then `MessageReceived` in order, then `LinkDown`. The channel is bounded, and links stop reading
+while it is full. So a peer that floods us only fills the window of its stream.
 
     dialer ── open_link ──┐
                           ├─▶ _greet ─▶ _establish ─▶ _serve ─▶ events
@@ -32,8 +32,20 @@ from functools import partial
 import structlog
 import trio
 
-from peer.core.admission.rejections import BROKE_A_RULE, FAULTS, OTHER_CAUSES, SWARM_FULL, WRONG_VERSION
-from peer.core.membership.duplicate_key import KEY_IN_USE, KeyUse, OtherDevice, is_another, started_later
+from peer.core.admission.rejections import (
+    OTHER_CAUSES,
+    PROTOCOL_VIOLATION,
+    REJECTION_REASONS,
+    SWARM_FULL,
+    WRONG_VERSION,
+)
+from peer.core.membership.duplicate_key import (
+    KEY_IN_USE,
+    DuplicateKeyDetector,
+    OtherDevice,
+    is_other_instance,
+    started_later,
+)
 from peer.core.messages import NOT_A_MEMBER, Goodbye, Hello, Message, PeerId
 from peer.core.routing.addresses import scope_of, split_peer, subnet_of
 from peer.core.routing.discovery import Source
@@ -94,7 +106,7 @@ class LinkSlots:
     def link_to_evict(self, peer: PeerId) -> Link | None:
         """Return the link to evict for a new link to `peer`, or None if no link may be evicted."""
         if not self._dialer.is_wanted(peer):
-            return next(iter(self.past_stay(self._strangers())), None)
+            return next(iter(self.expired_links(self._strangers())), None)
         spare = [link for link in self._links.values() if not self._dialer.is_wanted(link.peer)]
         if not spare and self._dialer.is_needed(peer):
             spare = [link for link in self._links.values() if not self._dialer.is_needed(link.peer)]
@@ -109,7 +121,7 @@ class LinkSlots:
     def _is_stranger(self, link: Link) -> bool:
         return not link.initiated and not self._dialer.is_wanted(link.peer)
 
-    def past_stay(self, links: list[Link]) -> list[Link]:
+    def expired_links(self, links: list[Link]) -> list[Link]:
         """Return the links that have been up for at least `stay_s`."""
         return [link for link in links if trio.current_time() - link.up_since >= self._settings.stay_s]
 
@@ -156,14 +168,14 @@ class LinkDown:
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class MessageReceived:
     """A message from `peer`. It is never a `Hello`, a `Goodbye` or a ping."""
 
     peer: PeerId
     message: LinkMessage
 
 
-LinkEvent = LinkUp | LinkDown | Received
+LinkEvent = LinkUp | LinkDown | MessageReceived
 
 
 class Links:
@@ -177,7 +189,7 @@ class Links:
         settings: LinkSettings | None = None,
         *,
         ip_of: Callable[[PeerId], str | None] = lambda peer: None,  # noqa: ARG005  # unknown
-        key: KeyUse | None = None,
+        key: DuplicateKeyDetector | None = None,
     ) -> None:
         self.settings = settings or LinkSettings()
         self._transport = transport
@@ -192,7 +204,7 @@ class Links:
         self._fault_log = FaultLog("link_fault")
         self._refusals = FaultLog("not_let_in")
         self.refused_by: dict[PeerId, str] = {}
-        """Members that rejected our last greeting, with the reason: a key of `FAULTS` or `OTHER_CAUSES`."""
+        """Members that rejected our last greeting, with the reason: a key of `REJECTION_REASONS` or `OTHER_CAUSES`."""
         self.on_refusal: Callable[[], None] = lambda: None  # called when `refused_by` changes
         self.has_room_for: Callable[[PeerId], bool] = lambda peer: True  # noqa: ARG005  # in the table of members
         self._log = structlog.get_logger()
@@ -302,7 +314,7 @@ class Links:
         """Return whether the owner knows `peer` as a member."""
         return self.knows(peer)
 
-    def is_lonely(self) -> bool:
+    def has_no_links(self) -> bool:
         """Return whether there is no link at all."""
         return not self._links
 
@@ -324,7 +336,7 @@ class Links:
         if self._nursery is None or self._is_leaving:
             await refuse(stream, LEAVING, self.settings.goodbye_s)
         elif self.is_banned(stream.peer):
-            await refuse(stream, BROKE_A_RULE, self.settings.goodbye_s)
+            await refuse(stream, PROTOCOL_VIOLATION, self.settings.goodbye_s)
             await self._transport.disconnect(stream.peer)
         else:
             link = await self._greet(stream, initiated=False, moves=moves)
@@ -358,7 +370,7 @@ class Links:
 
     async def _greet(self, stream: Stream, initiated: bool, moves: bool = False) -> Link | None:
         try:
-            refusal = partial(self._judge, stream.peer, initiated)
+            refusal = partial(self._check_hello, stream.peer, initiated)
             link = await greet(stream, self._greeting, initiated, self.settings, refusal, self._key)
         except GreetingError as error:
             await self._greeting_failed(stream.peer, initiated, error)
@@ -383,10 +395,10 @@ class Links:
         if not initiated:  # only the rejections of peers that we chose to dial count
             return
         reason = str(error).removeprefix("goodbye:")
-        is_refusal = reason == WRONG_VERSION or (reason in {*FAULTS, *OTHER_CAUSES} and not error.fault)
+        is_refusal = reason == WRONG_VERSION or (reason in {*REJECTION_REASONS, *OTHER_CAUSES} and not error.fault)
         is_stranger = not error.fault and reason == NOT_A_MEMBER
         is_expected = is_stranger and self._dialer.is_expected(peer)
-        if is_stranger and self._greeting.has_another(peer, is_expected=is_expected):
+        if is_stranger and self._greeting.try_next_hello(peer, is_expected=is_expected):
             self._log.debug("greets_otherwise", peer=peer)
         elif is_refusal:
             self._note_refusal(peer, reason)
@@ -421,15 +433,15 @@ class Links:
             await trio.sleep(self.settings.dial_backoff_s * 2.0**attempt)
 
     def _note_refusal(self, peer: PeerId, fault: str) -> None:
-        self._refusals.note(fault, peer, why=FAULTS.get(fault) or OTHER_CAUSES[fault])
+        self._refusals.note(fault, peer, why=REJECTION_REASONS.get(fault) or OTHER_CAUSES[fault])
         if len(self.refused_by) < self.settings.max_links and self.refused_by.get(peer) != fault:
             self.refused_by[peer] = fault
             self.on_refusal()
 
-    async def _judge(self, peer: PeerId, initiated: bool, hello: Hello) -> Goodbye | None:
+    async def _check_hello(self, peer: PeerId, initiated: bool, hello: Hello) -> Goodbye | None:
         """Return the Goodbye that rejects a member, or None. An outbound link is rejected only for a copied key."""
         rival = self._links.get(peer)
-        if rival is not None and is_another(hello, rival.hello) and started_later(hello, than=rival.hello):
+        if rival is not None and is_other_instance(hello, rival.hello) and started_later(hello, than=rival.hello):
             answer = await rival.ask(hello)
             if answer:
                 self._log.info("key_used_twice", peer=peer, older_at=rival.ip, newer_at=self._ip_of(peer))
@@ -450,13 +462,13 @@ class Links:
         if not self.has_room_for(peer):
             return SWARM_FULL
         rival = self._links.get(peer)
-        if rival is not None and is_another(hello, rival.hello):
+        if rival is not None and is_other_instance(hello, rival.hello):
             return ""  # the remote has restarted, and the old link will be replaced
         if rival is not None:
             return "" if rival.initiated == initiated or initiated == self._goes_first(peer) else DUPLICATE
         crowd = self._slots.full_subnet(peer, initiated)
         if crowd is not None:
-            return "" if self._slots.past_stay(crowd) else FULL
+            return "" if self._slots.expired_links(crowd) else FULL
         return "" if len(self._links) < self.settings.max_links or self._slots.link_to_evict(peer) is not None else FULL
 
     def _goes_first(self, peer: PeerId) -> bool:
@@ -473,7 +485,7 @@ class Links:
             num_up = sum(self._dialer.is_wanted(peer) for peer in self._links)
             if num_up and 2 * num_up >= self._dialer.num_wanted:
                 unneeded = [link for link in self._links.values() if not self._dialer.is_wanted(link.peer)]
-                for link in self._slots.past_stay([link for link in unneeded if link.initiated]):
+                for link in self._slots.expired_links([link for link in unneeded if link.initiated]):
                     link.say_goodbye(UNNEEDED)
 
     def _establish(self, link: Link, moves: bool) -> None:
@@ -490,13 +502,13 @@ class Links:
         if rival is None:
             crowd = self._slots.full_subnet(link.peer, link.initiated)
             if crowd is not None:
-                self._slots.past_stay(crowd)[0].say_goodbye(FULL)
+                self._slots.expired_links(crowd)[0].say_goodbye(FULL)
             elif (
                 len(self._links) >= self.settings.max_links
                 and (last := self._slots.link_to_evict(link.peer)) is not None
             ):
                 last.say_goodbye(FULL)
-        elif rival.initiated == link.initiated or is_another(link.hello, rival.hello):
+        elif rival.initiated == link.initiated or is_other_instance(link.hello, rival.hello):
             link.predecessor = rival
             rival.end("replaced")  # the remote has lost it, or it would not have opened another
         else:
@@ -544,7 +556,7 @@ class Links:
     def _receiver(self, link: Link) -> Callable[[LinkMessage], Awaitable[None]]:
         async def receive(message: LinkMessage) -> None:
             if link.peer in self._links or link.replaced.is_set():
-                await self._send_event.send(Received(link.peer, message))
+                await self._send_event.send(MessageReceived(link.peer, message))
 
         return receive
 

@@ -1,7 +1,7 @@
 """Messages between members that have no link. Both protocols use the frames of a link, without a greeting.
 
 - `Probes` (`/murmuration/probe/1`) carries pings and other small messages, on one short-lived stream per member.
-- `Questions` (`/murmuration/secret-merge/2`) carries the secret merge, with one question and one answer per stream.
+- `MemberRpc` (`/murmuration/secret-merge/2`) carries the secret merge, with one question and one answer per stream.
 
 No greeting is needed, because members know each other's records, and a ping includes its sender's record.
 """
@@ -15,15 +15,15 @@ from typing import Final, get_args
 import trio
 
 from peer.core.membership.swim import Ping, PingFor
-from peer.core.merge.group import Gather, Holds, Lacks, Settled, Together
-from peer.core.merge.secret_member import Answer, Question, Working
+from peer.core.merge.group import MergeDecided, MergePrepare, MergeProposal, MergeVote, PartsMissing
+from peer.core.merge.secret_member import MergeReply, MergeRequest, StillWorking
 from peer.core.messages import Message, PeerId
 from peer.core.modest.messages import ModelHeader, ResultWanted, ViewRequest
-from peer.core.modest.messages import Ping as SamplePing
+from peer.core.modest.messages import ModestPing as SamplePing
 from peer.core.wire import MemberMessage
 from peer.errors import FramingError, NetError
 from peer.net.link import MessageReader, Outbox, encode_frame, send_message
-from peer.net.transport import NOT_SPOKEN, Stream, Transport
+from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream, Transport
 
 PROBE_PROTOCOL: Final = "/murmuration/probe/1"
 LINGER_S = 15.0
@@ -31,11 +31,23 @@ LINGER_S = 15.0
 MAX_LINES = 256
 MAX_DIALS = 16  # at once; further dials wait until their deadline
 DIAL_S = 15.0  # including that wait
-SPOKEN: Final = get_args(MemberMessage)
-QUESTIONS = (Ping, PingFor, SamplePing, ModelHeader, ViewRequest, ResultWanted, Gather, Together, Holds, Lacks, Settled)
+ACCEPTED_TYPES: Final = get_args(MemberMessage)
+QUESTIONS = (
+    Ping,
+    PingFor,
+    SamplePing,
+    ModelHeader,
+    ViewRequest,
+    ResultWanted,
+    MergePrepare,
+    MergeProposal,
+    MergeVote,
+    PartsMissing,
+    MergeDecided,
+)
 
 
-class _Line:
+class _ProbeStream:
     """The stream to one peer, or the dial that will open it."""
 
     def __init__(self, outbox: Outbox | None = None) -> None:
@@ -67,7 +79,7 @@ class Probes:
         self._reach = reach
         self._may_talk = may_talk
         self._on_message, self._on_unreachable, self._on_misbehaviour = on_message, on_unreachable, on_misbehaviour
-        self._lines: dict[PeerId, _Line] = {}
+        self._lines: dict[PeerId, _ProbeStream] = {}
         self._limiter = trio.CapacityLimiter(MAX_DIALS)
         self._nursery: trio.Nursery | None = None
 
@@ -85,17 +97,17 @@ class Probes:
 
         A message that is only valid on links is dropped, because a link may end just before its owner calls this.
         """
-        if not isinstance(message, SPOKEN):
+        if not isinstance(message, ACCEPTED_TYPES):
             return
         line = self._lines.get(peer)
         if line is None:
             if self._nursery is None or not isinstance(message, QUESTIONS) or len(self._lines) >= MAX_LINES:
                 return
-            line = self._lines[peer] = _Line()
+            line = self._lines[peer] = _ProbeStream()
             self._nursery.start_soon(self._call, peer, addresses, line)
         line.outbox.put(encode_frame(message))
 
-    async def _call(self, peer: PeerId, addresses: Sequence[str], line: _Line) -> None:
+    async def _call(self, peer: PeerId, addresses: Sequence[str], line: _ProbeStream) -> None:
         stream = None
         try:
             with trio.move_on_after(DIAL_S):
@@ -117,10 +129,10 @@ class Probes:
             await stream.reset()
             return
         known = self._lines.get(stream.peer)
-        line = self._lines[stream.peer] = _Line(known.outbox if known is not None else None)
+        line = self._lines[stream.peer] = _ProbeStream(known.outbox if known is not None else None)
         await self._talk(stream, line)
 
-    async def _talk(self, stream: Stream, line: _Line) -> None:
+    async def _talk(self, stream: Stream, line: _ProbeStream) -> None:
         """Send and receive until the stream is idle or broken."""
         try:
             with line.scope:
@@ -135,7 +147,7 @@ class Probes:
             with trio.CancelScope(shield=True):  # does not block
                 await stream.reset()
 
-    async def _write(self, stream: Stream, line: _Line) -> None:
+    async def _write(self, stream: Stream, line: _ProbeStream) -> None:
         try:
             while True:
                 if data := line.outbox.take():
@@ -146,7 +158,7 @@ class Probes:
         except NetError:
             line.scope.cancel()
 
-    async def _read(self, stream: Stream, line: _Line) -> None:
+    async def _read(self, stream: Stream, line: _ProbeStream) -> None:
         reader = MessageReader[MemberMessage](stream, MemberMessage)
         try:
             while (message := await reader.receive()) is not None:
@@ -163,10 +175,10 @@ MAX_FRAME_BYTES: Final = 512 * 1024  # more than the result for `MAX_GROUP` memb
 MAX_AT_ONCE, MAX_PER_MEMBER = 64, 4
 ANSWER_S = 30.0
 
-Respond = Callable[[Question, PeerId], Awaitable[Answer | None]]
+Respond = Callable[[MergeRequest, PeerId], Awaitable[MergeReply | None]]
 
 
-class Questions:
+class MemberRpc:
     """Sends questions to members, and passes questions from live members (`may_ask`) to `respond`.
 
     `respond` returns None to leave a question unanswered. `outdated` lists members whose version lacks the protocol.
@@ -189,7 +201,7 @@ class Questions:
         self._running: Counter[PeerId] = Counter()
         transport.set_handler(QUESTION_PROTOCOL, self._serve)
 
-    async def ask(self, peer: PeerId, addresses: Sequence[str], question: Question) -> Answer | None:
+    async def ask(self, peer: PeerId, addresses: Sequence[str], question: MergeRequest) -> MergeReply | None:
         """Return a member's answer, or None if it does not answer or is unreachable."""
         try:
             with trio.move_on_after(ANSWER_S):
@@ -199,14 +211,14 @@ class Questions:
                 self.outdated.discard(peer)
                 try:
                     await send_message(stream, question, MAX_FRAME_BYTES)
-                    return await MessageReader[Answer](stream, Answer, MAX_FRAME_BYTES).receive()
+                    return await MessageReader[MergeReply](stream, MergeReply, MAX_FRAME_BYTES).receive()
                 finally:
                     with trio.CancelScope(shield=True):  # does not block
                         await stream.reset()
         except FramingError as error:
             self._on_misbehaviour(peer, error.kind)
         except NetError as error:
-            if str(error).startswith(NOT_SPOKEN):
+            if str(error).startswith(UNSUPPORTED_PROTOCOL):
                 self.outdated.add(peer)
         return None
 
@@ -218,10 +230,10 @@ class Questions:
         self._running[peer] += 1
         try:
             with trio.move_on_after(ANSWER_S):
-                question = await MessageReader[Question](stream, Question, MAX_FRAME_BYTES).receive()
+                question = await MessageReader[MergeRequest](stream, MergeRequest, MAX_FRAME_BYTES).receive()
                 if question is None:
                     return
-                answer: Answer | None = Answer(question.attempt, Working())
+                answer: MergeReply | None = MergeReply(question.attempt, StillWorking())
                 if self.respond is not None:
                     answer = await self.respond(question, peer)
                 if answer is not None:

@@ -31,7 +31,9 @@ from peer.core.routing.kademlia import DialableAddresses, ip_of
 from peer.errors import FramingError
 
 CLEANUP_S = 5.0  # deadline for shielded cleanup, which normally does not block
-NOT_SPOKEN: Final = "the remote does not speak"  # starts the error of `open_stream` if the remote has no handler
+UNSUPPORTED_PROTOCOL: Final = (
+    "the remote does not speak"  # starts the error of `open_stream` if the remote has no handler
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,11 +171,11 @@ class Stream(Protocol):
 
 PathListener = Callable[[PeerId], None]
 StreamHandler = Callable[[Stream], Awaitable[None]]
-Door = Callable[[PeerId, str], bool]
+ProtocolFilter = Callable[[PeerId, str], bool]
 """Decides whether a peer may use a protocol."""
 
 
-def open_door(_peer: PeerId, _protocol: str) -> bool:
+def allow_all(_peer: PeerId, _protocol: str) -> bool:
     """Allow every peer to use every protocol."""
     return True
 
@@ -193,7 +195,7 @@ class Transport(Protocol):
     traffic: Traffic
     faults: Counter[str]
     """Protocol violations of all remotes, by kind (`handshake`, `unknown_protocol`, `handler_crash`)."""
-    door: Door
+    protocol_filter: ProtocolFilter
     """Checks each inbound stream before its handler runs. A rejected stream is reset and counted as a fault."""
 
     def addresses(self) -> Sequence[str]:

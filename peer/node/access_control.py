@@ -1,8 +1,8 @@
-"""Keeps non-members out of a daemon, by connecting the `Judge` to every part that needs its verdict.
+"""Keeps non-members out of a daemon, by connecting the `AdmissionPolicy` to every part that needs its verdict.
 
     links       the greeting checks membership (`peer.net.admission.joining`)
     records     membership rejects the records of non-members, and expels banned members
-    protocols   all Murmuration protocols are closed to strangers, except `JUDGE_THEMSELVES`
+    protocols   all Murmuration protocols are closed to strangers, except `SELF_CHECKING_PROTOCOLS`
     discovery   uses names that reveal nothing to strangers
     newcomers   get their answer at `/murmuration/join/1` (`peer.admission.service`)
 
@@ -22,15 +22,15 @@ import trio
 from peer.admission.keyring import Keyring, MembershipCard, read_card
 from peer.admission.service import AdmissionService
 from peer.admission.statements import statements_in
-from peer.admission.tickets import TicketBook, charter_of
+from peer.admission.tickets import TicketBook, rules_of
 from peer.config.swarm_file import SwarmFile
-from peer.core.admission.grants import fault_in_own_chain
-from peer.core.admission.policy import Judge
-from peer.core.admission.rejections import FAULTS
+from peer.core.admission.grants import own_chain_rejection
+from peer.core.admission.policy import AdmissionPolicy
+from peer.core.admission.rejections import REJECTION_REASONS
 from peer.core.messages import Grants, Hello, PeerId, PeerRecord, PublicKey
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_of, verify
-from peer.net.admission.joining import PrivateGreeting, name_among_strangers
+from peer.net.admission.joining import PrivateGreeting, discovery_name
 from peer.net.admission.serving import JOIN_PROTOCOL, JoinServer
 from peer.net.link import LINK_PROTOCOL, MOVE_PROTOCOL, Greeting, OpenGreeting
 from peer.net.probes import PROBE_PROTOCOL
@@ -39,14 +39,14 @@ from peer.node.node import Node
 from peer.state.shared_state import SharedState
 from peer.train.team.task_files import content_to_send
 
-JUDGE_THEMSELVES: Final = frozenset({LINK_PROTOCOL, MOVE_PROTOCOL, JOIN_PROTOCOL, PROBE_PROTOCOL})
+SELF_CHECKING_PROTOCOLS: Final = frozenset({LINK_PROTOCOL, MOVE_PROTOCOL, JOIN_PROTOCOL, PROBE_PROTOCOL})
 """The protocols that strangers may open, because they check membership in their first message."""
 
 READ_PAUSE_S = 0.2  # minimum time between two readings of the documents
 READ_SHARE = 0.05  # maximum share of time for reading: judging 1,000 members takes 0.1 s, and any member can trigger it
 TIDY_S = 3600.0
 PATIENCE_S = 45.0  # for `leave`; less than a client waits for an answer
-OF_ITSELF = frozenset({"member", "bench", "snapshots"})  # the maps in which a member describes itself
+SELF_DESCRIPTION_MAPS = frozenset({"member", "bench", "snapshots"})  # the maps in which a member describes itself
 
 log = structlog.get_logger()
 
@@ -62,15 +62,15 @@ class AccessControl:
         self._files = content_to_send(swarm.task, folder)
         self._identity = identity
         self._tickets = TicketBook(state)
-        self.judge = Judge(charter_of(swarm), verify=verify, peer_id_of=peer_id_of, own=identity.peer_id)
-        self._keyring = Keyring(card, self._own_card(card), identity) if self.judge.charter.is_private else None
+        self.policy = AdmissionPolicy(rules_of(swarm), verify=verify, peer_id_of=peer_id_of, own=identity.peer_id)
+        self._keyring = Keyring(card, self._own_card(card), identity) if self.policy.rules.is_private else None
 
     def _own_card(self, path: Path) -> MembershipCard:
         card, key = read_card(path), self._identity.public_key
-        fault = fault_in_own_chain(self.judge.charter, key, card.grants, verify) if card is not None else "not_invited"
+        fault = own_chain_rejection(self.policy.rules, key, card.grants, verify) if card is not None else "not_invited"
         if card is None or fault:
             raise ConfigError(
-                f"this device is no member of {self._swarm.name!r}: {FAULTS[fault]}; "
+                f"this device is no member of {self._swarm.name!r}: {REJECTION_REASONS[fault]}; "
                 "`murmuration join TICKET` makes it one"
             )
         return card
@@ -86,32 +86,32 @@ class AccessControl:
         `by_sleepers` adds former names, for devices that were offline when the door key changed.
         """
         if self._keyring is None:
-            return (self.judge.charter.swarm,)
-        return tuple(map(name_among_strangers, self._keyring.names(now_s, by_sleepers=by_sleepers)))
+            return (self.policy.rules.swarm,)
+        return tuple(map(discovery_name, self._keyring.names(now_s, by_sleepers=by_sleepers)))
 
     def secrets(self, now_s: float) -> tuple[bytes, ...]:
         """Return the secrets of members' notes in the public network: the current one, then former ones."""
         if self._keyring is None:
-            return (self.judge.charter.swarm,)
+            return (self.policy.rules.swarm,)
         return self._keyring.names(now_s, by_sleepers=True)
 
     def greeting(self, agent: str) -> Greeting:
         """Return the handshake that opens a link."""
         if self._keyring is None:
-            return OpenGreeting(Hello(self.judge.charter.swarm, agent=agent), self._fault_of_peer)
+            return OpenGreeting(Hello(self.policy.rules.swarm, agent=agent), self._peer_rejection)
         return PrivateGreeting(
             self._keyring.words,
             self._identity.peer_id,
             own_grants=lambda: self.grants,
-            fault_of=self.judge.fault_of,
+            rejection_reason=self.policy.rejection_reason,
             agent=agent,
         )
 
     def _founders(self) -> frozenset[PublicKey]:
-        return frozenset(map(public_key_of, self.judge.founders))
+        return frozenset(map(public_key_of, self.policy.founders))
 
-    def _fault_of_peer(self, peer: PeerId) -> str:
-        return "banned" if peer in self.judge.banned else ""
+    def _peer_rejection(self, peer: PeerId) -> str:
+        return "banned" if peer in self.policy.banned else ""
 
     def guard(
         self, node: Node, transport: Transport, state: SharedState, ip_of: Callable[[PeerId], str | None]
@@ -119,24 +119,28 @@ class AccessControl:
         """Install the membership checks in these parts of a daemon, and return its admission service."""
 
         def may_speak(peer: PeerId, protocol: str) -> bool:
-            is_closed = self._keyring is not None and protocol.startswith(OURS) and protocol not in JUDGE_THEMSELVES
+            is_closed = (
+                self._keyring is not None and protocol.startswith(OURS) and protocol not in SELF_CHECKING_PROTOCOLS
+            )
             return not is_closed or node.links.is_linked(peer) or node.membership.is_alive(peer)
 
-        node.membership.fault_of = lambda record: self.judge.fault_of(record.author, record.grants)
-        transport.door = may_speak
-        state.keeping.was_member = lambda author: not self.judge.fault_of(author, shown_in(author, state))
+        node.membership.rejection_reason = lambda record: self.policy.rejection_reason(record.author, record.grants)
+        transport.protocol_filter = may_speak
+        state.retention.was_member = lambda author: (
+            not self.policy.rejection_reason(author, grants_shown_in(author, state))
+        )
         service = AdmissionService(
             self._swarm,
             self._identity,
-            self.judge,
+            self.policy,
             state,
-            door_keys=lambda: self._keyring.keys if self._keyring is not None else (),
+            discovery_keys=lambda: self._keyring.keys if self._keyring is not None else (),
             members=node.membership.members,
             own_grants=lambda: self.grants,
             on_grants=lambda grants: self._renew(node, grants),
             tickets=self._tickets,
         )
-        state.keeping.founders = self._founders()
+        state.retention.founders = self._founders()
         server = JoinServer(service.answer, node.faults, ip_of=ip_of, files=self._files, uplink=node.server.uplink)
         server.register(transport)
         return service
@@ -146,7 +150,7 @@ class AccessControl:
     ) -> None:
         """Fetch new door keys from members, until cancelled. `on_key()` is called for each, as the names change."""
         if self._keyring is not None:
-            swarm, rng = self.judge.charter.swarm, random.Random(f"{self._identity.peer_id}/door")
+            swarm, rng = self.policy.rules.swarm, random.Random(f"{self._identity.peer_id}/door")
             await self._keyring.ask(transport, swarm, node.links.peers, service.now_s, on_key, rng)
 
     async def follow(
@@ -161,14 +165,14 @@ class AccessControl:
                 num_read = state.num_statements
                 service.read()
                 if self._keyring is not None:
-                    self._keyring.set_marks(service.doors(), service.now_s())
+                    self._keyring.set_fingerprints(service.key_fingerprints(), service.now_s())
                 on_news()
             if service.num_changes != num_seen:
                 num_seen = service.num_changes
-                state.keeping.founders = self._founders()
-                state.values.ban(frozenset(public_key_of(peer) for peer in self.judge.banned))
-                for peer in node.membership.reconsider():
-                    log.info("member_expelled", peer=peer, reason=self.judge.fault_of(public_key_of(peer)))
+                state.retention.founders = self._founders()
+                state.values.ban(frozenset(public_key_of(peer) for peer in self.policy.banned))
+                for peer in node.membership.evict_rejected():
+                    log.info("member_expelled", peer=peer, reason=self.policy.rejection_reason(public_key_of(peer)))
                     node.nursery.start_soon(node.links.drop, peer, "not_a_member")  # closing may be slow
                 node.flush()
             await trio.sleep(max(READ_PAUSE_S, (trio.current_time() - began_at) / READ_SHARE))
@@ -190,19 +194,21 @@ class AccessControl:
         self._keyring.renew(grants)
 
 
-def shown_in(author: PublicKey, state: SharedState) -> Grants:
+def grants_shown_in(author: PublicKey, state: SharedState) -> Grants:
     """Return the grants that an author's document shows for the author itself."""
     return statements_in(state.documents.entries(author)).allowed.get(peer_id_of(author), ())
 
 
-async def leave(own: PeerId, judge: Judge, state: SharedState, members: Mapping[PeerId, PeerRecord]) -> PeerId | None:
+async def leave(
+    own: PeerId, policy: AdmissionPolicy, state: SharedState, members: Mapping[PeerId, PeerRecord]
+) -> PeerId | None:
     """Leave the swarm permanently: delete this device's facts, and hand its other statements to another member.
 
     Returns that member, or None if there is no other one. The caller must then stop the daemon.
     Raises `MurmurationError` if the device cannot leave yet.
     """
     others = [peer for peer in members if peer != own]
-    present = [one for one in judge.founders if one == own or public_key_of(one) in state.electors()]
+    present = [one for one in policy.founders if one == own or public_key_of(one) in state.electors()]
     if present == [own] and others:
         raise MurmurationError(
             "this device is the only founder: without it, no device could ban members or change settings. "
@@ -210,7 +216,7 @@ async def leave(own: PeerId, judge: Judge, state: SharedState, members: Mapping[
         )
     state.is_leaving = True
     try:
-        await state.write({key: None for key in state.own_entries if key[0] in OF_ITSELF})
+        await state.write({key: None for key in state.own_entries if key[0] in SELF_DESCRIPTION_MAPS})
         if not others:
             return None
         with trio.fail_after(PATIENCE_S):

@@ -25,7 +25,7 @@ def relays_in(membership: MembershipCore) -> dict[PeerId, tuple[str, ...]]:
     return {peer: members[peer].addresses for peer in members.relays()}
 
 
-class AddressExchange:
+class AddressPublisher:
     """Publishes this device's addresses, and passes the members' addresses to the relay client and the address book."""
 
     def __init__(
@@ -42,7 +42,7 @@ class AddressExchange:
         self._discovery, self._access_control, self._admission = discovery, access_control, admission
         self._address_book = address_book
 
-    def tell_addresses(self) -> None:
+    def publish_addresses(self) -> None:
         """Put the current addresses and relay role into this device's membership record."""
         membership, is_relay = self._node.membership, self._reach is not None and self._reach.is_relay
         addresses, published = tuple(self._transport.addresses()), membership.own_record.addresses
@@ -52,19 +52,19 @@ class AddressExchange:
         self._node.flush()
         is_public = self._reach is not None and self._reach.judgement.verdict == "public"
         self._discovery.note_reach(is_public=is_public, is_relay=is_relay)
-        self.go_by_names()
+        self.update_discovery_names()
 
-    def go_by_names(self, *, looks_back: bool = False) -> None:
+    def update_discovery_names(self, *, looks_back: bool = False) -> None:
         """Update the discovery names.
 
         Founders and relays also use former names, so that devices that were offline during a key change find them.
         With `looks_back`, a device without any link does the same.
         """
         membership = self._node.membership
-        is_founder = membership.own_id in self._admission.judge.founders
-        is_lonely = looks_back and not self._node.links.peers()
-        by_sleepers = is_founder or is_lonely or membership.own_record.relays
-        self._discovery.go_by(self._access_control.names(self._admission.now_s(), by_sleepers=by_sleepers))
+        is_founder = membership.own_id in self._admission.policy.founders
+        has_no_links = looks_back and not self._node.links.peers()
+        by_sleepers = is_founder or has_no_links or membership.own_record.relays
+        self._discovery.use_names(self._access_control.names(self._admission.now_s(), by_sleepers=by_sleepers))
 
     async def follow_relays(self) -> None:
         """Keep the list of known relays up to date. This device relays only for members and invited newcomers."""

@@ -27,26 +27,26 @@ from peer.core.messages import Manifest, PeerId
 from peer.core.routing.kademlia_records import SwarmPointer
 from peer.errors import FetchError, IntegrityError, NetError, StoreError
 from peer.identity import Identity
-from peer.net.content.download import FetchProgress, Wanted
+from peer.net.content.download import FetchProgress, FetchSpec
 from peer.net.transport import Offload, Transport
 from peer.node.discovery import Discovery
 from peer.node.node import Node
 from peer.status.content import (
+    CallProgress,
     CidRequest,
-    Fetched,
+    FetchResult,
     ModelList,
     ModelRow,
     OnProgress,
-    Progress,
     model_list,
     row_of,
     unpin,
 )
 from peer.store.content import ContentStore, Describe, add_provided
-from peer.store.content_index import FETCHED, POINTED, PROVIDED, is_for_a_person, newest_for
-from peer.store.content_objects import Stored
+from peer.store.content_index import FETCHED, POINTED, PROVIDED, is_user_pin, newest_for
+from peer.store.content_objects import StoredObject
 from peer.store.dag import Root, parse_root_cid, root_cid, sign_root
-from peer.train.client.requests import Opened, Trained
+from peer.train.client.requests import SnapshotWritten, TrainerOpened
 
 KEPT_POINTED = 2  # a device that read the previous pointer may still be downloading
 POINT_PAUSE_S = 60.0
@@ -66,9 +66,9 @@ log = structlog.get_logger()
 
 
 class SwarmContent:
-    """Implements `peer.status.content.Content` and maintains the swarm's pointer.
+    """Implements `peer.status.content.ContentService` and maintains the swarm's pointer.
 
-    `discovery` is None without a DHT. `told()` returns the pointers in the members' documents.
+    `discovery` is None without a DHT. `member_pointers()` returns the pointers in the members' documents.
     `on_whole(cid)` is called when a file is complete and verified, so that a notice about its damage can end.
     """
 
@@ -81,7 +81,7 @@ class SwarmContent:
         swarm: bytes,
         discovery: Discovery | None,
         *,
-        told: Callable[[], Awaitable[list[SwarmPointer]]] | None = None,
+        member_pointers: Callable[[], Awaitable[list[SwarmPointer]]] | None = None,
         on_whole: Callable[[str], object] = lambda _cid: None,
         offload: Offload = trio.to_thread.run_sync,
     ) -> None:
@@ -91,7 +91,7 @@ class SwarmContent:
         self._identity = identity
         self._swarm = swarm
         self._discovery = discovery
-        self._member_pointers = told
+        self._member_pointers = member_pointers
         self._on_whole = on_whole
         self._offload = offload
         self._request_ids = itertools.count(1)
@@ -99,7 +99,7 @@ class SwarmContent:
         self._newest: tuple[Path, Describe, int, bytes] | None = None
         self._news = trio.Event()
         self._pointed: list[bytes] = []  # oldest first
-        self.newest_public: Stored | None = None  # the newest local snapshot that non-members may fetch
+        self.newest_public: StoredObject | None = None  # the newest local snapshot that non-members may fetch
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Announce provided files, repair pinned ones and update the pointer, until cancelled."""
@@ -111,7 +111,7 @@ class SwarmContent:
 
     # Commands --------------------------------------------------------------------------------------------------------
 
-    async def fetch(self, digest: bytes, on_progress: OnProgress) -> Fetched:
+    async def fetch(self, digest: bytes, on_progress: OnProgress) -> FetchResult:
         """Download the file with this root digest, and pin it.
 
         Raises `NetError` if no peer has it, and `StoreError` if there is no room.
@@ -119,11 +119,11 @@ class SwarmContent:
 
         def show(progress: FetchProgress) -> None:
             done, total = progress.have_bytes, progress.size_bytes
-            on_progress(Progress(done_bytes=done, total_bytes=total, providers=progress.num_providers))
+            on_progress(CallProgress(done_bytes=done, total_bytes=total, providers=progress.num_providers))
 
         sha256, damage = await self._checked(digest, on_progress)
         if not sha256:
-            on_progress(Progress(what="looking for providers"))
+            on_progress(CallProgress(what="looking for providers"))
             try:
                 await self._get(digest, show)
             except NetError as error:
@@ -134,9 +134,9 @@ class SwarmContent:
                     f"{root_cid(digest)} was fetched, and is damaged already ({worse}); is the disk failing?"
                 )
         await self._offload(self._store.pin, digest, FETCHED)
-        stored: Stored = await self._offload(self._store.get, digest)
+        stored: StoredObject = await self._offload(self._store.get, digest)
         self._on_whole(stored.cid)
-        return Fetched(
+        return FetchResult(
             cid=stored.cid,
             path=str(stored.path),
             size_bytes=stored.root.size_bytes,
@@ -147,7 +147,7 @@ class SwarmContent:
 
     async def provide(self, path: Path, name: str) -> ModelRow:
         """Add a local file, pin it and make it public. The DHT announcement runs in the background."""
-        stored: Stored = await self._offload(add_provided, self._store, path, name, self._identity)
+        stored: StoredObject = await self._offload(add_provided, self._store, path, name, self._identity)
         self._offer_to_all(stored.digest)
         return row_of(stored)
 
@@ -177,7 +177,7 @@ class SwarmContent:
             total_bytes = stored.root.size_bytes
 
             def note(done_bytes: int) -> None:
-                on_progress(Progress(done_bytes=done_bytes, total_bytes=total_bytes, what="checking"))
+                on_progress(CallProgress(done_bytes=done_bytes, total_bytes=total_bytes, what="checking"))
                 _end_if_cancelled()
 
             try:
@@ -190,10 +190,10 @@ class SwarmContent:
 
     async def _get(
         self, digest: bytes, on_progress: Callable[[FetchProgress], None], size_bytes: int | None = None
-    ) -> Stored:
+    ) -> StoredObject:
         """Return a file, and download it first if it is missing or damaged."""
         if (await self._checked(digest, _ignore))[0]:
-            known: Stored = await self._offload(self._store.get, digest)
+            known: StoredObject = await self._offload(self._store.get, digest)
             return known
         have_bytes = 0
 
@@ -204,14 +204,14 @@ class SwarmContent:
 
         for tries in itertools.count(1):
             before = have_bytes
-            wanted = Wanted(digest, next(self._request_ids), size_bytes, self._store.max_bytes, durable=True)
+            wanted = FetchSpec(digest, next(self._request_ids), size_bytes, self._store.max_bytes, durable=True)
             try:
                 return await self._node.fetcher.fetch(wanted, find=partial(self._find, digest), on_progress=note)
             except FetchError as error:
                 if error.kind == "disk":
                     raise StoreError(str(error).removeprefix("disk: ")) from error
                 if tries == FETCH_TRIES or have_bytes == before:
-                    raise NetError(f"{root_cid(digest)} could not be fetched: {_in_words(error)}") from error
+                    raise NetError(f"{root_cid(digest)} could not be fetched: {_describe_failure(error)}") from error
         raise AssertionError("the loop above does not end")
 
     async def _find(self, digest: bytes, add: Callable[[PeerId], None]) -> None:
@@ -252,7 +252,7 @@ class SwarmContent:
             await trio.sleep(HOUR_S)
             if hours % CHECK_HOURS == 0:
                 for stored in await self._offload(self._store.objects):
-                    if any(map(is_for_a_person, stored.pins)):
+                    if any(map(is_user_pin, stored.pins)):
                         await self._try(self._checked, stored.digest)
             for digest in await self._offload(self._store.lost):
                 if await self._try(self._get, digest):
@@ -274,7 +274,7 @@ class SwarmContent:
 
     async def _resume_offers(self) -> None:
         """Make the files public again that were public before the restart."""
-        pointed: list[Stored] = []
+        pointed: list[StoredObject] = []
         for stored in await self._offload(self._store.objects):
             if PROVIDED in stored.pins:
                 self._offer_to_all(stored.digest)
@@ -310,7 +310,7 @@ class SwarmContent:
     async def _point(self, path: Path, describe: Describe, round: int, chunks: bytes) -> None:
         add = partial(self._store.add_file, path, describe, in_place=False, is_final=True, chunks=chunks)
         try:
-            stored: Stored = await self._offload(partial(add, pinned=POINTED, durable=False))
+            stored: StoredObject = await self._offload(partial(add, pinned=POINTED, durable=False))
             self._pointed = [digest for digest in self._pointed if digest != stored.digest]
             self._pointed.append(stored.digest)
             self._node.make_public(stored.digest)
@@ -330,20 +330,20 @@ class SwarmContent:
 
     # Models that were trained alone ----------------------------------------------------------------------------------
 
-    async def keep_alone(self, trained: Trained) -> Stored:
+    async def keep_solo_model(self, trained: SnapshotWritten) -> StoredObject:
         """Keep a local snapshot permanently, so that members can measure it. Raises `StoreError`."""
         root: Root = (await self._offload(self._store.get, trained.sha256)).root
         named = sign_root(self._identity, msgspec.structs.replace(root, name=f"trained alone, round {root.round}"))
-        before = await self.kept_alone()
+        before = await self.solo_model()
         add = partial(self._store.add_file, trained.path, lambda _: named, in_place=False, pinned=TRAINED_ALONE)
-        stored: Stored = await self._offload(add)
+        stored: StoredObject = await self._offload(add)
         if before is not None and before.digest != stored.digest:  # a crash has undone the first mix
             await self._offload(self._store.unpin, before.digest, TRAINED_ALONE)
         return stored
 
-    async def kept_alone(self) -> Stored | None:
-        """Return the snapshot from `keep_alone`, also after a restart. Raises `StoreError`."""
-        objects: list[Stored] = await self._offload(self._store.objects)
+    async def solo_model(self) -> StoredObject | None:
+        """Return the snapshot from `keep_solo_model`, also after a restart. Raises `StoreError`."""
+        objects: list[StoredObject] = await self._offload(self._store.objects)
         return next((stored for stored in objects if TRAINED_ALONE in stored.pins), None)
 
     async def model(self, cid: str, size_bytes: int) -> Path:
@@ -356,7 +356,7 @@ class SwarmContent:
 
     # The first model of a new member ---------------------------------------------------------------------------------
 
-    async def newest(self, opened: Opened, admit: IsAdmitted) -> Beginning | None:
+    async def newest(self, opened: TrainerOpened, admit: IsAdmitted) -> StartingSnapshot | None:
         """Return the newest snapshot of the swarm that can be downloaded and that `admit` accepts."""
         pointers = await self._newest_models()
         for pointer in pointers[:MAX_POINTERS_TRIED]:
@@ -370,7 +370,7 @@ class SwarmContent:
             root = stored.root
             is_ours = root.swarm == self._swarm and root.space == opened.space and root.author == pointer.author
             if is_ours and await admit(stored.path, _manifest_of(stored.digest, root)):
-                return Beginning(stored.path, root.round)
+                return StartingSnapshot(stored.path, root.round)
             log.warning("newest_model_refused", cid=stored.cid)
             await self._offload(self._store.remove, stored.digest)
         return None
@@ -416,7 +416,7 @@ def _manifest_of(digest: bytes, root: Root) -> Manifest:
     )
 
 
-def _in_words(error: FetchError) -> str:
+def _describe_failure(error: FetchError) -> str:
     """Return why a download failed, and what to do. The kinds of failure follow in brackets."""
     start = "check the CID, and start a device that has the file"
     if error.kind == "no_provider":
@@ -437,7 +437,7 @@ IsAdmitted = Callable[[Path, Manifest], Awaitable[bool]]
 """Checks a received snapshot, and returns whether it may be used."""
 
 
-class Beginning(NamedTuple):
+class StartingSnapshot(NamedTuple):
     """An admitted snapshot that a new device starts from, and its round of the method."""
 
     path: Path

@@ -62,7 +62,7 @@ class Discovery:
 
     `is_linked(peer)` protects a connection from being closed by the DHT. `on_found(source, addresses)` receives
     possible members and returns whether they are new. `relays()` returns the members that relay, with their addresses.
-    `is_lonely()` is true while there is no link.
+    `has_no_links()` is true while there is no link.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Discovery:
         on_found: OnFound = lambda _source, _addresses: False,
         relays: Callable[[], Mapping[PeerId, Sequence[str]]] = dict,
         is_member: Callable[[PeerId], bool] = lambda _peer: False,
-        is_lonely: Callable[[], bool] = lambda: True,
+        has_no_links: Callable[[], bool] = lambda: True,
         make_mdns: Callable[..., Mdns] = Mdns,
     ) -> None:
         self._transport = transport
@@ -87,7 +87,7 @@ class Discovery:
         self._on_found = on_found
         self._relays = relays
         self._is_member = is_member
-        self._is_lonely = is_lonely
+        self._has_no_links = has_no_links
         self._given: dict[PeerId, list[str]] = {}
         self._rng = rng = random.Random(f"{identity.peer_id}/dht")
         self.dht = Dht(
@@ -133,7 +133,7 @@ class Discovery:
     def _present(self) -> _Sources:
         return next(iter(self._by_name.values()))
 
-    def go_by(self, names: Sequence[bytes]) -> None:
+    def use_names(self, names: Sequence[bytes]) -> None:
         """Search and announce under these discovery names from now on. The first one is the current name."""
         if list(names) == list(self._by_name):
             return
@@ -161,7 +161,7 @@ class Discovery:
                 task_status.started()
                 await trio.sleep_forever()
         finally:
-            self._nursery = None  # `go_by` may still be called while the daemon stops
+            self._nursery = None  # `use_names` may still be called while the daemon stops
 
     async def _follow(self, sources: _Sources) -> None:
         with sources.scope:
@@ -200,7 +200,7 @@ class Discovery:
     async def _rest(self) -> None:
         """Wait before using the DHT: briefly if there is no link, otherwise longer."""
         await trio.sleep(LINK_S)
-        if not self._is_lonely():
+        if not self._has_no_links():
             await trio.sleep(self._rng.uniform(0.5, 1.0) * PATIENCE_S)
 
     async def _search_dht(self, pointers: SwarmPointers) -> None:

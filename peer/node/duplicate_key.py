@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import trio
 
-from peer.core.membership.duplicate_key import KeyUse, OtherDevice
+from peer.core.membership.duplicate_key import DuplicateKeyDetector, OtherDevice
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import split_peer
 from peer.net.link import Greeting
@@ -16,14 +16,14 @@ from peer.net.transport import Transport
 
 LOOK_S = 60.0  # between two checks whether the key is free
 GREETING_S = 15.0  # for one check: we dial a member, and it contacts the other device
-ENOUGH = 5  # consecutive checks that must find the key free
+FREE_CHECKS_NEEDED = 5  # consecutive checks that must find the key free
 MAX_ASKED = 8  # members per check
 
 
 async def until_key_is_free(
     fresh_transport: Callable[[], Transport],
     greeting: Greeting,
-    fresh_key: Callable[[], KeyUse],
+    fresh_key: Callable[[], DuplicateKeyDetector],
     other: OtherDevice,
     addresses: Sequence[str],
     rng: random.Random,
@@ -40,7 +40,7 @@ async def until_key_is_free(
     # The member that reported the other device goes first.
     asked = dict(sorted(places.items(), key=lambda place: place[0] != other.told_by)[:MAX_ASKED])
     num_free = 0
-    while num_free < ENOUGH:
+    while num_free < FREE_CHECKS_NEEDED:
         await trio.sleep(LOOK_S)
         transport = fresh_transport()
         is_free = await _is_key_free(transport, Links(transport, greeting, rng, key=fresh_key()), asked)
@@ -61,7 +61,7 @@ async def _is_key_free(transport: Transport, links: Links, members: dict[PeerId,
             inner.start_soon(_discard_events, links)
             with trio.move_on_after(GREETING_S):
                 await key_in_use.wait()
-            is_linked = not links.is_lonely()
+            is_linked = not links.has_no_links()
             inner.cancel_scope.cancel()
         outer.cancel_scope.cancel()
     return False if links.other_device is not None else is_linked or None

@@ -11,13 +11,13 @@ from typing import Final
 
 import trio
 
-from peer.core.layouts import Layout, difference
+from peer.core.layouts import ModelLayout, difference
 from peer.core.messages import PeerId
 from peer.errors import NetError
 from peer.net.link import MessageReader, send_message
-from peer.net.transport import NOT_SPOKEN, Stream, Transport
+from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream, Transport
 from peer.notices import Notices
-from peer.quoting import short, visible
+from peer.quoting import escape_unprintable, short_id
 
 LAYOUT_PROTOCOL: Final = "/murmuration/layout/1"
 ANSWER_S = 10.0
@@ -30,35 +30,35 @@ REMEDY = (
 )
 
 
-class Layouts:
-    """Compares the local layout, `own()`, with those of members. `on_unlike(peer)` is called when one differs."""
+class LayoutChecker:
+    """Compares the local layout, `own()`, with those of members. `on_mismatch(peer)` is called when one differs."""
 
     def __init__(
         self,
         transport: Transport,
         notices: Notices,
         *,
-        own: Callable[[], Layout | None],
+        own: Callable[[], ModelLayout | None],
         is_linked: Callable[[PeerId], bool],
-        on_unlike: Callable[[PeerId], None],
+        on_mismatch: Callable[[PeerId], None],
     ) -> None:
-        self.unlike: dict[PeerId, str] = {}  # with the difference
+        self.mismatched: dict[PeerId, str] = {}  # with the difference
         self._transport, self._notices = transport, notices
-        self._own, self._is_linked, self._on_unlike = own, is_linked, on_unlike
-        self._alike: set[PeerId] = set()
+        self._own, self._is_linked, self._on_mismatch = own, is_linked, on_mismatch
+        self._matching: set[PeerId] = set()
         self._serving: set[PeerId] = set()
         self._explaining: set[PeerId] = set()
         transport.set_handler(LAYOUT_PROTOCOL, self._serve)
 
     async def differs(self, peer: PeerId) -> bool:
         """Return whether `peer` has another layout. A member that cannot answer is assumed to have the same."""
-        if peer not in self._alike and peer not in self.unlike:
+        if peer not in self._matching and peer not in self.mismatched:
             await self._compare(peer)
-        return peer in self.unlike
+        return peer in self.mismatched
 
     async def explain(self, peer: PeerId) -> None:
         """Find the difference to a member that has shown another hash."""
-        if peer in self.unlike or peer in self._explaining:
+        if peer in self.mismatched or peer in self._explaining:
             return
         self._explaining.add(peer)
         try:
@@ -68,8 +68,8 @@ class Layouts:
 
     def forget(self, peer: PeerId) -> None:
         """Forget the result for a member whose link has opened or closed, because its model may have changed."""
-        self._alike.discard(peer)
-        if self.unlike.pop(peer, None) is not None:
+        self._matching.discard(peer)
+        if self.mismatched.pop(peer, None) is not None:
             self._show()
 
     async def _compare(self, peer: PeerId, *, is_known: bool = False) -> None:
@@ -79,19 +79,19 @@ class Layouts:
         try:
             theirs = await self._ask(peer, own)
         except NetError as error:
-            if str(error).startswith(NOT_SPOKEN):
+            if str(error).startswith(UNSUPPORTED_PROTOCOL):
                 self._note(peer, "its version of Murmuration cannot name the tensor" if is_known else "")
             return
         if theirs is not None:
             self._note(peer, "" if theirs.space == own.space else difference(own, theirs))
 
-    async def _ask(self, peer: PeerId, own: Layout) -> Layout | None:
+    async def _ask(self, peer: PeerId, own: ModelLayout) -> ModelLayout | None:
         """Return the member's layout, or None if it is late or has none yet. Raises `NetError`."""
         with trio.move_on_after(ANSWER_S):
             stream = await self._transport.open_stream(peer, LAYOUT_PROTOCOL)
             try:
-                await send_message(stream, Layout(own.space))
-                return await MessageReader[Layout](stream, Layout, MAX_BYTES).receive()
+                await send_message(stream, ModelLayout(own.space))
+                return await MessageReader[ModelLayout](stream, ModelLayout, MAX_BYTES).receive()
             finally:
                 with trio.CancelScope(shield=True):  # does not block
                     await stream.reset()
@@ -106,9 +106,9 @@ class Layouts:
         self._serving.add(peer)
         try:
             with trio.move_on_after(ANSWER_S):
-                asked = await MessageReader[Layout](stream, Layout).receive()
+                asked = await MessageReader[ModelLayout](stream, ModelLayout).receive()
                 if asked is not None:
-                    await send_message(stream, Layout(own.space) if asked.space == own.space else own, MAX_BYTES)
+                    await send_message(stream, ModelLayout(own.space) if asked.space == own.space else own, MAX_BYTES)
                 await stream.aclose()
         finally:
             self._serving.discard(peer)
@@ -116,7 +116,7 @@ class Layouts:
             return
         for _ in range(MAX_TRIES):  # the member stops its offers, so nothing else repeats a failed question
             await self.explain(peer)
-            if peer in self.unlike or not self._is_linked(peer):
+            if peer in self.mismatched or not self._is_linked(peer):
                 return
             await trio.sleep(RETRY_S)
 
@@ -124,17 +124,18 @@ class Layouts:
         if not self._is_linked(peer):
             return
         if not found:
-            self._alike.add(peer)
-        elif peer not in self.unlike:
-            self.unlike[peer] = found
+            self._matching.add(peer)
+        elif peer not in self.mismatched:
+            self.mismatched[peer] = found
             self._show()
-            self._on_unlike(peer)
+            self._on_mismatch(peer)
 
     def _show(self) -> None:
-        if not self.unlike:
+        if not self.mismatched:
             self._notices.end(TOPIC)
             return
-        peer, found = min(self.unlike.items())
-        more = f" {len(self.unlike) - 1} more members differ too." if len(self.unlike) > 1 else ""
-        says = f"The model of {short(peer)} differs from this device's, so the two do not mix: {visible(found)}."
+        peer, found = min(self.mismatched.items())
+        more = f" {len(self.mismatched) - 1} more members differ too." if len(self.mismatched) > 1 else ""
+        difference = escape_unprintable(found)
+        says = f"The model of {short_id(peer)} differs from this device's, so the two do not mix: {difference}."
         self._notices.say(TOPIC, says + more, REMEDY)

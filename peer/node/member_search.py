@@ -20,14 +20,14 @@ from peer.core.messages import PeerId
 from peer.core.routing.addresses import split_peer
 from peer.core.routing.rate_limits import PeerTokenBuckets
 from peer.core.routing.reachability import ReachStatus
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 from peer.identity import peer_id_of, public_key_of
 from peer.net.dialing import wait_for_punch
 from peer.net.nat.reachability import Reachability, reach_status
 from peer.net.public.dht import PublicDht, is_loopback_only
 from peer.net.public.network import PublicNetwork
 from peer.node.node import Node
-from peer.quoting import short
+from peer.quoting import short_id
 from peer.state.schema import read
 from peer.state.shared_state import SharedState
 from peer.store.address_book import AddressBook
@@ -42,10 +42,10 @@ MAX_SECRETS = 3
 MAX_NAMED = 8
 
 
-class Lookups:
+class LookupScheduler:
     """Decides which missing member to look up next. Those with the fewest attempts come first."""
 
-    def __init__(self, rng: Uniform) -> None:
+    def __init__(self, rng: UniformSource) -> None:
         self._rng = rng
         self._due: dict[PeerId, tuple[int, float]] = {}  # (attempts, time of the next one)
         self._running: set[PeerId] = set()
@@ -87,7 +87,7 @@ class MemberSearch:
         self._admission, self._secrets = admission, secrets
         self._rng = random.Random()  # unseeded, so that strangers cannot recognise the device by its choices
         self._network: PublicNetwork | None = None
-        self._lookups = Lookups(self._rng)
+        self._lookups = LookupScheduler(self._rng)
         self._named: set[PeerId] = set()  # by local files
         self._connecting: set[PeerId] = set()
 
@@ -114,9 +114,9 @@ class MemberSearch:
 
     def _members(self) -> set[PeerId]:
         """Return all other members that this device knows, also offline ones."""
-        authors = set(self._state.documents.authors()) - self._state.keeping.departed()
+        authors = set(self._state.documents.authors()) - self._state.retention.departed()
         members = {*self._named, *self._node.membership.known(), *map(peer_id_of, authors)}
-        return members - {self._node.membership.own_id, *self._admission.judge.banned}
+        return members - {self._node.membership.own_id, *self._admission.policy.banned}
 
     def _missing(self) -> list[PeerId]:
         links, membership = self._node.links, self._node.membership
@@ -172,7 +172,7 @@ class MemberSearch:
 
     def _name(self, peer: PeerId) -> str:
         text = self._state.documents.entries(public_key_of(peer)).get(("member", "name"))
-        return (text and str(read("member", "name", text))) or short(peer)
+        return (text and str(read("member", "name", text))) or short_id(peer)
 
 
 async def _remember(dht: PublicDht, path: Path) -> None:

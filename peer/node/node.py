@@ -29,18 +29,18 @@ from peer.core.membership.view import (
     MembershipCore,
     ViewChanged,
 )
-from peer.core.messages import Grants, Message, PeerId, PeerRecord, Want
+from peer.core.messages import FileRequest, Grants, Message, PeerId, PeerRecord
 from peer.identity import Identity, is_authentic, peer_id_of, verify
 from peer.net.content.download import Fetcher
-from peer.net.content.protocol import ContentServer, Pace, Uplink
-from peer.net.links import LinkDown, Links, LinkUp, Received
-from peer.net.probes import Probes, Questions
+from peer.net.content.protocol import ContentServer, TransferDeadlines, Uplink
+from peer.net.links import LinkDown, Links, LinkUp, MessageReceived
+from peer.net.probes import MemberRpc, Probes
 from peer.net.transport import FaultLog, Offload, Transport
-from peer.node.layouts import Layouts
+from peer.node.layouts import LayoutChecker
 from peer.node.snapshot_cache import SnapshotCache
 from peer.state.shared_state import SharedState
 from peer.store.content import ContentStore
-from topology.errors import PieceError
+from topology.errors import ComponentError
 from topology.families.base import Family
 from topology.graph import Graph
 
@@ -51,7 +51,7 @@ from topology.graph import Graph
 #     local     add_own ─▶ registered where the trainer wrote it ─▶ removed when `kept_own` newer ones exist
 #     received  hold ─▶ put ─▶ let_go ─▶ kept for other members ─▶ removed when up to `KEPT_RECEIVED` newer ones exist
 #
-# Between `hold` and `let_go` the file is open, so the store cannot evict it while the exchange needs it.
+# Between `hold` and `release` the file is open, so the store cannot evict it while the exchange needs it.
 # Received snapshots are keyed by manifest, not by digest, because two neighbours may send the same bytes.
 
 
@@ -62,7 +62,7 @@ VIEW_PAUSE_S = 0.05  # minimum time between two computations of the graph, so th
 MAX_PUBLIC = 4096  # public files; beyond this, the oldest one becomes private again
 
 
-class Shell(Protocol):
+class ProtocolShell(Protocol):
     """The interface between the node and an exchange protocol. `peer.learning` has the implementations.
 
     The node calls `act` after each event that it passes on. A shell that changes its state machine for another reason
@@ -70,7 +70,7 @@ class Shell(Protocol):
     """
 
     def link_up(self, peer: PeerId, now: float) -> None:
-        """A link to `peer` has opened. `Node.hang` also calls this for each existing link."""
+        """A link to `peer` has opened. `Node.attach` also calls this for each existing link."""
 
     def link_down(self, peer: PeerId, now: float) -> None:
         """The link to `peer` has closed, or dialing it failed."""
@@ -90,19 +90,19 @@ class Shell(Protocol):
     def act(self, now: float) -> None:
         """Handle the state machine's pending events and send its messages."""
 
-    def gives(self, peer: PeerId, want: Want) -> bool | None:
+    def may_serve(self, peer: PeerId, want: FileRequest) -> bool | None:
         """Return whether `peer` may fetch a file; None if it is not part of this exchange, so that any member may."""
 
 
 class Node:
-    """One device in the swarm. Membership runs from the start; models are exchanged once `hang` attaches a shell."""
+    """One device in the swarm. Membership runs from the start; models are exchanged once `attach` attaches a shell."""
 
     def __init__(
         self,
         *,
         transport: Transport,
         links: Links,
-        pace: Pace,
+        pace: TransferDeadlines,
         membership: MembershipCore,
         family: Family,
         seed: int,
@@ -129,14 +129,14 @@ class Node:
             on_unreachable=self._note_unreachable,
             on_misbehaviour=self.punish,
         )
-        self.questions = Questions(transport, links.reach, may_ask=membership.is_alive, on_misbehaviour=self.punish)
+        self.questions = MemberRpc(transport, links.reach, may_ask=membership.is_alive, on_misbehaviour=self.punish)
         self.snapshot_cache = SnapshotCache(store, offload)
         self.faults = FaultLog("peer_misbehaved")
         self.view_changed = trio.Event()  # set and replaced each time the neighbours are recomputed
         self.state: SharedState | None = None  # set this before `run`
-        self.layouts: Layouts | None = None  # the same
+        self.layouts: LayoutChecker | None = None  # the same
         self.graph: Graph[PeerId] = Graph({})  # of all members that train; not updated while this device does not
-        self._shell: Shell | None = None
+        self._shell: ProtocolShell | None = None
         self._neighbours: tuple[PeerId, ...] = ()
         self._expected: tuple[PeerId, ...] = ()  # see `expect`
         self._family = family
@@ -166,18 +166,18 @@ class Node:
         assert self._nursery is not None, "the node does not run"
         return self._nursery
 
-    def hang(self, shell: Shell) -> None:
+    def attach(self, shell: ProtocolShell) -> None:
         """Attach a shell and start to exchange models. Call this once the trainer has reported the model's shape."""
         self._shell = shell
         now = trio.current_time()
         for peer in self.links.peers():
-            if not self._is_unlike(peer):
+            if not self._is_mismatched(peer):
                 shell.link_up(peer, now)
         self._recompute_neighbours()
         self.flush()
 
-    def unhang(self) -> None:
-        """Detach the shell. Until the next `hang`, offers get no answer and their senders repeat them."""
+    def detach(self) -> None:
+        """Detach the shell. Until the next `attach`, offers get no answer and their senders repeat them."""
         self._shell = None
         self.snapshot_cache.close()
 
@@ -211,13 +211,15 @@ class Node:
                         self.state.link_down(peer, now)
                     if self._shell is not None:
                         self._shell.link_down(peer, now)
-                case Received(peer=peer, message=message) if self.membership.handles(message):
+                case MessageReceived(peer=peer, message=message) if self.membership.handles(message):
                     self.membership.receive_message(message, peer, now)
-                case Received(peer=peer, message=message) if self.state is not None and self.state.handles(message):
+                case MessageReceived(peer=peer, message=message) if self.state is not None and self.state.handles(
+                    message
+                ):
                     self.state.receive_message(message, peer, now)
-                case Received(peer=peer, message=message):
+                case MessageReceived(peer=peer, message=message):
                     # Without a shell, an offer is dropped. Its sender will repeat it.
-                    if self._shell is not None and not self._is_unlike(peer):
+                    if self._shell is not None and not self._is_mismatched(peer):
                         self._shell.receive_message(message, peer, now)
             self.flush()
 
@@ -274,14 +276,14 @@ class Node:
                 case BadRecord(peer=peer, kind=kind):
                     self.punish(peer, kind)
         for peer, message in self.membership.messages_to_send(now):
-            self.tell(peer, message)
+            self.send_to_member(peer, message)
         if self.state is not None:
             self.state.act(now)
         if self._shell is not None:
             self._shell.act(now)
         self._wake.set()
 
-    def tell(self, peer: PeerId, message: Message) -> None:
+    def send_to_member(self, peer: PeerId, message: Message) -> None:
         """Send a message to any member: over the link if there is one, otherwise over a short-lived probe stream."""
         if self.links.is_linked(peer):
             self.links.send(peer, message)
@@ -310,7 +312,7 @@ class Node:
         if own in learners:
             try:
                 graph = self.graph = self._family.build(learners, self._seed)
-            except PieceError as error:  # for example, a graph file with fewer nodes than the swarm has members
+            except ComponentError as error:  # for example, a graph file with fewer nodes than the swarm has members
                 log.warning("graph_stays_as_it_was", reason=str(error))
                 neighbours = tuple(peer for peer in self._neighbours if peer in learners)
             else:
@@ -355,20 +357,20 @@ class Node:
         if self.layouts is not None:
             self.layouts.forget(peer)
 
-    def _is_unlike(self, peer: PeerId) -> bool:
-        return self.layouts is not None and peer in self.layouts.unlike
+    def _is_mismatched(self, peer: PeerId) -> bool:
+        return self.layouts is not None and peer in self.layouts.mismatched
 
     # Content ---------------------------------------------------------------------------------------------------
 
-    def _permit(self, peer: PeerId, want: Want) -> str:
+    def _permit(self, peer: PeerId, want: FileRequest) -> str:
         """Return the reason to reject this request for a file, or "" to allow it."""
         if self.links.is_banned(peer):
             return "banned"
         if want.sha256 in self.public:
             return ""
-        gives = self._shell.gives(peer, want) if self._shell is not None else None
-        if gives is not None:
-            return "" if gives else "unknown"
+        may_serve = self._shell.may_serve(peer, want) if self._shell is not None else None
+        if may_serve is not None:
+            return "" if may_serve else "unknown"
         return "not_a_member" if self._is_guest(peer) else ""
 
     def _is_guest(self, peer: PeerId) -> bool:

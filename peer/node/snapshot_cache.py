@@ -15,7 +15,7 @@ from peer.errors import StoreError
 from peer.net.transport import Offload
 from peer.store.chunks import Reader
 from peer.store.content import ContentStore, Describe
-from peer.store.content_objects import Stored
+from peer.store.content_objects import StoredObject
 
 KEPT_OWN = 4  # by default, the exchange serves the newest two
 KEPT_DIFFERENCES = 10  # an offer lists the newest eight
@@ -30,7 +30,7 @@ def num_kept(most: int, size_bytes: int) -> int:
     return max(2, min(most, KEPT_BYTES // max(1, size_bytes)))
 
 
-class Held(NamedTuple):
+class HeldSnapshot(NamedTuple):
     """A received snapshot. The store does not evict it while `reader` is open."""
 
     digest: bytes
@@ -47,7 +47,7 @@ class SnapshotCache:
         self.kept_own = KEPT_OWN  # how many local snapshots neighbours can still fetch
         self._own: dict[bytes, None] = {}  # oldest first
         self._differences: deque[bytes] = deque()  # oldest first
-        self._received: dict[Manifest, Held] = {}
+        self._received: dict[Manifest, HeldSnapshot] = {}
         self._released: deque[bytes] = deque()  # received, and now kept only for other members; oldest first
 
     def is_own(self, digest: bytes) -> bool:
@@ -59,7 +59,7 @@ class SnapshotCache:
         `describe` and `chunks` are explained at `ContentStore.add_file`. Raises `StoreError` if the disk fails.
         """
         add = partial(self._store.add_file, path, describe, in_place=True, durable=False, chunks=chunks)
-        stored: Stored = await self._offload(add)
+        stored: StoredObject = await self._offload(add)
         self._own[stored.digest] = None
         while len(self._own) > self.kept_own:
             oldest = next(iter(self._own))
@@ -70,25 +70,25 @@ class SnapshotCache:
     async def add_difference(self, path: Path) -> bytes:
         """Copy an update of this device's public copy into the store, and return its digest. Raises `StoreError`."""
         add = partial(self._store.add_file, path, in_place=False, durable=False)
-        stored: Stored = await self._offload(add)
+        stored: StoredObject = await self._offload(add)
         self._differences.append(stored.digest)
         if len(self._differences) > KEPT_DIFFERENCES:
             await self.forget(self._differences.popleft())
         return stored.digest
 
-    async def hold(self, stored: Stored) -> Held:
+    async def hold(self, stored: StoredObject) -> HeldSnapshot:
         """Open a received snapshot. Raises `StoreError` if it was already removed."""
-        return Held(stored.digest, await self._offload(self._store.reader, stored.digest), stored.path)
+        return HeldSnapshot(stored.digest, await self._offload(self._store.reader, stored.digest), stored.path)
 
-    def put(self, manifest: Manifest, held: Held) -> None:
-        """Keep a snapshot open until `let_go` is called with the same manifest."""
+    def put(self, manifest: Manifest, held: HeldSnapshot) -> None:
+        """Keep a snapshot open until `release` is called with the same manifest."""
         self._received[manifest] = held
 
     def path(self, manifest: Manifest) -> Path:
-        """Return the file of a snapshot. Valid between `put` and `let_go`."""
+        """Return the file of a snapshot. Valid between `put` and `release`."""
         return self._received[manifest].path
 
-    def let_go(self, manifest: Manifest, *, was_refused: bool, nursery: trio.Nursery) -> None:
+    def release(self, manifest: Manifest, *, was_refused: bool, nursery: trio.Nursery) -> None:
         """Close a snapshot after the exchange. A rejected one is removed, any other is kept for other members."""
         held = self._received.pop(manifest, None)
         if held is None:
@@ -99,7 +99,7 @@ class SnapshotCache:
         else:
             self.drop(held, nursery)
 
-    def drop(self, held: Held, nursery: trio.Nursery) -> None:
+    def drop(self, held: HeldSnapshot, nursery: trio.Nursery) -> None:
         """Close a snapshot that this device no longer needs. The newest few stay for other members."""
         held.reader.close()
         self._released.append(held.digest)

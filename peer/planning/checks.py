@@ -14,7 +14,7 @@ from typing import Any
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.codecs import registry as codecs
-from aggregation.contribution import check_judging
+from aggregation.contribution import check_scoring
 from aggregation.contribution import registry as contribution
 from aggregation.errors import ConditionError
 from aggregation.mixers import registry as mixers
@@ -24,16 +24,23 @@ from aggregation.step_counts import registry as step_counts
 from aggregation.steps import check_schedule
 from aggregation.steps import registry as steps
 from aggregation.weights import registry as weights
-from peer.config.components import SCRIPT_TASK, Choice, check_codec, check_conflicts, check_privacy, check_profiles
+from peer.config.components import (
+    SCRIPT_TASK,
+    ComponentChoice,
+    check_codec,
+    check_conflicts,
+    check_privacy,
+    check_profiles,
+)
 from peer.config.peer_file import AttackerSettings, check_attack
 from peer.config.protocols import Pairs, Rounds, check_channels, check_secret, protocols, unused_setting
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.errors import ConfigError, need, not_installed
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
-from topology.errors import BadParameterError, PieceError
+from topology.errors import BadParameterError, ComponentError
 from topology.families import registry as families
-from topology.registry import Piece, Registry
+from topology.registry import ComponentSpec, Registry
 from topology.samplers import registry as samplers
 
 LIVE = ("modest", "pairs", "pushes", "rounds")
@@ -43,12 +50,12 @@ MANY_MEMBERS = 65
 """The size of the swarm for checks of the graph. A degree that grows with the swarm is large at this size."""
 
 
-def check_pieces(swarm: SwarmFile, path: Path, *, trains: bool = True) -> None:
+def check_components(swarm: SwarmFile, path: Path, *, trains: bool = True) -> None:
     """Raise `ConfigError` for an unusable component. The message names the swarm file `path` and the setting."""
     for setting, check in _checks(swarm, trains=trains):
         try:
             check()
-        except (PieceError, ConditionError) as error:
+        except (ComponentError, ConditionError) as error:
             cause = f" (see recipe {swarm.recipe!r})" if swarm.recipe and setting.startswith("method.") else ""
             raise ConfigError(f"{path}: {setting}: {error}{cause}") from error
 
@@ -62,7 +69,7 @@ def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[
     yield "protocol", lambda: _check_protocol(swarm)
     yield "task", lambda: tasks.check(task.name, task.params)
     if task.name == SCRIPT_TASK:
-        yield "method", lambda: check_conflicts("script", Choice(method))
+        yield "method", lambda: check_conflicts("script", ComponentChoice(method))
     yield "method.step", lambda: _check(steps, method.step)
     yield "method.step", lambda: check_schedule(method.step, swarm.rounds.total)
     yield "method.mixer", lambda: _check(mixers, method.mixer)
@@ -101,35 +108,39 @@ def _reject(reason: str) -> None:
     raise BadParameterError(reason)
 
 
-def check_first_weights(task: Piece, protocol: Piece, method: MethodSettings) -> None:
+def check_first_weights(task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings) -> None:
     """Raise `BadParameterError` if devices start from different weights, but a component needs common ones."""
     if method.first_weights != "common":
-        check_conflicts("own first weights", Choice(method, protocol.name, task.name), "{}: leave first_weights out")
+        check_conflicts(
+            "own first weights", ComponentChoice(method, protocol.name, task.name), "{}: leave first_weights out"
+        )
 
 
-def overlap_of(protocol: Piece) -> float:
+def overlap_of(protocol: ComponentSpec) -> float:
     """Return the parameter `overlap` of protocol `rounds`, or 0 for other protocols."""
     return float(protocol.params.get("overlap", 0.0)) if protocol.name == "rounds" else 0.0
 
 
-def has_plain_rounds(protocol: Piece) -> bool:
+def has_plain_rounds(protocol: ComponentSpec) -> bool:
     """Return whether local steps and the mixing of visible models take turns."""
     return protocol.name == "rounds" and not (overlap_of(protocol) or protocol.params.get("secret"))
 
 
-def check_overlap(task: Piece, protocol: Piece, method: MethodSettings, privacy: PrivacySettings) -> None:
+def check_overlap(
+    task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings, privacy: PrivacySettings
+) -> None:
     """Raise `BadParameterError` if local steps overlap the exchange, but need the result of its mix."""
     if overlap_of(protocol):
-        check_conflicts("overlap", Choice(method, protocol.name, task.name, privacy), "{}: leave overlap out")
+        check_conflicts("overlap", ComponentChoice(method, protocol.name, task.name, privacy), "{}: leave overlap out")
 
 
 def check_contribution(method: MethodSettings) -> None:
-    """Raise `PieceError` for an unknown contribution score, or for weights that need a score and have none."""
+    """Raise `ComponentError` for an unknown contribution score, or for weights that need a score and have none."""
     algorithm, weighing, score = method.algorithm, method.weights, method.contribution
     _check(contribution, score)
     if algorithms.is_builtin(algorithm.name) and weights.is_builtin(weighing.name):
         channels = algorithms.build(algorithm.name, algorithm.params).channels
-        check_judging(channels, weights.build(weighing.name, weighing.params), has_score=score is not None)
+        check_scoring(channels, weights.build(weighing.name, weighing.params), has_score=score is not None)
 
 
 def check_attacker(settings: AttackerSettings, path: Path) -> None:
@@ -137,13 +148,13 @@ def check_attacker(settings: AttackerSettings, path: Path) -> None:
     try:
         if settings.attack is not None:
             check_attack(settings.attack)
-    except PieceError as error:
+    except ComponentError as error:
         raise ConfigError(f"{path}: attack.attack: {error}") from error
 
 
 def _check_sampler(swarm: SwarmFile) -> None:
     if samplers.piece(swarm.sampler.name).changes:
-        check_conflicts("changing neighbours", Choice(swarm.method, swarm.protocol.name))
+        check_conflicts("changing neighbours", ComponentChoice(swarm.method, swarm.protocol.name))
 
 
 def _check_protocol(swarm: SwarmFile) -> None:
@@ -170,13 +181,13 @@ def _check_pairs(protocol: Pairs, method: MethodSettings) -> None:
         raise BadParameterError("algorithm 'dadao' counts time in gradients: set method.local_steps = 1")
 
 
-def check_selector(piece: Piece) -> None:
+def check_selector(spec: ComponentSpec) -> None:
     """Raise `BadParameterError` for a selector that only works in the library."""
-    if selectors.is_builtin(piece.name) and (reason := selectors.piece(piece.name).library_only):
-        raise BadParameterError(f"selector {piece.name!r} is for programs that use the library: {reason}")
+    if selectors.is_builtin(spec.name) and (reason := selectors.piece(spec.name).library_only):
+        raise BadParameterError(f"selector {spec.name!r} is for programs that use the library: {reason}")
 
 
-def least_members(method: MethodSettings) -> int:
+def min_members(method: MethodSettings) -> int:
     """Return the number of members that the mixing rule needs before it mixes at all; 1 if it is unknown."""
     if not mixers.is_builtin(method.mixer.name):
         return 1
@@ -203,14 +214,14 @@ def _check_neighbourhoods(swarm: SwarmFile) -> None:
     mixers.build(swarm.method.mixer.name, swarm.method.mixer.params).require(least + 1)
 
 
-def _check(registry: Registry[Any], piece: Piece | None) -> None:
+def _check(registry: Registry[Any], spec: ComponentSpec | None) -> None:
     """Check a built-in component with its parameters, and any other only by its name."""
-    if piece is not None and (registry.is_builtin(piece.name) or piece.name not in registry.names()):
-        registry.check(piece.name, piece.params)
+    if spec is not None and (registry.is_builtin(spec.name) or spec.name not in registry.names()):
+        registry.check(spec.name, spec.params)
 
 
-def check_algorithm(method: MethodSettings, task: Piece) -> None:
-    """Raise `PieceError` or `ConditionError` if a built-in algorithm conflicts with the local step or the task."""
+def check_algorithm(method: MethodSettings, task: ComponentSpec) -> None:
+    """Raise `ComponentError` or `ConditionError` if a built-in algorithm conflicts with the local step or the task."""
     name = method.algorithm.name
     if not algorithms.is_builtin(name):
         return

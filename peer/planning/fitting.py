@@ -18,14 +18,14 @@ from peer.config.reading import settings_of
 from peer.config.recipes import IN_SWARM, PLAIN
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.errors import ConfigError
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from peer.planning.recipe_fits import fit
 from peer.planning.site_fits import BOUNDED, counted_by_rows, with_every_site
 from peer.train.client.trial import MIN_STEPS, Trial, batch_size_for
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
 from peer.train.team.task_files import reads_local_data
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 PATIENCE = 200  # `rounds.patience` of new swarms
 ROUND_S = 30.0  # target duration of the local steps, if the data are a stream or very large
@@ -37,7 +37,7 @@ LARGE_MODEL = 10_000_000
 
 BETWEEN, UNBOUNDED = "between", 1_000_000  # the step count of new swarms, and its `most` if there is no limit
 
-ONE_NEIGHBOUR = Piece("graph-matching")
+ONE_NEIGHBOUR = ComponentSpec("graph-matching")
 
 SLOWER = 3.0  # the deadline allows for devices that are this much slower than the founder's
 LINE_BYTES_PER_S = 1e6
@@ -45,19 +45,19 @@ MIN_DEADLINE_S = 10.0
 MIB = 1024**2
 
 
-def drafted(recipe: str, task: Piece) -> SwarmFile:
+def draft_settings(recipe: str, task: ComponentSpec) -> SwarmFile:
     """Return the settings of a new swarm, as far as recipe and task determine them. Raises `ConfigError`."""
-    return counted_by_rows(suited(with_method(recipe, task), task))
+    return counted_by_rows(adapt_defaults(with_method(recipe, task), task))
 
 
-def fitted(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
+def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
     """Return the final settings of a new swarm. `trial` is None if the task was not tried, as with a script."""
     if trial is None:
         return with_every_site(draft, None)
     return with_every_site(settings_after(draft, trial), trial.model_bytes)
 
 
-def with_method(name: str, task: Piece) -> SwarmFile:
+def with_method(name: str, task: ComponentSpec) -> SwarmFile:
     """Return the default settings of a new swarm with the recipe `name`. Raises `ConfigError`."""
     example, fits = example_swarm(), fit(name, task)
     table = {
@@ -73,7 +73,7 @@ def with_method(name: str, task: Piece) -> SwarmFile:
     return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, patience=PATIENCE))
 
 
-def suited(swarm: SwarmFile, task: Piece) -> SwarmFile:
+def adapt_defaults(swarm: SwarmFile, task: ComponentSpec) -> SwarmFile:
     """Adapt the defaults to a task on local data: use the task's local step, and send only trained parameters.
 
     Components that the method sets are kept.
@@ -92,18 +92,18 @@ def suited(swarm: SwarmFile, task: Piece) -> SwarmFile:
     elif issubclass(kind, LocalTask) and _takes_step_count(swarm):
         method = msgspec.structs.replace(method, step_count=kind.step_count_for(task.params))
     if method.selector == plain.selector:
-        method = msgspec.structs.replace(method, selector=Piece("trained"))
+        method = msgspec.structs.replace(method, selector=ComponentSpec("trained"))
     if task.name in (SCRIPT_TASK, "file") or not tasks.is_builtin(task.name):  # only a team's model has wrappers
         method = msgspec.structs.replace(method, layout="canonical")
     return with_classes_of(msgspec.structs.replace(swarm, method=method), task)
 
 
-def with_classes_of(swarm: SwarmFile, task: Piece) -> SwarmFile:
+def with_classes_of(swarm: SwarmFile, task: ComponentSpec) -> SwarmFile:
     """Give the task's number of classes to an algorithm that needs it."""
     algorithm, classes = swarm.method.algorithm, task.params.get("classes")
     if not classes or algorithms.build(algorithm.name, algorithm.params).public is None:
         return swarm
-    counted = Piece(algorithm.name, {**algorithm.params, "classes": len(classes)})
+    counted = ComponentSpec(algorithm.name, {**algorithm.params, "classes": len(classes)})
     return msgspec.structs.replace(swarm, method=msgspec.structs.replace(swarm.method, algorithm=counted))
 
 
@@ -125,7 +125,7 @@ def settings_after(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     if (
         not trial.is_public
         and not method.local_steps
-        and not only_looks(method)
+        and not only_embeds(method)
         and (trial.is_stream or steps_in(swarm, trial) * trial.step_s > LONG_ROUND_S)
     ):
         method = replace(method, local_steps=max(1, min(1000, _bounds(method).most, round(ROUND_S / trial.step_s))))
@@ -136,13 +136,13 @@ def settings_after(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     deadline_s = max(MIN_DEADLINE_S, _two_digits(SLOWER * steps * trial.step_s + sending_s))
     if (count := method.step_count) is not None and count.name == "compass":  # the founder sets the first group's pace
         round_s = _two_digits(min(86_400.0, max(steps * trial.step_s, swarm.rounds.interval_s)))
-        timed = Piece(count.name, {**count.params, "round_s": round_s})
+        timed = ComponentSpec(count.name, {**count.params, "round_s": round_s})
         swarm = replace(swarm, method=replace(method, step_count=timed))
         deadline_s = max(1.0, _two_digits(round_s / 5 + sending_s))
-    return with_room(replace(swarm, rounds=replace(swarm.rounds, deadline_s=min(deadline_s, 86_400.0))), trial)
+    return with_size_limit(replace(swarm, rounds=replace(swarm.rounds, deadline_s=min(deadline_s, 86_400.0))), trial)
 
 
-def with_room(swarm: SwarmFile, trial: Trial) -> SwarmFile:
+def with_size_limit(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     """Limit models to twice the measured size."""
     limits = msgspec.structs.replace(swarm.limits, model_max_bytes=MIB * -(-2 * trial.model_bytes // MIB))
     return msgspec.structs.replace(swarm, limits=limits)
@@ -157,15 +157,15 @@ def _for_large_models(swarm: SwarmFile, trial: Trial) -> SwarmFile:
         swarm = replace(swarm, sampler=ONE_NEIGHBOUR)
     if swarm.method.codec is not None:
         return swarm
-    halved = replace(swarm, method=replace(swarm.method, codec=Piece("half")))
+    halved = replace(swarm, method=replace(swarm.method, codec=ComponentSpec("half")))
     try:
-        check_pieces(halved, Path())
+        check_components(halved, Path())
     except ConfigError:
         return swarm
     return halved
 
 
-def _exchange(swarm: SwarmFile) -> tuple[Piece, ...]:
+def _exchange(swarm: SwarmFile) -> tuple[ComponentSpec, ...]:
     """Return the components that decide where models are sent and how they are mixed."""
     return swarm.protocol, swarm.topology, swarm.sampler, swarm.method.algorithm, swarm.method.mixer
 
@@ -188,7 +188,7 @@ def _for_long_sending(method: MethodSettings, trial: Trial, sending_s: float) ->
     most = min(UNBOUNDED - 1, int(_two_digits(sending_s / trial.step_s)))
     if method.step_count != BOUNDED or sending_s <= MIN_DEADLINE_S or most <= _bounds(method).most:
         return method
-    return msgspec.structs.replace(method, step_count=Piece(BETWEEN, {"least": 1, "most": most}))
+    return msgspec.structs.replace(method, step_count=ComponentSpec(BETWEEN, {"least": 1, "most": most}))
 
 
 def _for_slow_steps(method: MethodSettings, trial: Trial) -> MethodSettings:
@@ -196,7 +196,7 @@ def _for_slow_steps(method: MethodSettings, trial: Trial) -> MethodSettings:
     bounds, fitting = _bounds(method), max(1, int(LONG_ROUND_S / trial.step_s))
     if bounds.most <= fitting or bounds.most == UNBOUNDED:
         return method
-    lowered = Piece(BETWEEN, {"least": min(bounds.least, fitting), "most": fitting})
+    lowered = ComponentSpec(BETWEEN, {"least": min(bounds.least, fitting), "most": fitting})
     return msgspec.structs.replace(method, step_count=lowered)
 
 
@@ -216,10 +216,10 @@ def _is_open(method: MethodSettings) -> bool:
     """Return whether the method leaves batch size, epochs and steps at their defaults."""
     plain = MethodSettings()
     cut = [(one.batch_size, one.local_epochs, one.local_steps) for one in (method, plain)]
-    return cut[0] == cut[1] and not only_looks(method)
+    return cut[0] == cut[1] and not only_embeds(method)
 
 
-def only_looks(method: MethodSettings) -> bool:
+def only_embeds(method: MethodSettings) -> bool:
     """Return whether devices only embed each sample once, without local steps."""
     return algorithms.build(method.algorithm.name, method.algorithm.params).embeds
 

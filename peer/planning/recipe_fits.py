@@ -11,9 +11,9 @@ from typing import Any, cast
 
 from peer.errors import ConfigError
 from peer.train.task import tasks
-from peer.train.tasks.table.config import ROUNDED, TableConfig
-from topology.errors import PieceError
-from topology.registry import Piece
+from peer.train.tasks.table.config import ROUNDED, TableTaskConfig
+from topology.errors import ComponentError
+from topology.registry import ComponentSpec
 
 Settings = Mapping[str, Any]
 
@@ -64,7 +64,7 @@ DADAO_BATCH = 4096  # the paper uses all samples; the gradient of this many rows
 DADAO_INTERVAL_S = 0.25  # a round is one gradient, and a model needs more than a hundred
 
 
-def limits_of(recipe: str, task: Piece) -> Iterator[str]:
+def limits_of(recipe: str, task: ComponentSpec) -> Iterator[str]:
     """Yield the facts that a founder must know about a fitted recipe."""
     if recipe == "monna":
         yield "MoNNA withstands 1 attacker among 4 members, 2 among 7, and so on, if the honest ones have similar data."
@@ -78,7 +78,7 @@ def limits_of(recipe: str, task: Piece) -> Iterator[str]:
             yield "For a large table, --param ridge=0 adds a perceptron."
 
 
-def needed_of_task(recipe: str, task: Piece, given: Settings) -> Settings:
+def needed_of_task(recipe: str, task: ComponentSpec, given: Settings) -> Settings:
     """Return the parameters that `task` needs for the recipe. Those that the founder has `given` take precedence."""
     if task.name != "table" or task.params.get("start"):  # a model that exists already cannot change
         return {}
@@ -87,7 +87,7 @@ def needed_of_task(recipe: str, task: Piece, given: Settings) -> Settings:
     return {name: value for name, value in needed.items() if name not in settled}
 
 
-def fit(recipe: str, task: Piece) -> Settings:
+def fit(recipe: str, task: ComponentSpec) -> Settings:
     """Return tables of a swarm file that override the recipe. Raises `ConfigError` if it cannot learn the task."""
     if recipe == "dadao":
         return _dadao(task)
@@ -102,7 +102,7 @@ def fit(recipe: str, task: Piece) -> Settings:
     return {"method": {**method, **TABLE_METHODS.get(recipe, {})}, "rounds": rounds}
 
 
-def _dadao(task: Piece) -> Settings:
+def _dadao(task: ComponentSpec) -> Settings:
     """Derive μ and L. Both are valid for the data of every device, because the model bounds its inputs."""
     if task.name != "table" or not task.params.get("ridge"):
         raise ConfigError(
@@ -110,8 +110,8 @@ def _dadao(task: Piece) -> Settings:
             "Use --method a2cid2, which trains any model in random pairs"
         )
     try:
-        config = cast(TableConfig, tasks.check(task.name, task.params))
-    except PieceError as error:
+        config = cast(TableTaskConfig, tasks.check(task.name, task.params))
+    except ComponentError as error:
         raise ConfigError(str(error)) from error
     constants = {"mu": config.ridge, "smoothness": float(f"{1.05 * config.smoothness:.2g}")}  # rounded up
     return {"method": {"algorithm": constants, "batch_size": DADAO_BATCH}, "rounds": {"interval_s": DADAO_INTERVAL_S}}

@@ -8,15 +8,17 @@ from aggregation.algorithms import registry as algorithms
 from peer.config.sites import WEIGHTED_MEANS, site_rule, why_not_by_rows
 from peer.config.swarm_file import RoundSettings, SiteWeights, SwarmFile
 from peer.errors import ConfigError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-BOUNDED = Piece("between", {"least": 1, "most": 200})  # steps of a round, if neither task nor recipe bounds them
+BOUNDED = ComponentSpec(
+    "between", {"least": 1, "most": 200}
+)  # steps of a round, if neither task nor recipe bounds them
 MAX_STRETCH = 8.0
 FROM_SCRATCH = ("file", "table")  # tasks that may stretch steps; a higher rate would make a pretrained model forget
 EVALUATE_LOCAL_EVERY = 10
-LEAST_WAIT_S, WAIT_DEADLINES = 600.0, 10
+MIN_WAIT_S, WAIT_DEADLINES = 600.0, 10
 
-MOST_COMPLETE = 16  # members of a complete graph
+MAX_COMPLETE = 16  # members of a complete graph
 UNTRIED_COMPLETE = 8  # the same, if the size of the model is unknown
 COMPLETE_BYTES = 16e6  # that a device may send in one round of a complete graph
 
@@ -30,7 +32,7 @@ def counted_by_rows(swarm: SwarmFile) -> SwarmFile:
         method = replace(method, step_count=BOUNDED)
     protocol = swarm.protocol
     if protocol.name == "modest":  # the default would always drop the slowest fifth of a sample
-        protocol = Piece(protocol.name, {"success_fraction": 1.0, **protocol.params})
+        protocol = ComponentSpec(protocol.name, {"success_fraction": 1.0, **protocol.params})
     return replace(swarm, method=method, protocol=protocol)
 
 
@@ -60,13 +62,13 @@ def with_choice(swarm: SwarmFile, weights: SiteWeights | None, max_share: float 
 def with_every_site(swarm: SwarmFile, model_bytes: int | None) -> SwarmFile:
     """Return the settings with a complete graph for few members, and with rounds that wait for slow ones."""
     rule, usual = site_rule(swarm, swarm.sampler), SwarmFile(name=swarm.name, task=swarm.task).topology
-    most = UNTRIED_COMPLETE if model_bytes is None else min(MOST_COMPLETE, 1 + int(COMPLETE_BYTES / model_bytes))
+    most = UNTRIED_COMPLETE if model_bytes is None else min(MAX_COMPLETE, 1 + int(COMPLETE_BYTES / model_bytes))
     is_mixed_by_rows = rule is not None and rule.way == "mix" and swarm.protocol.name == "rounds"
     if is_mixed_by_rows and swarm.topology == usual and most > usual.params["degree"] + 1:
-        swarm = replace(swarm, topology=Piece(usual.name, {**usual.params, "complete_up_to": most}))
+        swarm = replace(swarm, topology=ComponentSpec(usual.name, {**usual.params, "complete_up_to": most}))
     if not _may_wait(swarm):
         return swarm
-    wait_s = max(LEAST_WAIT_S, WAIT_DEADLINES * swarm.rounds.deadline_s)
+    wait_s = max(MIN_WAIT_S, WAIT_DEADLINES * swarm.rounds.deadline_s)
     return replace(swarm, rounds=replace(swarm.rounds, quorum=1.0, max_wait_s=min(wait_s, 7 * 86_400.0)))
 
 

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 
-class Attempt(msgspec.Struct, frozen=True, kw_only=True):
+class AttackResult(msgspec.Struct, frozen=True, kw_only=True):
     """One reconstruction attack. `error` is the mean squared error, in the units of the model's inputs."""
 
     name: str
@@ -16,7 +16,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     by_chance: float  # error of the same number of unrelated samples, matched in the same way
 
 
-class Audited(msgspec.Struct, frozen=True, kw_only=True):
+class AuditResult(msgspec.Struct, frozen=True, kw_only=True):
     """The best of all attacks on one message. For texts, `error` is the share of guessed words that are in the data."""
 
     kind: Literal["image", "table", "numbers", "text"]
@@ -24,7 +24,7 @@ class Audited(msgspec.Struct, frozen=True, kw_only=True):
     steps: int
     samples: int  # in the round that produced the message
     searched: int  # how many of them the attack tried to reconstruct
-    attempts: tuple[Attempt, ...] = ()
+    attempts: tuple[AttackResult, ...] = ()
     error: float  # of the best attempt
     by_chance: float  # the same figure for an attacker without the message
     is_private: bool  # the swarm adds privacy noise

@@ -21,5 +21,5 @@ SUFFIXES = {
 EXPORT_MARK = "murmuration-export"
 """A key in the metadata of a model file. A later export may replace a file with this key."""
 
-FACTS_FILE = "murmuration.json"
+PROVENANCE_FILE = "murmuration.json"
 """The model's origin in machine-readable form. This file also marks a folder as an export."""

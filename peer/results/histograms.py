@@ -48,7 +48,7 @@ Histograms = tuple[Histogram, ...]
 """One for each class. Two classes have only that of the second, because the other is its mirror image."""
 
 
-class Estimate(msgspec.Struct, frozen=True):
+class IntervalEstimate(msgspec.Struct, frozen=True):
     """A value and its 95 % interval."""
 
     value: float
@@ -59,11 +59,11 @@ class Estimate(msgspec.Struct, frozen=True):
         return f"{self.value:.3f} (likely {self.low:.2f} to {self.high:.2f})"
 
 
-class Ranked(msgspec.Struct, frozen=True, kw_only=True):
+class RankingMetrics(msgspec.Struct, frozen=True, kw_only=True):
     """How well a model ranks the rows of rare classes. `by_chance` is their mean share of the rows."""
 
-    auc: Estimate
-    average_precision: Estimate
+    auc: IntervalEstimate
+    average_precision: IntervalEstimate
     by_chance: float
     constant_accuracy: float  # of always answering the commonest class
 
@@ -83,7 +83,7 @@ class _Counts(NamedTuple):
     outside: list[float]
 
 
-def ranked(sites: Iterable[tuple[Histograms, float]]) -> Ranked | None:
+def ranking_metrics(sites: Iterable[tuple[Histograms, float]]) -> RankingMetrics | None:
     """Return the figures of the sites' histograms, each times its factor. None unless the classes are unequal."""
     classes = _summed(list(sites))
     if len(classes) == 1:
@@ -93,7 +93,7 @@ def ranked(sites: Iterable[tuple[Histograms, float]]) -> Ranked | None:
     rare = [counts for counts in classes[1:] if any(counts.inside) and any(counts.outside)]
     if not rare or sizes[0] < UNEQUAL * sum(sizes):
         return None
-    return Ranked(
+    return RankingMetrics(
         auc=_mean([_auc(counts) for counts in rare]),
         average_precision=_mean([_average_precision(counts) for counts in rare]),
         by_chance=sum(sizes[1:]) / sum(sizes) / len(rare),
@@ -112,7 +112,7 @@ def _summed(sites: Sequence[tuple[Histograms, float]]) -> list[_Counts]:
     return classes
 
 
-def _auc(counts: _Counts) -> Estimate:
+def _auc(counts: _Counts) -> IntervalEstimate:
     """Return the chance that a row of the class has a higher score than another row. Rows in one bin count half."""
     value, variance = _placements(counts.inside, counts.outside)
     variance += _placements(counts.outside[::-1], counts.inside[::-1])[1]
@@ -133,7 +133,7 @@ def _placements(higher: Sequence[float], lower: Sequence[float]) -> tuple[float,
     return mean, max(0.0, square - mean**2) / num_higher
 
 
-def _average_precision(counts: _Counts) -> Estimate:
+def _average_precision(counts: _Counts) -> IntervalEstimate:
     found = passed = value = 0.0
     num_inside = sum(counts.inside)
     for inside, outside in zip(reversed(counts.inside), reversed(counts.outside), strict=True):
@@ -144,8 +144,8 @@ def _average_precision(counts: _Counts) -> Estimate:
     return _estimate(value, num_inside)
 
 
-def _estimate(value: float, trials: float) -> Estimate:
-    return Estimate(value, *wilson_interval(min(1.0, value), trials))
+def _estimate(value: float, trials: float) -> IntervalEstimate:
+    return IntervalEstimate(value, *wilson_interval(min(1.0, value), trials))
 
 
 def wilson_interval(share: float, trials: float) -> tuple[float, float]:
@@ -156,5 +156,7 @@ def wilson_interval(share: float, trials: float) -> tuple[float, float]:
     return max(0.0, middle - margin), min(1.0, middle + margin)
 
 
-def _mean(estimates: Sequence[Estimate]) -> Estimate:
-    return Estimate(*(round(fmean(parts), 5) for parts in zip(*map(msgspec.structs.astuple, estimates), strict=True)))
+def _mean(estimates: Sequence[IntervalEstimate]) -> IntervalEstimate:
+    return IntervalEstimate(
+        *(round(fmean(parts), 5) for parts in zip(*map(msgspec.structs.astuple, estimates), strict=True))
+    )

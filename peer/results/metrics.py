@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from peer.results.histograms import Histograms, Ranked, wilson_interval
+from peer.results.histograms import Histograms, RankingMetrics, wilson_interval
 
 ACCURACY = "accuracy"  # the default metric of classification tasks
 AUC, R2 = "AUC", "R²"
@@ -23,14 +23,14 @@ def name_of(function: object) -> str:
     return name if name.isidentifier() and name != "evaluate" else "metric"
 
 
-def shown(metric: str, value: float | None) -> str:
+def format_metric(metric: str, value: float | None) -> str:
     """Format a value: accuracy in percent, other metrics with three digits."""
     if value is None:
         return "-"
     return f"{100 * value:.1f} %" if metric == ACCURACY else f"{value:.3g}"
 
 
-LEAST_MARGIN = 0.01  # a smaller one is not shown
+MIN_MARGIN = 0.01  # a smaller one is not shown
 
 
 def interval(metric: str, value: float | None, samples: int) -> tuple[float, float] | None:
@@ -38,10 +38,10 @@ def interval(metric: str, value: float | None, samples: int) -> tuple[float, flo
     if metric != ACCURACY or value is None or not 0 <= value <= 1 or samples < 1:
         return None
     low, high = wilson_interval(value, samples)
-    return (low, high) if high - low >= 2 * LEAST_MARGIN else None
+    return (low, high) if high - low >= 2 * MIN_MARGIN else None
 
 
-def likely(metric: str, value: float | None, samples: int) -> str:
+def interval_suffix(metric: str, value: float | None, samples: int) -> str:
     """Return the end of a line about an accuracy, such as ", likely 73 to 93 %", or ""."""
     found = interval(metric, value, samples)
     return "" if found is None else f", likely {100 * found[0]:.0f} to {100 * found[1]:.0f} %"
@@ -105,7 +105,7 @@ class ClassRow(msgspec.Struct, frozen=True, kw_only=True):
     f1: float | None
 
 
-class Measured(msgspec.Struct, frozen=True, kw_only=True):
+class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The evaluation of a model on one set. `loss` is the mean loss, if the metric is exp(-loss)."""
 
     data: str
@@ -118,7 +118,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     sums: Sums | None = None  # determine `value`, and can be added to the sums of other devices
     parts: int = 1  # above 1: the set was too large for the metric, and `value` is the mean over parts
     log_loss: float | None = None  # of a classifier
-    ranked: Ranked | None = None  # None: the classes are about equally common, or there are none or many
+    ranked: RankingMetrics | None = None  # None: the classes are about equally common, or there are none or many
     histograms: Histograms = ()  # determine `ranked`, and can be added to those of other devices
 
     @property
@@ -132,7 +132,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
         loss = "" if self.loss is None else f", loss {self.loss:.4g}"
         auc = "" if self.auc is None else f", AUC {self.auc:.4g}"
         parts = "" if self.parts == 1 else f"; {self.metric} is the mean over {self.parts} parts of this large set"
-        between = likely(self.metric, self.value, self.samples)
+        between = interval_suffix(self.metric, self.value, self.samples)
         return f"{self.metric} {value}{loss} on {self.data} ({self.samples} samples){between}{auc}{parts}"
 
 

@@ -35,7 +35,7 @@ from pycrdt import Doc, Map
 
 from peer.core.messages import PublicKey
 from peer.core.replication.chains import MAX_BODY_BYTES, Envelope
-from peer.state.schema import MAX_KEYS, TYPES, Dates, Entries, dated, read, written_at
+from peer.state.schema import MAX_KEYS, TYPES, Entries, TimestampCorrection, read, with_corrected_time, written_at
 
 ITEM_BYTES = 16  # upper bound on Yjs' overhead for one text, besides its map, key and value
 MAX_DOCUMENT_BYTES = MAX_BODY_BYTES - 256  # so that a document fits into one checkpoint
@@ -50,12 +50,12 @@ OnChange = Callable[[PublicKey, Changes], None]
 _texts = msgspec.json.Decoder(dict[str, str])
 
 
-class FormError(ValueError):
+class MalformedUpdateError(ValueError):
     """No honest author makes such an update. The message is a snake_case word."""
 
 
 def check_form(update: bytes, *, client: int, clock: int, roots: Iterable[str]) -> int:
-    """Check an update, and return the document's clock after it. Raises `FormError`.
+    """Check an update, and return the document's clock after it. Raises `MalformedUpdateError`.
 
     `client` is the only allowed writer, `clock` is the number of items in the document, and `roots` are its maps.
     The time is linear in the length of `update`.
@@ -65,7 +65,7 @@ def check_form(update: bytes, *, client: int, clock: int, roots: Iterable[str]) 
     clock += num_items
     _check_deletions(reader, client, clock)
     if reader.offset != len(update):
-        raise FormError("bytes_after_the_end")
+        raise MalformedUpdateError("bytes_after_the_end")
     return clock
 
 
@@ -74,17 +74,17 @@ def _check_items(reader: _Reader, client: int, clock: int, roots: frozenset[byte
         return 0
     num_items = reader.number()
     if reader.number() != client:
-        raise FormError("another_client")
+        raise MalformedUpdateError("another_client")
     if reader.number() != clock:
-        raise FormError("gap_or_overlap")
+        raise MalformedUpdateError("gap_or_overlap")
     places = set()  # Yjs takes time quadratic in the number of items that claim one place
     for item in range(clock, clock + num_items):  # a false count only runs into the end of the bytes
         places.add(_check_place(reader, client, item, roots))
         if reader.byte() != 1 or reader.byte() != _TEXT:
-            raise FormError("not_a_text")
+            raise MalformedUpdateError("not_a_text")
         reader.text(len(reader.data))
     if len(places) < num_items:
-        raise FormError("written_twice")
+        raise MalformedUpdateError("written_twice")
     return num_items
 
 
@@ -93,12 +93,12 @@ def _check_place(reader: _Reader, client: int, item: int, roots: frozenset[bytes
     kind = reader.byte()
     if kind == _NEW_KEY:
         if reader.byte() != 1 or (root := reader.text(MAX_KEY_BYTES)) not in roots:
-            raise FormError("unknown_root")
+            raise MalformedUpdateError("unknown_root")
         return root, reader.text(MAX_KEY_BYTES)
     if kind != _KNOWN_KEY:
-        raise FormError("unknown_item")
+        raise MalformedUpdateError("unknown_item")
     if reader.number() != client or (origin := reader.number()) >= item:
-        raise FormError("unknown_origin")
+        raise MalformedUpdateError("unknown_origin")
     return origin
 
 
@@ -106,17 +106,17 @@ def _check_deletions(reader: _Reader, client: int, clock: int) -> None:
     if not reader.one_or_none("several_clients"):
         return
     if reader.number() != client:
-        raise FormError("another_client")
+        raise MalformedUpdateError("another_client")
     end = 0
     for _ in range(reader.number()):
         start, length = reader.number(), reader.number()
         if start < end or not length or start + length > clock:
-            raise FormError("bad_deletion")
+            raise MalformedUpdateError("bad_deletion")
         end = start + length
 
 
 class _Reader:
-    """Reads an update from the front. Raises `FormError` if it ends too early."""
+    """Reads an update from the front. Raises `MalformedUpdateError` if it ends too early."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -124,7 +124,7 @@ class _Reader:
 
     def byte(self) -> int:
         if self.offset >= len(self.data):
-            raise FormError("cut_short")
+            raise MalformedUpdateError("cut_short")
         self.offset += 1
         return self.data[self.offset - 1]
 
@@ -140,28 +140,31 @@ class _Reader:
                 if not byte and place:
                     break
                 return value
-        raise FormError("bad_number")
+        raise MalformedUpdateError("bad_number")
 
     def one_or_none(self, otherwise: str) -> bool:
-        """Read a number of clients and return whether it is 1. More than one raises `FormError(otherwise)`."""
+        """Read a number of clients and return whether it is 1.
+
+        More than one raises `MalformedUpdateError(otherwise)`.
+        """
         count = self.number()
         if count > 1:
-            raise FormError(otherwise)
+            raise MalformedUpdateError(otherwise)
         return count == 1
 
     def text(self, max_bytes: int) -> bytes:
         """Read a text and check that it is UTF-8, because Yjs does not."""
         length = self.number()
         if length > max_bytes:
-            raise FormError("text_too_long")
+            raise MalformedUpdateError("text_too_long")
         text = self.data[self.offset : self.offset + length]
         if len(text) != length:
-            raise FormError("cut_short")
+            raise MalformedUpdateError("cut_short")
         self.offset += length
         try:
             text.decode()
         except UnicodeDecodeError:
-            raise FormError("not_utf8") from None
+            raise MalformedUpdateError("not_utf8") from None
         return text
 
 
@@ -174,7 +177,7 @@ class _Document(NamedTuple):
 _EMPTY = _Document(b"\0\0", 0, {})
 
 
-class Documents:
+class DocumentStore:
     """The documents of all authors. `on_change(author, changes)` is called after each change."""
 
     def __init__(self, on_change: OnChange = lambda _author, _changes: None) -> None:
@@ -200,7 +203,7 @@ class Documents:
             self._on_change(envelope.author, changes)
         return ""
 
-    def fault_in(self, envelope: Envelope) -> str:
+    def rejection_for(self, envelope: Envelope) -> str:
         """Return the result of `apply` without changing anything."""
         try:
             self._after(envelope)
@@ -256,12 +259,12 @@ class Documents:
         scratch.unobserve(subscription)
         return updates[0] if updates else _EMPTY.state
 
-    def draft_checkpoint(self, author: PublicKey, changes: Changes, dates: Dates) -> bytes:
+    def draft_checkpoint(self, author: PublicKey, changes: Changes, dates: TimestampCorrection) -> bytes:
         """Return an update that rebuilds the document with these changes and without history.
 
         `dates` corrects the timestamps of the unchanged values.
         """
-        old = {key: dated(key[0], text, dates) for key, text in self.entries(author).items()}
+        old = {key: with_corrected_time(key[0], text, dates) for key, text in self.entries(author).items()}
         entries: Changes = {**old, **changes}
         fresh = _doc(author, _EMPTY.state)
         _write(fresh, dict(sorted(entries.items())), {})

@@ -11,25 +11,17 @@ from typing import NamedTuple
 from peer.results.histograms import MAX_CLASSES, Histograms
 from peer.results.metrics import Sums, total
 from peer.state.documents import Changes
-from peer.state.schema import (
-    ALONE,
-    ALONE_HERE,
-    HELD_OUT,
-    Entries,
-    Figure,
-    as_text,
-    read,
-)
+from peer.state.schema import ALONE, ALONE_HERE, HELD_OUT, Entries, MetricValue, as_text, read
 from peer.status.device import CommonStatus, GainStatus
 
 LOG_LOSS = ("bench", "held-out-loss")
 
 NUM_TERMS = {"mean": 2, "loss": 2, "r2": 4, "parts": 2}  # by kind of sums; the last term counts rows or tokens
-MOST_ROWS = 10.0
-MOST_LOSS = 20.0  # cap on a mean loss; guessing among all words of a language gives about 11
-MOST_VALUE = 10.0  # cap on a custom metric, as a multiple of the members' median; the cap is at least 1
-MOST_SPREAD = 100.0  # limit for the mean square of a member's targets, as a multiple of the members' median
-LEAST_TARGETS = 10  # rows needed to share sums of targets, because the sums of two rows would reveal both targets
+MAX_ROWS = 10.0
+MAX_LOSS = 20.0  # cap on a mean loss; guessing among all words of a language gives about 11
+MAX_VALUE = 10.0  # cap on a custom metric, as a multiple of the members' median; the cap is at least 1
+MAX_SPREAD = 100.0  # limit for the mean square of a member's targets, as a multiple of the members' median
+MIN_TARGETS = 10  # rows needed to share sums of targets, because the sums of two rows would reveal both targets
 DIGITS = 9
 
 
@@ -41,21 +33,22 @@ def shared_sums(sums: Sums | None, round: int, own: Entries) -> Changes:
     changes: dict[tuple[str, str], str | None] = {("bench", key): None for key in before.keys() - now.keys()}
     for key, term in now.items():
         if key not in before or before[key].value != term:
-            changes["bench", key] = as_text(Figure(round, term))
+            changes["bench", key] = as_text(MetricValue(round, term))
     return changes
 
 
-def figures_under(entries: Entries, prefix: str) -> dict[str, Figure]:
+def figures_under(entries: Entries, prefix: str) -> dict[str, MetricValue]:
     """Return the values in the map `bench` whose keys start with `prefix`."""
     found = {key: text for (root, key), text in entries.items() if root == "bench" and key.startswith(prefix)}
     return {key: read("bench", key, text) for key, text in found.items()}
 
 
 def may_be_shared(sums: Sums) -> bool:
-    return all(map(math.isfinite, sums.terms)) and (sums.kind != "r2" or sums.terms[-1] >= LEAST_TARGETS)
+    """Return whether the sums are finite, and cover enough targets to hide each one."""
+    return all(map(math.isfinite, sums.terms)) and (sums.kind != "r2" or sums.terms[-1] >= MIN_TARGETS)
 
 
-def common_figure(published: Collection[Sums], weights: Iterable[float] | None = None) -> CommonStatus | None:
+def common_metric(published: Collection[Sums], weights: Iterable[float] | None = None) -> CommonStatus | None:
     """Return the metric over the sums of all members, or None if there are none. Only the most common kind counts.
 
     `weights` are those of the members in the mix. Without them, each row counts the same.
@@ -64,7 +57,7 @@ def common_figure(published: Collection[Sums], weights: Iterable[float] | None =
         return None
     kinds = Counter(sums.kind for sums in published)
     kind = max(sorted(kinds), key=lambda kind: kinds[kind])
-    most_rows = MOST_ROWS * statistics.median_low([sums.terms[-1] for sums in published if sums.kind == kind])
+    most_rows = MAX_ROWS * statistics.median_low([sums.terms[-1] for sums in published if sums.kind == kind])
     given = (min(sums.terms[-1], most_rows) for sums in published) if weights is None else weights
     members = _bounded([(sums, weight) for sums, weight in zip(published, given, strict=True) if sums.kind == kind])
     rows = [sums.terms[-1] for sums, _ in members]
@@ -110,17 +103,17 @@ def histograms_in(entries: Entries) -> Histograms:
     return histograms if all(one.rows for one in histograms) else ()
 
 
-class AloneModel(NamedTuple):
+class SoloModel(NamedTuple):
     """A model that a member trained for `rounds` rounds before it first mixed."""
 
     cid: str
     rounds: int
 
 
-def alone_model_in(entries: Entries) -> AloneModel | None:
+def solo_model_in(entries: Entries) -> SoloModel | None:
     """Return the model that the author of a document trained alone, if it offers one."""
     found = figures_under(entries, ALONE).items()
-    return min((AloneModel(key.removeprefix(ALONE), figure.round) for key, figure in found), default=None)
+    return min((SoloModel(key.removeprefix(ALONE), figure.round) for key, figure in found), default=None)
 
 
 def gain_of(own: Entries, others: Collection[Entries]) -> GainStatus | None:
@@ -129,12 +122,12 @@ def gain_of(own: Entries, others: Collection[Entries]) -> GainStatus | None:
     Only members that have measured both models count. Local rows favour the local model and other rows the mixed one,
     so the result is None unless the author and another member count.
     """
-    model = alone_model_in(own)
+    model = solo_model_in(own)
     if model is None or (here := _both_sums(own, model.cid)) is None:
         return None
     found = (_both_sums(entries, model.cid) for entries in others)
     pairs = [here, *(pair for pair in found if pair is not None and pair[0].kind == here[0].kind)]
-    together, alone = (common_figure(sums) for sums in zip(*pairs, strict=True))
+    together, alone = (common_metric(sums) for sums in zip(*pairs, strict=True))
     if together is None or alone is None or together.members < 2:
         return None
     return GainStatus(
@@ -179,9 +172,9 @@ def _bounded(members: list[tuple[Sums, float]]) -> list[tuple[Sums, float]]:
     """Cap the sums of members with their weights, so that a single member has limited influence."""
     if members[0][0].kind == "r2":
         squares = [sums.terms[2] / sums.terms[3] for sums, _ in members]
-        most = MOST_SPREAD * statistics.median_low(squares) or math.inf
+        most = MAX_SPREAD * statistics.median_low(squares) or math.inf
         members = [member for member, square in zip(members, squares, strict=True) if square <= most]
-    largest = MOST_VALUE * statistics.median_low([abs(sums.mean or 0.0) for sums, _ in members])
+    largest = MAX_VALUE * statistics.median_low([abs(sums.mean or 0.0) for sums, _ in members])
     return [(_capped(sums, max(1.0, largest)), weight) for sums, weight in members]
 
 
@@ -190,11 +183,12 @@ def _capped(sums: Sums, largest: float) -> Sums:
     if sums.kind == "parts":  # a custom metric, which may have any range
         first = max(-largest * rows, min(largest * rows, first))
     if sums.kind == "loss":
-        first = min(first, MOST_LOSS * rows)
+        first = min(first, MAX_LOSS * rows)
     if sums.kind == "r2":  # a model whose errors exceed the targets' spread is useless, so larger errors add nothing
         first = min(first, 2 * rest[1])
     return Sums(sums.kind, (first, *rest, rows))
 
 
 def rounded_term(term: float) -> float:
+    """Return a sum with the number of digits that members publish."""
     return float(f"{term:.{DIGITS}g}")

@@ -26,16 +26,16 @@ from typing import TypeVar
 import msgspec
 import structlog
 
-from peer.atomic import set_aside
+from peer.atomic import quarantine
 from peer.core.messages import PublicKey, decoded_in_threads
-from peer.core.replication.chains import Accepted, Envelope, Forked, Header, Superseded
+from peer.core.replication.chains import Accepted, EntryHeader, Envelope, Forked, Superseded
 from peer.errors import StoreError
 from peer.identity import verify
 from peer.store.database import DamagedError, Database
-from peer.store.record import SIDE_FILES, mended, read_record, write_record
+from peer.store.record import SIDE_FILES, read_record, repair_bit_flip, write_record
 
 
-class Forgotten(msgspec.Struct, frozen=True):
+class ChainDeleted(msgspec.Struct, frozen=True):
     """The chain of `author` was deleted, because it is no longer a member."""
 
     author: PublicKey
@@ -48,8 +48,8 @@ class OwnCopy(msgspec.Struct, frozen=True, array_like=True):
     entries: tuple[Envelope, ...] = ()
 
 
-Change = Accepted | Superseded | Forked | Forgotten
-T = TypeVar("T", Envelope, Header)
+Change = Accepted | Superseded | Forked | ChainDeleted
+T = TypeVar("T", Envelope, EntryHeader)
 log = structlog.get_logger()
 
 _CHECKSUM_BYTES = 4
@@ -111,7 +111,7 @@ CREATE TABLE fork (author BLOB PRIMARY KEY, first BLOB NOT NULL, second BLOB NOT
                         self._add(entry)
                     case Superseded(author=author, below_seq=seq):
                         self._delete_below(author, seq)
-                    case Forgotten(author=author):
+                    case ChainDeleted(author=author):
                         self._db.execute("DELETE FROM entry WHERE author = ?", (author,))
                     case Forked(first=first, second=second):
                         self._db.execute("DELETE FROM entry WHERE author = ?", (first.author,))
@@ -150,9 +150,12 @@ CREATE TABLE fork (author BLOB PRIMARY KEY, first BLOB NOT NULL, second BLOB NOT
             for entry in lacking:
                 self._add(entry)
 
-    def forks(self) -> list[tuple[Header, Header]]:
+    def forks(self) -> list[tuple[EntryHeader, EntryHeader]]:
         """Return all proofs of forks."""
-        found = [(self._unpack(first, Header), self._unpack(second, Header)) for _, first, second in self._rows(_FORKS)]
+        found = [
+            (self._unpack(first, EntryHeader), self._unpack(second, EntryHeader))
+            for _, first, second in self._rows(_FORKS)
+        ]
         proofs = [(first, second) for first, second in found if first is not None and second is not None]
         return sorted(proofs, key=lambda proof: proof[0].author)
 
@@ -163,7 +166,7 @@ CREATE TABLE fork (author BLOB PRIMARY KEY, first BLOB NOT NULL, second BLOB NOT
             for entry in found:
                 self._add(entry)
             for first, second in forks:
-                one, other = self._unpack(first, Header), self._unpack(second, Header)
+                one, other = self._unpack(first, EntryHeader), self._unpack(second, EntryHeader)
                 if one is not None and other is not None:
                     self._add_fork(one, other)
 
@@ -176,7 +179,7 @@ CREATE TABLE fork (author BLOB PRIMARY KEY, first BLOB NOT NULL, second BLOB NOT
         """Decode a row and repair one flipped bit. For worse damage, count the row and return None."""
         if isinstance(row, bytes):
             data, checksum = row[:-_CHECKSUM_BYTES], int.from_bytes(row[-_CHECKSUM_BYTES:], "big")
-            sound = mended(data, checksum)
+            sound = repair_bit_flip(data, checksum)
             with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
                 what = msgspec.msgpack.decode(sound or b"", type=kind)
                 if sound == data or verify(what.author, what.signed_part(), what.signature):
@@ -191,7 +194,7 @@ CREATE TABLE fork (author BLOB PRIMARY KEY, first BLOB NOT NULL, second BLOB NOT
     def _add(self, entry: Envelope) -> None:
         self._db.execute("INSERT OR REPLACE INTO entry VALUES (?, ?, ?)", (entry.author, entry.seq, _pack(entry)))
 
-    def _add_fork(self, first: Header, second: Header) -> None:
+    def _add_fork(self, first: EntryHeader, second: EntryHeader) -> None:
         proof = (first.author, _pack(first), _pack(second))
         self._db.execute("INSERT OR REPLACE INTO fork VALUES (?, ?, ?)", proof)
 
@@ -213,7 +216,7 @@ def open_journal(path: Path, on_damaged: Callable[[str], None]) -> Journal:
         return Journal(path)
     except DamagedError as error:
         entries, forks = ([], []) if is_empty else (_readable(path, _ENTRIES), _readable(path, _FORKS))
-        aside = set_aside(path, with_suffixes=SIDE_FILES)
+        aside = quarantine(path, with_suffixes=SIDE_FILES)
         journal = Journal(path)
         journal.take(entries, forks)
         journal.num_damaged = 1
@@ -236,7 +239,7 @@ def _is_sound(row: object) -> bool:
     return isinstance(row, bytes) and row[-_CHECKSUM_BYTES:] == _checksum(row[:-_CHECKSUM_BYTES])
 
 
-def _pack(what: Envelope | Header) -> bytes:
+def _pack(what: Envelope | EntryHeader) -> bytes:
     data = msgspec.msgpack.encode(what)
     return data + _checksum(data)
 

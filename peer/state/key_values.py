@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 from peer.core.hybrid_clock import unix_ms
 from peer.core.messages import PublicKey
-from peer.state.schema import Written
+from peer.state.schema import UserValue
 
 DELETED_MS = 7 * 24 * 3600 * 1000  # how long a deletion is kept
-OVERTAKEN_MS = 24 * 3600 * 1000  # how long an author keeps a value that another author has overwritten
+OVERWRITTEN_MS = 24 * 3600 * 1000  # how long an author keeps a value that another author has overwritten
 
 
-class Standing(NamedTuple):
+class CurrentValue(NamedTuple):
     """The current value of a key."""
 
     value: Any  # decoded JSON; None: deleted
@@ -21,7 +21,7 @@ class Standing(NamedTuple):
     author: PublicKey
 
 
-OnValue = Callable[[str, Standing | None], None]  # called when a key's value changes; None: no document has the key
+OnValue = Callable[[str, CurrentValue | None], None]  # called when a key's value changes; None: no document has the key
 
 
 class KeyValues:
@@ -36,7 +36,7 @@ class KeyValues:
     """
 
     def __init__(self) -> None:
-        self._written: dict[str, dict[PublicKey, Written]] = {}
+        self._written: dict[str, dict[PublicKey, UserValue]] = {}
         self._banned: frozenset[PublicKey] = frozenset()
         self.listeners: dict[OnValue, None] = {}
 
@@ -49,7 +49,7 @@ class KeyValues:
         for key in keys:
             self._notify(key, before[key])
 
-    def write(self, author: PublicKey, key: str, written: Written | None) -> None:
+    def write(self, author: PublicKey, key: str, written: UserValue | None) -> None:
         """Record the value of `key` in the document of `author`. None means that the document lacks the key."""
         before = self.get(key)
         by_author = self._written.setdefault(key, {})
@@ -61,13 +61,13 @@ class KeyValues:
             del self._written[key]
         self._notify(key, before)
 
-    def _notify(self, key: str, before: Standing | None) -> None:
+    def _notify(self, key: str, before: CurrentValue | None) -> None:
         after = self.get(key)
         if after != before:
             for listener in list(self.listeners):
                 listener(key, after)
 
-    def get(self, key: str) -> Standing | None:
+    def get(self, key: str) -> CurrentValue | None:
         """Return the current value, or None if no document has the key. After a deletion, `value` is None."""
         by_author = self._written.get(key, {})
         if not self._banned.isdisjoint(by_author):
@@ -75,32 +75,32 @@ class KeyValues:
         if not by_author:
             return None
         author = max(by_author, key=lambda author: (by_author[author].at, author))
-        return Standing(by_author[author].value, by_author[author].at, author)
+        return CurrentValue(by_author[author].value, by_author[author].at, author)
 
-    def all(self) -> dict[str, Standing]:
+    def all(self) -> dict[str, CurrentValue]:
         """Return the current values, sorted by key, without deletions."""
         found = {key: self.get(key) for key in sorted(self._written)}
         return {key: standing for key, standing in found.items() if standing is not None and standing.value is not None}
 
-    def stands(self, author: PublicKey, key: str) -> bool:
+    def is_current(self, author: PublicKey, key: str) -> bool:
         """Return whether the current value of `key` is from `author` and is not a deletion."""
         standing = self.get(key)
         return standing is not None and standing.author == author and standing.value is not None
 
-    def needless(self, author: PublicKey, now: int, *, needs_room: bool = False) -> list[str]:
+    def obsolete(self, author: PublicKey, now: int, *, needs_room: bool = False) -> list[str]:
         """Return the keys that `author` can remove from its document without changing any current value.
 
-        With `needs_room`, the waiting times `OVERTAKEN_MS` and `DELETED_MS` do not apply.
+        With `needs_room`, the waiting times `OVERWRITTEN_MS` and `DELETED_MS` do not apply.
         """
         written = [key for key, by_author in self._written.items() if author in by_author]
-        return [key for key in written if self._is_needless(author, key, unix_ms(now), needs_room=needs_room)]
+        return [key for key in written if self._is_obsolete(author, key, unix_ms(now), needs_room=needs_room)]
 
-    def _is_needless(self, author: PublicKey, key: str, now_ms: int, *, needs_room: bool) -> bool:
+    def _is_obsolete(self, author: PublicKey, key: str, now_ms: int, *, needs_room: bool) -> bool:
         standing = self.get(key)
         if standing is None:  # the author is banned
             return False
         age_ms = now_ms - unix_ms(standing.at)
         if standing.author != author:
-            return needs_room or age_ms >= OVERTAKEN_MS
+            return needs_room or age_ms >= OVERWRITTEN_MS
         is_old = needs_room or age_ms > DELETED_MS
         return standing.value is None and is_old and len(self._written[key]) == 1

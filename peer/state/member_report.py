@@ -9,7 +9,7 @@ The facts include sums over held-out rows. Together they measure the model on a 
     any device    adds up the sums in all documents ─▶ `common_figure`
 
 Only the sums leave a device. A member can lie only about its own rows. They count as its model does in the mix, or at
-most `MOST_ROWS` times the median member's rows if the swarm ignores sizes. A member that publishes no sums still takes
+most `MAX_ROWS` times the median member's rows if the swarm ignores sizes. A member that publishes no sums still takes
 part in the swarm.
 
 `gain_of` compares the mixed model with a model that one member trained alone, from sums over the same rows.
@@ -25,14 +25,14 @@ from typing import NamedTuple
 import trio
 
 from peer.core.messages import Digest, PeerId, PublicKey
-from peer.core.routing.kademlia_records import SwarmPointer, most_believable
+from peer.core.routing.kademlia_records import SwarmPointer, ranked_pointers
 from peer.results.histograms import Histograms
 from peer.results.metrics import Sums
 from peer.state.documents import Changes
 from peer.state.held_out import (
-    LEAST_TARGETS,
     LOG_LOSS,
-    AloneModel,
+    MIN_TARGETS,
+    SoloModel,
     figures_under,
     may_be_shared,
     rounded_term,
@@ -41,19 +41,19 @@ from peer.state.held_out import (
 from peer.state.schema import (
     ALONE,
     ALONE_HERE,
-    JUDGED,
+    CONTRIBUTION_PREFIX,
     MAX_KEYS,
     SCHEMA,
     Entries,
-    Figure,
-    Snapshot,
+    MetricValue,
+    OfferedModel,
     as_text,
     read,
 )
 from peer.state.shared_state import SharedState
 from peer.store.dag import parse_root_cid
 
-LEAST_PAUSE_S = 60.0
+MIN_PAUSE_S = 60.0
 ENTRIES_PER_S = 2.0  # of all members together
 LOOK_S = 2.0
 SETTLE_S = 0.5  # after the first document with a model, because the others arrive with it
@@ -63,57 +63,57 @@ KNOWS_SITES = "can:sites"  # a capability since 0.4.0: the member weighs sites, 
 CAPABILITIES = (KNOWS_SETTINGS, KNOWS_LIMIT, KNOWS_SITES)
 SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it is hidden
 APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
-MOST_SAMPLES = 2**53
+MAX_SAMPLES = 2**53
 MAX_JUDGED = 24  # scores that a member publishes; each takes 100 bytes on every device
 MAX_ALONE = 4  # models that a member measures for the gain of their authors
-OTHER_FIGURES = 8  # accuracy, loss, samples, apart, and the longest sums or shorter ones with their loss
-HURRY = 16  # after news, the pause between two entries shrinks by this factor, and then doubles back
+OTHER_METRICS = 8  # accuracy, loss, samples, apart, and the longest sums or shorter ones with their loss
+NEWS_SPEEDUP = 16  # after news, the pause between two entries shrinks by this factor, and then doubles back
 
 
-class Facts(NamedTuple):
+class MemberReport(NamedTuple):
     """This device's current facts. None means unknown."""
 
     round: int | None = None
     accuracy: float | None = None  # 0..1
     loss: float | None = None
     device: str = ""  # the torch device: "cpu", "cuda:0"
-    snapshot: tuple[str, Snapshot] | None = None  # CID and description of a public model
+    snapshot: tuple[str, OfferedModel] | None = None  # CID and description of a public model
     standings: Mapping[PeerId, float] = {}  # 0..1: this device's scores for its recent neighbours
     held_out: Sums | None = None  # of the mixed model on this device's held-out rows
-    alone: AloneModel | None = None  # of this device
-    alone_here: Mapping[AloneModel, Sums] = {}  # of members' models on the same rows as `held_out`
+    alone: SoloModel | None = None  # of this device
+    alone_here: Mapping[SoloModel, Sums] = {}  # of members' models on the same rows as `held_out`
     is_apart: bool = False  # see `APART`
     log_loss: float | None = None  # on the same rows as `held_out`
     histograms: Histograms = ()  # of the same rows
 
 
-async def publish_facts(
+async def publish_report(
     state: SharedState,
     *,
     name: str,
-    facts: Callable[[], Facts],
+    report: Callable[[], MemberReport],
     num_members: Callable[[], int],
     rng: random.Random,
     news: Callable[[], Awaitable[None]] = trio.sleep_forever,
 ) -> None:
     """Publish this device's facts periodically, until cancelled. `news()` returns when they should not wait."""
-    state.put(_fixed_facts(state, name))
-    with trio.move_on_after(LEAST_PAUSE_S):  # publish the first model early, because new members start from it
-        while facts().snapshot is None:  # noqa: ASYNC110  # there is no event, and polling is cheap
+    state.put(_fixed_report(state, name))
+    with trio.move_on_after(MIN_PAUSE_S):  # publish the first model early, because new members start from it
+        while report().snapshot is None:  # noqa: ASYNC110  # there is no event, and polling is cheap
             await trio.sleep(LOOK_S)
     hurry = 1
     while True:
-        state.put({**_fixed_facts(state, name), **_current_facts(state, facts())})
+        state.put({**_fixed_report(state, name), **_current_report(state, report())})
         with trio.move_on_after(pause_s(num_members()) * rng.uniform(0.5, 1.5) / hurry) as pause:
             await news()
-            await trio.sleep(pause_s(num_members()) - LEAST_PAUSE_S)  # a large swarm has no room for extra entries
-        is_small = pause_s(num_members()) <= LEAST_PAUSE_S
-        hurry = HURRY if is_small and not pause.cancelled_caught else max(1, hurry // 2)
+            await trio.sleep(pause_s(num_members()) - MIN_PAUSE_S)  # a large swarm has no room for extra entries
+        is_small = pause_s(num_members()) <= MIN_PAUSE_S
+        hurry = NEWS_SPEEDUP if is_small and not pause.cancelled_caught else max(1, hurry // 2)
 
 
 def pause_s(num_members: int) -> float:
     """Return the mean time between two entries of one member."""
-    return max(LEAST_PAUSE_S, num_members / ENTRIES_PER_S)
+    return max(MIN_PAUSE_S, num_members / ENTRIES_PER_S)
 
 
 def capabilities_in(entries: Entries) -> tuple[str, ...]:
@@ -125,79 +125,79 @@ def capabilities_in(entries: Entries) -> tuple[str, ...]:
 def samples_in(entries: Entries) -> int | None:
     """Return the size of the training set that the author of a document publishes."""
     text = entries.get(SAMPLES)
-    return None if text is None else int(min(max(0.0, read(*SAMPLES, text).value), MOST_SAMPLES))
+    return None if text is None else int(min(max(0.0, read(*SAMPLES, text).value), MAX_SAMPLES))
 
 
-def _fixed_facts(state: SharedState, name: str) -> Changes:
+def _fixed_report(state: SharedState, name: str) -> Changes:
     own = state.own_entries
     devices = [word for word in capabilities_in(own) if not word.startswith("can:")]
     return {
         ("meta", "schema"): as_text(SCHEMA),
         ("member", "capabilities"): as_text([*devices, *CAPABILITIES]),
-        ("member", "joined"): own.get(("member", "joined")) or as_text(state.tell_time()),
+        ("member", "joined"): own.get(("member", "joined")) or as_text(state.timestamp()),
         ("member", "name"): as_text(name) if name else None,
     }
 
 
-def _current_facts(state: SharedState, facts: Facts) -> Changes:
+def _current_report(state: SharedState, report: MemberReport) -> Changes:
     changes: dict[tuple[str, str], str | None] = {}
-    if facts.round is not None:
-        changes["member", "active_round"] = as_text(facts.round)
-        for metric, value in (("accuracy", facts.accuracy), ("loss", facts.loss)):
+    if report.round is not None:
+        changes["member", "active_round"] = as_text(report.round)
+        for metric, value in (("accuracy", report.accuracy), ("loss", report.loss)):
             if value is not None and math.isfinite(value):
-                changes["bench", metric] = as_text(Figure(facts.round, float(f"{value:.4g}")))
-        changes[APART] = as_text(Figure(0, 1.0)) if facts.is_apart else None
-        alone = _alone_figures(facts)
+                changes["bench", metric] = as_text(MetricValue(report.round, float(f"{value:.4g}")))
+        changes[APART] = as_text(MetricValue(0, 1.0)) if report.is_apart else None
+        alone = _solo_metrics(report)
         changes.update(
             dict.fromkeys(
                 key for key in state.own_entries if key[1].startswith((ALONE, ALONE_HERE)) and key[0] == "bench"
             )
         )
         changes.update({("bench", key): as_text(figure) for key, figure in alone.items()})
-        room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_FIGURES - len(alone))
-        changes.update(_opinions(state, facts.round, facts.standings, room))
-        changes.update(shared_sums(facts.held_out, facts.round, state.own_entries))
-        changes.update(_shared_scores(facts, state.own_entries))
-    if facts.device:
-        changes["member", "capabilities"] = as_text([facts.device, *CAPABILITIES])
-    if facts.snapshot is not None:
-        cid, snapshot = facts.snapshot
+        room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_METRICS - len(alone))
+        changes.update(_changed_scores(state, report.round, report.standings, room))
+        changes.update(shared_sums(report.held_out, report.round, state.own_entries))
+        changes.update(_shared_scores(report, state.own_entries))
+    if report.device:
+        changes["member", "capabilities"] = as_text([report.device, *CAPABILITIES])
+    if report.snapshot is not None:
+        cid, snapshot = report.snapshot
         changes.update(dict.fromkeys(key for key in state.own_entries if key[0] == "snapshots"))
         changes["snapshots", cid] = as_text(snapshot)
     return changes
 
 
-def _shared_scores(facts: Facts, own: Entries) -> Changes:
+def _shared_scores(report: MemberReport, own: Entries) -> Changes:
     """Return the changes of the held-out loss and the histograms. Those of a few rows stay on this device."""
     changes: dict[tuple[str, str], str | None] = {key: None for key in own if key[0] == "scores" or key == LOG_LOSS}
-    if facts.held_out is None or facts.held_out.terms[-1] < LEAST_TARGETS:
+    if report.held_out is None or report.held_out.terms[-1] < MIN_TARGETS:
         return changes
-    if facts.log_loss is not None:
-        changes[LOG_LOSS] = as_text(Figure(0, float(f"{facts.log_loss:.5g}")))
-    return changes | {("scores", str(number)): as_text(one) for number, one in enumerate(facts.histograms)}
+    if report.log_loss is not None:
+        changes[LOG_LOSS] = as_text(MetricValue(0, float(f"{report.log_loss:.5g}")))
+    return changes | {("scores", str(number)): as_text(one) for number, one in enumerate(report.histograms)}
 
 
-def _alone_figures(facts: Facts) -> dict[str, Figure]:
+def _solo_metrics(report: MemberReport) -> dict[str, MetricValue]:
     """Return the figures for `gain_of` by key. There are none if the mixed model's sums stay on this device."""
-    mixed = facts.held_out
+    mixed = report.held_out
     if mixed is None or not may_be_shared(mixed):
         return {}
-    figures = {} if facts.alone is None else {ALONE + facts.alone.cid: Figure(facts.alone.rounds, 0.0)}
-    for model, sums in facts.alone_here.items():
+    figures = {} if report.alone is None else {ALONE + report.alone.cid: MetricValue(report.alone.rounds, 0.0)}
+    for model, sums in report.alone_here.items():
         if may_be_shared(sums) and (sums.kind, sums.terms[1:]) == (mixed.kind, mixed.terms[1:]):
-            figures[ALONE_HERE + model.cid] = Figure(model.rounds, rounded_term(sums.terms[0]))
+            figures[ALONE_HERE + model.cid] = MetricValue(model.rounds, rounded_term(sums.terms[0]))
     return figures
 
 
-def _opinions(state: SharedState, round: int, standings: Mapping[PeerId, float], room: int) -> Changes:
+def _changed_scores(state: SharedState, round: int, standings: Mapping[PeerId, float], room: int) -> Changes:
     """Return the scores that have changed. Beyond `room` scores, the oldest ones are deleted."""
-    before = figures_under(state.own_entries, JUDGED)
-    now = {f"{JUDGED}{peer}": float(f"{standing:.2f}") for peer, standing in standings.items()}
+    before = figures_under(state.own_entries, CONTRIBUTION_PREFIX)
+    now = {f"{CONTRIBUTION_PREFIX}{peer}": float(f"{standing:.2f}") for peer, standing in standings.items()}
     kept = sorted(now) + sorted(before.keys() - now.keys(), key=lambda key: (-before[key].round, key))
     changes: dict[tuple[str, str], str | None] = {("bench", key): None for key in kept[room:] if key in before}
     for key in kept[:room]:
         if key in now and (key not in before or before[key].value != now[key]):
-            changes["bench", key] = as_text(Figure(round, now[key]))
+            changes["bench", key] = as_text(MetricValue(round, now[key]))
     return changes
 
 
@@ -207,7 +207,7 @@ async def published_models(state: SharedState, swarm: Digest) -> list[SwarmPoint
         changed = state.changed
         if _pointers(state, swarm):
             await trio.sleep(SETTLE_S)
-            return most_believable(_pointers(state, swarm))
+            return ranked_pointers(_pointers(state, swarm))
         await changed.wait()
 
 
@@ -220,7 +220,7 @@ def _of_author(swarm: Digest, author: PublicKey, entries: Entries) -> list[Swarm
     found = []
     for (root, key), text in entries.items():
         if root == "snapshots":
-            snapshot: Snapshot = read(root, key, text)
+            snapshot: OfferedModel = read(root, key, text)
             try:
                 digest = parse_root_cid(key)
             except ValueError:  # the author may write any key

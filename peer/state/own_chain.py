@@ -16,14 +16,22 @@ from peer.core.replication.replica import ReplicaCore
 from peer.errors import StateError
 from peer.identity import Identity
 from peer.net.transport import Offload
-from peer.state.documents import ITEM_BYTES, MAX_DOCUMENT_BYTES, Changes, Documents, document_bytes
+from peer.state.documents import ITEM_BYTES, MAX_DOCUMENT_BYTES, Changes, DocumentStore, document_bytes
 from peer.state.journal import Journal
-from peer.state.schema import MAX_DEPTH, MAX_KEY_LENGTH, MAX_VALUE_BYTES, Dates, Entries, dated, read
+from peer.state.schema import (
+    MAX_DEPTH,
+    MAX_KEY_LENGTH,
+    MAX_VALUE_BYTES,
+    Entries,
+    TimestampCorrection,
+    read,
+    with_corrected_time,
+)
 
 NUMBERS_PER_S = 2**16
 LAST_S = 2**32 - 2**24  # summer 2105; later numbers do not fit into a chain's version
 ALONE_S = 3.0  # wait for confirmations while there is no link
-UNHURRIED_S = 30.0  # the same for background writes
+BACKGROUND_WAIT_S = 30.0  # the same for background writes
 PATIENCE_S = 15.0  # wait for linked members that do not answer
 CONFIRMATIONS = 3  # or all linked members, if there are fewer
 LOOK_S = 0.1
@@ -34,7 +42,7 @@ RESERVED_BYTES = 4 * 1024
 VALUES_BYTES = MAX_DOCUMENT_BYTES - RESERVED_BYTES
 WARNING_SHARE = 0.8
 
-_WORDS = {
+_EXPLANATIONS = {
     "unknown_key": f"a key has 1 to {MAX_KEY_LENGTH} characters, and no control characters",
     "value_too_long": f"the value is too long: {MAX_VALUE_BYTES} bytes of JSON are allowed",
     "text_too_long": f"a key has 1 to {MAX_KEY_LENGTH} characters, and no control characters",
@@ -45,9 +53,9 @@ _WORDS = {
 }
 
 
-def why(reason: str) -> str:
+def explain_entry_rejection(reason: str) -> str:
     """Explain to the user why an entry is rejected. `reason` is a snake_case word from `peer.state.documents`."""
-    return _WORDS.get(reason, f"the members would reject this change ({reason})")
+    return _EXPLANATIONS.get(reason, f"the members would reject this change ({reason})")
 
 
 def leaves_reserve(present: Entries, changes: Changes) -> bool:
@@ -79,7 +87,7 @@ class OwnChain:
         swarm: Digest,
         identity: Identity,
         replica: ReplicaCore,
-        documents: Documents,
+        documents: DocumentStore,
         journal: Journal,
         *,
         clock: HybridClock,
@@ -99,9 +107,9 @@ class OwnChain:
         self._asks_since: float | None = trio.current_time()  # None: members have confirmed our newest entry
         self._newest_at = newest_at
         self._needs_new_number = True
-        self._dated_since = clock.tell()  # later timestamps were written with the clock's current setting
+        self._dated_since = clock.timestamp()  # later timestamps were written with the clock's current setting
         self._stepped_ms = clock.stepped_ms
-        self._is_mended = False  # the timestamps of earlier runs were corrected
+        self._is_repaired = False  # the timestamps of earlier runs were corrected
 
     @property
     def seq(self) -> int:
@@ -113,7 +121,7 @@ class OwnChain:
         """Whether the clock was corrected since the last entry, so that timestamps are wrong."""
         return self.seq > 0 and abs(self._clock.stepped_ms - self._stepped_ms) > self._clock.max_skew_ms
 
-    def given_back(self) -> None:
+    def note_recovered(self) -> None:
         """Note that members have returned an entry that this device had lost."""
         self._asks_since = trio.current_time()
         self._needs_new_number = True
@@ -135,10 +143,10 @@ class OwnChain:
                 stepped_ms = self._clock.stepped_ms
                 dates = self._dates(stepped_ms)
                 entry = self._next(changes, dates)
-                if reason := self._documents.fault_in(entry):
-                    raise StateError(why(reason))
+                if reason := self._documents.rejection_for(entry):
+                    raise StateError(explain_entry_rejection(reason))
                 if not leaves_reserve(present, changes):
-                    raise StateError(why("document_too_large"))
+                    raise StateError(explain_entry_rejection("document_too_large"))
                 await self._offload(self._journal.add_own, entry)
                 if self.seq == seq:
                     break
@@ -147,9 +155,9 @@ class OwnChain:
             self._replica.append_own(entry, trio.current_time())
             self._newest_at, self._needs_new_number = entry.at, False
             self._dated_since, self._stepped_ms = dates.since + dates.by, stepped_ms
-            self._is_mended |= dates.by != 0
+            self._is_repaired |= dates.by != 0
 
-    async def ask_others(self, alone_s: float = UNHURRIED_S) -> None:
+    async def ask_others(self, alone_s: float = BACKGROUND_WAIT_S) -> None:
         """Wait until members confirm this device's newest entry. Give up after `alone_s` if there is no link."""
         while self._asks_since is not None:
             asked_s = trio.current_time() - self._asks_since
@@ -160,18 +168,22 @@ class OwnChain:
             else:
                 await trio.sleep(LOOK_S)
 
-    def _dates(self, stepped_ms: int) -> Dates:
+    def _dates(self, stepped_ms: int) -> TimestampCorrection:
         """Return the timestamp correction for an entry that is written now."""
         by_ms = stepped_ms - self._stepped_ms
-        by_before_ms = min(0, by_ms - (0 if self._is_mended else self._clock.missed_ms))
-        return Dates(self._clock.tell(), self._dated_since, by_ms << LOGICAL_BITS, by_before_ms << LOGICAL_BITS)
+        by_before_ms = min(0, by_ms - (0 if self._is_repaired else self._clock.missed_ms))
+        return TimestampCorrection(
+            self._clock.timestamp(), self._dated_since, by_ms << LOGICAL_BITS, by_before_ms << LOGICAL_BITS
+        )
 
-    def _next(self, changes: Changes, dates: Dates) -> Envelope:
+    def _next(self, changes: Changes, dates: TimestampCorrection) -> Envelope:
         """Return the next entry, signed."""
         author = self._identity.public_key
         seq, previous = self._replica.head(author)
         at = dates.latest
-        changes = {key: text and dated(key[0], text, Dates(at)) for key, text in changes.items()}
+        changes = {
+            key: text and with_corrected_time(key[0], text, TimestampCorrection(at)) for key, text in changes.items()
+        }
         is_needed = self._needs_new_number or at <= self._newest_at or dates.by != 0
         is_checkpoint = is_needed or self._replica.is_checkpoint_due or self._is_queue_longer()
         if is_checkpoint:
@@ -185,7 +197,7 @@ class OwnChain:
     def _is_queue_longer(self) -> bool:
         """Return whether a checkpoint is much cheaper to send than the entries that are still queued."""
         document = document_bytes(self._documents.entries(self._identity.public_key)) + OVERHEAD_BYTES
-        return self._replica.untold_bytes > QUEUE_FACTOR * document
+        return self._replica.unpublished_bytes > QUEUE_FACTOR * document
 
 
 def _first_number(at: int) -> int:

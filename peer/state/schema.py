@@ -42,14 +42,14 @@ MAX_DEPTH = 32  # of nested values; the JSON reader's own limit, near 1,000, dep
 Entries = Mapping[tuple[str, str], str]  # a document: (map, key) -> text
 
 
-class Snapshot(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class OfferedModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A model that the author offers."""
 
     round: Count
     size_bytes: Count
 
 
-class Figure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class MetricValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A value that the author measured after this round."""
 
     round: Count
@@ -64,7 +64,7 @@ class Ban(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     at: Count
 
 
-class Written(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class UserValue(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A user's value. None marks a deletion."""
 
     value: Any
@@ -82,10 +82,10 @@ TYPES: dict[str, dict[str, Any]] = {
         "active_round": Count,
         "classes": Annotated[tuple[Count, ...], msgspec.Meta(max_length=64)],
     },
-    "snapshots": {"": Snapshot},
-    "bench": {"": Figure},
+    "snapshots": {"": OfferedModel},
+    "bench": {"": MetricValue},
     "scores": {"": Histogram},
-    "kv": {"": Written},
+    "kv": {"": UserValue},
     "bans": {"": Ban},
     "admitted": {"": Count | _Packed},
     "allowed": {"": _Packed},
@@ -99,7 +99,7 @@ MAX_KEYS = {
 }  # the other maps are limited only by the document's size
 # Key prefixes in `bench`, for scores and for the sums in `peer.state.member_report`. Older versions treat both as
 # metrics.
-JUDGED = "contribution/"
+CONTRIBUTION_PREFIX = "contribution/"
 HELD_OUT = "held-out/"
 ALONE = "alone/"
 ALONE_HERE = "alone-here/"
@@ -136,7 +136,7 @@ def written_at(root: str, value: Any) -> int:
     return value if isinstance(value, int) and root == "admitted" else getattr(value, "at", 0)
 
 
-class Dates(NamedTuple):
+class TimestampCorrection(NamedTuple):
     """The correction of an author's timestamps after its clock was set.
 
     Timestamps from `since` on belong to this run, and move by `by`. An older one moves by `by_before` if it lies in the
@@ -153,7 +153,7 @@ class Dates(NamedTuple):
         return max(1, min(self.latest, at + by))
 
 
-def dated(root: str, text: str, dates: Dates) -> str:
+def with_corrected_time(root: str, text: str, dates: TimestampCorrection) -> str:
     """Return a valid value of the map `root` with its timestamp corrected, if it has one."""
     if root not in ("kv", "bans", "admitted"):
         return text

@@ -26,19 +26,27 @@ import trio
 from peer.core.hybrid_clock import ClockFault, HybridClock
 from peer.core.interface import Misbehaved
 from peer.core.messages import Digest, Message, PeerId, PublicKey
-from peer.core.reconciliation import CHAINS, Buckets, Compare, Heads
+from peer.core.reconciliation import CHAINS, Buckets, Heads, RootDigest
 from peer.core.replication import chains
-from peer.core.replication.chains import Accepted, BehindOurselves, Envelope, Forked, Header, ReplicaConfig, Superseded
+from peer.core.replication.chains import (
+    Accepted,
+    EntryHeader,
+    Envelope,
+    Forked,
+    OwnChainStale,
+    ReplicaConfig,
+    Superseded,
+)
 from peer.core.replication.replica import ReplicaCore
 from peer.errors import StateError, StoreError
 from peer.identity import Identity, peer_id_of, verify
 from peer.net.transport import Offload
 from peer.notices import Notices
-from peer.state.documents import Changes, Documents, Key
-from peer.state.journal import Change, Forgotten, open_journal
+from peer.state.documents import Changes, DocumentStore, Key
+from peer.state.journal import ChainDeleted, Change, open_journal
 from peer.state.key_values import KeyValues
-from peer.state.own_chain import WARNING_SHARE, OwnChain, is_nearly_full, why
-from peer.state.schema import STATEMENTS, Entries, Written, as_text, read
+from peer.state.own_chain import WARNING_SHARE, OwnChain, explain_entry_rejection, is_nearly_full
+from peer.state.schema import STATEMENTS, Entries, UserValue, as_text, read
 
 MAX_UNSAVED = 65_536  # changes that wait for a slow disk
 TIDY_S = 60.0  # between two searches for documents and values to delete
@@ -48,7 +56,9 @@ DISK_PAUSE_S = 30.0  # after a failed write
 
 MAX_STRANGERS = 256  # at most 25 MB on the disk; twice as many until the next check
 MAX_FORGOTTEN = 16_384  # 1.5 MB
-LOOKS = 60  # checks until a stranger loses its vote: an hour, because a new daemon may not know all members yet
+CHECKS_UNTIL_DEPARTED = (
+    60  # checks until a stranger loses its vote: an hour, because a new daemon may not know all members yet
+)
 
 TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 TIMEX_BYTES = 512  # larger than `struct timex` on any architecture; all zeros make the call read-only
@@ -57,7 +67,7 @@ UNITS = (("years", 365 * 86_400), ("days", 86_400), ("h", 3600), ("min", 60))
 log = structlog.get_logger()
 
 
-def is_kept() -> bool:
+def is_clock_synced() -> bool:
     """Return whether the kernel reports a synchronized clock (NTP). Always false outside Linux."""
     if sys.platform != "linux":
         return False
@@ -65,7 +75,7 @@ def is_kept() -> bool:
     return adjtimex is not None and 0 <= adjtimex(ctypes.create_string_buffer(TIMEX_BYTES)) < TIME_ERROR
 
 
-def in_words(fault: ClockFault) -> tuple[str, str]:
+def describe_clock_fault(fault: ClockFault) -> tuple[str, str]:
     """Describe a wrong clock, and the remedy."""
     seconds = abs(fault.ahead_ms) / 1000
     unit, size = next((unit, size) for unit, size in UNITS if seconds >= 2 * size or size == UNITS[-1][1])
@@ -93,7 +103,7 @@ class Retention:
     """
 
     def __init__(
-        self, own: PublicKey, documents: Documents, values: KeyValues, is_member: Callable[[PublicKey], bool]
+        self, own: PublicKey, documents: DocumentStore, values: KeyValues, is_member: Callable[[PublicKey], bool]
     ) -> None:
         self._own = own
         self._documents = documents
@@ -119,20 +129,20 @@ class Retention:
 
     def departed(self) -> frozenset[PublicKey]:
         """Return the kept authors that have not been members for a long time. They have no vote."""
-        return frozenset(author for author, num_looks in self._num_looks.items() if num_looks >= LOOKS)
+        return frozenset(author for author, num_looks in self._num_looks.items() if num_looks >= CHECKS_UNTIL_DEPARTED)
 
     def forget(self) -> list[PublicKey]:
         """Return the authors whose documents can be deleted, and reject their entries from now on."""
         strangers = [a for a in self._documents.authors() if a != self._own and not self._is_member(a)]
         counting = [author for author in strangers if self._counts(author)]
         counting.sort(key=lambda author: (author not in self.founders, author))
-        needless = sorted(set(strangers).difference(counting[:MAX_STRANGERS]))
-        self._strangers = set(strangers).difference(needless)
+        obsolete = sorted(set(strangers).difference(counting[:MAX_STRANGERS]))
+        self._strangers = set(strangers).difference(obsolete)
         self._num_looks = {author: self._num_looks.get(author, 0) + 1 for author in self._strangers}
-        self._forgotten.update(dict.fromkeys(needless))
+        self._forgotten.update(dict.fromkeys(obsolete))
         for author in list(self._forgotten)[: max(0, len(self._forgotten) - MAX_FORGOTTEN)]:
             del self._forgotten[author]
-        return needless
+        return obsolete
 
     def _counts(self, author: PublicKey) -> bool:
         """Return whether a document has a statement or a value that still applies to the swarm."""
@@ -140,7 +150,7 @@ class Retention:
             return False
         own = ("allowed", peer_id_of(author))  # the author's own grants do not count
         return any(
-            (root in STATEMENTS and (root, key) != own) or (root == "kv" and self._values.stands(author, key))
+            (root in STATEMENTS and (root, key) != own) or (root == "kv" and self._values.is_current(author, key))
             for root, key in self._documents.entries(author)
         )
 
@@ -164,22 +174,22 @@ class SharedState:
         notices: Notices | None = None,
         offload: Offload = trio.to_thread.run_sync,
         wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
-        is_clock_kept: Callable[[], bool] = is_kept,
+        is_clock_kept: Callable[[], bool] = is_clock_synced,
     ) -> None:
         self._notices = notices or Notices()
         self.values = KeyValues()
-        self.documents = Documents(self._note_changes)
+        self.documents = DocumentStore(self._note_changes)
         self.clock = HybridClock(wall_ms, steady_ms=lambda: int(trio.current_time() * 1000), is_set=is_clock_kept)
         self.changed = trio.Event()  # set and replaced whenever a document changes
         self.is_leaving = False  # this device has stopped publishing its facts
         self.num_statements = 0  # counts the changes that affect admission
-        self._liars: dict[PublicKey, None] = {}
+        self._forked_authors: dict[PublicKey, None] = {}
         self._own = identity.public_key
         self._send = send
         self._punish = on_misbehaviour
         self._offload = offload
         self._num_links = 0
-        self.keeping = Retention(self._own, self.documents, self.values, is_member)
+        self.retention = Retention(self._own, self.documents, self.values, is_member)
         self._tidy_at = trio.current_time() + TIDY_S
         self._puts: dict[Key, str | None] = {}
         self._has_puts = trio.Event()
@@ -192,7 +202,7 @@ class SharedState:
             self._own,
             is_authentic=_is_authentic,
             documents=self.documents,
-            is_member=self.keeping.takes,
+            is_member=self.retention.takes,
             peer_id_of=peer_id_of,
             clock=self.clock,
             rng=rng,
@@ -218,7 +228,7 @@ class SharedState:
             self.core.load(entries, forks)
         for author in useless:
             self.core.forget(author)
-        self._liars.update((first.author, None) for first, _ in forks)
+        self._forked_authors.update((first.author, None) for first, _ in forks)
         if self._journal.num_damaged and not self._is_replaced:
             self._note_damage(f"{path} has damaged entries ({self._journal.num_damaged})")
         newest_at = max((entry.at for entry in entries if entry.author == self._own), default=0)
@@ -260,7 +270,7 @@ class SharedState:
         try:
             await self._chain.write(wanted)
         except StateError:
-            overtaken = self.values.needless(self._own, self.clock.tell(), needs_room=True)
+            overtaken = self.values.obsolete(self._own, self.clock.timestamp(), needs_room=True)
             if not overtaken:
                 raise
             await self._chain.write(lambda: {**{("kv", key): None for key in overtaken}, **wanted()})
@@ -274,7 +284,7 @@ class SharedState:
 
     async def set_value(self, key: str, value: Any) -> None:
         """Set one of the user's keys to a JSON value, or delete it with None. Raises the same errors as `write`."""
-        await self._write(lambda: {("kv", key): as_text(Written(value, self.clock.tell()))})
+        await self._write(lambda: {("kv", key): as_text(UserValue(value, self.clock.timestamp()))})
 
     async def handed_over(self) -> PeerId:
         """Wait until another member has all of this device's entries, and return that member."""
@@ -300,23 +310,24 @@ class SharedState:
 
     def electors(self) -> list[PublicKey]:
         """Return the authors that may vote: they have joined, and have not been offline for too long."""
-        present = set(self.documents.authors()) - self.keeping.departed()
+        present = set(self.documents.authors()) - self.retention.departed()
         return [author for author in sorted(present) if ("member", "joined") in self.documents.entries(author)]
 
     def liars(self) -> list[PublicKey]:
         """Return the authors that are proven to have forked their chain."""
-        return list(self._liars)
+        return list(self._forked_authors)
 
-    def tell_time(self) -> int:
+    def timestamp(self) -> int:
         """Return the time of the hybrid logical clock."""
-        return self.clock.tell()
+        return self.clock.timestamp()
 
-    # Calls from the node, as in `peer.node.node.Shell` -----------------------------------------------------------
+    # Calls from the node, as in `peer.node.node.ProtocolShell`
+    # -----------------------------------------------------------
 
     @staticmethod
     def handles(message: Message) -> bool:
         match message:
-            case Compare() | Buckets() | Heads():
+            case RootDigest() | Buckets() | Heads():
                 return message.topic == CHAINS
             case _:
                 return isinstance(message, chains.Entries | chains.Pull | chains.Fork)
@@ -346,14 +357,14 @@ class SharedState:
             match event:
                 case Misbehaved(peer=peer, kind=kind):
                     self._punish(peer, kind)
-                case BehindOurselves(seq=seq):
-                    log.warning("state_was_an_old_copy", given_back=seq)
-                    self._chain.given_back()
+                case OwnChainStale(seq=seq):
+                    log.warning("state_was_an_old_copy", note_recovered=seq)
+                    self._chain.note_recovered()
                 case Accepted() | Superseded():
                     self._note(event)
                 case Forked(first=first):
                     self._note(event)
-                    self._note_liar(first.author)
+                    self._note_fork(first.author)
         for peer, message in self.core.messages_to_send(now):
             self._send(peer, message)
         self._check_clock()
@@ -365,10 +376,10 @@ class SharedState:
         if fault is None:
             self._notices.end("clock")
         else:
-            self._notices.say("clock", *in_words(fault))
+            self._notices.say("clock", *describe_clock_fault(fault))
 
-    def _note_liar(self, author: PublicKey) -> None:
-        self._liars[author] = None
+    def _note_fork(self, author: PublicKey) -> None:
+        self._forked_authors[author] = None
         self.num_statements += 1
         self._signal_change()
         if author == self._own:
@@ -386,7 +397,7 @@ class SharedState:
         self._signal_change()
 
     def _check_room(self) -> None:
-        removable = self.values.needless(self._own, self.clock.tell(), needs_room=True)
+        removable = self.values.obsolete(self._own, self.clock.timestamp(), needs_room=True)
         if is_nearly_full(self.own_entries, removable):
             self._notices.say(
                 "shared values",
@@ -401,14 +412,14 @@ class SharedState:
         self.changed = trio.Event()
 
     def _tidy(self) -> None:
-        departed = self.keeping.departed()
-        for author in self.keeping.forget():
+        departed = self.retention.departed()
+        for author in self.retention.forget():
             self.core.forget(author)
-            self._note(Forgotten(author))
-        if self.keeping.departed() != departed:
+            self._note(ChainDeleted(author))
+        if self.retention.departed() != departed:
             self.num_statements += 1
             self._signal_change()
-        if self.values.needless(self._own, self.clock.tell()):
+        if self.values.obsolete(self._own, self.clock.timestamp()):
             self._has_puts.set()
         self._check_room()
 
@@ -439,10 +450,10 @@ class SharedState:
             return False
         return True
 
-    def _without_needless(self, changes: Changes) -> Changes:
+    def _without_obsolete(self, changes: Changes) -> Changes:
         """Return `changes` plus the deletion of this device's obsolete values."""
-        needless = self.values.needless(self._own, self.clock.tell())
-        return {**{("kv", key): None for key in needless}, **changes}
+        obsolete = self.values.obsolete(self._own, self.clock.timestamp())
+        return {**{("kv", key): None for key in obsolete}, **changes}
 
     async def _write_puts(self) -> None:
         while True:
@@ -451,7 +462,7 @@ class SharedState:
             self._has_puts = trio.Event()
             try:
                 puts, self._puts = self._puts, {}
-                await self._write(partial(self._without_needless, puts))
+                await self._write(partial(self._without_obsolete, puts))
             except (StateError, StoreError) as error:
                 log.warning("state_not_written", reason=str(error))
                 await trio.sleep(DISK_PAUSE_S)
@@ -465,8 +476,8 @@ def _check(changes: Changes) -> None:
             if text is not None:
                 read(root, key, text)
         except ValueError as error:
-            raise StateError(why(str(error))) from None
+            raise StateError(explain_entry_rejection(str(error))) from None
 
 
-def _is_authentic(entry: Envelope | Header) -> bool:
+def _is_authentic(entry: Envelope | EntryHeader) -> bool:
     return verify(entry.author, entry.signed_part(), entry.signature)

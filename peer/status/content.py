@@ -13,7 +13,7 @@ import msgspec
 
 if TYPE_CHECKING:
     from peer.store.content import ContentStore
-    from peer.store.content_objects import Stored
+    from peer.store.content_objects import StoredObject
 
 OPERATOR = "operator"  # the default reason of a pin that a user sets
 
@@ -47,7 +47,7 @@ class ModelList(msgspec.Struct, frozen=True, kw_only=True):
     max_bytes: int
 
 
-class Fetched(msgspec.Struct, frozen=True, kw_only=True):
+class FetchResult(msgspec.Struct, frozen=True, kw_only=True):
     """A fetched file whose bytes have all been verified."""
 
     cid: str
@@ -58,7 +58,7 @@ class Fetched(msgspec.Struct, frozen=True, kw_only=True):
     was_damaged: bool = False  # the local copy was damaged, and has been repaired from other peers
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True, tag="progress"):
+class CallProgress(msgspec.Struct, frozen=True, kw_only=True, tag="progress"):
     """The progress of a long call."""
 
     done_bytes: int = 0
@@ -67,19 +67,19 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True, tag="progress"):
     what: str = ""  # the current stage: "looking for providers"
 
 
-class Done(msgspec.Struct, frozen=True, kw_only=True, tag="done"):
+class CallDone(msgspec.Struct, frozen=True, kw_only=True, tag="done"):
     """The last line of a long call that succeeded."""
 
     result: msgspec.Raw
 
 
-class Failed(msgspec.Struct, frozen=True, kw_only=True, tag="failed"):
+class CallFailed(msgspec.Struct, frozen=True, kw_only=True, tag="failed"):
     """The last line of a long call that failed."""
 
     reason: str
 
 
-Line = Progress | Done | Failed
+Line = CallProgress | CallDone | CallFailed
 
 
 class CidRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -112,13 +112,13 @@ class GcRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     to_bytes: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
-OnProgress = Callable[[Progress], None]
+OnProgress = Callable[[CallProgress], None]
 
 
-class Content(Protocol):
+class ContentService(Protocol):
     """The daemon's operations on files that need the network. They raise `MurmurationError`."""
 
-    def fetch(self, digest: bytes, on_progress: OnProgress) -> Awaitable[Fetched]:
+    def fetch(self, digest: bytes, on_progress: OnProgress) -> Awaitable[FetchResult]:
         """Download and pin the file with this root digest. Cancelled when the client disconnects."""
 
     def provide(self, path: Path, name: str) -> Awaitable[ModelRow]:
@@ -131,7 +131,7 @@ class Content(Protocol):
         """List the files in the store."""
 
 
-def row_of(stored: Stored, providers: int | None = None) -> ModelRow:
+def row_of(stored: StoredObject, providers: int | None = None) -> ModelRow:
     """Describe a stored file."""
     from peer.identity import peer_id_of
 

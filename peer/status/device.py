@@ -13,8 +13,8 @@ from typing import Literal
 import msgspec
 
 from peer.core.routing.reachability import ReachStatus
-from peer.results.histograms import Ranked
-from peer.results.metrics import ACCURACY, likely, shown
+from peer.results.histograms import RankingMetrics
+from peer.results.metrics import ACCURACY, format_metric, interval_suffix
 
 SCHEMA = 1
 
@@ -58,7 +58,7 @@ class WeightRow(msgspec.Struct, frozen=True, kw_only=True):
     peer: str
     due: float
     got: float
-    left_out: str = ""  # if it got less than half, the cause (`peer.core.rounds.influence.Cause`)
+    left_out: str = ""  # if it got less than half, the cause (`peer.core.rounds.influence.WeightLossCause`)
 
 
 class TrainerStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +124,7 @@ class CommonStatus(msgspec.Struct, frozen=True, kw_only=True):
     members: int
     rows: int  # for texts: tokens
     rounds_without_progress: int = 0  # 0: the metric improves, or there are too few rounds to judge
-    ranked: Ranked | None = None  # None: the classes are about equally common, or members share no histograms
+    ranked: RankingMetrics | None = None  # None: the classes are about equally common, or members share no histograms
     effective_rows: int = 0  # as many rows of equal weight would be as certain; 0: all rows have the same weight
     num_missing: int = 0  # online members that train, and are not in these figures
     missing: tuple[str, ...] = ()  # the names of some of them
@@ -187,7 +187,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     accuracy_mixed: float | None = None  # None: before the first exchange
     is_mixed: bool = True  # False: no model has been received since the daemon started
     accuracy_own: float | None = None  # of the mixed model on this device's held-out data; None: it has none
-    ranked: Ranked | None = None  # on the same rows as `accuracy_own`, if their classes are unequal
+    ranked: RankingMetrics | None = None  # on the same rows as `accuracy_own`, if their classes are unequal
     has_common_test: bool = True  # False: members measure only on local data; the figures above are `accuracy_own`
     common: CommonStatus | None = None  # None: no member shares sums
     gain: GainStatus | None = None  # None: not measured
@@ -227,7 +227,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     http: str = ""  # where the loopback HTTP listens, "" when it is off
 
 
-def common_figure(status: Status) -> tuple[str, str]:
+def describe_common_metric(status: Status) -> tuple[str, str]:
     """Describe the metric on the held-out rows of all members, and any lack of progress. Each part may be empty."""
     common = status.common
     if status.members_apart:
@@ -236,8 +236,8 @@ def common_figure(status: Status) -> tuple[str, str]:
         return "", ""
     members = "one member" if common.members == 1 else f"{common.members} members"
     flat = common.rounds_without_progress
-    between = likely(status.metric, common.value, common.effective_rows or common.rows)
-    figure = f"{shown(status.metric, common.value)} on {common.rows:,} held-out rows of {members}{between}"
+    between = interval_suffix(status.metric, common.value, common.effective_rows or common.rows)
+    figure = f"{format_metric(status.metric, common.value)} on {common.rows:,} held-out rows of {members}{between}"
     if common.ranked is not None:
         figure = f"{common.ranked}; {status.metric} {figure}"
     if common.num_missing:

@@ -13,7 +13,7 @@ import structlog
 
 from peer.atomic import atomic_write, plain_reason
 from peer.errors import StoreError
-from peer.store.daily_totals import Day
+from peer.store.daily_totals import DailyTotals
 
 MAX_POINTS = 1000
 MAX_NEW_LINES = 32  # about 8 kB, which are two disk blocks
@@ -39,7 +39,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     disagreement: float | None = None
     samples: int | None = None
     members: int | None = None
-    day: Day | None = None  # the daily totals; only in the last line of each write
+    day: DailyTotals | None = None  # the daily totals; only in the last line of each write
 
 
 class Since(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ class Points(msgspec.Struct, frozen=True):
     points: tuple[Point, ...]
 
 
-class History:
+class RoundHistory:
     """One point for each round, oldest first, thinned out with age and saved in the file `path`.
 
     The file has a JSON line for each point. To spare SD cards, a write appends at most `MAX_NEW_LINES`, and the file
@@ -66,7 +66,7 @@ class History:
         self._points: list[Point] = []
         self._num_lines = 0
         self._written = -1  # the round of the last line
-        self.day: Day | None = None  # the newest daily totals that the file had at the start
+        self.day: DailyTotals | None = None  # the newest daily totals that the file had at the start
         self._read()
 
     @property
@@ -82,7 +82,7 @@ class History:
         if len(self._points) > MAX_POINTS:
             self._points = thinned(self._points)
 
-    def write(self, day: Day | None) -> None:
+    def write(self, day: DailyTotals | None) -> None:
         """Append the new points and the daily totals. A failure, such as a full disk, is only logged."""
         if not self._points:
             return

@@ -170,7 +170,7 @@ ROUND_SECONDS = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600, 1800, 3600)
 AGE_SECONDS = (0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60, 300, 1800, 7200)
 
 
-class Metrics:
+class DaemonMetrics:
     """All metrics of one daemon. The registry is not global, so a process can run many daemons."""
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The data of the status page and of `murmuration top`: the current `View`, and the `History` of the metric."""
+"""The data of the status page and of `murmuration top`: the current `View`, and the `RoundHistory` of the metric."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import structlog
 
-from peer.results.metrics import ACCURACY, shown
-from peer.status.device import PAUSED, Finding, GainStatus, State, Status, common_figure
+from peer.results.metrics import ACCURACY, format_metric
+from peer.status.device import PAUSED, Finding, GainStatus, State, Status, describe_common_metric
 from peer.status.history import Point, finite
 from peer.status.members import PeerRow
-from peer.store.daily_totals import Day
+from peer.store.daily_totals import DailyTotals
 
 log = structlog.get_logger()
 
@@ -54,7 +54,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     cares: tuple[Finding, ...] = ()  # current problems
     members: tuple[PeerRow, ...] = ()  # this device first
     num_members: int = 0  # all known members, also those that are not listed
-    day: Day | None = None
+    day: DailyTotals | None = None
     saved_round: int | None = None
     saved_age_s: float | None = None
 
@@ -63,7 +63,7 @@ def view_of(
     status: Status,
     members: Sequence[PeerRow],
     findings: Sequence[Finding],
-    day: Day | None,
+    day: DailyTotals | None,
     history: Sequence[Point],
     now_s: float,
 ) -> View:
@@ -142,11 +142,11 @@ def _trend(metric: str, accuracy: float | None, history: Sequence[Point], now_s:
     else:
         ago = "an hour ago" if minutes < 90 else f"{round(minutes / 60)} hours ago"
     assert then.accuracy is not None
-    return f"{metric[:1].upper()}{metric[1:]} was {shown(metric, then.accuracy)} {ago}."
+    return f"{metric[:1].upper()}{metric[1:]} was {format_metric(metric, then.accuracy)} {ago}."
 
 
 def _common(status: Status) -> str:
-    measured, flat = common_figure(status)
+    measured, flat = describe_common_metric(status)
     return f"All together: {measured}.{flat and f' {flat.capitalize()}.'}" if measured else ""
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from peer.atomic import atomic_write, plain_reason, set_aside
+from peer.atomic import atomic_write, plain_reason, quarantine
 from peer.core.messages import MAX_ADDRESSES, PeerId
 from peer.core.routing.addresses import split_peer
 from peer.errors import StoreError
@@ -44,7 +44,7 @@ class AddressBook:
             return []
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             with contextlib.suppress(StoreError):
-                log.warning("file_damaged", path=str(self._path), error=str(error), now=set_aside(self._path).name)
+                log.warning("file_damaged", path=str(self._path), error=str(error), now=quarantine(self._path).name)
             return []
         return [
             address for addresses in book.values() for address in addresses[:MAX_ADDRESSES] if _names_a_peer(address)

@@ -1,4 +1,7 @@
-"""Reads objects (`Reader`) and receives files (`Incoming`) chunk by chunk. Every chunk is checked against its hash."""
+"""Reads objects (`Reader`) and receives files (`IncomingFile`) chunk by chunk.
+
+Every chunk is checked against its hash.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from peer.errors import IntegrityError, StoreError
 from peer.store.dag import Root
 
 if TYPE_CHECKING:
-    from peer.store.content_objects import ContentObjects, Stored
+    from peer.store.content_objects import ContentObjects, StoredObject
 
 
 FRESH_S = 600.0
@@ -37,7 +40,7 @@ class FileState(NamedTuple):
         return cls(status.st_ino, status.st_size, status.st_mtime_ns)
 
 
-class Checked:
+class VerifiedTimes:
     """The time at which each chunk was last verified, for one version of a file."""
 
     def __init__(self, state: FileState, num_chunks: int, at_s: float = -math.inf) -> None:
@@ -61,7 +64,7 @@ class Reader:
         digest: bytes,
         root: Root,
         file: OpenFile,
-        checked: Checked,
+        checked: VerifiedTimes,
         *,
         clock: Callable[[], float],
         in_place: bool,
@@ -256,7 +259,7 @@ class PartialFile:
                 self._present[index] = 1
 
 
-class Incoming:
+class IncomingFile:
     """A download from `ContentStore.begin`: write the missing chunks, then commit."""
 
     def __init__(
@@ -265,7 +268,7 @@ class Incoming:
         root: Root,
         partial: PartialFile | None,
         *,
-        commit: Callable[[], Stored],
+        commit: Callable[[], StoredObject],
         release: Callable[[], None],
     ) -> None:
         self.digest = digest
@@ -290,7 +293,7 @@ class Incoming:
         if self.partial:
             self.partial.write(index, data)
 
-    def commit(self) -> Stored:
+    def commit(self) -> StoredObject:
         """Make the file an object of the store. Raises `StoreError` if chunks are missing or the disk fails."""
         return self._commit()
 

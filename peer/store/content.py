@@ -13,7 +13,7 @@ A file enters the store in one of two ways:
 - `add_file` copies a local file, or registers it *in place*, as for the trainer's snapshots. A file in place is
   forgotten at its next use if it has changed or vanished.
 - `begin` starts a download. Chunks that any object already contains are copied locally, as in git's packs and the
-  filestore of IPFS. The caller writes the rest (`chunks.Incoming`) and commits.
+  filestore of IPFS. The caller writes the rest (`chunks.IncomingFile`) and commits.
 
 This file adds, evicts and removes files. `content_objects.py` reads and pins them, and recovers from a crash.
 `content_folder.py` handles the files on disk, and `content_index.py` the database.
@@ -45,10 +45,10 @@ import msgspec
 from peer.atomic import Disk, read_exactly, write_all_at
 from peer.errors import IntegrityError, StoreError
 from peer.identity import Identity
-from peer.store.chunks import Checked, FileState, Incoming, LocalChunks, PartialFile
-from peer.store.content_folder import ContentFolder, refusals
-from peer.store.content_index import PROVIDED, ContentIndex, ObjectRow, PartialRow, is_for_a_person
-from peer.store.content_objects import ContentObjects, Stored
+from peer.store.chunks import FileState, IncomingFile, LocalChunks, PartialFile, VerifiedTimes
+from peer.store.content_folder import ContentFolder, as_store_errors
+from peer.store.content_index import PROVIDED, ContentIndex, ObjectRow, PartialRow, is_user_pin
+from peer.store.content_objects import ContentObjects, StoredObject
 from peer.store.dag import (
     DIGEST_BYTES,
     Root,
@@ -175,7 +175,7 @@ class Eviction:
         for row in partials:
             is_expired = self._clock() - row.touched_s > PARTIAL_EXPIRES_S
             if (is_expired or num_removed < surplus) and not self._is_open(row.digest):
-                self.remove_partial(row.digest, keep_pins=any(map(is_for_a_person, self._index.pins(row.digest))))
+                self.remove_partial(row.digest, keep_pins=any(map(is_user_pin, self._index.pins(row.digest))))
                 num_removed += 1
         if num_removed < surplus:
             raise StoreError(f"{len(partials)} files are being fetched, which is the limit")
@@ -238,7 +238,7 @@ class ContentStore(ContentObjects):
         super().__init__(folder, disk or Disk(), on_damaged, clock, memory)
         self.max_bytes = max_bytes
         self._disk = disk or Disk()
-        self._incoming: dict[bytes, Incoming | None] = {}  # files being added; None reserves the digest
+        self._incoming: dict[bytes, IncomingFile | None] = {}  # files being added; None reserves the digest
         self._eviction = Eviction(
             self._index,
             self._files,
@@ -269,7 +269,7 @@ class ContentStore(ContentObjects):
         chunk_bytes: int | None = None,
         chunks: bytes = b"",
         is_final: bool = False,
-    ) -> Stored:
+    ) -> StoredObject:
         """Add the file at `path` as an object: a copy, or with `in_place` the file itself.
 
         `pinned` is the reason for a pin. With `durable=False` the object is volatile.
@@ -280,10 +280,10 @@ class ContentStore(ContentObjects):
         Raises `StoreError` if the file changes meanwhile or there is no room, and `RootError` if `describe` returns an
         invalid root.
         """
-        with refusals(path):
+        with as_store_errors(path):
             source = path.open("rb")
         with source, contextlib.ExitStack() as stack:
-            with refusals(path):
+            with as_store_errors(path):
                 state = FileState.of(source.fileno())
                 layout = layout_of(source)
             copy = link = None
@@ -304,7 +304,7 @@ class ContentStore(ContentObjects):
                 raise ValueError("`describe` may not change sizes and chunks")
             if chunks and (in_place or link):
                 with self._lock:
-                    self._checked[root_digest(block)] = Checked(state, len(hashes), self._clock())
+                    self._checked[root_digest(block)] = VerifiedTimes(state, len(hashes), self._clock())
             if copy is not None:
                 stack.enter_context(self._eviction.reserved(len(block)))
                 return self._add_copy(copy, block, root, pinned, durable=durable)
@@ -314,12 +314,12 @@ class ContentStore(ContentObjects):
         self, path: Path, fd: int, state: FileState, chunk_bytes: int, *, copy_to: int | None
     ) -> tuple[bytes, ...]:
         chunks = []
-        with refusals(path):
+        with as_store_errors(path):
             for offset in range(0, state.size_bytes, chunk_bytes):
                 data = read_exactly(fd, min(chunk_bytes, state.size_bytes - offset), offset)
                 chunks.append(hashlib.sha256(data).digest())
                 if copy_to is not None:
-                    with refusals(self._files.folder):  # a full disk is the store's, not the source's
+                    with as_store_errors(self._files.folder):  # a full disk is the store's, not the source's
                         write_all_at(self._disk, copy_to, data, offset)
             if FileState.of(fd) != state:
                 raise StoreError(f"{path} changed while it was read; try again when it is complete")
@@ -327,7 +327,7 @@ class ContentStore(ContentObjects):
 
     def _add_in_place(
         self, path: Path, state: FileState, block: bytes, root: Root, pinned: str | None, *, durable: bool
-    ) -> Stored:
+    ) -> StoredObject:
         digest = root_digest(block)
         with self._lock:
             known = self.info(digest)
@@ -339,7 +339,7 @@ class ContentStore(ContentObjects):
 
     def _add_copy(
         self, copy: tuple[int, Path], block: bytes, root: Root, pinned: str | None, *, durable: bool
-    ) -> Stored:
+    ) -> StoredObject:
         """Move a temporary copy into place. It replaces an existing object, because that one may be damaged."""
         digest = root_digest(block)
         fd, path = copy
@@ -368,7 +368,7 @@ class ContentStore(ContentObjects):
 
     # Downloading -----------------------------------------------------------------------------------------------
 
-    def begin(self, root_block: bytes, *, pinned: str | None = None, durable: bool = True) -> Incoming:
+    def begin(self, root_block: bytes, *, pinned: str | None = None, durable: bool = True) -> IncomingFile:
         """Start or resume the download of the file that `root_block` describes.
 
         Intact chunks from an earlier attempt or from any object count as received. If the file is already here and
@@ -387,7 +387,7 @@ class ContentStore(ContentObjects):
                 raise StoreError(f"{root_cid(digest)} is being fetched already")
             if self.info(digest) is not None:
                 self._pinned(digest, pinned, durable=durable)
-                return Incoming(digest, root, None, commit=bind(self.get, digest), release=lambda: None)
+                return IncomingFile(digest, root, None, commit=bind(self.get, digest), release=lambda: None)
             self._incoming[digest] = None
         try:
             partial = self._open_partial(digest, root, root_block, pinned, durable=durable)
@@ -396,7 +396,7 @@ class ContentStore(ContentObjects):
                 del self._incoming[digest]
             raise
         commit = bind(self._commit, digest, root_block, partial, durable=durable)
-        incoming = Incoming(digest, root, partial, commit=commit, release=bind(self._release, digest, partial))
+        incoming = IncomingFile(digest, root, partial, commit=commit, release=bind(self._release, digest, partial))
         with self._lock:
             self._incoming[digest] = incoming
         return incoming
@@ -429,7 +429,7 @@ class ContentStore(ContentObjects):
             raise
         return partial
 
-    def _commit(self, digest: bytes, block: bytes, partial: PartialFile, *, durable: bool) -> Stored:
+    def _commit(self, digest: bytes, block: bytes, partial: PartialFile, *, durable: bool) -> StoredObject:
         root = partial.root
         if missing := partial.missing():
             raise StoreError(f"{len(missing)} chunks of {root_cid(digest)} are missing")
@@ -471,7 +471,7 @@ class ContentStore(ContentObjects):
         self._index.add_object(row, root.places(), is_written=is_written)
         self._remember(digest, root)
 
-    def _pinned(self, digest: bytes, reason: str | None, *, durable: bool = True) -> Stored:
+    def _pinned(self, digest: bytes, reason: str | None, *, durable: bool = True) -> StoredObject:
         if reason is not None:
             self.pin(digest, reason, durable=durable)
         return self.get(digest)
@@ -525,7 +525,7 @@ class ContentStore(ContentObjects):
         return digest in self._num_open or digest in self._incoming
 
 
-def add_provided(store: ContentStore, path: Path, name: str, identity: Identity) -> Stored:
+def add_provided(store: ContentStore, path: Path, name: str, identity: Identity) -> StoredObject:
     """Copy a file into `store`, sign it and pin it as provided. `name` defaults to the file's name. Blocks."""
 
     def describe(outline: Root) -> Root:
@@ -534,6 +534,6 @@ def add_provided(store: ContentStore, path: Path, name: str, identity: Identity)
     return store.add_file(path, describe, in_place=False, pinned=PROVIDED)
 
 
-def is_provided(stored: Stored) -> bool:
+def is_provided(stored: StoredObject) -> bool:
     """Return whether the owner has made this file public with `murmuration provide`."""
     return PROVIDED in stored.pins

@@ -26,7 +26,7 @@ from peer.errors import StoreError
 from peer.store.dag import MAX_ROOT_BYTES, parse_root_cid, root_cid, root_digest
 
 MAX_BYTES = 1024**2  # the largest file that is kept in memory
-LEAST_FREE_BYTES = 48 * 1024**2
+MIN_FREE_BYTES = 48 * 1024**2
 _MEMORY = Path("/dev/shm")  # noqa: S108  `_make_folder` checks the owner
 _LOCK = "daemon.lock"
 _DATA, _ROOT, _PART = ".data", ".root", ".part"
@@ -66,7 +66,7 @@ def _make_folder(state: Path, memory: Path) -> Path | None:
     if _is_in_memory(state, memory):
         return None
     free = os.statvfs(memory)
-    if free.f_bavail * free.f_frsize < LEAST_FREE_BYTES:
+    if free.f_bavail * free.f_frsize < MIN_FREE_BYTES:
         return None
     _remove_orphans(memory)
     found = state.stat()  # in two containers, two folders may have one path
@@ -103,7 +103,7 @@ def _remove_orphans(memory: Path) -> None:
                 os.close(lock)
 
 
-class Found(NamedTuple):
+class FilesOnDisk(NamedTuple):
     """The digests of the files on disk, by kind."""
 
     data: set[bytes]
@@ -120,7 +120,7 @@ class ContentFolder:
         self._objects, self._partials = folder / "objects", folder / "partial"
         self._memory = memory
         self._in_memory: set[bytes] = set()
-        with refusals(folder):
+        with as_store_errors(folder):
             for each in (folder, self._objects, self._partials):
                 each.mkdir(mode=0o700, parents=True, exist_ok=True)
             for path in _files_in(memory) if memory is not None and memory.exists() else ():
@@ -140,7 +140,7 @@ class ContentFolder:
         return _size(self.data_path(digest))
 
     def inode_of(self, digest: bytes) -> int | None:
-        with refusals(path := self.data_path(digest)), contextlib.suppress(FileNotFoundError):
+        with as_store_errors(path := self.data_path(digest)), contextlib.suppress(FileNotFoundError):
             return path.stat().st_ino
         return None
 
@@ -151,7 +151,7 @@ class ContentFolder:
     def temporary(self) -> Iterator[tuple[int, Path]]:
         """Create a temporary file among the objects. At the end it is closed, and deleted unless it was renamed."""
         path = self._objects / f".{secrets.token_hex(8)}.tmp"
-        with refusals(path):
+        with as_store_errors(path):
             fd = self._disk.create(path)
         try:
             yield fd, path
@@ -170,7 +170,7 @@ class ContentFolder:
             return
         fd = -1
         try:
-            with refusals(path):
+            with as_store_errors(path):
                 fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             yield fd, path
         finally:
@@ -190,7 +190,7 @@ class ContentFolder:
         self._create(self.partial_path(digest), size_bytes)
 
     def _create(self, path: Path, size_bytes: int) -> None:
-        with refusals(path):
+        with as_store_errors(path):
             make_private(path.parent)
             fd = self._disk.create(path)
             try:
@@ -203,7 +203,7 @@ class ContentFolder:
 
     def open_partial(self, digest: bytes) -> int:
         path = self.partial_path(digest)
-        with refusals(path):
+        with as_store_errors(path):
             return os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
 
     def place(self, source: Path, fd: int, digest: bytes, root_block: bytes, *, durable: bool) -> None:
@@ -211,7 +211,7 @@ class ContentFolder:
         if source.parent != self._memory:
             self._forget_memory(digest)
         target = self.data_path(digest)
-        with refusals(target):
+        with as_store_errors(target):
             if durable:
                 self._disk.fsync(fd)
                 atomic_write(target.with_suffix(_ROOT), root_block, disk=self._disk)
@@ -224,7 +224,7 @@ class ContentFolder:
         if digest in self._in_memory:
             self._copy_to_disk(digest)
         path = self.data_path(digest)
-        with refusals(path):
+        with as_store_errors(path):
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 self._disk.fsync(fd)
@@ -238,7 +238,7 @@ class ContentFolder:
     def root_of(self, digest: bytes) -> bytes | None:
         """Return the spare copy of an object's root block, or None if it is missing or damaged."""
         path = self.data_path(digest).with_suffix(_ROOT)
-        with refusals(path):
+        with as_store_errors(path):
             try:
                 block = path.read_bytes() if path.stat().st_size <= MAX_ROOT_BYTES else b""
             except OSError as error:
@@ -250,7 +250,7 @@ class ContentFolder:
     def demote(self, digest: bytes, size_bytes: int) -> None:
         """Turn an object into a partial of `size_bytes`. Missing bytes become a hole."""
         source, target = self.data_path(digest), self.partial_path(digest)
-        with refusals(source):
+        with as_store_errors(source):
             self._disk.replace(source, target)
             if target.stat().st_size != size_bytes:
                 os.truncate(target, size_bytes)
@@ -288,7 +288,7 @@ class ContentFolder:
         The location changes only after the copy, because other threads may look for the object meanwhile.
         """
         source = self.data_path(digest)
-        with refusals(source):
+        with as_store_errors(source):
             atomic_write(self._objects / source.name, source.read_bytes(), disk=self._disk)
         self._in_memory.discard(digest)
 
@@ -298,18 +298,18 @@ class ContentFolder:
             if is_temporary(path.name):
                 self._unlink(path)
 
-    def found(self) -> Found:
+    def found(self) -> FilesOnDisk:
         """List the store's files. Foreign files are ignored."""
         objects, partials = _files_in(self._objects), _files_in(self._partials)
-        return Found(_digests(objects, _DATA), _digests(objects, _ROOT), _digests(partials, _PART))
+        return FilesOnDisk(_digests(objects, _DATA), _digests(objects, _ROOT), _digests(partials, _PART))
 
     def _unlink(self, path: Path) -> None:
-        with refusals(path), contextlib.suppress(FileNotFoundError):
+        with as_store_errors(path), contextlib.suppress(FileNotFoundError):
             self._disk.unlink(path)
 
 
 @contextlib.contextmanager
-def refusals(path: Path) -> Iterator[None]:
+def as_store_errors(path: Path) -> Iterator[None]:
     """Turn an `OSError` into a `StoreError`."""
     try:
         yield
@@ -318,7 +318,7 @@ def refusals(path: Path) -> Iterator[None]:
 
 
 def _size(path: Path) -> int | None:
-    with refusals(path):
+    with as_store_errors(path):
         try:
             return path.lstat().st_size
         except FileNotFoundError:
@@ -326,7 +326,7 @@ def _size(path: Path) -> int | None:
 
 
 def _files_in(folder: Path) -> list[Path]:
-    with refusals(folder):
+    with as_store_errors(folder):
         return sorted(path for path in folder.iterdir() if path.is_file())
 
 

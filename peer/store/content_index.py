@@ -43,7 +43,7 @@ def newest_for(purpose: str) -> str:
     return purpose + _NEWEST
 
 
-def is_for_a_person(reason: str) -> bool:
+def is_user_pin(reason: str) -> bool:
     """Return whether this is a user's pin, so that the loss of the file must be reported."""
     return reason not in (POINTED, EXCHANGE, LAST_EXCHANGE) and not reason.endswith(_NEWEST)
 
@@ -172,7 +172,7 @@ class PartialRow(NamedTuple):
     touched_s: float
 
 
-class Place(NamedTuple):
+class ChunkLocation(NamedTuple):
     """The location of a chunk."""
 
     object_digest: bytes
@@ -192,7 +192,7 @@ class ContentIndex(Database):
 
     def _open(self) -> None:
         super()._open()
-        with self._refusals():
+        with self._as_store_errors():
             self._db.execute("ATTACH ':memory:' AS memory")
             self._db.executescript(_IN_MEMORY + _VIEWS)
 
@@ -204,7 +204,7 @@ class ContentIndex(Database):
         try:
             with self._transaction(durable=False):
                 for (digest,) in self._rows("SELECT digest FROM memory.object UNION SELECT digest FROM memory.partial"):
-                    self._write_down(digest)
+                    self._persist(digest)
         finally:
             super().close()
 
@@ -243,7 +243,7 @@ class ContentIndex(Database):
         is_written = not row.volatile if is_written is None else is_written
         with self._transaction(durable=not row.volatile):
             if is_written:
-                self._write_down(row.digest)
+                self._persist(row.digest)
             self._delete_object(row.digest)
             self._delete("partial", row.digest)
             home = "main" if is_written else "memory"
@@ -258,7 +258,7 @@ class ContentIndex(Database):
 
     def make_durable(self, digest: bytes) -> None:
         with self._transaction(durable=True):
-            self._write_down(digest)
+            self._persist(digest)
             self._db.execute("UPDATE main.object SET volatile = 0 WHERE digest = ?", (digest,))
 
     def drop_object(self, digest: bytes, *, keep_pins: bool = False) -> None:
@@ -272,7 +272,7 @@ class ContentIndex(Database):
     def demote(self, row: PartialRow) -> None:
         """Turn an object into a partial. Its pins stay."""
         with self._transaction(durable=True):
-            self._write_down(row.digest)
+            self._persist(row.digest)
             self._delete_object(row.digest)
             self._db.execute("INSERT OR REPLACE INTO main.partial VALUES (?, ?, ?, ?)", row)
 
@@ -299,11 +299,11 @@ class ContentIndex(Database):
         )
         return int(row[0])
 
-    def places(self, chunk: bytes) -> list[Place]:
+    def places(self, chunk: bytes) -> list[ChunkLocation]:
         """Return up to four locations of a chunk, the newest first."""
         both = f"{_PLACES.format('main')} UNION ALL {_PLACES.format('memory')}"
         query = f"SELECT digest, offset, length FROM ({both}) ORDER BY id DESC LIMIT 4"  # noqa: S608
-        return [Place(*row) for row in self._rows(query, (chunk, chunk))]
+        return [ChunkLocation(*row) for row in self._rows(query, (chunk, chunk))]
 
     def note_uses(self, uses: Sequence[tuple[float, int, bytes]]) -> None:
         """Record uses, each as `(used_s, count, digest)`."""
@@ -318,7 +318,7 @@ class ContentIndex(Database):
         """Add or update a partial. `pinned` is the reason for an additional pin."""
         with self._transaction(durable=durable):
             if durable:
-                self._write_down(row.digest)
+                self._persist(row.digest)
             home = "main" if durable or self._is_written(row.digest) else "memory"
             self._db.execute(f"INSERT OR REPLACE INTO {home}.partial VALUES (?, ?, ?, ?)", row)  # noqa: S608
             if pinned is not None:
@@ -343,7 +343,7 @@ class ContentIndex(Database):
     def pin(self, digest: bytes, reason: str, *, durable: bool = True) -> None:
         with self._transaction(durable=durable):
             if durable:
-                self._write_down(digest)
+                self._persist(digest)
             home = "main" if durable or self._is_written(digest) else "memory"
             self._db.execute(f"INSERT OR IGNORE INTO {home}.pin VALUES (?, ?)", (digest, reason))  # noqa: S608
 
@@ -372,7 +372,7 @@ class ContentIndex(Database):
         rows = self._rows(
             "SELECT digest, reason FROM pin WHERE digest NOT IN (SELECT digest FROM object) ORDER BY digest"
         )
-        return list(dict.fromkeys(digest for digest, reason in rows if is_for_a_person(reason)))
+        return list(dict.fromkeys(digest for digest, reason in rows if is_user_pin(reason)))
 
     def swap_boot(self, boot: str) -> str:
         """Store the machine's boot id, and return the previous one."""
@@ -386,7 +386,7 @@ class ContentIndex(Database):
         query = "SELECT 1 FROM main.object WHERE digest = ?1 UNION ALL SELECT 1 FROM main.partial WHERE digest = ?1"
         return bool(self._rows(query, (digest,)))
 
-    def _write_down(self, digest: bytes) -> None:
+    def _persist(self, digest: bytes) -> None:
         """Move the rows of an object or partial from memory to the disk."""
         for table, key in _KEYS.items():
             where = f"WHERE {key}"

@@ -35,11 +35,11 @@ from pathlib import Path
 
 import msgspec
 
-from peer.atomic import Disk, OpenFile, read_exactly, set_aside
+from peer.atomic import Disk, OpenFile, quarantine, read_exactly
 from peer.errors import IntegrityError, RootError, StoreError
-from peer.store.chunks import ChangedError, Checked, FileState, Reader
-from peer.store.content_folder import ContentFolder, refusals
-from peer.store.content_index import ContentIndex, ObjectRow, PartialRow, PinCopy, Place
+from peer.store.chunks import ChangedError, FileState, Reader, VerifiedTimes
+from peer.store.content_folder import ContentFolder, as_store_errors
+from peer.store.content_index import ChunkLocation, ContentIndex, ObjectRow, PartialRow, PinCopy
 from peer.store.dag import Root, decode_root, root_cid
 from peer.store.database import DamagedError
 from peer.store.record import SIDE_FILES
@@ -69,7 +69,7 @@ def open_index(
         index = _checked_index(path)
     except DamagedError as error:
         damage = str(error)
-        set_aside(path, with_suffixes=SIDE_FILES)
+        quarantine(path, with_suffixes=SIDE_FILES)
         index = ContentIndex(path)
     try:
         copy = PinCopy(folder / PINS)
@@ -239,7 +239,7 @@ class _Recovery:
         if self._files.size_of(digest) != root.size_bytes:
             return "its file has the wrong size"
         try:
-            with refusals(path), path.open("rb") as file:
+            with as_store_errors(path), path.open("rb") as file:
                 for index, chunk in enumerate(root.chunks):
                     data = read_exactly(file.fileno(), root.chunk_size(index), index * root.chunk_bytes)
                     if hashlib.sha256(data).digest() != chunk:
@@ -249,7 +249,7 @@ class _Recovery:
         return ""
 
 
-class Stored(msgspec.Struct, frozen=True, kw_only=True):
+class StoredObject(msgspec.Struct, frozen=True, kw_only=True):
     """An object of the store."""
 
     digest: bytes  # SHA-256 of its root block, which is its name in the rest of the code
@@ -284,7 +284,7 @@ class ContentObjects:
         self._clock = clock
         self._lock = threading.RLock()  # protects everything except the contents of files
         self._num_open: dict[bytes, int] = {}  # readers by object
-        self._checked: dict[bytes, Checked] = {}
+        self._checked: dict[bytes, VerifiedTimes] = {}
         self._uses: dict[bytes, tuple[float, int]] = {}  # not yet in the index
         self._roots: OrderedDict[bytes, Root] = OrderedDict()  # recently decoded
         self._files = ContentFolder(folder, disk, memory)
@@ -293,15 +293,15 @@ class ContentObjects:
     def root(self, digest: bytes) -> bytes | None:
         """Return an object's root block, or None if the object is missing."""
         with self._lock:
-            row = self._sound_row(digest)
+            row = self._intact_row(digest)
         return row.root if row else None
 
-    def info(self, digest: bytes) -> Stored | None:
+    def info(self, digest: bytes) -> StoredObject | None:
         with self._lock:
-            row = self._sound_row(digest)
+            row = self._intact_row(digest)
             return self._stored(row) if row else None
 
-    def get(self, digest: bytes) -> Stored:
+    def get(self, digest: bytes) -> StoredObject:
         """Like `info`, but raises `StoreError` if the object is missing."""
         stored = self.info(digest)
         if stored is None:
@@ -313,7 +313,7 @@ class ContentObjects:
         with self._lock:
             return self._index.owned_bytes()
 
-    def objects(self) -> list[Stored]:
+    def objects(self) -> list[StoredObject]:
         """Return all objects, the oldest first."""
         with self._lock:
             self._flush_uses()
@@ -324,25 +324,25 @@ class ContentObjects:
         with self._lock:
             return self._index.lost()
 
-    def places(self, chunk: bytes) -> list[Place]:
+    def places(self, chunk: bytes) -> list[ChunkLocation]:
         with self._lock:
             return self._index.places(chunk)
 
     def reader(self, digest: bytes, *, is_use: bool = True) -> Reader:
         """Open an object. Raises `StoreError` if it is missing or cannot be opened."""
         with self._lock:
-            row = self._sound_row(digest)
+            row = self._intact_row(digest)
             if row is None:
                 raise StoreError(f"{root_cid(digest)} is not in the store")
             path = Path(row.elsewhere) if row.elsewhere else self._files.data_path(digest)
-            with refusals(path):
+            with as_store_errors(path):
                 file = OpenFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), path)
             root = self._decoded(row)
             with file.held() as fd:
                 state = FileState.of(fd)
             checked = self._checked.get(digest)
             if checked is None or checked.state != state:
-                self._checked[digest] = checked = Checked(state, len(root.chunks))
+                self._checked[digest] = checked = VerifiedTimes(state, len(root.chunks))
             self._num_open[digest] = self._num_open.get(digest, 0) + 1
             if is_use:
                 self.touch(digest)
@@ -353,7 +353,7 @@ class ContentObjects:
             checked,
             clock=self._clock,
             in_place=row.elsewhere is not None,
-            report=bind(self._set_aside, digest, inode=state.inode),
+            report=bind(self._quarantine, digest, inode=state.inode),
             release=bind(self._reader_closed, digest),
         )
 
@@ -375,7 +375,7 @@ class ContentObjects:
             if not self._num_open[digest]:
                 del self._num_open[digest]
 
-    def _sound_row(self, digest: bytes) -> ObjectRow | None:
+    def _intact_row(self, digest: bytes) -> ObjectRow | None:
         row = self._index.object_of(digest)
         return row if row is not None and self._is_there(row) else None
 
@@ -384,7 +384,7 @@ class ContentObjects:
         if row.elsewhere is None:
             if self._files.size_of(row.digest) == row.size_bytes:
                 return True
-            self._set_aside(row.digest, IntegrityError("its file is missing or has the wrong size"))
+            self._quarantine(row.digest, IntegrityError("its file is missing or has the wrong size"))
             return False
         try:
             status = Path(row.elsewhere).stat()
@@ -405,9 +405,9 @@ class ContentObjects:
         if len(self._roots) > MAX_DECODED_ROOTS:
             self._roots.popitem(last=False)
 
-    def _stored(self, row: ObjectRow) -> Stored:
+    def _stored(self, row: ObjectRow) -> StoredObject:
         used_s, uses = self._uses.get(row.digest, (row.used_s, 0))
-        return Stored(
+        return StoredObject(
             digest=row.digest,
             root=self._decoded(row),
             path=Path(row.elsewhere) if row.elsewhere else self._files.data_path(row.digest),
@@ -457,7 +457,7 @@ class ContentObjects:
 
     # Damage ----------------------------------------------------------------------------------------------------
 
-    def _set_aside(self, digest: bytes, error: IntegrityError, *, inode: int | None = None) -> None:
+    def _quarantine(self, digest: bytes, error: IntegrityError, *, inode: int | None = None) -> None:
         """Take a damaged object out of the index and report it. A changed file in place is not reported.
 
         `inode` identifies the damaged file, because a new copy may have replaced it by now.

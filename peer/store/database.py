@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 
 from peer.atomic import DISK_FAILS, DISK_FULL, NO_PERMISSION
 from peer.errors import StoreError
-from peer.store.record import is_flipped, refusal
+from peer.store.record import is_flipped, later_version_error
 
 _DAMAGE = (
     sqlite3.SQLITE_CORRUPT,
@@ -55,7 +55,7 @@ class Database:
         self._path = path
         self._synchronous = ""
         self._settle_version()
-        with self._refusals():
+        with self._as_store_errors():
             self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
             self._db.text_factory = lambda text: text.decode(errors="replace")  # else a flipped bit stops every query
         try:
@@ -69,7 +69,7 @@ class Database:
 
     def compact(self) -> None:
         """Return unused space to the file system."""
-        with self._refusals():
+        with self._as_store_errors():
             self._db.execute("VACUUM")
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
@@ -88,7 +88,7 @@ class Database:
         except (sqlite3.Error, UnicodeDecodeError):  # `_open` reports the exact problem
             return
         if version > known:
-            raise refusal(self._path)
+            raise later_version_error(self._path)
 
     def _open(self) -> None:
         try:
@@ -98,7 +98,7 @@ class Database:
             if version == 0:
                 self._db.executescript(f"BEGIN;{self.schema}PRAGMA user_version = {self.schema_version};COMMIT;")
         except (sqlite3.Error, UnicodeDecodeError) as error:
-            raise self._in_words(error) from error
+            raise self._describe_error(error) from error
         if sound != "ok":
             raise DamagedError(self._path, sound)
         if mode != "wal":
@@ -108,12 +108,12 @@ class Database:
             )
 
     def _rows(self, query: str, values: tuple[object, ...] = ()) -> list[tuple[Any, ...]]:
-        with self._refusals():
+        with self._as_store_errors():
             return self._db.execute(query, values).fetchall()
 
     @contextlib.contextmanager
     def _transaction(self, *, durable: bool) -> Iterator[None]:
-        with self._refusals():
+        with self._as_store_errors():
             synchronous = "FULL" if durable else "NORMAL"
             if synchronous != self._synchronous:  # it cannot be changed within a transaction
                 self._db.execute(f"PRAGMA synchronous = {synchronous}")
@@ -128,13 +128,13 @@ class Database:
                 raise
 
     @contextlib.contextmanager
-    def _refusals(self) -> Iterator[None]:
+    def _as_store_errors(self) -> Iterator[None]:
         try:
             yield
         except (sqlite3.Error, UnicodeDecodeError) as error:
-            raise self._in_words(error) from error
+            raise self._describe_error(error) from error
 
-    def _in_words(self, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
+    def _describe_error(self, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
         """Distinguish damage from other failures, such as a locked database or a full disk."""
         is_garbled = isinstance(error, UnicodeDecodeError)  # SQLite's message quotes the damaged bytes
         code = getattr(error, "sqlite_errorcode", 0)

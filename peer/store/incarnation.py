@@ -8,7 +8,7 @@ from pathlib import Path
 
 import structlog
 
-from peer.atomic import DAMAGED, atomic_write, plain_reason, set_aside
+from peer.atomic import DAMAGED, atomic_write, plain_reason, quarantine
 from peer.errors import StoreError
 
 SEQ_PER_INCARNATION = 2**32
@@ -30,7 +30,7 @@ def next_incarnation(path: Path, *, above: int = 0, wall_s: Callable[[], float] 
     """
     copy = path.with_name(path.name + COPY)
     found = [number for number in (_number_in(path), _number_in(copy)) if number is not None]
-    if not found and _has_lived(path):
+    if not found and _was_used(path):
         found = [min(int(wall_s() / 3600), MAX_INCARNATION - 1)]
         log.warning("incarnation_lost", path=str(path), detail=f"continues after {found[0]}, above all earlier ones")
     number = max(*found, above, 0) + 1
@@ -64,10 +64,10 @@ def _number_in(path: Path) -> int | None:
         raise StoreError(f"cannot read {path}: {plain_reason(error)}") from error
     if text.isdecimal() and len(text) <= len(str(MAX_INCARNATION)) and int(text) <= MAX_INCARNATION:
         return int(text)
-    log.warning("file_damaged", path=str(path), error="it should hold one number", now=set_aside(path).name)
+    log.warning("file_damaged", path=str(path), error="it should hold one number", now=quarantine(path).name)
     return None
 
 
-def _has_lived(path: Path) -> bool:
+def _was_used(path: Path) -> bool:
     """Return whether a daemon has used this folder before."""
     return any(path.with_name(name).exists() for name in (*TRACES, path.name + DAMAGED))

@@ -20,7 +20,7 @@ from typing import TypeVar
 import msgspec
 import structlog
 
-from peer.atomic import atomic_write, plain_reason, set_aside
+from peer.atomic import atomic_write, plain_reason, quarantine
 from peer.errors import ConfigError, StoreError
 
 R = TypeVar("R", bound=msgspec.Struct)
@@ -45,7 +45,7 @@ def is_later(found: int, known: int) -> bool:
     return found > known and not is_flipped(str(found).encode(), str(known).encode())
 
 
-def refusal(path: Path) -> ConfigError:
+def later_version_error(path: Path) -> ConfigError:
     """Return the error for a file of a later version. It is a `ConfigError`, because retrying does not help."""
     return ConfigError(
         f"{path}: written by a later version of Murmuration, and left as it is; update Murmuration on this device"
@@ -57,7 +57,7 @@ _BEFORE = {step >> 24: byte for byte, step in enumerate(_STEP)}
 _BIT = {_STEP[1 << bit]: 1 << bit for bit in range(8)}
 
 
-def mended(data: bytes, checksum: int) -> bytes | None:
+def repair_bit_flip(data: bytes, checksum: int) -> bytes | None:
     """Repair one flipped bit in `data` or in its CRC-32. Return None if the damage is larger.
 
     A CRC is linear, so the difference between the two checksums depends only on the position of the flipped bit. The
@@ -115,14 +115,14 @@ def read_record(path: Path, kind: type[R]) -> R | None:
         return msgspec.msgpack.decode(content if body is None else _without_checksum(body), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         if body is not None:
-            raise refusal(path) from error
-        log.warning("file_damaged", path=str(path), error=str(error), now=set_aside(path).name)
+            raise later_version_error(path) from error
+        log.warning("file_damaged", path=str(path), error=str(error), now=quarantine(path).name)
         return None
 
 
 def _checked(content: bytes) -> bytes | None:
     """Return the bytes that the checksum covers, repaired if necessary. Return None if no checksum matches."""
-    body = mended(content[:-_CHECKSUM_BYTES], int.from_bytes(content[-_CHECKSUM_BYTES:], "big"))
+    body = repair_bit_flip(content[:-_CHECKSUM_BYTES], int.from_bytes(content[-_CHECKSUM_BYTES:], "big"))
     return body if body is not None and body.endswith(_BEFORE_CHECKSUM) else None
 
 

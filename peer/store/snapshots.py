@@ -10,8 +10,8 @@ A device resumes training from a checkpoint. A snapshot is only for neighbours a
 failure may therefore damage it, and every reader checks its hash.
 
 Invariants (for checkpoints, they are tested with a power failure at every step):
-- After `commit` of a checkpoint returns, `newest_sound` finds it or a later one, even after a crash.
-- The result of `newest_sound` matches the hash in its header. Damaged files are set aside, counted and reported.
+- After `commit` of a checkpoint returns, `newest_intact` finds it or a later one, even after a crash.
+- The result of `newest_intact` matches the hash in its header. Damaged files are set aside, counted and reported.
 - `prune` never removes the newest intact checkpoint or the newest snapshot, even if they exceed the limits.
 - A file of a later version of Murmuration is neither read nor changed.
 
@@ -34,11 +34,11 @@ from typing import Annotated, Literal, NamedTuple, Protocol
 
 import msgspec
 
-from peer.atomic import DAMAGED, Disk, Sink, Written, atomic_write, is_temporary, plain_reason, write_all_at
+from peer.atomic import DAMAGED, Disk, FileDigest, HashingWriter, atomic_write, is_temporary, plain_reason, write_all_at
 from peer.core.messages import Count, decoded_in_threads
 from peer.errors import IntegrityError, StoreError
 from peer.store.content_folder import make_private
-from peer.store.record import is_flipped, is_later, refusal
+from peer.store.record import is_flipped, is_later, later_version_error
 
 Kind = Literal["snapshot", "checkpoint"]
 KINDS: tuple[Kind, ...] = ("snapshot", "checkpoint")
@@ -54,7 +54,7 @@ Hex32 = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}$")]
 
 
 @decoded_in_threads
-class Header(msgspec.Struct, frozen=True, kw_only=True):
+class SnapshotHeader(msgspec.Struct, frozen=True, kw_only=True):
     """The description of a stored file. Hashes are hexadecimal, as `sha256sum` shows them."""
 
     kind: Kind
@@ -93,21 +93,21 @@ class Origin(NamedTuple):
     trained: bool = False
 
 
-class Content(Protocol):
+class FileContent(Protocol):
     """The content of a new file."""
 
     size_bytes: int
 
-    def write(self, sink: Sink) -> None:
+    def write(self, sink: HashingWriter) -> None:
         """Write exactly `size_bytes` bytes."""
 
 
-class Snapshot(NamedTuple):
+class StoredSnapshot(NamedTuple):
     """A stored file whose hash has been verified, unless it comes from `committed`."""
 
     name: str
     path: Path  # of the safetensors file
-    header: Header
+    header: SnapshotHeader
     chunks: bytes = b""  # the concatenated SHA-256 of each chunk, if `commit` was called with `chunk_bytes`
 
 
@@ -115,7 +115,7 @@ class Draft(NamedTuple):
     """A checkpoint that can be read, but is not yet hashed or flushed to the disk."""
 
     path: Path  # of the safetensors file
-    commit: Callable[[], Snapshot]  # must be called once, from any thread; raises `StoreError`
+    commit: Callable[[], StoredSnapshot]  # must be called once, from any thread; raises `StoreError`
 
 
 class SnapshotStore:
@@ -145,13 +145,13 @@ class SnapshotStore:
         self._keep = keep
         self._on_damaged = on_damaged
         self._disk = disk or Disk()
-        self._known_sound: set[str] = set()
+        self._known_intact: set[str] = set()
         self._lock = threading.RLock()  # protects everything except the contents of files being written
         self._writing: dict[str, int] = {}  # the sizes of those files, by name
-        with _refusals(folder):
+        with _as_store_errors(folder):
             make_private(folder)
 
-    def commit(self, kind: Kind, content: Content, origin: Origin, *, chunk_bytes: int = 0) -> Snapshot:
+    def commit(self, kind: Kind, content: FileContent, origin: Origin, *, chunk_bytes: int = 0) -> StoredSnapshot:
         """Make room and write a new file. It is committed when this returns.
 
         With `chunk_bytes`, each chunk is hashed separately. Raises `StoreError` if the disk or `max_bytes` leaves no
@@ -175,13 +175,13 @@ class SnapshotStore:
                 closing.pop_all()
             return Draft(path, partial(self._commit_draft, path, fd, origin, on_failure.pop_all()))
 
-    def _commit_draft(self, path: Path, fd: int, origin: Origin, on_failure: contextlib.ExitStack) -> Snapshot:
+    def _commit_draft(self, path: Path, fd: int, origin: Origin, on_failure: contextlib.ExitStack) -> StoredSnapshot:
         with on_failure:
             with _write_failures(path):
                 try:
                     with path.open("rb", buffering=0) as file:
                         sha256 = hashlib.file_digest(file, "sha256").digest()
-                        written = Written(file.tell(), sha256)
+                        written = FileDigest(file.tell(), sha256)
                     self._disk.fsync(fd)
                 finally:
                     self._disk.close(fd)
@@ -191,7 +191,7 @@ class SnapshotStore:
     def _reserve(self, kind: Kind, size_bytes: int, on_failure: contextlib.ExitStack) -> Path:
         """Make room for a new file, and return its path. `on_failure` removes the file and releases its room."""
         size_bytes += _HEADER_ALLOWANCE_BYTES
-        with _refusals(self.folder):
+        with _as_store_errors(self.folder):
             make_private(self.folder)
         with self._lock:
             self._make_room(size_bytes)
@@ -205,17 +205,19 @@ class SnapshotStore:
         with self._lock:
             del self._writing[name]
 
-    def _write_header(self, path: Path, header: Header, written: Written, on_failure: contextlib.ExitStack) -> Snapshot:
+    def _write_header(
+        self, path: Path, header: SnapshotHeader, written: FileDigest, on_failure: contextlib.ExitStack
+    ) -> StoredSnapshot:
         """Commit the complete file at `path`, which `_reserve` has returned."""
         body = msgspec.json.format(msgspec.json.encode(header)) + b"\n"
         atomic_write(path.with_suffix(_HEADER), body, disk=self._disk, durable=header.kind == "checkpoint")
         on_failure.pop_all()
-        self._known_sound.add(path.stem)
+        self._known_intact.add(path.stem)
         self._release(path.stem)
         self.prune()
-        return Snapshot(path.stem, path, header, written.chunks)
+        return StoredSnapshot(path.stem, path, header, written.chunks)
 
-    def newest_sound(self, kind: Kind) -> Snapshot | None:
+    def newest_intact(self, kind: Kind) -> StoredSnapshot | None:
         """Return the newest file of `kind` whose bytes match its header, or None.
 
         This object hashes each file only once. It sets damaged files aside, so the daemon may call this only while no
@@ -226,7 +228,7 @@ class SnapshotStore:
                 try:
                     return self._load(name)
                 except IntegrityError as error:
-                    self._set_aside(name, str(error))
+                    self._quarantine(name, str(error))
         return None
 
     def prune(self) -> None:
@@ -240,7 +242,7 @@ class SnapshotStore:
 
     def _spared(self) -> set[str]:
         """Return the files that always stay: the newest intact checkpoint, and the newest snapshot (unverified)."""
-        sound = self.newest_sound("checkpoint")
+        sound = self.newest_intact("checkpoint")
         return {*self._committed("snapshot")[:1], *([sound.name] if sound else [])}
 
     def _make_room(self, size_bytes: int) -> None:
@@ -282,45 +284,45 @@ class SnapshotStore:
     def _size_of(self, names: list[str]) -> int:
         total = 0
         for name in names:
-            with _refusals(self.folder), contextlib.suppress(FileNotFoundError):
+            with _as_store_errors(self.folder), contextlib.suppress(FileNotFoundError):
                 total += (self.folder / name).stat().st_size
         return total
 
-    def _load(self, name: str) -> Snapshot:
+    def _load(self, name: str) -> StoredSnapshot:
         header = _read_header(self.folder / (name + _HEADER))
         path = self.folder / (name + _TENSORS)
-        if name not in self._known_sound:
+        if name not in self._known_intact:
             verify_file(path, header)
-            self._known_sound.add(name)
-        return Snapshot(name, path, header)
+            self._known_intact.add(name)
+        return StoredSnapshot(name, path, header)
 
-    def _set_aside(self, name: str, reason: str) -> None:
+    def _quarantine(self, name: str, reason: str) -> None:
         # Keep only the latest damaged file. One is enough to investigate a failing disk.
         for other in self._names():
             if other.endswith(DAMAGED):
                 self._unlink(other)
         for suffix in (_HEADER, _TENSORS):
             path = self.folder / (name + suffix)
-            with _refusals(path), contextlib.suppress(FileNotFoundError):
+            with _as_store_errors(path), contextlib.suppress(FileNotFoundError):
                 self._disk.replace(path, path.with_name(path.name + DAMAGED))
-        self._known_sound.discard(name)
+        self._known_intact.discard(name)
         self.num_damaged += 1
         self._on_damaged(name, reason)
 
     def _remove(self, name: str) -> None:
-        self._known_sound.discard(name)
+        self._known_intact.discard(name)
         self._unlink(name + _HEADER)  # first, because the header commits the tensors
         self._unlink(name + _TENSORS)
 
     def _unlink(self, name: str) -> None:
-        with _refusals(self.folder / name), contextlib.suppress(FileNotFoundError):
+        with _as_store_errors(self.folder / name), contextlib.suppress(FileNotFoundError):
             self._disk.unlink(self.folder / name)
 
     def _is_whole(self, stem: str) -> bool:
         return all((self.folder / (stem + suffix)).exists() for suffix in (_HEADER, _TENSORS))
 
     def _names(self) -> list[str]:
-        with _refusals(self.folder):
+        with _as_store_errors(self.folder):
             return sorted(path.name for path in self.folder.iterdir())
 
     def _committed(self, kind: Kind) -> list[str]:
@@ -333,26 +335,26 @@ class SnapshotStore:
         return max((int(match[2]) for match in found if match), default=0) + 1
 
 
-def committed(folder: Path) -> list[Snapshot]:
+def committed(folder: Path) -> list[StoredSnapshot]:
     """Return the snapshots and checkpoints in `folder`, the newest first, their hashes not verified.
 
     This changes nothing. The trainer may write and prune meanwhile, so a file may be gone when the caller opens it.
     Raises `StoreError` if the disk fails, and `ConfigError` for a file of a later version.
     """
-    with _refusals(folder):
+    with _as_store_errors(folder):
         names = [path.stem for path in folder.glob(f"*{_HEADER}") if _NAME.fullmatch(path.stem)]
     found = []
     for name in sorted(names, key=_order, reverse=True):
         with contextlib.suppress(IntegrityError):  # damaged, or pruned since
             header = _read_header(folder / (name + _HEADER))
-            found.append(Snapshot(name, folder / (name + _TENSORS), header))
+            found.append(StoredSnapshot(name, folder / (name + _TENSORS), header))
     return found
 
 
-def verify_file(path: Path, header: Header) -> None:
+def verify_file(path: Path, header: SnapshotHeader) -> None:
     """Raise `IntegrityError` unless `path` has the length and the hash in its header; reads it in pieces."""
     digest = hashlib.sha256()
-    with _refusals(path), path.open("rb") as file:
+    with _as_store_errors(path), path.open("rb") as file:
         found_bytes = os.fstat(file.fileno()).st_size
         if found_bytes != header.size_bytes:
             raise IntegrityError(f"{path.name}: {found_bytes} bytes instead of {header.size_bytes}")
@@ -362,14 +364,14 @@ def verify_file(path: Path, header: Header) -> None:
         raise IntegrityError(f"{path.name}: its SHA-256 is not the one in its header")
 
 
-def _read_header(path: Path) -> Header:
+def _read_header(path: Path) -> SnapshotHeader:
     try:
-        with _refusals(path), path.open("rb") as file:
+        with _as_store_errors(path), path.open("rb") as file:
             content = file.read(_MAX_HEADER_BYTES)
         form = msgspec.json.decode(content, type=_Format)
         if _is_of_later_version(form, _kind(path.name)):
-            raise refusal(path)
-        header = msgspec.json.decode(content, type=Header)
+            raise later_version_error(path)
+        header = msgspec.json.decode(content, type=SnapshotHeader)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise IntegrityError(f"{path.name}: not a header ({error})") from error
     if header.kind != _kind(path.name):
@@ -384,8 +386,8 @@ def _is_of_later_version(form: _Format, kind: str) -> bool:
     return is_later(form.version, known=1) or not is_known
 
 
-def _header(kind: Kind, origin: Origin, written: Written, chunk_bytes: int) -> Header:
-    header = Header(
+def _header(kind: Kind, origin: Origin, written: FileDigest, chunk_bytes: int) -> SnapshotHeader:
+    header = SnapshotHeader(
         kind=kind,
         round=origin.round,
         steps=origin.steps,
@@ -416,7 +418,7 @@ def _write_failures(path: Path) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _refusals(path: Path) -> Iterator[None]:
+def _as_store_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except FileNotFoundError as error:

@@ -6,7 +6,7 @@
 
 The library's writer is not used, because it needs a second copy of the whole file in memory.
 
-A received file is checked here before anything maps it. Its `Layout` is known in advance: one float32 tensor `x` of
+A received file is checked here before anything maps it. Its `FileLayout` is known in advance: one float32 tensor `x` of
 shape `[D]`, or the tensors of the swarm's codec. The header must match the library's spelling byte for byte, so that no
 two readers can interpret it differently.
 
@@ -24,7 +24,7 @@ from typing import BinaryIO, NamedTuple, Protocol
 
 import msgspec
 
-from peer.atomic import Sink, plain_reason
+from peer.atomic import HashingWriter, plain_reason
 from peer.core.messages import decoded_in_threads
 from peer.errors import StoreError
 from peer.store.dag import MAX_TENSORS, TensorEntry
@@ -66,24 +66,24 @@ class TensorShape(NamedTuple):
         return math.prod(self.shape) * _ITEM_BYTES[self.dtype]
 
 
-class _Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _TensorEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dtype: str
     shape: tuple[int, ...]
     data_offsets: tuple[int, int]
 
 
-_decoder = msgspec.json.Decoder(dict[str, _Entry])
+_decoder = msgspec.json.Decoder(dict[str, _TensorEntry])
 
 
-class Layout:
+class FileLayout:
     """The only valid layout for a file of `tensors`: largest element type first, then by name, without gaps."""
 
     def __init__(self, tensors: Mapping[str, TensorShape]) -> None:
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, _TensorEntry] = {}
         end = 0
         for name in sorted(tensors, key=lambda name: (-_item_bytes(tensors[name]), name)):
             begin, end = end, end + tensors[name].num_bytes
-            self._entries[name] = _Entry(*tensors[name], (begin, end))
+            self._entries[name] = _TensorEntry(*tensors[name], (begin, end))
         self.prefix = _prefix(self._entries)
         self.size_bytes = len(self.prefix) + end
         self._max_header_bytes = max(MAX_RECEIVED_HEADER_BYTES, len(self.prefix) - _LENGTH.size)
@@ -129,9 +129,9 @@ class Layout:
         return "" if entries == self._entries and size_bytes == self.size_bytes else "bad_file"
 
 
-def snapshot_layout(width: int) -> Layout:
+def snapshot_layout(width: int) -> FileLayout:
     """Return the layout of a snapshot of `width` parameters without a codec."""
-    return Layout({"x": TensorShape("F32", (width,))})
+    return FileLayout({"x": TensorShape("F32", (width,))})
 
 
 def snapshot_size(width: int) -> int:
@@ -143,7 +143,7 @@ class TensorFile:
     """`tensors` as the content of one safetensors file; nothing is copied."""
 
     def __init__(self, tensors: Mapping[str, TensorData]) -> None:
-        self.layout = Layout({name: TensorShape(tensor.dtype, tensor.shape) for name, tensor in tensors.items()})
+        self.layout = FileLayout({name: TensorShape(tensor.dtype, tensor.shape) for name, tensor in tensors.items()})
         self._data = [tensors[name].data for name in self.layout.names if tensors[name].data.nbytes]
         self.size_bytes = self.layout.size_bytes
 
@@ -153,18 +153,18 @@ class TensorFile:
         for data in self._data:
             yield from (data,) if isinstance(data, memoryview) else data
 
-    def write(self, sink: Sink) -> None:
+    def write(self, sink: HashingWriter) -> None:
         """Write the file. Raises `OSError`."""
         for piece in self.pieces():
             sink.write(piece)
 
 
 def check_snapshot(path: Path, width: int) -> str:
-    """Run `Layout.check` for a snapshot of `width` parameters without a codec."""
+    """Run `FileLayout.check` for a snapshot of `width` parameters without a codec."""
     return snapshot_layout(width).check(path)
 
 
-def _prefix(entries: Mapping[str, _Entry]) -> bytes:
+def _prefix(entries: Mapping[str, _TensorEntry]) -> bytes:
     header = msgspec.json.encode(entries)
     header += b" " * (-len(header) % _ALIGNMENT)
     return _LENGTH.pack(len(header)) + header
@@ -185,7 +185,7 @@ def layout_of(file: BinaryIO) -> tuple[TensorEntry, ...]:
     """Return the tensors of `file`, ordered by offset, for display and for root blocks. Raises `OSError`.
 
     This reads only the header. The result is empty for another format, or if the header exceeds a root block's limits.
-    It is no check of a received model: use `Layout.check` for that.
+    It is no check of a received model: use `FileLayout.check` for that.
     """
     size_bytes = os.fstat(file.fileno()).st_size
     prefix = os.pread(file.fileno(), _LENGTH.size, 0)

@@ -39,7 +39,7 @@ _KILLED_RANK = re.compile(r"^Root Cause .*(?:\n .*|\n\[.*)*\n +traceback : (Sign
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
 
 
-class Frame(NamedTuple):
+class TracebackEntry(NamedTuple):
     """One entry of a traceback."""
 
     file: str
@@ -103,9 +103,9 @@ def traceback_tail(error: BaseException, max_chars: int) -> str:
     return "".join(traceback.format_exception(error))[-max_chars:]
 
 
-def traceback_of_team(error: BaseException, max_chars: int) -> str:
+def user_traceback(error: BaseException, max_chars: int) -> str:
     """Return only the traceback entries in the team's files."""
-    own = [place for place, frame in enumerate(_frames(error)) if _is_of_team(frame)]
+    own = [place for place, frame in enumerate(_frames(error)) if _is_user_code(frame)]
     stack = traceback.TracebackException.from_exception(error).stack
     return "".join(traceback.StackSummary.from_list([stack[place] for place in own]).format())[-max_chars:]
 
@@ -119,29 +119,31 @@ def _describe_traceback(text: str) -> str:
     described: list[tuple[bool, str]] = []
     end = 0
     for found in _TRACEBACK.finditer(text):
-        frames = [Frame(at["file"], int(at["line"]), at["function"]) for at in _FRAME.finditer(found["frames"])]
+        frames = [
+            TracebackEntry(at["file"], int(at["line"]), at["function"]) for at in _FRAME.finditer(found["frames"])
+        ]
         if described and any(words in text[end : found.start()] for words in _CHAINED):
             del described[-1]  # this exception is chained to the previous one and replaces it
         error = found["error"][:_MAX_LINE].removeprefix("peer.errors.TrainerError: ")  # its message is enough
         kind, _, message = error.partition(": ")
         error = describe_shortage(kind, message) or error
-        described.append((any(map(_is_of_team, frames)), f"{error}{_place(frames)}"))
+        described.append((any(map(_is_user_code, frames)), f"{error}{_place(frames)}"))
         end = found.end()
     return max(described, key=lambda one: one[0], default=(False, ""))[1]
 
 
-def _place(frames: Sequence[Frame]) -> str:
+def _place(frames: Sequence[TracebackEntry]) -> str:
     """Return the last place in the team's files, or else the place that raised the exception."""
     if not frames:
         return ""
-    file, line, function = next(filter(_is_of_team, reversed(frames)), frames[-1])
+    file, line, function = next(filter(_is_user_code, reversed(frames)), frames[-1])
     return f" ({Path(file).name}:{line}{'' if function == '<module>' else f' in {function}'})"
 
 
-def _frames(error: BaseException) -> list[Frame]:
-    return [Frame(at.filename, at.lineno or 0, at.name) for at in traceback.extract_tb(error.__traceback__)]
+def _frames(error: BaseException) -> list[TracebackEntry]:
+    return [TracebackEntry(at.filename, at.lineno or 0, at.name) for at in traceback.extract_tb(error.__traceback__)]
 
 
-def _is_of_team(frame: Frame) -> bool:
+def _is_user_code(frame: TracebackEntry) -> bool:
     is_library = any(folder in frame.file for folder in _INSTALLED) or frame.file.endswith(_COMPILED)
     return not is_library and not frame.file.startswith(_NOT_OF_TEAM)

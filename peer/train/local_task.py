@@ -26,11 +26,11 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, Protocol
 
 import msgspec
 
-from peer.config.column_map import SAME, Column, ColumnMap
+from peer.config.column_map import SAME, ColumnMap, SwarmColumn
 from peer.errors import TrainerError
 from peer.quoting import without_controls
 from peer.results.metrics import ACCURACY, Sums
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -135,7 +135,7 @@ class LocalTask(ABC):
     own_columns: ColumnMap = SAME
     """Maps the swarm's columns to the columns of this device's tables."""
 
-    step: ClassVar[Piece] = Piece("adam", {"lr": 0.001})
+    step: ClassVar[ComponentSpec] = ComponentSpec("adam", {"lr": 0.001})
     """The default local step of a new swarm."""
 
     fits_batches: ClassVar[bool] = True
@@ -150,12 +150,12 @@ class LocalTask(ABC):
         self.config = config
 
     @classmethod
-    def step_for(cls, params: Mapping[str, Any]) -> Piece:  # noqa: ARG003  the interface
+    def step_for(cls, params: Mapping[str, Any]) -> ComponentSpec:  # noqa: ARG003  the interface
         """Return the default local step for a task with these parameters."""
         return cls.step
 
     @classmethod
-    def step_count_for(cls, params: Mapping[str, Any]) -> Piece | None:  # noqa: ARG003  the interface
+    def step_count_for(cls, params: Mapping[str, Any]) -> ComponentSpec | None:  # noqa: ARG003  the interface
         """Return the default step count, which limits the local steps per round."""
         return None
 
@@ -187,7 +187,7 @@ class LocalTask(ABC):
         """Whether the model is useless until it has learned its buffers, if it has any."""
         return not self.config.start
 
-    def columns(self) -> Mapping[str, Column]:
+    def columns(self) -> Mapping[str, SwarmColumn]:
         """Return the swarm's columns that the task reads from tables. Empty if it reads no tables."""
         return {}
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from peer.errors import ConfigError
 from peer.train.local_task import LocalTask
-from topology.registry import Piece, Registry
+from topology.registry import ComponentSpec, Registry
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -63,9 +63,9 @@ tasks: Registry[Task | LocalTask] = Registry(
 )
 
 
-def public_task(piece: Piece) -> Task:
+def public_task(spec: ComponentSpec) -> Task:
     """Build a task on a public set. Raises `ConfigError` for a task on local data."""
-    task = tasks.build(piece.name, piece.params)
+    task = tasks.build(spec.name, spec.params)
     if isinstance(task, LocalTask):
-        raise ConfigError(f"task {piece.name!r} learns from each device's own data, which cannot be split here")
+        raise ConfigError(f"task {spec.name!r} learns from each device's own data, which cannot be split here")
     return task

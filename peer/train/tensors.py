@@ -21,11 +21,11 @@ from torch import Tensor, nn
 
 from aggregation.codecs.base import Field, Packet
 from aggregation.method import ModelCodec
-from aggregation.neighbourhood import Ctx, Dense, Rows, Values, block
-from aggregation.param_space import ParamSpace, norm_of_piece
-from aggregation.store import MessageForm, Store
+from aggregation.neighbourhood import Ctx, Dense, Values, VectorValues, block
+from aggregation.param_space import ParamSpace, chunk_norm
+from aggregation.store import MessageLayout, Store
 from peer.errors import TrainerError
-from peer.store.tensor_file import Layout, TensorData, TensorFile, TensorShape, snapshot_size
+from peer.store.tensor_file import FileLayout, TensorData, TensorFile, TensorShape, snapshot_size
 from peer.train.hardware.devices import CPU
 from peer.train.models.layout import unwrapped
 
@@ -82,7 +82,7 @@ def copy_to_file(store: Store, folder: Path) -> Store:
         return map_copies(store, file, content.layout)
 
 
-def map_copies(store: Store, file: IO[bytes], layout: Layout, prefix: str = "") -> Store:
+def map_copies(store: Store, file: IO[bytes], layout: FileLayout, prefix: str = "") -> Store:
     """Memory-map the copies of `store` in `file`, where their names begin with `prefix`. Raises `OSError`.
 
     The copies need no memory until they are read, and a write to them does not change the file. The limits of
@@ -115,9 +115,9 @@ def map_snapshot(path: Path, width: int) -> Tensor:
     return whole[size_bytes - 4 * width :].view(torch.float32)
 
 
-def packet_layout(fields: Sequence[Field]) -> Layout:
+def packet_layout(fields: Sequence[Field]) -> FileLayout:
     """Return the layout of a file with one row of a packet."""
-    return Layout({field.name: TensorShape(_WORDS[getattr(torch, field.dtype)], field.shape) for field in fields})
+    return FileLayout({field.name: TensorShape(_WORDS[getattr(torch, field.dtype)], field.shape) for field in fields})
 
 
 def packet_file(packet: Packet) -> TensorFile:
@@ -125,15 +125,15 @@ def packet_file(packet: Packet) -> TensorFile:
     return tensor_file({name: tensor[0] for name, tensor in packet.fields.items()})
 
 
-class _FieldPieces:
+class _FieldChunks:
     """The bytes of one field of the encoded `x` [1, W]. Each piece is encoded when it is read."""
 
     def __init__(self, field: Field, codec: ModelCodec, x: Tensor, ctx: Ctx) -> None:
         self.nbytes = field.num_bytes
-        self._pieces = partial(codec.field_pieces, field.name, x, ctx)
+        self._chunks = partial(codec.field_pieces, field.name, x, ctx)
 
     def __iter__(self) -> Iterator[memoryview]:
-        return (piece.view(-1).view(torch.uint8).numpy().data for piece in self._pieces())
+        return (piece.view(-1).view(torch.uint8).numpy().data for piece in self._chunks())
 
 
 def encoded_file(codec: ModelCodec, st: Store, x: Tensor, ctx: Ctx) -> TensorFile:
@@ -142,17 +142,17 @@ def encoded_file(codec: ModelCodec, st: Store, x: Tensor, ctx: Ctx) -> TensorFil
         return packet_file(codec.encode(st, x, ctx))
     words = {field: _WORDS[getattr(torch, field.dtype)] for field in codec.fields}
     return TensorFile(
-        {field.name: TensorData(word, field.shape, _FieldPieces(field, codec, x, ctx)) for field, word in words.items()}
+        {field.name: TensorData(word, field.shape, _FieldChunks(field, codec, x, ctx)) for field, word in words.items()}
     )
 
 
-def map_packet(path: Path, fields: Sequence[Field], width: int, layout: Layout) -> Packet:
+def map_packet(path: Path, fields: Sequence[Field], width: int, layout: FileLayout) -> Packet:
     """Memory-map the packet in a file that passed `layout.check`. The limits of `map_snapshot` apply."""
     whole = torch.from_file(str(path), shared=False, size=layout.size_bytes, dtype=torch.uint8)
     return _packet_in(whole, fields, width, layout)
 
 
-def _packet_in(whole: Tensor, fields: Sequence[Field], width: int, layout: Layout) -> Packet:
+def _packet_in(whole: Tensor, fields: Sequence[Field], width: int, layout: FileLayout) -> Packet:
     tensors = {}
     for field in fields:
         begin, end = layout.place(field.name)
@@ -173,20 +173,20 @@ def mean_of(models_KC: Tensor, weights: Sequence[float] = ()) -> Tensor:
 
 def norm(x: Tensor, spans: Sequence[slice] | None = None) -> float:
     """Return the Euclidean norm of `x` [D], or of its `spans`. It is not finite if any entry is not."""
-    return _norm_of(Rows([x], len(x)), (slice(0, len(x)),) if spans is None else spans)
+    return _norm_of(VectorValues([x], len(x)), (slice(0, len(x)),) if spans is None else spans)
 
 
 def _norm_of(models: Values, spans: Sequence[slice]) -> float:
     """Return the norm of the first slot of `models`, read in pieces."""
-    return math.sqrt(_sum_of_squares(models.slot(0, piece, CPU) for piece in _pieces(spans)))
+    return math.sqrt(_sum_of_squares(models.slot(0, piece, CPU) for piece in _chunks(spans)))
 
 
 def _sum_of_squares(parts: Iterable[Tensor]) -> float:
     """Return the sum of all squared entries."""
-    return sum((norm_of_piece(part) ** 2 for part in parts), 0.0)
+    return sum((chunk_norm(part) ** 2 for part in parts), 0.0)
 
 
-def _pieces(spans: Sequence[slice]) -> Iterator[slice]:
+def _chunks(spans: Sequence[slice]) -> Iterator[slice]:
     for span in spans:
         for start in range(span.start, span.stop, PIECE_ENTRIES):
             yield slice(start, min(start + PIECE_ENTRIES, span.stop))
@@ -197,7 +197,7 @@ def check_model(model: Tensor | Values, space: ParamSpace) -> tuple[str, float]:
 
     The norm excludes running statistics, because they have the scale of the data.
     """
-    models = Rows([model], len(model)) if isinstance(model, Tensor) else model
+    models = VectorValues([model], len(model)) if isinstance(model, Tensor) else model
     size = _norm_of(models, space.parameters)
     if not (math.isfinite(size) and math.isfinite(_norm_of(models, space.spans("buffer")))):
         return "not_finite", size
@@ -205,7 +205,7 @@ def check_model(model: Tensor | Values, space: ParamSpace) -> tuple[str, float]:
     return "negative_variance" if is_negative else "", size
 
 
-def check_message(row: Tensor, form: MessageForm, space: ParamSpace) -> tuple[str, float]:
+def check_message(row: Tensor, form: MessageLayout, space: ParamSpace) -> tuple[str, float]:
     """Check a received message `row` [W]. Return the reason to reject it, or "", and its largest model norm."""
     if form.is_model:
         return check_model(row, space)
@@ -216,7 +216,7 @@ def check_message(row: Tensor, form: MessageForm, space: ParamSpace) -> tuple[st
     return reason, max([size, *(norm(row[span], space.parameters) for span in form.like_models)])
 
 
-class Snapshots(Rows):
+class Snapshots(VectorValues):
     """Memory-mapped snapshots as the slots of one node. The limits of `map_snapshot` apply.
 
     Reading a piece releases the slot's previous piece. So mixing needs memory for only one piece per neighbour. A
@@ -239,7 +239,7 @@ class EncodedSnapshots:
 
     dtype = torch.float32
 
-    def __init__(self, paths: Sequence[Path], codec: ModelCodec, layout: Layout) -> None:
+    def __init__(self, paths: Sequence[Path], codec: ModelCodec, layout: FileLayout) -> None:
         self._codec = codec
         self._columns = slice(0, codec.width)
         self._maps = [_mapped(path, layout.size_bytes) for path in paths]
@@ -273,7 +273,7 @@ def distances(x: Tensor, others: Values, spans: Sequence[slice] | None = None) -
 
     Only the contiguous `spans` count, if given. Above `MANY_ENTRIES`, an eighth of the entries gives an estimate.
     """
-    pieces = list(_pieces(spans if spans is not None else (slice(0, len(x)),)))
+    pieces = list(_chunks(spans if spans is not None else (slice(0, len(x)),)))
     num_entries = sum(piece.stop - piece.start for piece in pieces)
     if num_entries > MANY_ENTRIES:
         pieces = [slice(piece.start, (piece.start + piece.stop + 1) // 2) for piece in pieces[::4]]

@@ -3,10 +3,10 @@
 import pytest
 import torch
 
-from aggregation.contribution import judging, median_standings, registry, standings
+from aggregation.contribution import median_reputations, registry, slot_reputations, with_scoring
 from aggregation.neighbourhood import Gathered, Meta, Neighbourhood
 from tests.acceptance.harness import Judge, Net, Task, World, digits, family, iid, method
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.slow
 NODES, ROUNDS, H = 11, 10, 20
@@ -67,7 +67,7 @@ def swarm(seed, share_B, *, weights="contribution", flips=False, steps=H):
     wrong = torch.rand(task.labels.shape, generator=g) < share_B[:, None]
     others = 9 - task.labels if flips else torch.randint(0, 10, wrong.shape, generator=g)
     noisy = task.relabelled(torch.where(wrong, others, task.labels))
-    judged = judging(method(weights_=weights), Piece("fedce"), 5)
+    judged = with_scoring(method(weights_=weights), ComponentSpec("fedce"), 5)
     # everybody judges by labels of its own, wrong as they may be
     world = World(judged, noisy, seed=seed, judge=lambda t: Judge.of_shards(noisy, seed=t))
     return world.run(40, family("regular", PEERS, degree=4), H=steps), share_B
@@ -79,9 +79,9 @@ def test_the_swarms_view_of_its_members_follows_the_noise_in_their_labels(figure
     for seed in SEEDS:
         world, share_B = swarm(seed, torch.arange(PEERS) / (PEERS - 1), weights="metropolis", steps=steps)
         ids = torch.arange(PEERS).expand(PEERS, PEERS)
-        said = standings(world.st, Meta.of(~torch.eye(PEERS, dtype=torch.bool), ids=ids)).tolist()
+        said = slot_reputations(world.st, Meta.of(~torch.eye(PEERS, dtype=torch.bool), ids=ids)).tolist()
         opinions = {str(i): {str(j): s for j, s in enumerate(row) if s == s} for i, row in enumerate(said)}
-        worth = median_standings(opinions)
+        worth = median_reputations(opinions)
         found.append(spearman([worth[str(j)] for j in range(PEERS)], -share_B))
     claim = f"{PEERS} peers judge each other by fedce and noisy labels, {steps} steps a round: Spearman of the medians"
     figures.check(claim, sum(found) / len(found), low=3 * CHANCE, seeds=SEEDS)

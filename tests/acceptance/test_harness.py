@@ -126,7 +126,7 @@ class PushSum(Algorithm):
         return {"z": st["x"]}
 
     def mix(self, st, inbox, mixers, ctx):
-        hood = inbox.hood("z", st["x"])
+        hood = inbox.neighbourhood("z", st["x"])
         for k in range(hood.shape[1]):
             st["x"] = st["x"] + hood.v.slot(k, slice(None), st["x"].device).masked_fill(~hood.meta.ok[:, k, None], 0.0)
 

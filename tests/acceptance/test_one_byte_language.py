@@ -16,17 +16,17 @@ from peer.train.task import tasks
 from peer.train.trainer.rounds import Trainer
 from tests.train.pretrained import language_model, write_sentences
 from tests.train.sites import accuracies, site
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 SOURCE = "Zelikman et al. 2023"
 DEVICES, ROUNDS, K, MODEL_EVERY = 4, 60, 4, 100
 BYTES = {
-    "algorithm": Piece(
+    "algorithm": ComponentSpec(
         "one-byte-zo", {"lr": 0.03, "directions": K, "remembered": 16 * DEVICES, "model_every": MODEL_EVERY}
     ),
-    "step": Piece("zeroth-order", {"directions": K, "epsilon": 0.01}),
+    "step": ComponentSpec("zeroth-order", {"directions": K, "epsilon": 0.01}),
 }
-AVERAGING = {"step": Piece("adam", {"lr": 0.01})}
+AVERAGING = {"step": ComponentSpec("adam", {"lr": 0.01})}
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +47,7 @@ def taught(folder: Path) -> str:
     return str(folder)
 
 
-def bytes_per_step(task: Piece, texts: Path, folder: Path, method: dict[str, Any]) -> float:
+def bytes_per_step(task: ComponentSpec, texts: Path, folder: Path, method: dict[str, Any]) -> float:
     """Return what a device sends to each neighbour in a round, in the mean over many."""
     trainer = Trainer(site(task, texts, folder, **method))
     whole, often = trainer.open().model_bytes, trainer.snapshot().size_bytes
@@ -59,7 +59,7 @@ def test_new_texts_for_a_language_model(figures, tmp_path):
     texts = [write_sentences(tmp_path / f"{n}.csv", kinds, seed=n, count=200) for n in range(DEVICES)]
     test = write_sentences(tmp_path / "test.csv", kinds, count=48, seed=9)
     model = taught(tmp_path / "tiny")
-    task = Piece("language", {"model": model, "block": 16, "test": str(test), "rank": 4})
+    task = ComponentSpec("language", {"model": model, "block": 16, "test": str(test), "rank": 4})
     found = {}
     for name, method in {"a byte for each gradient": BYTES, "LoRA with averaging": AVERAGING}.items():
         sites = [
@@ -76,7 +76,7 @@ def test_new_texts_for_a_language_model(figures, tmp_path):
 
 def test_what_distilgpt2_sends(figures, tmp_path):
     texts = write_sentences(tmp_path / "texts.csv", ["weather"], count=8)
-    task = Piece("language", {"block": 16, "test": str(texts)})
+    task = ComponentSpec("language", {"block": 16, "test": str(texts)})
     sent = {name: bytes_per_step(task, texts, tmp_path / name, method) for name, method in
             {"bytes": BYTES, "averaging": AVERAGING}.items()}  # fmt: skip
     claim = "distilgpt2 with adapters: bytes a round to each neighbour,"

@@ -5,7 +5,7 @@ import torch
 
 from aggregation.audits import registry as audits
 from aggregation.neighbourhood import Ctx
-from aggregation.privacy import NOISE_PER_DISTANCE, Noise
+from aggregation.privacy import NOISE_PER_DISTANCE, GaussianMechanism
 from aggregation.seeding import rows_rng
 from peer.train.trainer.privacy import epsilon
 from tests.acceptance.harness import Net, Task, World, digits, dirichlet, family, method
@@ -20,7 +20,7 @@ LEVELS = ((0.1, 0.85, 1.0), (0.3, 0.8, 0.95), (1.0, 0.4, 0.8), (3.5, 0.05, 0.3))
 class Hidden(World):
     """A world whose nodes hide each round of local steps in noise."""
 
-    noise = Noise(CLIP, 0.0)
+    noise = GaussianMechanism(CLIP, 0.0)
 
     def train(self, H=1, rows=None):
         before = self.st["x"].clone()
@@ -37,7 +37,7 @@ def accuracy(noise, nodes=NODES):
         data = digits(seed=seed)
         task = Task.of(data, dirichlet(data, nodes, 0.5, seed, least=2), net=Net((64, 10)))
         world = Hidden(method(step=("sgd", {"lr": LR})), task, seed=seed)
-        world.noise = Noise(CLIP, noise)
+        world.noise = GaussianMechanism(CLIP, noise)
         total += float(task.accuracy(world.run(ROUNDS, family("complete", nodes), H).models).mean())
     return total / len(SEEDS)
 
@@ -62,7 +62,7 @@ def rebuilt(noise):
             x0, ctx = torch.zeros(1, len(change)), World(method(), task, seed=seed).ctx()
             x = change[None].clone()
             if noise:
-                Noise(CLIP, noise).hide(x0, x, ctx, [0])
+                GaussianMechanism(CLIP, noise).hide(x0, x, ctx, [0])
             return x[0]
 
         told = exposure(samples=8, seed=seed, epochs=10, alter=hidden)

@@ -12,7 +12,7 @@ from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import run_scenario
 from tests.acceptance.test_own_data import learned
 from tests.train.pretrained import write_digits
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 SOURCE = "Hendryx et al. 2021"
 SEEDS = (0, 1, 2)
@@ -49,8 +49,8 @@ def test_pretrained_features(figures, tmp_path):
     order = np.random.RandomState(0).permutation(1797)
     files = [write_digits(tmp_path / str(n), order[:400], only=range(n, 10, 2)) for n in range(2)]
     test = shutil.make_archive(str(tmp_path / "test"), "zip", write_digits(tmp_path / "test", order[400:600]))
-    task = Piece("images", {"classes": list(map(str, range(10))), "size": 64, "test": test})
-    one = learned(task, files, tmp_path / "means", 1, algorithm=Piece("prototypes"))
+    task = ComponentSpec("images", {"classes": list(map(str, range(10))), "size": 64, "test": test})
+    one = learned(task, files, tmp_path / "means", 1, algorithm=ComponentSpec("prototypes"))
     ten = learned(task, files, tmp_path / "descent", 10)
     claim = "images: accuracy on ten digits, of which each of 2 devices has five, after one exchange"
     figures.check(claim, min(one[-1]), low=0.7, source=SOURCE)

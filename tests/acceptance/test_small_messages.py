@@ -8,7 +8,7 @@ import torch
 
 from aggregation.codecs import registry as codecs
 from aggregation.neighbourhood import Gathered, Inbox
-from aggregation.store import MessageForm
+from aggregation.store import MessageLayout
 from peer.train.trainer.snapshots import snapshot_form
 from tests.acceptance.harness import Net, Quadratic, Task, World, digits, family, iid, method, ring
 
@@ -21,7 +21,7 @@ class Sparing(World):
     """A world whose messages leave out the channels that are not due, as those of devices do."""
 
     def _inbox(self, parts, meta, wired, cov):
-        form = MessageForm(self.method.algorithm.channels, self.task.net.space)
+        form = MessageLayout(self.method.algorithm.channels, self.task.net.space)
         due = {channel.name for channel in form.levels[form.level(int(self.t.max()), 0)]}
         sent = {name: Gathered(rows if name in due else rows * torch.nan, ids) for name, (rows, ids) in parts.items()}
         return Inbox(meta, sent)
@@ -29,7 +29,7 @@ class Sparing(World):
     def compression(self, rounds):
         """Return how many times smaller the snapshots of these rounds are than models, including their headers."""
         space = self.task.net.space
-        form = MessageForm(self.method.algorithm.channels, space)
+        form = MessageLayout(self.method.algorithm.channels, space)
         sizes = snapshot_form(None, form).sizes_bytes
         return 4 * space.width / fmean(sizes[form.level(round, 0)] for round in rounds)
 

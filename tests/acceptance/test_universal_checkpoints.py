@@ -24,7 +24,7 @@ from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.config.template import change_setting, swarm_toml
 from peer.store.snapshots import committed
 from tests.waiting import OTHERS_GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 SEEDS = range(3)
 SGD = '{ name = "sgd", lr = 0.1 }'
@@ -80,7 +80,7 @@ def test_a_real_daemon_starts_from_the_model_and_the_optimizer_of_a_simulation(t
     change_setting(tmp_path / "real" / "peer.toml", "train", "enabled", True)
     change_setting(tmp_path / "real" / "peer.toml", "reach", "portmap", False)
     swarm = read_swarm_file(tmp_path / "real" / "swarm.toml")
-    method = MethodSettings(step=Piece("adam", {"lr": 1e-9}), local_steps=1)
+    method = MethodSettings(step=ComponentSpec("adam", {"lr": 1e-9}), local_steps=1)
     swarm = msgspec.structs.replace(swarm, method=method, rounds=RoundSettings(total=1, deadline_s=0.1))
     (tmp_path / "real" / "swarm.toml").write_text(swarm_toml(swarm))
     daemon = LocalDaemon(0, tmp_path / "real", swarm.membership.founder)
@@ -88,8 +88,8 @@ def test_a_real_daemon_starts_from_the_model_and_the_optimizer_of_a_simulation(t
     try:
         deadline = time.monotonic() + OTHERS_GUARD_S
         while (status := daemon.status()) is None or status.state != "done":
-            assert time.monotonic() < deadline, daemon.last_words(10)
-            assert "trainer_failed" not in daemon.log_path.read_text(), daemon.last_words(10)
+            assert time.monotonic() < deadline, daemon.log_tail(10)
+            assert "trainer_failed" not in daemon.log_path.read_text(), daemon.log_tail(10)
             time.sleep(0.1)
     finally:
         daemon.kill()

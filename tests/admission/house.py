@@ -10,14 +10,14 @@ import msgspec
 
 from peer.admission.service import AdmissionService
 from peer.admission.statements import Changes
-from peer.admission.tickets import TicketBook, TicketNote, charter_of
+from peer.admission.tickets import TicketBook, TicketNote, rules_of
 from peer.config.swarm_file import LimitSettings, MembershipSettings, SwarmFile, swarm_id
-from peer.core.admission.discovery_keys import DoorKey
-from peer.core.admission.policy import Judge
+from peer.core.admission.discovery_keys import DiscoveryKey
+from peer.core.admission.policy import AdmissionPolicy
 from peer.core.messages import Grants, PeerId, PeerRecord, PublicKey
 from peer.identity import Identity, peer_id_of, verify
 from peer.state.schema import Entries
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 DOOR_KEY = b"d" * 32
 
@@ -32,7 +32,10 @@ FOUNDER = person("founder")
 def swarm_file(admission: str = "invite", inviters: str = "founder", max_members: int = 1024) -> SwarmFile:
     membership = MembershipSettings(admission=admission, founder=FOUNDER.peer_id, inviters=inviters)  # type: ignore[arg-type]
     return SwarmFile(
-        name="birds", task=Piece("digits-mlp"), membership=membership, limits=LimitSettings(max_members=max_members)
+        name="birds",
+        task=ComponentSpec("digits-mlp"),
+        membership=membership,
+        limits=LimitSettings(max_members=max_members),
     )
 
 
@@ -71,7 +74,7 @@ class Documents:
     def liars(self) -> Collection[PublicKey]:
         return ()
 
-    def tell_time(self) -> int:
+    def timestamp(self) -> int:
         self.table.time += 1
         return self.table.time
 
@@ -107,26 +110,26 @@ class House:
         self.swarm = swarm or swarm_file()
         self.table = Table()
         self.records: dict[PeerId, PeerRecord] = {}
-        self.judges: dict[PublicKey, Judge] = {}
+        self.judges: dict[PublicKey, AdmissionPolicy] = {}
 
     def moves_in(self, identity: Identity, grants: Grants = (), address: str = "") -> AdmissionService:
         addresses = (address or f"/memory/{identity.peer_id[-6:]}",)
         record = PeerRecord(identity.public_key, swarm_id(self.swarm), 1, 0, addresses, grants=grants)
         self.records[identity.peer_id] = record
-        judge = Judge(charter_of(self.swarm), verify=verify, peer_id_of=peer_id_of)
+        policy = AdmissionPolicy(rules_of(self.swarm), verify=verify, peer_id_of=peer_id_of)
         desk = AdmissionService(
             self.swarm,
             identity,
-            judge,
+            policy,
             Documents(self.table, identity.public_key),
-            door_keys=lambda: (DoorKey(DOOR_KEY),),
+            discovery_keys=lambda: (DiscoveryKey(DOOR_KEY),),
             members=lambda: self.records,
             own_grants=lambda: self.records[identity.peer_id].grants,
             on_grants=lambda grants: self._renew(identity.peer_id, grants),
             tickets=Notes(),
         )
         self.table.desks[identity.public_key] = desk
-        self.judges[identity.public_key] = judge
+        self.judges[identity.public_key] = policy
         return desk
 
     def _renew(self, peer: PeerId, grants: Grants) -> None:

@@ -33,9 +33,9 @@ class State:
 
 
 async def leaves(state: State) -> None:
-    judge: Any = SimpleNamespace(founders=(FOUNDER.peer_id, ANN.peer_id))
+    policy: Any = SimpleNamespace(founders=(FOUNDER.peer_id, ANN.peer_id))
     members: Any = dict.fromkeys([ANN.peer_id, BOB.peer_id])
-    await leave(ANN.peer_id, judge, state, members)  # type: ignore[arg-type]
+    await leave(ANN.peer_id, policy, state, members)  # type: ignore[arg-type]
 
 
 async def test_founders_that_have_left_do_not_count() -> None:

@@ -9,10 +9,10 @@ import trio
 from peer.admission.register import JOINED, NAME
 from peer.admission.seats import RESERVED_S
 from peer.admission.settings import RoundPace
-from peer.core.admission.messages import Elsewhere, Refused, TooOld, Welcome
-from peer.core.admission.rejections import FAULTS
+from peer.core.admission.messages import ClientTooOld, JoinAccepted, JoinRedirect, JoinRejected
+from peer.core.admission.rejections import REJECTION_REASONS
 from peer.core.messages import Message
-from peer.errors import ConfigError, RefusedEntryError
+from peer.errors import ConfigError, JoinRejectedError
 from peer.identity import Identity
 from peer.state.member_report import CAPABILITIES, KNOWS_SETTINGS
 from peer.state.schema import as_text
@@ -46,7 +46,7 @@ async def test_the_same_ticket_works_after_the_limit_is_raised(nursery: trio.Nur
     street = await full_street(nursery, admission)
     ticket = street.ticket()
     for only_looks in (True, False):
-        with pytest.raises(RefusedEntryError, match=r"is full.* 2 members.*swarm set limits.max_members"):
+        with pytest.raises(JoinRejectedError, match=r"is full.* 2 members.*swarm set limits.max_members"):
             await street.visits(BOB, ticket, only_looks=only_looks)
     await street.joins(ANN, street.ticket())  # a member may repeat its request
     written = await street.table.desks[FOUNDER.public_key].settings.set({LIMIT: 3}, TRAINING)
@@ -111,11 +111,11 @@ async def test_an_older_newcomer_gets_answers_that_it_can_act_on(nursery: trio.N
     class OldRefused(Message, frozen=True, tag="Refused"):
         reason: str
 
-    old_decoder = msgspec.msgpack.Decoder(Welcome | Elsewhere | OldRefused)
+    old_decoder = msgspec.msgpack.Decoder(JoinAccepted | JoinRedirect | OldRefused)
     street = await full_street(nursery)
     desk, old_knock = street.table.desks[FOUNDER.public_key], knock(street.ticket(), BOB)
     answer = await desk.answer(old_knock, BOB.peer_id)
-    assert answer == Refused("no_room", 2)
-    assert old_decoder.decode(msgspec.msgpack.encode(answer)).reason in FAULTS
+    assert answer == JoinRejected("no_room", 2)
+    assert old_decoder.decode(msgspec.msgpack.encode(answer)).reason in REJECTION_REASONS
     await desk.settings.set({LIMIT: 3}, TRAINING)
-    assert await desk.answer(old_knock, BOB.peer_id) == TooOld()
+    assert await desk.answer(old_knock, BOB.peer_id) == ClientTooOld()

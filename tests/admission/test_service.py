@@ -11,16 +11,16 @@ import trio
 
 from peer.admission.keyring import MembershipCard, write_card
 from peer.admission.service import AdmissionService
-from peer.admission.tickets import DAY_S, Terms
+from peer.admission.tickets import DAY_S, InvitationTerms
 from peer.config.swarm_file import canonical
 from peer.core.admission.grants import proof_text
-from peer.core.admission.messages import JoinAnswer, Knock, Place, Refused, Welcome
-from peer.core.admission.policy import Judge
+from peer.core.admission.messages import JoinAccepted, JoinAnswer, JoinRejected, JoinRequest, MemberAddress
+from peer.core.admission.policy import AdmissionPolicy
 from peer.core.admission.ticket import Ticket, read_ticket, ticket_text
 from peer.core.hybrid_clock import LOGICAL_BITS
 from peer.core.messages import Grants, Message, PeerId
 from peer.core.routing.rate_limits import DialRates
-from peer.errors import ConfigError, NetError, RefusedEntryError
+from peer.errors import ConfigError, JoinRejectedError, NetError
 from peer.identity import Identity
 from peer.net.admission.joining import Admitted, ask_to_join
 from peer.net.admission.serving import JOIN_PROTOCOL, JoinServer
@@ -29,7 +29,7 @@ from peer.net.transport import FaultLog
 from peer.node.access_control import AccessControl
 from peer.state.documents import MAX_DOCUMENT_BYTES, document_bytes
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 from .house import DOOR_KEY, FOUNDER, House, person, swarm_file
 
@@ -61,7 +61,7 @@ class Street(House):
         return server
 
     def ticket(self, inviter: Identity = FOUNDER, **terms: object) -> Ticket:
-        return read_ticket(self.table.desks[inviter.public_key].ticket(Terms(**terms)))  # type: ignore[arg-type]
+        return read_ticket(self.table.desks[inviter.public_key].ticket(InvitationTerms(**terms)))  # type: ignore[arg-type]
 
     async def visits(self, identity: Identity, ticket: Ticket, *, only_looks: bool = False) -> Admitted:
         self.num_visits += 1
@@ -69,15 +69,15 @@ class Street(House):
         await self._nursery.start(transport.run)
         return await ask_to_join(transport, identity, ticket, lambda line: None, only_looks=only_looks)
 
-    async def joins(self, identity: Identity, ticket: Ticket) -> Welcome:
+    async def joins(self, identity: Identity, ticket: Ticket) -> JoinAccepted:
         return (await self.visits(identity, ticket)).welcome
 
     async def refusal(self, identity: Identity, ticket: Ticket) -> str:
-        with pytest.raises(RefusedEntryError) as caught:
+        with pytest.raises(JoinRejectedError) as caught:
             await self.joins(identity, ticket)
         return caught.value.kind
 
-    def judge_of(self, identity: Identity) -> Judge:
+    def judge_of(self, identity: Identity) -> AdmissionPolicy:
         return self.judges[identity.public_key]
 
 
@@ -90,7 +90,7 @@ async def street(nursery: trio.Nursery) -> Street:
 
 async def test_the_founder_admits(street: Street) -> None:
     welcome = await street.joins(ANN, street.ticket())
-    assert street.judge_of(FOUNDER).fault_of(ANN.public_key, welcome.grants) == ""
+    assert street.judge_of(FOUNDER).rejection_reason(ANN.public_key, welcome.grants) == ""
     assert welcome.door_key == DOOR_KEY
     assert [place.member for place in welcome.places] == [FOUNDER.public_key]
 
@@ -110,20 +110,20 @@ async def test_the_files_of_the_task_come_with_the_admission(nursery: trio.Nurse
 
 async def test_a_newcomer_gets_the_swarm_file_of_a_wide_table(nursery: trio.Nursery) -> None:
     street = Street(nursery)
-    task = Piece("table", {"target": "ill", "numbers": [f"gene {number}" for number in range(20_000)]})
+    task = ComponentSpec("table", {"target": "ill", "numbers": [f"gene {number}" for number in range(20_000)]})
     street.swarm = msgspec.structs.replace(street.swarm, task=task)
     await street.opens(FOUNDER)
     assert (await street.joins(ANN, street.ticket())).swarm_file == canonical(street.swarm)
 
 
 async def test_a_newcomer_of_an_older_version_reads_past_the_files(nursery: trio.Nursery) -> None:
-    """Its `Welcome` ends with the places, its frames have at most 64 kB, and it drops the stream after one."""
+    """Its `JoinAccepted` ends with the places, its frames have at most 64 kB, and it drops the stream after one."""
 
     class Welcome(Message, frozen=True):
         swarm_file: bytes
         grants: Grants = ()
         door_key: bytes = b""
-        places: tuple[Place, ...] = ()
+        places: tuple[MemberAddress, ...] = ()
 
     street = Street(nursery)
     await street.opens(FOUNDER, files=FILES)
@@ -131,7 +131,7 @@ async def test_a_newcomer_of_an_older_version_reads_past_the_files(nursery: trio
     await visitor.dial(f"/memory/{FOUNDER.peer_id[-6:]}")
     stream = await visitor.open_stream(FOUNDER.peer_id, JOIN_PROTOCOL)
     await send_message(stream, knock(street.ticket(), ANN))
-    answer = await MessageReader[Welcome](stream, Welcome, max_bytes=64 * 1024).receive()
+    answer = await MessageReader[JoinAccepted](stream, JoinAccepted, max_bytes=64 * 1024).receive()
     await stream.reset()
     assert answer is not None
     assert (answer.door_key, len(answer.places)) == (DOOR_KEY, 1)
@@ -144,11 +144,11 @@ async def test_a_member_of_an_older_version_sends_no_files(street: Street) -> No
 
 async def test_a_member_cannot_fill_the_memory_of_a_newcomer(street: Street) -> None:
     async def announce(stream) -> None:  # type: ignore[no-untyped-def]
-        await send_message(stream, Welcome(b"{}", file_bytes=(2**40,)))
+        await send_message(stream, JoinAccepted(b"{}", file_bytes=(2**40,)))
         await trio.sleep_forever()
 
     (await street.start(BOB)).set_handler(JOIN_PROTOCOL, announce)
-    bob = Place(BOB.public_key, (f"/memory/{BOB.peer_id[-6:]}",))
+    bob = MemberAddress(BOB.public_key, (f"/memory/{BOB.peer_id[-6:]}",))
     with pytest.raises(NetError):
         await street.visits(ANN, msgspec.structs.replace(street.ticket(), places=(bob,)))
 
@@ -163,16 +163,16 @@ async def test_joining_again_uses_the_ticket_once(street: Street) -> None:
 
 async def test_a_newcomer_looks_at_the_settings_without_using_the_ticket(street: Street) -> None:
     ticket = street.ticket()
-    assert await street.visits(ANN, ticket, only_looks=True) == Admitted(Welcome(canonical(street.swarm)))
+    assert await street.visits(ANN, ticket, only_looks=True) == Admitted(JoinAccepted(canonical(street.swarm)))
     assert (await street.joins(BOB, ticket)).grants
-    with pytest.raises(RefusedEntryError):
+    with pytest.raises(JoinRejectedError):
         await street.visits(ANN, ticket, only_looks=True)
 
 
 async def test_an_older_member_admits_who_only_looks_and_the_ticket_works_again(street: Street) -> None:
     desk, ticket = street.table.desks[FOUNDER.public_key], street.ticket()
 
-    async def answer(knock: Knock, peer: PeerId) -> JoinAnswer:
+    async def answer(knock: JoinRequest, peer: PeerId) -> JoinAnswer:
         return await desk.answer(msgspec.structs.replace(knock, only_looks=False), peer)
 
     street.transports[FOUNDER.peer_id].set_handler(JOIN_PROTOCOL, JoinServer(answer, FaultLog("fault")).handle)
@@ -226,7 +226,7 @@ async def test_whoever_may_invite_admits_while_the_founder_is_away(street: Stree
     assert ticket.places[0].member == ANN.public_key
     welcome = await street.joins(BOB, ticket)
     assert [grant.issuer for grant in welcome.grants] == [FOUNDER.public_key, ANN.public_key]
-    assert street.judge_of(FOUNDER).fault_of(BOB.public_key, welcome.grants) == ""
+    assert street.judge_of(FOUNDER).rejection_reason(BOB.public_key, welcome.grants) == ""
 
 
 async def test_both_halves_of_a_partition_give_out_the_last_place(street: Street) -> None:
@@ -240,8 +240,8 @@ async def test_both_halves_of_a_partition_give_out_the_last_place(street: Street
     street.table.halves.clear()
     street.table.everybody_reads()
     for member in (FOUNDER, ANN):
-        assert street.judge_of(member).fault_of(BOB.public_key, bob.grants) == ""
-        assert street.judge_of(member).fault_of(CAT.public_key, cat.grants) == "used_up"
+        assert street.judge_of(member).rejection_reason(BOB.public_key, bob.grants) == ""
+        assert street.judge_of(member).rejection_reason(CAT.public_key, cat.grants) == "used_up"
 
 
 async def test_a_stranger_with_the_swarm_file_learns_nothing(street: Street) -> None:
@@ -265,7 +265,7 @@ async def test_a_banned_member_does_not_come_back(street: Street) -> None:
     desk = street.table.desks[FOUNDER.public_key]
     grants = (await street.joins(ANN, street.ticket())).grants
     assert await desk.ban(ANN.peer_id, "spam", with_invited=False)
-    assert street.judge_of(FOUNDER).fault_of(ANN.public_key, grants) == "banned"
+    assert street.judge_of(FOUNDER).rejection_reason(ANN.public_key, grants) == "banned"
     assert await street.refusal(ANN, street.ticket()) == "banned"
     assert not await desk.unban(ANN.peer_id)
     assert (await street.joins(ANN, street.ticket())).grants
@@ -280,12 +280,12 @@ async def test_guests_of_a_banned_member_stay_unless_they_go_too(street: Street)
     desk = street.table.desks[FOUNDER.public_key]
     await desk.ban(ANN.peer_id, "", with_invited=False)
     street.table.everybody_reads()
-    assert street.judge_of(FOUNDER).fault_of(BOB.public_key, bob) == ""
-    assert street.judge_of(BOB).fault_of(BOB.public_key, bob) == ""
+    assert street.judge_of(FOUNDER).rejection_reason(BOB.public_key, bob) == ""
+    assert street.judge_of(BOB).rejection_reason(BOB.public_key, bob) == ""
     await desk.ban(ANN.peer_id, "", with_invited=True)
-    assert street.judge_of(FOUNDER).fault_of(BOB.public_key, bob) == "invited_by_banned"
+    assert street.judge_of(FOUNDER).rejection_reason(BOB.public_key, bob) == "invited_by_banned"
     await desk.unban(ANN.peer_id)
-    assert street.judge_of(FOUNDER).fault_of(BOB.public_key, bob) == ""
+    assert street.judge_of(FOUNDER).rejection_reason(BOB.public_key, bob) == ""
 
 
 async def test_guests_that_are_away_stay_when_who_invited_them_is_banned(street: Street) -> None:
@@ -297,10 +297,10 @@ async def test_guests_that_are_away_stay_when_who_invited_them_is_banned(street:
     desk = street.table.desks[FOUNDER.public_key]
     desk.read()
     await desk.ban(ANN.peer_id, "", with_invited=False)
-    assert street.judge_of(FOUNDER).fault_of(BOB.public_key, bob) == ""
+    assert street.judge_of(FOUNDER).rejection_reason(BOB.public_key, bob) == ""
 
 
-ANN_ALONE = (Place(ANN.public_key, (f"/memory/{ANN.peer_id[-6:]}",)),)
+ANN_ALONE = (MemberAddress(ANN.public_key, (f"/memory/{ANN.peer_id[-6:]}",)),)
 
 
 async def test_a_banned_member_does_not_come_back_with_a_new_key(street: Street) -> None:
@@ -310,7 +310,7 @@ async def test_a_banned_member_does_not_come_back_with_a_new_key(street: Street)
         street.moves_in(guest, (await street.joins(guest, ticket)).grants)
     await street.table.desks[FOUNDER.public_key].ban(ANN.peer_id, "", with_invited=False)
     assert await street.refusal(EVE, ticket) == "closed"
-    assert street.judge_of(FOUNDER).fault_of(BOB.public_key, street.records[BOB.peer_id].grants) == ""
+    assert street.judge_of(FOUNDER).rejection_reason(BOB.public_key, street.records[BOB.peer_id].grants) == ""
 
 
 async def test_a_ticket_that_went_to_the_wrong_address_is_withdrawn(street: Street) -> None:
@@ -318,7 +318,7 @@ async def test_a_ticket_that_went_to_the_wrong_address_is_withdrawn(street: Stre
     street.moves_in(ANN, (await street.joins(ANN, ticket)).grants)
     await desk.withdraw(ticket_text(ticket))
     assert await street.refusal(EVE, ticket) == "closed"
-    assert street.judge_of(FOUNDER).fault_of(ANN.public_key, street.records[ANN.peer_id].grants) == ""
+    assert street.judge_of(FOUNDER).rejection_reason(ANN.public_key, street.records[ANN.peer_id].grants) == ""
     with pytest.raises(ConfigError, match="not a ticket"):
         await desk.withdraw("murmuration")
     with pytest.raises(ConfigError, match="may not admit others"):
@@ -334,18 +334,18 @@ async def test_a_founder_admits_hundreds_of_devices_in_a_day(street: Street) -> 
         guest = person(f"device {number}")
         ticket = for_all if number % 2 else street.ticket()
         answer = await desk.answer(knock(ticket, guest), guest.peer_id)
-        assert isinstance(answer, Welcome), number
+        assert isinstance(answer, JoinAccepted), number
         admitted[guest] = answer.grants
     document = street.table.documents[FOUNDER.public_key]
     assert document_bytes(document) < MAX_DOCUMENT_BYTES / 2.5
-    judge = street.judge_of(FOUNDER)
-    assert {judge.fault_of(guest.public_key, grants) for guest, grants in admitted.items()} == {""}
-    assert await desk.answer(knock(for_all, EVE), EVE.peer_id) == Refused("used_up")
+    policy = street.judge_of(FOUNDER)
+    assert {policy.rejection_reason(guest.public_key, grants) for guest, grants in admitted.items()} == {""}
+    assert await desk.answer(knock(for_all, EVE), EVE.peer_id) == JoinRejected("used_up")
 
 
-def knock(ticket: Ticket, newcomer: Identity) -> Knock:
+def knock(ticket: Ticket, newcomer: Identity) -> JoinRequest:
     proof = Identity(ticket.secret).sign(proof_text(ticket.swarm, newcomer.public_key, FOUNDER.public_key))
-    return Knock(ticket.swarm, ticket.invitation, proof)
+    return JoinRequest(ticket.swarm, ticket.invitation, proof)
 
 
 async def test_nobody_answers(street: Street, autojump_clock: object) -> None:
@@ -416,7 +416,7 @@ async def test_questions_are_bounded(street: Street, autojump_clock: object) -> 
     assert await until_end(silent) == b""
     await trio.sleep(100)
     garbage = await visitor.open_stream(BOB.peer_id, JOIN_PROTOCOL)
-    await garbage.send_all(encode_frame(Refused("x")))
+    await garbage.send_all(encode_frame(JoinRejected("x")))
     assert await until_end(garbage) == b""
     assert faults.counts == {"too_many_questions": 2, "stalled": 1, "bad_message": 1}
 
@@ -463,10 +463,10 @@ async def test_what_has_served_its_time_is_taken_back(street: Street) -> None:
 BOB_ALLOWED = ("allowed", BOB.peer_id)
 
 
-async def asked(visitor: MemoryTransport, member: PeerId) -> Refused:
+async def asked(visitor: MemoryTransport, member: PeerId) -> JoinRejected:
     stream = await visitor.open_stream(member, JOIN_PROTOCOL)
-    await send_message(stream, Knock(b"s" * 32))
-    answer = await MessageReader[Refused](stream, Refused).receive()
+    await send_message(stream, JoinRequest(b"s" * 32))
+    answer = await MessageReader[JoinRejected](stream, JoinRejected).receive()
     assert answer is not None
     return answer
 
@@ -489,7 +489,7 @@ async def test_a_ticket_ends(street: Street) -> None:
 
 def moves_in(house: House, guest: Identity, by: Identity = FOUNDER, *, may_invite: bool = False) -> AdmissionService:
     inviter = house.table.desks[by.public_key]
-    return house.moves_in(guest, inviter._gatekeeper.grant(guest.public_key, 1, may_invite=may_invite))
+    return house.moves_in(guest, inviter._join_handler.grant(guest.public_key, 1, may_invite=may_invite))
 
 
 async def test_an_elected_founder_admits_devices_that_have_read_nothing_yet(tmp_path: Path) -> None:
@@ -507,8 +507,8 @@ async def test_an_elected_founder_admits_devices_that_have_read_nothing_yet(tmp_
     first, second = cat.register().founders
     assert (first.since_s, first.by, second.peer, second.by) == (None, "", ANN.peer_id, "")
     assert second.since_s is not None, "else it would seem to be named by the swarm file"
-    grants = ann._gatekeeper.grant(EVE.public_key, 9, may_invite=False)
-    assert house.judges[BOB.public_key].fault_of(EVE.public_key, grants) == ""
+    grants = ann._join_handler.grant(EVE.public_key, 9, may_invite=False)
+    assert house.judges[BOB.public_key].rejection_reason(EVE.public_key, grants) == ""
 
     write_card(tmp_path / "card", MembershipCard(door_key=DOOR_KEY, grants=grants))
     assert AccessControl(house.swarm, EVE, tmp_path / "card", tmp_path, tmp_path).grants == grants
@@ -529,13 +529,13 @@ async def test_founders_that_ban_in_two_halves_of_a_swarm_agree_on_a_key_that_no
         for desk in desks:
             await desk.tidy()
             house.table.everybody_reads()
-        return founder.doors()
+        return founder.key_fingerprints()
 
     await founder.ban(CAT.peer_id, "", with_invited=False)
     house.table.everybody_reads()
     await ann.ban(EVE.peer_id, "", with_invited=False)
     house.table.everybody_reads()
-    before = founder.doors()
+    before = founder.key_fingerprints()
     assert await tidies(founder, ann) == before, "who has banned last knew all"
 
     house.table.halves = {ANN.public_key: 1}
@@ -543,14 +543,14 @@ async def test_founders_that_ban_in_two_halves_of_a_swarm_agree_on_a_key_that_no
     await ann.ban(person("dan").peer_id, "", with_invited=False)  # and gives the key to Bob, too
     house.table.halves = {}
     house.table.everybody_reads()
-    last = max(founder.doors())
+    last = max(founder.key_fingerprints())
     after = await tidies(founder, ann)
     assert max(after) > last
     assert await tidies(founder, ann) == after, "one is enough"
 
     await founder.unban(BOB.peer_id)
     await founder.demote(ANN.peer_id)
-    after = founder.doors()
+    after = founder.key_fingerprints()
     assert await tidies(founder, ann) == after
 
 
@@ -588,7 +588,7 @@ async def test_the_bans_of_a_dismissed_founder_stay_as_they_were() -> None:
     house.table.everybody_reads()
     assert not await desk.demote(ANN.peer_id)
     house.table.everybody_reads()
-    for judge in house.judges.values():
-        assert judge.founders == (FOUNDER.peer_id, BOB.peer_id)
-        assert judge.banned == {CAT.peer_id}
-        assert judge.fault_of(EVE.public_key, house.records[EVE.peer_id].grants) == ""
+    for policy in house.judges.values():
+        assert policy.founders == (FOUNDER.peer_id, BOB.peer_id)
+        assert policy.banned == {CAT.peer_id}
+        assert policy.rejection_reason(EVE.public_key, house.records[EVE.peer_id].grants) == ""

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peer.admission.service import AdmissionService
-from peer.admission.settings import KEPT_REVISIONS, RoundPace, check_unchanged, note_file, told_round
-from peer.admission.statements import revised, statements_in
-from peer.config.changes import IN_PLACE, PARAMETERS_IN_PLACE, changed, effective
+from peer.admission.settings import KEPT_REVISIONS, RoundPace, check_unchanged, median_round, save_file_copy
+from peer.admission.statements import announce_revision, statements_in
+from peer.config.changes import IN_PLACE, PARAMETERS_IN_PLACE, changed, effective_settings
 from peer.config.swarm_file import example_swarm, swarm_id
 from peer.core.admission.revisions import MAX_SETTINGS, DatedRevision, Revision
 from peer.errors import ConfigError
@@ -42,7 +42,7 @@ async def house_of_two_founders() -> House:
 
 
 def chain_in(house: House, guest: Any) -> Any:
-    return house.table.desks[FOUNDER.public_key]._gatekeeper.grant(guest.public_key, 1, may_invite=False)
+    return house.table.desks[FOUNDER.public_key]._join_handler.grant(guest.public_key, 1, may_invite=False)
 
 
 CHANGES = st.tuples(
@@ -186,7 +186,7 @@ async def test_a_founder_that_has_changed_very_much_can_be_dismissed_all_the_sam
     assert len(values) > MAX_SETTINGS
     await desk.demote(ANN.peer_id)
     house.table.everybody_reads()
-    assert desk.judge.founders == (FOUNDER.peer_id,)
+    assert desk.policy.founders == (FOUNDER.peer_id,)
     assert desk.settings.coming() == before
 
 
@@ -234,7 +234,7 @@ def test_what_nests_too_deep_and_a_second_key_for_one_time_say_nothing() -> None
 def test_changes_that_would_end_every_daemon_do_not_hold() -> None:
     swarm = example_swarm()
     for change in ({"limits.model_max_bytes": 2000}, {"topology": {"name": "file", "path": "graph.txt"}}):
-        assert effective(swarm, [DatedRevision(1, FOUNDER.peer_id, Revision(change))], 0) == swarm
+        assert effective_settings(swarm, [DatedRevision(1, FOUNDER.peer_id, Revision(change))], 0) == swarm
 
 
 ANYTHING = st.recursive(
@@ -250,33 +250,33 @@ ANYWHERE = st.tuples(PATHS, st.sampled_from(["", ".", ".lr", "..a", ".total"]))
 @given(sets=st.lists(st.dictionaries(ANYWHERE.map("".join), ANYTHING, min_size=1, max_size=2), max_size=2))
 def test_a_founder_of_another_version_can_write_anything(sets: list[dict[str, Any]]) -> None:
     revisions = [DatedRevision(at, FOUNDER.peer_id, Revision(changes)) for at, changes in enumerate(sets)]
-    assert effective(example_swarm(), revisions, 0).name == example_swarm().name
+    assert effective_settings(example_swarm(), revisions, 0).name == example_swarm().name
 
 
 @pytest.mark.parametrize("changes", [{"a": "x" * 2000}, dict.fromkeys(map(str, range(17)), 1)])
 def test_what_others_could_not_read_is_not_written(changes: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"characters|length"):
-        revised(Revision(changes), 1)
+        announce_revision(Revision(changes), 1)
 
 
 def test_the_round_of_the_swarm_for_a_device_that_has_not_trained_yet() -> None:
     told = {name: {("member", "active_round"): str(round)} for name, round in ((b"a", 7), (b"b", 9), (b"c", 2**50))}
-    assert told_round({**told, b"d": {}}) == 9, "whatever one of them makes up"
-    assert told_round({}) == 0
+    assert median_round({**told, b"d": {}}) == 9, "whatever one of them makes up"
+    assert median_round({}) == 0
 
 
 def test_an_edited_swarm_file_is_named_with_what_to_do(tmp_path: Path) -> None:
     swarm, path = example_swarm(), tmp_path / "swarm.toml"
     (tmp_path / "scored").mkdir()
     check_unchanged(tmp_path, swarm, path)
-    note_file(tmp_path, swarm)
+    save_file_copy(tmp_path, swarm)
     check_unchanged(tmp_path, swarm, path)
     with pytest.raises(ConfigError, match=r"Put back rounds.interval_s = 1.* swarm set rounds.interval_s 0.5`"):
         check_unchanged(tmp_path, changed(swarm, {"rounds.interval_s": 0.5}), path)
     score = changed(swarm, {"method.contribution": {"name": "fedce"}})
     with pytest.raises(ConfigError, match=r"theirs\. Remove method.contribution; .* set method.contribution .{ name"):
         check_unchanged(tmp_path, score, path)
-    note_file(tmp_path / "scored", score)
+    save_file_copy(tmp_path / "scored", score)
     with pytest.raises(ConfigError, match=r'theirs\. Put back method.contribution = { name = "fedce" }$'):
         check_unchanged(tmp_path / "scored", swarm, path)
     check_unchanged(tmp_path, changed(swarm, {"name": "others"}), path)  # `claim` has more to say on that

@@ -68,7 +68,7 @@ EXTREMES = [
 def test_the_ends_of_what_parameters_may_be_give_numbers(name, params):
     rule = mixers.build(name, params)
     c = case_of(rule)
-    assert rule(c.hood(), c.ctx).isfinite().all()
+    assert rule(c.neighbourhood(), c.ctx).isfinite().all()
 
 
 @pytest.mark.parametrize("name", mixers.names())
@@ -208,10 +208,10 @@ class TestAttackers:
 def test_a_score_is_of_models_that_are_numbers(name):
     scores, c = example(contribution, name), case()
     with pytest.raises(ShapeError, match="origin"):
-        scores.score(c.hood(), c.own[0], c.ctx)
+        scores.score(c.neighbourhood(), c.own[0], c.ctx)
     c.v[-1, 0, 3] = math.nan
     with pytest.raises(NotFiniteError, match="slot 0"):
-        scores.score(c.hood(), torch.zeros_like(c.own), c.ctx)
+        scores.score(c.neighbourhood(), torch.zeros_like(c.own), c.ctx)
 
 
 @pytest.mark.parametrize(

@@ -8,14 +8,14 @@ import torch
 from scipy import stats
 
 from aggregation.contribution import (
-    Agreement,
+    LabelAgreement,
     Ledger,
     agreement,
-    judging,
-    median_standings,
+    median_reputations,
     registry,
-    standings,
+    slot_reputations,
     suspect_labels,
+    with_scoring,
 )
 from aggregation.errors import NeedsError
 from aggregation.method import Composition
@@ -25,7 +25,7 @@ from aggregation.weights import registry as weights
 from aggregation.weights.base import weigh
 from tests.conformance.cases import case
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # Each score against its formula with plain lists, and what every score must do.
 
@@ -85,7 +85,7 @@ def origin_of(c):
 def test_scores_are_the_formula(name, c):
     c.v[~c.meta.ok] = torch.nan
     origin = origin_of(c)
-    scores = registry.build(name).score(c.hood(), origin, c.ctx)
+    scores = registry.build(name).score(c.neighbourhood(), origin, c.ctx)
     assert scores.dtype == torch.float64
     for b in range(5):
         heard = c.meta.ok[b].nonzero()[:, 0]
@@ -101,7 +101,7 @@ def test_the_order_of_slots_and_nobody_at_all(name, c):
     origin = origin_of(c)
     order = torch.tensor([2, 0, 3, 1])
     moved = Neighbourhood.dense(c.own, c.v[:, order], c.meta.slots(order))
-    scores = piece.score(c.hood(), origin, c.ctx)
+    scores = piece.score(c.neighbourhood(), origin, c.ctx)
     torch.testing.assert_close(piece.score(moved, origin, c.ctx), scores[:, order], rtol=1e-5, atol=1e-5)
     none = torch.tensor([], dtype=torch.int64)
     empty = Neighbourhood.dense(c.own, c.v[:, :0], c.meta.slots(none))
@@ -126,10 +126,10 @@ def test_one_that_helps_scores_above_one_that_spoils(name, c):
 def test_leave_one_out_is_zero_for_a_neighbour_without_weight_and_for_agreement(c):
     piece = registry.build("leave-one-out")
     c.meta.w[:] = 0.0
-    assert (piece.score(c.hood(), c.own, c.ctx) == 0).all()
+    assert (piece.score(c.neighbourhood(), c.own, c.ctx) == 0).all()
     same = case(width=7, nodes=5)
     same.v[:] = same.own[:, None]
-    assert (piece.score(same.hood(), same.own, c.ctx).abs() < 1e-5).all()
+    assert (piece.score(same.neighbourhood(), same.own, c.ctx).abs() < 1e-5).all()
 
 
 def test_leaving_out_who_has_all_the_weight_leaves_oneself(c):
@@ -137,7 +137,7 @@ def test_leaving_out_who_has_all_the_weight_leaves_oneself(c):
     c.meta.ok[:, 0] = True
     c.meta.w[:] = 0.0
     c.meta.w[:, 0] = 1.0
-    scores = registry.build("leave-one-out").score(c.hood(), c.own, c.ctx)
+    scores = registry.build("leave-one-out").score(c.neighbourhood(), c.own, c.ctx)
     judge = c.ctx.eval
     expected = judge.loss(c.own[:, None])[:, 0] - judge.loss(c.v[:, :1])[:, 0]
     torch.testing.assert_close(scores[:, 0], expected.double(), rtol=1e-5, atol=1e-5)
@@ -145,7 +145,7 @@ def test_leaving_out_who_has_all_the_weight_leaves_oneself(c):
 
 def test_cosines_do_not_depend_on_lengths_and_lie_within_one(c):
     origin = origin_of(c)
-    scores = registry.build("cosine").score(c.hood(), origin, c.ctx)
+    scores = registry.build("cosine").score(c.neighbourhood(), origin, c.ctx)
     assert (scores.abs() <= 1 + 1e-12).all()
     scaled = Neighbourhood.dense(origin + 9 * (c.own - origin), origin[:, None] + 9 * (c.v - origin[:, None]), c.meta)
     torch.testing.assert_close(registry.build("cosine").score(scaled, origin, c.ctx), scores, rtol=0, atol=1e-5)
@@ -153,15 +153,17 @@ def test_cosines_do_not_depend_on_lengths_and_lie_within_one(c):
 
 def test_pieces_of_the_width_make_no_difference(c, monkeypatch):
     origin = origin_of(c)
-    whole = registry.build("cosine").score(c.hood(), origin, c.ctx)
+    whole = registry.build("cosine").score(c.neighbourhood(), origin, c.ctx)
     monkeypatch.setattr("aggregation.contribution.CHUNK_ENTRIES", 10)
-    torch.testing.assert_close(registry.build("cosine").score(c.hood(), origin, c.ctx), whole, rtol=0, atol=1e-12)
+    torch.testing.assert_close(
+        registry.build("cosine").score(c.neighbourhood(), origin, c.ctx), whole, rtol=0, atol=1e-12
+    )
 
 
 @pytest.mark.parametrize("name", sorted(set(registry.names()) - {"cosine"}))
 def test_a_runtime_that_cannot_judge_is_told(name, c):
     with pytest.raises(NeedsError, match="evaluator"):
-        registry.build(name).score(c.hood(), c.own, replace(c.ctx, eval=None))
+        registry.build(name).score(c.neighbourhood(), c.own, replace(c.ctx, eval=None))
 
 
 # Scores of single rounds become standings: comparable, smoothed, and kept by peer.
@@ -194,10 +196,10 @@ class World:
     def judge(self, t, ids, scores):
         self.score.now = torch.tensor([scores], dtype=torch.float64)
         inbox = Inbox(Meta.single(ids), {"x": Dense(torch.zeros(1, len(ids), 101))})
-        self.ledger.judge(self.st, inbox, replace(self.ctx, t=torch.tensor([t])))
+        self.ledger.update(self.st, inbox, replace(self.ctx, t=torch.tensor([t])))
 
     def thinks(self, *ids):
-        return standings(self.st, Meta.single(ids))[0].tolist()
+        return slot_reputations(self.st, Meta.single(ids))[0].tolist()
 
 
 def test_a_standing_is_the_share_of_the_others_that_score_lower():
@@ -248,14 +250,14 @@ def test_a_single_neighbour_does_not_take_the_place_of_oneself():
 
 
 def test_weights_need_a_score_and_a_score_needs_models():
-    follows = Piece("product", {"factors": [{"name": "metropolis"}, {"name": "contribution"}]})
+    follows = ComponentSpec("product", {"factors": [{"name": "metropolis"}, {"name": "contribution"}]})
     method = Composition(weights=follows).build()
     with pytest.raises(BadParameterError, match=r"method\.contribution"):
-        judging(method, None, 5)
-    assert judging(method, Piece("fedce"), 7).ledger.every == 7
+        with_scoring(method, None, 5)
+    assert with_scoring(method, ComponentSpec("fedce"), 7).ledger.every == 7
     for algorithm in ("frl", "distributed-lion"):
         with pytest.raises(BadParameterError, match="does not send any"):
-            judging(Composition(algorithm=Piece(algorithm)).build(), Piece("fedce"), 5)
+            with_scoring(Composition(algorithm=ComponentSpec(algorithm)).build(), ComponentSpec("fedce"), 5)
 
 
 # What a swarm thinks of a member: liars move it little.
@@ -264,32 +266,32 @@ HONEST = {f"p{i}": {f"p{j}": j / 10 for j in range(7) if j != i} for i in range(
 
 
 def test_it_is_the_median_of_what_others_say():
-    assert median_standings({"a": {"c": 0.2}, "b": {"c": 0.4}, "d": {"c": 0.9}})["c"] == 0.4
-    assert median_standings({"a": {"c": 0.2}, "b": {"c": 0.4}})["c"] == pytest.approx(0.3)
-    assert median_standings({}) == {}
+    assert median_reputations({"a": {"c": 0.2}, "b": {"c": 0.4}, "d": {"c": 0.9}})["c"] == 0.4
+    assert median_reputations({"a": {"c": 0.2}, "b": {"c": 0.4}})["c"] == pytest.approx(0.3)
+    assert median_reputations({}) == {}
 
 
 def test_nobody_is_its_own_judge():
-    assert median_standings({"a": {"a": 1.0}}) == {}
-    assert median_standings({**HONEST, "p1": {**HONEST["p1"], "p1": 1.0}}) == median_standings(HONEST)
+    assert median_reputations({"a": {"a": 1.0}}) == {}
+    assert median_reputations({**HONEST, "p1": {**HONEST["p1"], "p1": 1.0}}) == median_reputations(HONEST)
 
 
 def test_a_minority_of_liars_changes_nothing():
     lies = {f"p{i}": {f"p{j}": 0.0 if j > 2 else 1.0 for j in range(7) if j != i} for i in (0, 1)}
-    worth = median_standings({**HONEST, **lies})
+    worth = median_reputations({**HONEST, **lies})
     assert [worth[f"p{j}"] for j in range(2, 7)] == pytest.approx([j / 10 for j in range(2, 7)])
 
 
 def test_judges_whom_nobody_knows_count_little():
     strangers = {f"new{i}": {"p6": 0.0} for i in range(20)}
-    assert median_standings({**HONEST, **strangers})["p6"] == pytest.approx(0.6)
+    assert median_reputations({**HONEST, **strangers})["p6"] == pytest.approx(0.6)
     praised = {name: {"p6": 0.0, **dict.fromkeys(strangers, 1.0)} for name in strangers}
-    assert median_standings({**HONEST, **praised})["p6"] == 0.0, "a majority that know each other is a majority"
+    assert median_reputations({**HONEST, **praised})["p6"] == 0.0, "a majority that know each other is a majority"
 
 
 # Models that learned swapped classes contradict labels; those of sites that merely differ do not.
 
-FITS, CONTRADICTS, UNSURE = (Agreement(errors) for errors in (6.0, -6.0, 1.0))
+FITS, CONTRADICTS, UNSURE = (LabelAgreement(errors) for errors in (6.0, -6.0, 1.0))
 
 
 def answers(labels: torch.Tensor, num_classes: int = 2, *, noise: float = 1.0, seed: int = 0) -> torch.Tensor:

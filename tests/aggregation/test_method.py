@@ -10,11 +10,11 @@ from aggregation import algorithms, mixers, outer
 from aggregation.algorithms.gossip import Gossip
 from aggregation.method import Composition
 from aggregation.mixers.averaging import Linear
-from aggregation.neighbourhood import Ctx, Inbox, Meta, Rows
+from aggregation.neighbourhood import Ctx, Inbox, Meta, VectorValues
 from aggregation.store import Channel, Delivery, Store, model_channel
 from tests.conformance.cases import space
-from topology.errors import BadParameterError, UnknownPieceError
-from topology.registry import Piece
+from topology.errors import BadParameterError, UnknownComponentError
+from topology.registry import ComponentSpec
 
 
 class Diary(Gossip):
@@ -78,13 +78,16 @@ def context():
 
 def test_the_order_of_a_round(diary):
     method = Composition(
-        algorithm=Piece("diary"), step=Piece("sgd", {"lr": 0.5}), outer=Piece("triple"), gossip_steps=2
+        algorithm=ComponentSpec("diary"),
+        step=ComponentSpec("sgd", {"lr": 0.5}),
+        outer=ComponentSpec("triple"),
+        gossip_steps=2,
     ).build()
     st, ctx = Store(x=torch.tensor([[1.0]])), context()
     method.init(st, ctx)
     method.train(st, lambda x, h: (torch.ones(1, 1), torch.zeros(1)), torch.tensor([2]), ctx)
     assert st["x"].tolist() == [[-1.0]]
-    inbox = Inbox(Meta.single([1]), {"x": Rows([torch.tensor([3.0])], 1)})
+    inbox = Inbox(Meta.single([1]), {"x": VectorValues([torch.tensor([3.0])], 1)})
     method.mix(st, inbox, ctx, last=False)
     assert st["x"].tolist() == [[1.0]]
     method.mix(st, inbox, ctx)
@@ -102,19 +105,23 @@ def test_the_order_of_a_round(diary):
 
 
 def test_a_channel_may_have_a_rule_of_its_own(diary):
-    method = Composition(algorithm=Piece("diary"), mixers={"y": Piece("other-rule")}).build()
+    method = Composition(algorithm=ComponentSpec("diary"), mixers={"y": ComponentSpec("other-rule")}).build()
     assert (type(method.mixers["x"]), type(method.mixers["y"])) == (Linear, OtherRule)
 
 
 @pytest.mark.parametrize(
     ("composition", "error", "message"),
     [
-        (Composition(mixers={"z": Piece("linear")}), BadParameterError, "no channel 'z' (channels: x)"),
-        (Composition(mixer=Piece("liner")), UnknownPieceError, "did you mean 'linear'"),
-        (Composition(step=Piece("sgd", {"lrr": 1})), BadParameterError, "did you mean 'lr'"),
-        (Composition(algorithm=Piece("gosip")), UnknownPieceError, "did you mean 'gossip'"),
-        (Composition(weights=Piece("metropole")), UnknownPieceError, "did you mean 'metropolis'"),
-        (Composition(outer=Piece("nonsense-of-mine")), UnknownPieceError, "outer optimizer 'nonsense-of-mine'"),
+        (Composition(mixers={"z": ComponentSpec("linear")}), BadParameterError, "no channel 'z' (channels: x)"),
+        (Composition(mixer=ComponentSpec("liner")), UnknownComponentError, "did you mean 'linear'"),
+        (Composition(step=ComponentSpec("sgd", {"lrr": 1})), BadParameterError, "did you mean 'lr'"),
+        (Composition(algorithm=ComponentSpec("gosip")), UnknownComponentError, "did you mean 'gossip'"),
+        (Composition(weights=ComponentSpec("metropole")), UnknownComponentError, "did you mean 'metropolis'"),
+        (
+            Composition(outer=ComponentSpec("nonsense-of-mine")),
+            UnknownComponentError,
+            "outer optimizer 'nonsense-of-mine'",
+        ),
     ],
 )
 def test_what_cannot_be_built_is_named(composition, error, message):
@@ -126,43 +133,43 @@ def test_what_cannot_be_built_is_named(composition, error, message):
 @pytest.mark.parametrize(
     ("rule", "least"),
     [
-        (Piece("linear"), 1),
-        (Piece("nna", {"f": 1}), 3),
-        (Piece("trimmed-mean", {"f": 2}), 5),
-        (Piece("multi-krum", {"f": 1}), 5),
-        (Piece("premixed", {"pre": [{"name": "nnm", "f": 1}], "rule": {"name": "geometric-median"}}), 3),
+        (ComponentSpec("linear"), 1),
+        (ComponentSpec("nna", {"f": 1}), 3),
+        (ComponentSpec("trimmed-mean", {"f": 2}), 5),
+        (ComponentSpec("multi-krum", {"f": 1}), 5),
+        (ComponentSpec("premixed", {"pre": [{"name": "nnm", "f": 1}], "rule": {"name": "geometric-median"}}), 3),
     ],
 )
 def test_who_hears_too_few_for_the_guarantee_keeps_its_own_model(rule, least):
     method = Composition(mixer=rule).build()
     for count in range(6):
         st, meta = Store(x=torch.zeros(1, 1)), Meta.single(range(count), degree=[count] * count)
-        method.mix(st, Inbox(meta, {"x": Rows([torch.ones(1)] * count, 1)}), context())
+        method.mix(st, Inbox(meta, {"x": VectorValues([torch.ones(1)] * count, 1)}), context())
         is_enough = 1 + count >= least
         assert method.has_enough_models(meta).tolist() == [is_enough or count == 0]
         assert bool(st["x"]) == (is_enough and count > 0)
 
 
 def test_too_few_public_copies_move_nobody():
-    method = Composition(algorithm=Piece("choco"), mixer=Piece("nna", {"f": 1})).build()
+    method = Composition(algorithm=ComponentSpec("choco"), mixer=ComponentSpec("nna", {"f": 1})).build()
     for count, moves in ((1, False), (2, True)):
         st = Store(x=torch.zeros(1, 1))
-        method.mix(st, Inbox(Meta.single(range(count)), {"x": Rows([torch.ones(1)] * count, 1)}), context())
+        method.mix(st, Inbox(Meta.single(range(count)), {"x": VectorValues([torch.ones(1)] * count, 1)}), context())
         assert bool(st["x"]) == moves
 
 
 def test_who_was_away_takes_the_mean_of_the_public_copies_and_makes_it_its_own():
-    method = Composition(algorithm=Piece("choco")).build()
+    method = Composition(algorithm=ComponentSpec("choco")).build()
     st = Store(x=torch.full((1, 1), 9.0))
     copies = [torch.tensor([1.0]), torch.tensor([2.0])]
     meta = Meta.single(range(2), degree=[2, 2])
-    method.mix(st, Inbox(meta, {"x": Rows(copies, 1)}), context(), catching_up=True)
+    method.mix(st, Inbox(meta, {"x": VectorValues(copies, 1)}), context(), catching_up=True)
     assert (float(st["x"]), float(st["hat.x"])) == (1.5, 1.5)
-    method.mix(st, Inbox(Meta.single([]), {"x": Rows([], 1)}), context(), catching_up=True)
+    method.mix(st, Inbox(Meta.single([]), {"x": VectorValues([], 1)}), context(), catching_up=True)
     assert float(st["x"]) == 1.5, "where nobody is heard there is nowhere to go"
 
 
 def test_each_node_of_a_batch_is_judged_by_its_own_neighbourhood():
-    method = Composition(mixer=Piece("nna", {"f": 1})).build()
+    method = Composition(mixer=ComponentSpec("nna", {"f": 1})).build()
     heard = torch.arange(4) < torch.tensor([[0], [1], [2], [4]])
     assert method.has_enough_models(Meta.of(heard)).tolist() == [True, False, True, True]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from aggregation.errors import NeedsError
 from aggregation.mixers import registry as mixers
 from aggregation.mixers.stats import Stats, stats_of
-from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood, Rows
+from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood, VectorValues
 from aggregation.weights import registry as weights
 from aggregation.weights.base import weigh
 from tests.aggregation.mixers.one_node import NO_CONTEXT
@@ -140,7 +140,7 @@ def test_gram_statistics_stay_sharp_where_models_are_close():
     """Zero-origin float32 distances are wrong by 210 % at a spread of 1e-3; these are not."""
     c = case(spread=1e-3, width=5000)
     c.v[~c.meta.ok] = torch.nan
-    s = stats_of(c.hood(), frozenset({"gram", "norm"}))
+    s = stats_of(c.neighbourhood(), frozenset({"gram", "norm"}))
     everyone = torch.cat([c.own[:, None], c.v], dim=1).double()
     exact = torch.cdist(everyone, everyone, compute_mode="donot_use_mm_for_euclid_dist").square()
     ok = torch.nn.functional.pad(c.meta.ok, (1, 0), value=True)
@@ -155,12 +155,12 @@ def test_gram_statistics_stay_sharp_where_models_are_close():
 def test_needs_that_nobody_provides_are_named():
     c = case()
     with pytest.raises(NeedsError, match="entropy"):
-        stats_of(c.hood(), frozenset({"entropy"}))
+        stats_of(c.neighbourhood(), frozenset({"entropy"}))
     with pytest.raises(NeedsError, match="gram"):
         Stats(c.meta).distance2()
 
 
-class Watched(Rows):
+class Watched(VectorValues):
     """Remembers the longest piece that was asked for."""
 
     longest = 0

@@ -2,7 +2,7 @@ import pytest
 import torch
 
 from aggregation.errors import ShapeError
-from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbourhood, Rows, block
+from aggregation.neighbourhood import Ctx, Dense, Gathered, Inbox, Meta, Neighbourhood, VectorValues, block
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import derived_seed, rng, rows_rng
 from aggregation.store import Channel, Delivery, model_channel
@@ -42,7 +42,7 @@ def test_values_are_the_same_wherever_they_lie():
     table = torch.randn(6, 5)
     ids = torch.tensor([[1, 2, 3]])
     cpu = torch.device("cpu")
-    kinds = [Dense(table[ids]), Rows([table[i] for i in ids[0]], 5), Gathered(table, ids)]
+    kinds = [Dense(table[ids]), VectorValues([table[i] for i in ids[0]], 5), Gathered(table, ids)]
     for values in kinds:
         assert values.shape == (1, 3, 5)
         assert torch.equal(block(values, slice(1, 4), cpu), table[ids][:, :, 1:4])
@@ -52,7 +52,11 @@ def test_values_are_the_same_wherever_they_lie():
 
 
 def test_values_without_slots():
-    for values in (Rows([], 4), Dense(torch.zeros(1, 0, 4)), Gathered(torch.zeros(2, 4), torch.zeros(1, 0).long())):
+    for values in (
+        VectorValues([], 4),
+        Dense(torch.zeros(1, 0, 4)),
+        Gathered(torch.zeros(2, 4), torch.zeros(1, 0).long()),
+    ):
         assert block(values, slice(0, 3), torch.device("cpu")).shape == (1, 0, 3)
         assert values.rows(torch.tensor([0, 0])).shape == (2, 0, 4)
 
@@ -68,10 +72,12 @@ def test_values_refuse_other_shapes(make):
 def test_an_inbox_has_a_neighbourhood_per_channel():
     meta = Meta.single([3])
     cov = torch.ones(1, 1, 2, dtype=torch.bool)
-    inbox = Inbox(meta, {"x": Rows([torch.ones(3)], 3), "mask": Rows([torch.zeros(2)], 2)}, {"mask": cov})
-    assert inbox.hood("x", torch.zeros(1, 3)).shape == (1, 1, 3)
-    assert inbox.hood("x", torch.zeros(1, 3)).cov is None
-    assert inbox.hood("mask", torch.zeros(1, 2)).cov is cov
+    inbox = Inbox(
+        meta, {"x": VectorValues([torch.ones(3)], 3), "mask": VectorValues([torch.zeros(2)], 2)}, {"mask": cov}
+    )
+    assert inbox.neighbourhood("x", torch.zeros(1, 3)).shape == (1, 1, 3)
+    assert inbox.neighbourhood("x", torch.zeros(1, 3)).cov is None
+    assert inbox.neighbourhood("mask", torch.zeros(1, 2)).cov is cov
 
 
 def test_a_context_follows_its_rows():

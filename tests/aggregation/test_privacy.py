@@ -7,7 +7,7 @@ import torch
 from aggregation import privacy
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
-from aggregation.privacy import Noise, normal
+from aggregation.privacy import GaussianMechanism, normal
 from aggregation.seeding import rows_rng
 
 MODEL = torch.nn.Sequential(torch.nn.Linear(40, 50), torch.nn.BatchNorm1d(50))
@@ -34,12 +34,12 @@ def test_a_long_way_is_shortened_and_a_short_one_is_not():
     for length, after in ((10.0, 2.0), (0.5, 0.5)):
         change = torch.zeros(1, SPACE.width)
         change[0, 3], change[0, 7] = 0.6 * length, -0.8 * length
-        moved, _ = hidden(Noise(clip=2.0, noise=1e-9), change)
+        moved, _ = hidden(GaussianMechanism(clip=2.0, noise=1e-9), change)
         assert torch.allclose(moved, change * after / length, atol=1e-6)
 
 
 def test_noise_is_normal_and_of_the_size_that_is_asked_for():
-    moved, _ = hidden(Noise(clip=3.0, noise=2.0, secret=KEY), torch.zeros(1, SPACE.width))
+    moved, _ = hidden(GaussianMechanism(clip=3.0, noise=2.0, secret=KEY), torch.zeros(1, SPACE.width))
     drawn = np.sort(trained(moved).double().numpy() / 6.0)
     assert drawn.std() == pytest.approx(1.0, abs=0.06)
     assert abs(drawn.mean()) < 0.07
@@ -51,14 +51,14 @@ def test_noise_is_normal_and_of_the_size_that_is_asked_for():
 
 
 def test_running_statistics_stay_as_they_were():
-    moved, _ = hidden(Noise(1.0, 1.0), torch.ones(1, SPACE.width))
+    moved, _ = hidden(GaussianMechanism(1.0, 1.0), torch.ones(1, SPACE.width))
     assert all(not moved[0, span].any() for span in SPACE.untrained)
     assert SPACE.untrained
 
 
 def test_the_same_steps_give_the_same_message_and_others_never_the_same_noise():
     """Of two messages with the same noise, the difference would tell what was hidden."""
-    noise, still = Noise(1.0, 1.0, KEY), torch.zeros(1, SPACE.width)
+    noise, still = GaussianMechanism(1.0, 1.0, KEY), torch.zeros(1, SPACE.width)
     first, name = hidden(noise, still)
     again, same = hidden(noise, still)
     assert torch.equal(first, again)
@@ -72,13 +72,13 @@ def test_the_same_steps_give_the_same_message_and_others_never_the_same_noise():
 
 def test_without_the_secret_nobody_knows_the_noise():
     still = torch.zeros(1, SPACE.width)
-    ours, _ = hidden(Noise(1.0, 1.0, KEY), still)
+    ours, _ = hidden(GaussianMechanism(1.0, 1.0, KEY), still)
     for guess in (b"", b"another"):
-        theirs, _ = hidden(Noise(1.0, 1.0, guess), still)
+        theirs, _ = hidden(GaussianMechanism(1.0, 1.0, guess), still)
         assert float(trained(ours - theirs).std()) == pytest.approx(2**0.5, abs=0.1)
 
 
 def test_pieces_of_a_large_model_have_noise_of_their_own(monkeypatch):
     monkeypatch.setattr(privacy, "PIECE_ENTRIES", 100)
-    moved, _ = hidden(Noise(1.0, 1.0, KEY), torch.zeros(1, SPACE.width))
+    moved, _ = hidden(GaussianMechanism(1.0, 1.0, KEY), torch.zeros(1, SPACE.width))
     assert not torch.equal(moved[0, :100], moved[0, 100:200])

@@ -5,13 +5,13 @@ import pytest
 import torch
 
 from aggregation.method import Composition
-from aggregation.neighbourhood import Ctx, Inbox, Meta, Rows
+from aggregation.neighbourhood import Ctx, Inbox, Meta, VectorValues
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.recipes import RECIPES, recipe
 from aggregation.seeding import rows_rng
 from aggregation.store import Store
-from topology.errors import BadParameterError, UnknownPieceError
-from topology.registry import Piece
+from topology.errors import BadParameterError, UnknownComponentError
+from topology.registry import ComponentSpec
 
 GIVEN = {
     "dadao": {"algorithm": {"mu": 0.1, "smoothness": 1.0, "chi1": 2.0}},
@@ -65,7 +65,7 @@ def test_a_recipe_builds_and_does_a_round(name):
     method.init(st, ctx)
     method.train(st, lambda x, h: (0.1 * x, 0.05 * x.square().sum(dim=1)), torch.tensor([1]), ctx)
     sent = method.outbox(st, ctx, torch.tensor([1]))
-    values = {channel: Rows([tensor.reshape(-1).clone()], tensor.shape[-1]) for channel, tensor in sent.items()}
+    values = {channel: VectorValues([tensor.reshape(-1).clone()], tensor.shape[-1]) for channel, tensor in sent.items()}
     for step in range(method.gossip_steps):
         method.mix(st, Inbox(Meta.single([1]), values), ctx, last=step == method.gossip_steps - 1)
     assert torch.isfinite(st["x"]).all()
@@ -88,13 +88,13 @@ def test_what_depends_on_the_problem_must_be_given(name):
 
 def test_parameters_are_changed_one_by_one():
     composition = recipe("monna").adapted(mixer={"f": 2}, step={"lr": 0.1})
-    assert composition.mixer == Piece("nna", {"f": 2})
+    assert composition.mixer == ComponentSpec("nna", {"f": 2})
     assert composition.step.params == {"lr": 0.1, "beta": 0.99, "hold": 50, "weight_decay": 1e-4}
-    assert recipe("monna").composition.mixer == Piece("nna", {"f": 5})
+    assert recipe("monna").composition.mixer == ComponentSpec("nna", {"f": 5})
 
 
 def test_mistakes_are_named():
-    with pytest.raises(UnknownPieceError, match="did you mean 'monna'"):
+    with pytest.raises(UnknownComponentError, match="did you mean 'monna'"):
         recipe("mona")
     with pytest.raises(BadParameterError, match="no 'outer'"):
         recipe("monna").adapted(outer={"lr": 1.0})

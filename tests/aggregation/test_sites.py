@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregation.sites import MOST_STEPS, UNWEIGHTED, SiteRule, Weighting
+from aggregation.sites import MAX_STEPS, UNWEIGHTED, SiteRule, Weighting
 
 ROWS = st.lists(st.integers(1, 100_000), min_size=1, max_size=12)
 
@@ -45,7 +45,7 @@ def test_a_site_counts_in_one_way_only(way, is_complete, expected):
 
 def test_all_sites_do_the_same_steps_but_a_false_size_cannot_stall_them():
     assert Weighting(typical=5000).common_steps(4, 1, 32) == 157
-    assert Weighting(typical=10**12).common_steps(4, 1, 32) == MOST_STEPS
+    assert Weighting(typical=10**12).common_steps(4, 1, 32) == MAX_STEPS
     assert Weighting(typical=5000).common_steps(300, 1, 32) == 157
     assert UNWEIGHTED.common_steps(4, 1, 32) == 4
 

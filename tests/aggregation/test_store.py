@@ -7,7 +7,7 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.errors import ShapeError
 from aggregation.neighbourhood import Dense, Meta, block
 from aggregation.param_space import ParamSpace
-from aggregation.store import Channel, Delivery, MessageForm, Store, assign_columns, find_columns, fits_one_row
+from aggregation.store import Channel, Delivery, MessageLayout, Store, assign_columns, find_columns, fits_one_row
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ SPACE = ParamSpace.from_module(torch.nn.Linear(4, 3))
 
 
 def form_of(name, **params):
-    return MessageForm(algorithms.build(name, params).channels, SPACE)
+    return MessageLayout(algorithms.build(name, params).channels, SPACE)
 
 
 def test_a_model_alone_is_the_row_itself():
@@ -160,21 +160,21 @@ def channel(name, every):
 
 
 def test_periods_that_divide_one_another_are_levels():
-    form = MessageForm([channel("x", 1), channel("s", 6), channel("m", 3)], SPACE)
+    form = MessageLayout([channel("x", 1), channel("s", 6), channel("m", 3)], SPACE)
     assert [[one.name for one in level] for level in form.levels] == [["x"], ["x", "m"], ["x", "s", "m"]]
     assert [form.level(exchange, 0) for exchange in range(7)] == [0, 0, 1, 0, 0, 2, 0]
     rows = torch.ones(3, 6)
     form.shorten(rows, torch.tensor([0, 1, 2]))
     assert rows.isfinite().sum(dim=1).tolist() == [2, 4, 6]
     with pytest.raises(ShapeError, match="must divide"):
-        MessageForm([channel("x", 2), channel("m", 3)], SPACE)
+        MessageLayout([channel("x", 2), channel("m", 3)], SPACE)
 
 
 def test_a_warm_up_has_channels_of_its_own():
     def channel(name, **when):
         return Channel(name, Delivery.LATEST, lambda _: 1, **when)
 
-    form = MessageForm([channel("x", every=2), channel("early", end=3), channel("late", begin=3)], SPACE)
+    form = MessageLayout([channel("x", every=2), channel("early", end=3), channel("late", begin=3)], SPACE)
     sent = [" ".join(one.name for one in form.levels[form.level(exchange, 7)]) for exchange in range(7)]
     assert sent == ["early", "x early", "early", "x late", "late", "x late", "x late"]
     assert form.level(1, 0) == len(form.levels) - 1

@@ -38,7 +38,7 @@ def says(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tm
 def clinic(says: Says, monkeypatch: pytest.MonkeyPatch) -> Says:
     """A folder with the team's files; tasks are tried in this process."""
     write_clinic(Path())
-    monkeypatch.setattr(peer.train.client.trial, "tried", tried_here)
+    monkeypatch.setattr(peer.train.client.trial, "run_trial", tried_here)
     return says
 
 

@@ -20,7 +20,7 @@ from peer.control.client import NoDaemonError
 from peer.monitoring.metrics_history import MetricsHistory
 from peer.status.device import DataStatus, Status
 from peer.status.history import Point, Points, Since
-from peer.trackers import Row, Tracker
+from peer.trackers import CurveRow, Tracker
 
 STATUS = Status(
     peer="12D3KooWabcdefgh",
@@ -47,8 +47,8 @@ def serve(monkeypatch: pytest.MonkeyPatch, points: list[Point]) -> None:
         since = msgspec.json.decode(request, type=Since).round
         return msgspec.json.encode(Points(tuple(point for point in points if point.round >= since)))
 
-    monkeypatch.setattr("peer.control.client.ask", lambda *_: msgspec.json.encode(STATUS))
-    monkeypatch.setattr("peer.control.client.order", history)
+    monkeypatch.setattr("peer.control.client.http_get", lambda *_: msgspec.json.encode(STATUS))
+    monkeypatch.setattr("peer.control.client.http_post", history)
 
 
 def scalars_in(folder: Path) -> dict[str, list[tuple[int, float]]]:
@@ -117,10 +117,10 @@ class Unreliable(Tracker):
 
 
 def test_a_stopped_daemon_and_a_failing_tracker_lose_no_round(monkeypatch, capsys):
-    rows, clock = [Row(n, 0.0, {"loss": n}) for n in range(5)], []
+    rows, clock = [CurveRow(n, 0.0, {"loss": n}) for n in range(5)], []
     answers = [rows[:1], None, None, rows[:2], rows[:3], rows]
 
-    def new_rows() -> list[Row]:
+    def new_rows() -> list[CurveRow]:
         if not answers:
             raise KeyboardInterrupt
         if (answer := answers.pop(0)) is None:
@@ -130,15 +130,15 @@ def test_a_stopped_daemon_and_a_failing_tracker_lose_no_round(monkeypatch, capsy
     monkeypatch.setattr(curves, "time", SimpleNamespace(sleep=clock.append, monotonic=lambda: 60.0 * len(clock)))
     trackers = Unreliable(2), Unreliable(0)
     with pytest.raises(KeyboardInterrupt):
-        curves.follow(new_rows, [curves.Feed(tracker) for tracker in trackers])
+        curves.follow(new_rows, [curves.TrackerFeed(tracker) for tracker in trackers])
     assert trackers[0].rows == trackers[1].rows == rows
     assert len(capsys.readouterr().err.splitlines()) == 4, "each failure and each recovery"
 
 
 def test_a_figure_that_changes_after_the_last_round_is_sent_again():
-    feed = curves.Feed(tracker := Unreliable(0))
+    feed = curves.TrackerFeed(tracker := Unreliable(0))
     for accuracy in (0.5, 0.5, 0.9):
-        feed.send([Row(7, 0.0, {"loss": 1.0, "accuracy": accuracy})])
+        feed.send([CurveRow(7, 0.0, {"loss": 1.0, "accuracy": accuracy})])
     assert [row.values for row in tracker.rows] == [{"loss": 1.0, "accuracy": 0.5}, {"accuracy": 0.9}]
 
 

@@ -15,13 +15,13 @@ from peer.cli import kv
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED
 from peer.config.peer_file import ControlSettings
 from peer.control.calls import WrittenRow
-from peer.control.client import follow
+from peer.control.client import http_stream
 from peer.control.handlers import state_routes
 from peer.control.server import serve_control
-from peer.monitoring.reporting import people
+from peer.monitoring.reporting import peer_rows
 from peer.state.shared_state import SharedState
 from peer.status.members import PeerList, PeerRow
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 from tests.cli.model.test_content import Says, device, says
 from tests.control.a_status import a_status
 from tests.state.swarm import state_swarm
@@ -36,12 +36,12 @@ async def with_daemon(device: Path, work: Callable[[], None], peers: PeerList | 
         peer = await swarm.start("a")
         await peer.state.write({("member", "name"): '"desk"'})  # the first entry waits for others, the next ones do not
         found = (
-            partial(people, peer.membership, peer.state, lambda _: "direct", 0.0) if peers is None else lambda: peers
+            partial(peer_rows, peer.membership, peer.state, lambda _: "direct", 0.0) if peers is None else lambda: peers
         )
         serve = partial(serve_control, owner_routes=state_routes(peer.state, found))
         with trio.fail_after(GUARD_S):
             async with trio.open_nursery() as nursery:
-                await nursery.start(serve, ControlSettings(socket=device / "control.sock"), a_status, Metrics())
+                await nursery.start(serve, ControlSettings(socket=device / "control.sock"), a_status, DaemonMetrics())
                 await trio.to_thread.run_sync(work)
                 nursery.cancel_scope.cancel()
     return peer.state
@@ -96,7 +96,7 @@ async def test_a_watcher_hears_what_is_there_and_what_changes(device: Path, says
     def work() -> None:
         says("kv", "set", "a/x", "1", device)
         says("kv", "set", "b", "1", device)
-        lines = follow(device / "control.sock", "/kv/watch", b'{"key": "a/"}')
+        lines = http_stream(device / "control.sock", "/kv/watch", b'{"key": "a/"}')
         for step, line in enumerate(lines):
             row = json.loads(line)
             heard.append((row["key"], row["value"]))
@@ -180,7 +180,7 @@ async def _peers_of(device: Path, says: Says) -> str:
     ],
 )
 def test_who_writes_is_told_when_others_read_it(device, monkeypatch, capsys, answer, words) -> None:
-    monkeypatch.setattr("peer.control.client.order", lambda *_: msgspec.json.encode(answer))
+    monkeypatch.setattr("peer.control.client.http_post", lambda *_: msgspec.json.encode(answer))
     kv.set_.callback("a", "1", device, text=False)
     said = capsys.readouterr().err
     assert words in said

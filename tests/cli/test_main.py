@@ -49,7 +49,7 @@ def test_status_imports_nothing_heavy(tmp_path: Path) -> None:
     program = (
         "import msgspec, peer.status.device; from peer.cli.main import exit_code_of;"
         "from tests.control.a_status import a_status;"
-        "peer.control.client.ask = lambda *_: msgspec.json.encode(a_status());"
+        "peer.control.client.http_get = lambda *_: msgspec.json.encode(a_status());"
         f"assert exit_code_of(['status', {str(tmp_path)!r}]) == 0"
     )
     assert not loaded_by(program) & {"torch", "libp2p", "trio", "numpy", "cryptography"}
@@ -127,7 +127,7 @@ def test_advice_to_run_names_the_device(
         raise NetError("no model yet; `murmuration run` trains one")
 
     (tmp_path / "peer.toml").touch()
-    monkeypatch.setattr("peer.control.client.ask", ask)
+    monkeypatch.setattr("peer.control.client.http_get", ask)
     assert exit_code_of(["peers", str(tmp_path)]) == 1
     assert capsys.readouterr().err == f"murmuration: no model yet; `murmuration run {tmp_path}` trains one\n"
 

@@ -80,7 +80,7 @@ def watched(started: Started, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
         await trio.sleep_forever()
 
     monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
-    monkeypatch.setattr("peer.control.client.ask", ask)
+    monkeypatch.setattr("peer.control.client.http_get", ask)
     monkeypatch.setattr("peer.logs.configure_logs", configure_logs)
     monkeypatch.setattr("peer.cli.run.is_foreground", lambda _: True)
     monkeypatch.setattr("peer.cli.run.REFRESH_S", 0.001)

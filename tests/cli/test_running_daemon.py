@@ -12,15 +12,15 @@ import torch
 
 from peer.control import client
 from peer.control.client import NoAnswerError
-from peer.train.client.protocol import Do, Done
+from peer.train.client.protocol import CommandDone, RunRequest
 from peer.train.client.requests import Save
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.worker import Service
+from peer.train.trainer.worker import CommandServer
 from tests.cli.model.test_content import Says, says
 from tests.cli.trained_device import make_device, output_of, trained
 from tests.control.a_status import a_status
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 __all__ = ["says"]
 
@@ -31,7 +31,7 @@ PIXELS = torch.rand(3, 64, generator=torch.Generator().manual_seed(1))
 def test_a_daemon_writes_the_present_model_if_the_disk_has_an_older_one(
     saved: int, asks: list[str], says: Says, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = make_device(tmp_path / "digits", Piece("digits-mlp", {"hidden": 8}))
+    config = make_device(tmp_path / "digits", ComponentSpec("digits-mlp", {"hidden": 8}))
     trained(config, rounds=saved)
     trainer = trained(config, rounds=0, checkpoint_every_rounds=100)
     for number in range(saved, 2):
@@ -44,13 +44,13 @@ def test_a_daemon_writes_the_present_model_if_the_disk_has_an_older_one(
         asked.append(path)
         if path == "/status":
             return msgspec.json.encode(a_status(round=2))
-        service: Service[Trainer] = Service(SimpleNamespace(send=answers.append), new_trainer)  # type: ignore[arg-type]
+        service: CommandServer[Trainer] = CommandServer(SimpleNamespace(send=answers.append), new_trainer)  # type: ignore[arg-type]
         service.trainer = trainer
-        service.answer(Do(1, Save()))
+        service.answer(RunRequest(1, Save()))
         return b"{}"
 
-    monkeypatch.setattr(client, "ask", answer)
-    monkeypatch.setattr(client, "order", answer)
+    monkeypatch.setattr(client, "http_get", answer)
+    monkeypatch.setattr(client, "http_post", answer)
     expected = output_of(trainer, PIXELS)
     trainer.train(2)
     says("export", tmp_path / "digits", "-o", tmp_path / "model.pt")
@@ -58,16 +58,16 @@ def test_a_daemon_writes_the_present_model_if_the_disk_has_an_older_one(
     found = torch.relu(PIXELS @ state["0.weight"].T + state["0.bias"]) @ state["2.weight"].T + state["2.bias"]
     torch.testing.assert_close(found, expected)
     assert asked == asks
-    assert all(isinstance(one, Done) for one in answers)
+    assert all(isinstance(one, CommandDone) for one in answers)
 
 
 def test_without_an_answer_the_newest_saved_model_is_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, says: Says
 ) -> None:
-    trained(make_device(tmp_path / "digits", Piece("digits-mlp", {"hidden": 8})))
+    trained(make_device(tmp_path / "digits", ComponentSpec("digits-mlp", {"hidden": 8})))
 
     def busy(_socket: Path, _path: str) -> bytes:
         raise NoAnswerError("busy")
 
-    monkeypatch.setattr(client, "ask", busy)
+    monkeypatch.setattr(client, "http_get", busy)
     assert "round 1" in says("export", tmp_path / "digits", "-o", tmp_path / "model.pt")

@@ -46,7 +46,7 @@ def shown(status: Status) -> str:
 def device(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Path:
     assert exit_code_of(["init", str(tmp_path)]) == 0
     capsys.readouterr()
-    monkeypatch.setattr("peer.control.client.ask", lambda _socket, _path: msgspec.json.encode(a_status()))
+    monkeypatch.setattr("peer.control.client.http_get", lambda _socket, _path: msgspec.json.encode(a_status()))
     return tmp_path
 
 
@@ -79,7 +79,7 @@ def test_the_short_status_has_names_and_ends_with_the_gain(
 ) -> None:
     status = a_status(name="cleveland", gain=GainStatus(together=0.842, alone=0.708))
     answers = {"/status": status, "/view": swarm_of(status)}
-    monkeypatch.setattr("peer.control.client.ask", lambda _socket, path: msgspec.json.encode(answers[path]))
+    monkeypatch.setattr("peer.control.client.http_get", lambda _socket, path: msgspec.json.encode(answers[path]))
     assert exit_code_of(["status", str(device)]) == 0
     piped = capsys.readouterr().out.splitlines()
     short = [
@@ -162,7 +162,7 @@ def test_q_quits_and_the_terminal_is_restored(
             os.write(keyboard, keys.pop(0))
         return msgspec.json.encode(swarm_of(a_status()) if path == "/view" else a_status())
 
-    monkeypatch.setattr("peer.control.client.ask", ask)
+    monkeypatch.setattr("peer.control.client.http_get", ask)
     monkeypatch.setattr("peer.cli.status.STDIN", terminal)
     monkeypatch.setattr("os.tcgetpgrp", lambda _: os.getpgrp())
     monkeypatch.setattr(Console, "is_terminal", True)
@@ -180,7 +180,7 @@ def test_q_quits_and_the_terminal_is_restored(
 def test_without_a_desktop_the_tunnel_is_ready_to_type(
     device: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peer.control.client.order", lambda *_: b'{"url": "http://127.0.0.1:1234/#secret"}')
+    monkeypatch.setattr("peer.control.client.http_post", lambda *_: b'{"url": "http://127.0.0.1:1234/#secret"}')
     monkeypatch.setattr("peer.cli.status.has_desktop", lambda: False)
     monkeypatch.setenv("LOGNAME", "ada")
     monkeypatch.setenv("SSH_CONNECTION", "192.0.2.1 50000 192.0.2.7 2222")

@@ -21,7 +21,7 @@ from peer.identity import Identity
 from peer.train.team.task_files import consent_needed, file_without_consent
 from tests.cli.clinic import SHA256, write_clinic
 from tests.cli.conftest import Says
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 FOUNDER = "12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"
 
@@ -31,7 +31,7 @@ def device(says: Says, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """A device to which somebody has copied a swarm file and what it names."""
     monkeypatch.setenv("MARK", str(tmp_path / "mark"))
     write_clinic(Path())
-    task = Piece("file", {"file": "patients.py", "sha256": SHA256})
+    task = ComponentSpec("file", {"file": "patients.py", "sha256": SHA256})
     swarm = SwarmFile(name="clinic", task=task, membership=MembershipSettings(founder=FOUNDER))
     Path("given.toml").write_text(swarm_toml(swarm))
     says("init", "bob", "--swarm", "given.toml")
@@ -107,7 +107,7 @@ def test_what_would_hide_code_is_shown(
     shutil.rmtree(device)
     import hashlib
 
-    task = Piece("file", {"file": "patients.py", "sha256": hashlib.sha256(source.encode()).hexdigest()})
+    task = ComponentSpec("file", {"file": "patients.py", "sha256": hashlib.sha256(source.encode()).hexdigest()})
     Path("given.toml").write_text(swarm_toml(SwarmFile(name="x", task=task, membership=swarm.membership)))
     assert exit_code_of(["init", "bob", "--swarm", "given.toml"]) == 0
     asked(device, monkeypatch, "s", "no")

@@ -20,12 +20,12 @@ from peer.learning.trainer_setup import train_config
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def make_device(
     folder: Path,
-    task: Piece,
+    task: ComponentSpec,
     *,
     data: Path | None = None,
     method: MethodSettings | None = None,
@@ -54,12 +54,12 @@ def make_device(
     return train_config(peer_file_in(folder), settings, identity)
 
 
-def file_task(folder: Path, code: str, name: str = "team.py", **params: Any) -> Piece:
+def file_task(folder: Path, code: str, name: str = "team.py", **params: Any) -> ComponentSpec:
     """Write a team's file beside the settings in `folder`; return the task."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / name).write_text(code)
     sha256 = hashlib.sha256(code.encode()).hexdigest()
-    return Piece("file", {"file": name, "sha256": sha256, **({"params": params} if params else {})})
+    return ComponentSpec("file", {"file": name, "sha256": sha256, **({"params": params} if params else {})})
 
 
 def trained(config: TrainConfig, rounds: int = 1, **changes: Any) -> Trainer:
@@ -70,7 +70,7 @@ def trained(config: TrainConfig, rounds: int = 1, **changes: Any) -> Trainer:
     for number in range(rounds):
         trainer.train(number)
         trainer.mix(number, number + 1, 0, [])
-    trainer._saving.wait()
+    trainer._checkpoints.wait()
     return trainer
 
 

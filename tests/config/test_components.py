@@ -13,26 +13,34 @@ from peer.config.peer_file import PeerFile, TrainSettings
 from peer.config.reading import settings_of
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile, canonical, swarm_id
 from peer.errors import ConfigError
-from peer.planning.checks import check_pieces
-from topology.registry import Piece
+from peer.planning.checks import check_components
+from topology.registry import ComponentSpec
 
-PLAIN = SwarmFile(name="d", task=Piece("digits-mlp"))
+PLAIN = SwarmFile(name="d", task=ComponentSpec("digits-mlp"))
 ON = PrivacySettings(noise=1.0)
 
 
 def check(**tables):
-    check_pieces(SwarmFile(name="d", **{"task": Piece("digits-mlp"), "privacy": ON, **tables}), Path("swarm.toml"))
+    check_components(
+        SwarmFile(name="d", **{"task": ComponentSpec("digits-mlp"), "privacy": ON, **tables}), Path("swarm.toml")
+    )
 
 
 @pytest.mark.parametrize(
     ("tables", "complaint"),
     [
-        ({"task": Piece("script")}, r"noise .*script"),
-        ({"protocol": Piece("pairs"), "method": MethodSettings(algorithm=Piece("ad-psgd"))}, "protocol 'pairs' sends"),
-        ({"method": MethodSettings(algorithm=Piece("gradient-tracking"))}, "algorithm 'gradient-tracking' may reveal"),
-        ({"method": MethodSettings(mixer=Piece("loss-weighted"))}, "mixer 'loss-weighted' looks at"),
-        ({"method": MethodSettings(mixer=Piece("bristle"))}, "mixer 'bristle' looks at"),
-        ({"method": MethodSettings(contribution=Piece("fedce"))}, "contribution score 'fedce' looks at"),
+        ({"task": ComponentSpec("script")}, r"noise .*script"),
+        (
+            {"protocol": ComponentSpec("pairs"), "method": MethodSettings(algorithm=ComponentSpec("ad-psgd"))},
+            "protocol 'pairs' sends",
+        ),
+        (
+            {"method": MethodSettings(algorithm=ComponentSpec("gradient-tracking"))},
+            "algorithm 'gradient-tracking' may reveal",
+        ),
+        ({"method": MethodSettings(mixer=ComponentSpec("loss-weighted"))}, "mixer 'loss-weighted' looks at"),
+        ({"method": MethodSettings(mixer=ComponentSpec("bristle"))}, "mixer 'bristle' looks at"),
+        ({"method": MethodSettings(contribution=ComponentSpec("fedce"))}, "contribution score 'fedce' looks at"),
     ],
 )
 def test_what_noise_does_not_hide_is_refused(tables, complaint):
@@ -42,32 +50,36 @@ def test_what_noise_does_not_hide_is_refused(tables, complaint):
 
 
 def test_models_alone_can_be_hidden():
-    for method in (MethodSettings(), MethodSettings(algorithm=Piece("choco")), MethodSettings(codec=Piece("top-k"))):
+    for method in (
+        MethodSettings(),
+        MethodSettings(algorithm=ComponentSpec("choco")),
+        MethodSettings(codec=ComponentSpec("top-k")),
+    ):
         check(method=method)
 
 
 def test_it_is_a_part_of_the_swarms_id_only_where_it_is_on():
-    assert swarm_id(SwarmFile(name="d", task=Piece("digits-mlp"), privacy=PrivacySettings())) == swarm_id(PLAIN)
-    assert swarm_id(SwarmFile(name="d", task=Piece("digits-mlp"), privacy=ON)) != swarm_id(PLAIN)
+    assert swarm_id(SwarmFile(name="d", task=ComponentSpec("digits-mlp"), privacy=PrivacySettings())) == swarm_id(PLAIN)
+    assert swarm_id(SwarmFile(name="d", task=ComponentSpec("digits-mlp"), privacy=ON)) != swarm_id(PLAIN)
 
 
 TRAIN = ("python", "train.py")
-SCRIPTS = SwarmFile(name="a", task=Piece("script"))
-DIGITS = SwarmFile(name="a", task=Piece("digits-mlp"))
+SCRIPTS = SwarmFile(name="a", task=ComponentSpec("script"))
+DIGITS = SwarmFile(name="a", task=ComponentSpec("digits-mlp"))
 RELAY = PeerFile(train=TrainSettings(enabled=False))
 
 
 @pytest.mark.parametrize(
     ("method", "line"),
     [
-        (MethodSettings(step=Piece("adam")), r"s.toml: method: step 'adam'.*own optimizer"),
-        (MethodSettings(algorithm=Piece("qgm")), "s.toml: method: algorithm 'qgm' changes gradients"),
+        (MethodSettings(step=ComponentSpec("adam")), r"s.toml: method: step 'adam'.*own optimizer"),
+        (MethodSettings(algorithm=ComponentSpec("qgm")), "s.toml: method: algorithm 'qgm' changes gradients"),
     ],
 )
 def test_what_a_script_does_itself_is_not_agreed_on(method: MethodSettings, line: str) -> None:
-    check_pieces(SwarmFile(name="a", task=Piece("digits-mlp"), method=method), Path("s.toml"))
+    check_components(SwarmFile(name="a", task=ComponentSpec("digits-mlp"), method=method), Path("s.toml"))
     with pytest.raises(ConfigError, match=line):
-        check_pieces(SwarmFile(name="a", task=Piece("script"), method=method), Path("s.toml"))
+        check_components(SwarmFile(name="a", task=ComponentSpec("script"), method=method), Path("s.toml"))
 
 
 @pytest.mark.parametrize(
@@ -116,9 +128,9 @@ def test_it_stands_for_the_algorithm_that_keeps_copies(codec: dict[str, Any], al
     assert short.method.codec is None
     tables = {"name": "s", "task": {"name": "digits-mlp"}, "rounds": {"total": 1}}
     scenario = scenario_of({**tables, "method": {"codec": codec}}, "scenario")
-    assert scenario.method.algorithm == Piece("choco", algorithm)
+    assert scenario.method.algorithm == ComponentSpec("choco", algorithm)
     tracking = swarm({"codec": codec, "algorithm": {"name": "gradient-tracking"}})
-    assert tracking.method.algorithm == Piece("beer", algorithm)
+    assert tracking.method.algorithm == ComponentSpec("beer", algorithm)
 
 
 def test_a_recipe_keeps_its_other_pieces() -> None:
@@ -151,4 +163,4 @@ def test_what_makes_no_sense_is_refused_in_a_line(method: dict[str, Any], tables
 def test_a_wrapper_that_chooses_entries_needs_a_codec_that_can() -> None:
     given = swarm({"codec": {"name": "gmf", "codec": {"name": "random-k"}}})
     with pytest.raises(ConfigError, match=r"'gmf' needs a codec.*top-k"):
-        check_pieces(given, Path("swarm.toml"))
+        check_components(given, Path("swarm.toml"))

@@ -16,9 +16,9 @@ from peer.config.recipes import IN_SWARM
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.template import swarm_toml
 from peer.errors import ConfigError
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 HEAD = 'name = "x"\ntask = { name = "digits-mlp" }\n'
 MONNA = """[method]
@@ -83,7 +83,7 @@ def test_the_method_changes_with_one_line_of_the_file_that_is_written(tmp_path: 
 )
 def test_what_does_not_fit_costs_one_line(tmp_path: Path, text: str, line: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        check_pieces(read(tmp_path, text), tmp_path / "swarm.toml")
+        check_components(read(tmp_path, text), tmp_path / "swarm.toml")
     assert str(caught.value).startswith(f"{tmp_path / 'swarm.toml'}: ")
     assert mentions(str(caught.value), line)
     assert "\n" not in str(caught.value)
@@ -92,7 +92,7 @@ def test_what_does_not_fit_costs_one_line(tmp_path: Path, text: str, line: str) 
 def test_scenarios_have_the_same_line(tmp_path: Path) -> None:
     (tmp_path / "s.toml").write_text('name = "x"\nrecipe = "monna"\n[method]\nbatch_size = 24\nmixer = { f = 1 }\n')
     by_name = read_scenario(tmp_path / "s.toml")
-    assert by_name.method.mixer == Piece("nna", {"f": 1})
+    assert by_name.method.mixer == ComponentSpec("nna", {"f": 1})
     assert scenario_hash(by_name) == scenario_hash(msgspec.structs.replace(by_name, recipe=""))
     other = with_settings(by_name, {"recipe": "noloco"})
     assert (other.protocol.name, other.method.step.name, other.method.batch_size) == ("pairs", "adam", 24)
@@ -176,9 +176,9 @@ FROZEN = {
 def test_what_a_recipe_sets_further_is_for_new_swarms_and_scenarios_only(tmp_path: Path) -> None:
     """A released swarm file that names the recipe keeps its id, and its peers their neighbours."""
     named = {"name": "s", "task": {"name": "digits-mlp"}, "recipe": "epidemic-learning"}
-    assert settings_of(named, SwarmFile, "old").sampler == Piece("static")
+    assert settings_of(named, SwarmFile, "old").sampler == ComponentSpec("static")
     new = settings_of(named, SwarmFile, "new", places=IN_SWARM)
-    assert new.sampler == Piece("epidemic-local")
+    assert new.sampler == ComponentSpec("epidemic-local")
     (tmp_path / "swarm.toml").write_text(swarm_toml(new))
     assert swarm_id(read_swarm_file(tmp_path / "swarm.toml")) == swarm_id(new)
 
@@ -195,8 +195,8 @@ def test_what_a_file_says_holds_against_what_a_recipe_sets_further() -> None:
 
 def test_another_recipe_takes_the_sampler_of_the_old_one_along() -> None:
     scenario = scenario_of({"name": "s", "recipe": "epidemic-learning", "peers": {"count": 8}}, "s.toml")
-    assert scenario.topology.sampler == Piece("epidemic-local")
-    assert with_settings(scenario, {"recipe": "d-psgd"}).topology.sampler == Piece("static")
+    assert scenario.topology.sampler == ComponentSpec("epidemic-local")
+    assert with_settings(scenario, {"recipe": "d-psgd"}).topology.sampler == ComponentSpec("static")
     assert with_settings(scenario, {"recipe": "gossip-learning"}).topology.sampler.params == {"count": 1}
 
 
@@ -210,7 +210,7 @@ def test_new_swarms_can_follow_every_recipe_that_depends_on_no_problem(tmp_path:
             (tmp_path / "swarm.toml").write_text(swarm_toml(swarm))
             assert swarm_id(read_swarm_file(tmp_path / "swarm.toml")) == swarm_id(swarm)
             try:
-                check_pieces(swarm, tmp_path / "swarm.toml")
+                check_components(swarm, tmp_path / "swarm.toml")
             except ConfigError as error:
                 refused[name] = str(error)
     assert not refused
@@ -218,11 +218,11 @@ def test_new_swarms_can_follow_every_recipe_that_depends_on_no_problem(tmp_path:
 
 def test_a_recipe_brings_its_graph_to_scenarios_and_takes_it_along() -> None:
     scenario = scenario_of({"name": "s", "recipe": "monna", "peers": {"count": 26}}, "s.toml")
-    assert (scenario.topology.family, scenario.method.local_steps) == (Piece("complete"), 1)
+    assert (scenario.topology.family, scenario.method.local_steps) == (ComponentSpec("complete"), 1)
     other = with_settings(scenario, {"recipe": "noloco"})
-    assert (other.topology.family, other.method.local_steps) == (Piece("regular", {"degree": 4}), 50)
+    assert (other.topology.family, other.method.local_steps) == (ComponentSpec("regular", {"degree": 4}), 50)
     own = scenario_of({"name": "s", "recipe": "monna", "topology": {"family": {"name": "ring"}}}, "s.toml")
-    assert own.topology.family == Piece("ring")
+    assert own.topology.family == ComponentSpec("ring")
 
 
 def test_a_recipe_may_set_the_quorum() -> None:
@@ -233,13 +233,13 @@ def test_a_recipe_may_set_the_quorum() -> None:
 
 def test_what_does_not_go_with_an_algorithm_is_refused_in_one_line() -> None:
     swarm = settings_of({"name": "s", "task": {"name": "digits-mlp"}, "recipe": "one-byte-zo"}, SwarmFile, "s")
-    check_pieces(swarm, Path("s"))
+    check_components(swarm, Path("s"))
     for changes, reason in (
-        ({"step": Piece("sgd")}, 'set method.step = { name = "zeroth-order", directions = 8 }'),
-        ({"step": Piece("zeroth-order", {"directions": 1})}, "directions = 8"),
-        ({"outer": Piece("slowmo")}, "leave method.outer out"),
-        ({"codec": Piece("block-quant")}, "leave the codec out"),
+        ({"step": ComponentSpec("sgd")}, 'set method.step = { name = "zeroth-order", directions = 8 }'),
+        ({"step": ComponentSpec("zeroth-order", {"directions": 1})}, "directions = 8"),
+        ({"outer": ComponentSpec("slowmo")}, "leave method.outer out"),
+        ({"codec": ComponentSpec("block-quant")}, "leave the codec out"),
     ):
         method = msgspec.structs.replace(swarm.method, **changes)
         with pytest.raises(ConfigError, match=re.escape(reason)):
-            check_pieces(msgspec.structs.replace(swarm, method=method), Path("s"))
+            check_components(msgspec.structs.replace(swarm, method=method), Path("s"))

@@ -10,7 +10,7 @@ import pytest
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import RoundSettings, SwarmFile, canonical, swarm_id
 from peer.config.template import swarm_toml
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 PLAIN = 'name = "digits"\ntask = { name = "digits-mlp", hidden = 64, deep = { b = 1, a = [1, 2.0] } }\n'
 SAME = [
@@ -50,7 +50,7 @@ def test_saying_something_else_changes_it(tmp_path: Path) -> None:
 def test_the_file_that_is_written_for_a_swarm_has_its_id(tmp_path: Path) -> None:
     swarm = SwarmFile(
         name='quote " and \u00e9\x7f\n',
-        task=Piece("t", {"a b": 1.5, "list": [1, {"x": True}], "": "e"}),
+        task=ComponentSpec("t", {"a b": 1.5, "list": [1, {"x": True}], "": "e"}),
         rounds=RoundSettings(total=7, quorum=1.0),
     )
     assert id_of(tmp_path, swarm_toml(swarm)) == swarm_id(swarm)
@@ -64,13 +64,13 @@ def test_frozen_vector() -> None:
 
 def test_defaults_never_change() -> None:
     """They are not in the id: with another default, two versions would agree on the id and not on the rule."""
-    assert msgspec.json.encode(SwarmFile(name="d", task=Piece("t")), order="sorted") == DEFAULTS
+    assert msgspec.json.encode(SwarmFile(name="d", task=ComponentSpec("t")), order="sorted") == DEFAULTS
 
 
 VECTOR = SwarmFile(
     name="vector",
-    task=Piece("digits-mlp", {"hidden": 64}),
-    topology=Piece("regular", {"degree": 6}),
+    task=ComponentSpec("digits-mlp", {"hidden": 64}),
+    topology=ComponentSpec("regular", {"degree": 6}),
     rounds=RoundSettings(total=30, start_members=8, deadline_s=2.5, quorum=1.0),
 )
 FROZEN = (

@@ -12,20 +12,20 @@ from typing import Any
 import msgspec
 import pytest
 
-from peer.config.declarations import Knob, Section, knobs_of
+from peer.config.declarations import Section, Setting, declared_settings
 from peer.config.net_settings import PROFILES, NetSettings
 from peer.config.peer_file import AttackerSettings, ControlSettings, PeerFile, SwarmSettings, WhenSettings
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import SwarmFile, example_swarm
 from peer.config.template import change_setting, peer_toml, swarm_toml
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
-def all_knobs(section: type[Section]) -> Iterator[Knob]:
-    for knob in knobs_of(section).values():
-        yield knob
-        if knob.section is not None:
-            yield from all_knobs(knob.section)
+def all_settings(section: type[Section]) -> Iterator[Setting]:
+    for setting in declared_settings(section).values():
+        yield setting
+        if setting.section is not None:
+            yield from all_settings(setting.section)
 
 
 def written(tmp_path: Path, text: str) -> Path:
@@ -43,7 +43,9 @@ def test_the_peer_template_means_the_same_with_every_setting_taken_out_of_its_co
     defaults = read_peer_file(written(tmp_path, ""))
     tables = re.sub(r"^#(?=\[)", "", peer_toml(PeerFile()), flags=re.MULTILINE)
     text, num_settings = re.subn(r"^#(?=\w)", "", tables, flags=re.MULTILINE)
-    assert num_settings == sum(knob.section is None for knob in all_knobs(PeerFile)) - len(knobs_of(AttackerSettings))
+    assert num_settings == sum(setting.section is None for setting in all_settings(PeerFile)) - len(
+        declared_settings(AttackerSettings)
+    )
     spelled_out = read_peer_file(written(tmp_path, text))
     assert spelled_out.net.timing == defaults.net.timing
     for name in set(PeerFile.__struct_fields__) - {"net"}:
@@ -78,7 +80,7 @@ def test_newer_settings_are_written_when_they_differ_from_their_defaults(tmp_pat
 
 def test_only_an_attacker_has_the_table_attack(tmp_path: Path) -> None:
     assert "attack" not in peer_toml(PeerFile())
-    attacker = PeerFile(attack=AttackerSettings(attack=Piece("sign-flip")))
+    attacker = PeerFile(attack=AttackerSettings(attack=ComponentSpec("sign-flip")))
     assert read_peer_file(written(tmp_path, peer_toml(attacker))).attack == attacker.attack
 
 
@@ -105,18 +107,18 @@ def test_the_swarm_template_is_the_example(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("whole", [PeerFile, SwarmFile])
 def test_every_setting_is_explained(whole: type[Section]) -> None:
-    for knob in all_knobs(whole):
-        assert len(knob.meaning) > 10, knob.name
-        assert knob.meaning.endswith("."), knob.name
-        is_number = type(knob.kind).__name__ in ("IntType", "FloatType")
-        if is_number and knob.name not in ("seed", "index", "of", "total"):
-            assert knob.larger, knob.name
-            assert knob.smaller, knob.name
-        assert not knob.name.endswith("_s") or knob.name.endswith("_per_s") or knob.unit == "s"
-        assert not knob.name.endswith("_bytes") or knob.unit == "bytes"
-        if knob.default is None and not knob.is_piece:
-            assert knob.example == getattr(PROFILES[NetSettings().profile], knob.name, knob.example)
-            assert knob.example is not None, knob.name
+    for setting in all_settings(whole):
+        assert len(setting.meaning) > 10, setting.name
+        assert setting.meaning.endswith("."), setting.name
+        is_number = type(setting.kind).__name__ in ("IntType", "FloatType")
+        if is_number and setting.name not in ("seed", "index", "of", "total"):
+            assert setting.larger, setting.name
+            assert setting.smaller, setting.name
+        assert not setting.name.endswith("_s") or setting.name.endswith("_per_s") or setting.unit == "s"
+        assert not setting.name.endswith("_bytes") or setting.unit == "bytes"
+        if setting.default is None and not setting.is_component:
+            assert setting.example == getattr(PROFILES[NetSettings().profile], setting.name, setting.example)
+            assert setting.example is not None, setting.name
 
 
 def test_one_time_limit_overrides_the_profile() -> None:

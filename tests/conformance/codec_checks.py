@@ -5,7 +5,7 @@ import math
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from aggregation.codecs.composite import sparing_buffers
+from aggregation.codecs.composite import with_exact_buffers
 from aggregation.errors import AggregationError, NotFiniteError, PacketError, ShapeError
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace, Segment
@@ -124,7 +124,7 @@ def check_by_piece(codec):
     if not codec.by_piece:
         return
     running = ParamSpace([*SPACE.segments, Segment("running", SPACE.width, (9,), "buffer")])
-    for c, width in (*fitted(codec), (sparing_buffers(codec, running), running.width)):
+    for c, width in (*fitted(codec), (with_exact_buffers(codec, running), running.width)):
         packet = c.encode(vectors(2, width), context(2))
         values, sent = c.decode(packet)
         assert sent is None

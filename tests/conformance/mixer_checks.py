@@ -37,7 +37,7 @@ def check_shape_and_purity(mixer):
     """The result is a new [B, W] float32; nothing that came in has changed."""
     c = case_of(mixer)
     before = copy.deepcopy((c.own, c.v))
-    result = mixer(c.hood(), c.ctx)
+    result = mixer(c.neighbourhood(), c.ctx)
     assert result.shape == c.own.shape
     assert result.dtype == torch.float32
     result += 1
@@ -48,7 +48,7 @@ def check_shape_and_purity(mixer):
 def check_batch_is_many_singles(mixer):
     """[1] A padded batch gives each node what it would get alone, from what arrived only."""
     c = case_of(mixer)
-    whole = mixer(c.hood(), c.ctx)
+    whole = mixer(c.neighbourhood(), c.ctx)
     for b in range(len(c.own)):
         assert_same(mixer, mixer(*c.single(b)), whole[b : b + 1])
 
@@ -56,20 +56,20 @@ def check_batch_is_many_singles(mixer):
 def check_pieces(mixer):
     """[2] Pieces of nodes, pieces of the width, and wherever the vectors lie: the same result."""
     c = case_of(mixer)
-    whole = mixer(c.hood(), c.ctx)
+    whole = mixer(c.neighbourhood(), c.ctx)
     parts = [torch.arange(0, 2), torch.arange(2, len(c.own))]
-    assert_same(mixer, torch.cat([mixer(c.hood().rows(p), c.ctx.rows(p)) for p in parts]), whole)
+    assert_same(mixer, torch.cat([mixer(c.neighbourhood().rows(p), c.ctx.rows(p)) for p in parts]), whole)
     table = torch.cat([c.own, c.v.flatten(0, 1)])
     gathered = Gathered(table, len(c.own) + torch.arange(c.v.shape[0] * c.v.shape[1]).view(c.v.shape[:2]))
     assert_same(mixer, mixer(Neighbourhood(c.own, gathered, c.meta), c.ctx), whole)
     if is_linear(mixer):
         columns = [slice(0, 17), slice(17, c.own.shape[1])]
-        assert_same(mixer, torch.cat([mixer(c.hood().columns(p), c.ctx) for p in columns], dim=1), whole)
+        assert_same(mixer, torch.cat([mixer(c.neighbourhood().columns(p), c.ctx) for p in columns], dim=1), whole)
     if isinstance(mixer, CoefMixer):
         for chunk in CHUNKS:
             other = copy.copy(mixer)
             other.chunk_entries = chunk
-            assert_same(mixer, other(c.hood(), c.ctx), whole)
+            assert_same(mixer, other(c.neighbourhood(), c.ctx), whole)
 
 
 def check_order_of_slots(mixer):
@@ -77,23 +77,23 @@ def check_order_of_slots(mixer):
     c = case_of(mixer)
     order = torch.tensor([2, 0, 3, 1])
     result = mixer(Neighbourhood.dense(c.own, c.v[:, order], c.meta.slots(order)), c.ctx)
-    torch.testing.assert_close(result, mixer(c.hood(), c.ctx), rtol=0, atol=1e-5)
+    torch.testing.assert_close(result, mixer(c.neighbourhood(), c.ctx), rtol=0, atol=1e-5)
 
 
 def check_empty_slots(mixer):
     """[4] What lies in a slot that is not ok is never used, be it NaN."""
     c = case_of(mixer)
-    expected = mixer(c.hood(), c.ctx)
+    expected = mixer(c.neighbourhood(), c.ctx)
     for poison in (torch.nan, torch.inf, 1e30):
         c.v[~c.meta.ok] = poison
-        assert torch.equal(mixer(c.hood(), c.ctx), expected)
+        assert torch.equal(mixer(c.neighbourhood(), c.ctx), expected)
 
 
 def check_nobody_heard(mixer):
     """[5] Without neighbours a node keeps what it has."""
     c = case_of(mixer, heard=0.0)
     c.meta.ok[:] = False
-    assert torch.equal(mixer(c.hood(), c.ctx), c.own)
+    assert torch.equal(mixer(c.neighbourhood(), c.ctx), c.own)
     no_slots = Meta.of(torch.ones(len(c.own), 0, dtype=torch.bool))
     assert torch.equal(mixer(Neighbourhood.dense(c.own, c.v[:, :0], no_slots), c.ctx), c.own)
 
@@ -102,7 +102,7 @@ def check_agreement(mixer):
     """[6] Models that are identical stay what they are, to the bit."""
     c = case_of(mixer)
     c.v[:] = c.own[:, None]
-    assert torch.equal(mixer(c.hood(), c.ctx), c.own)
+    assert torch.equal(mixer(c.neighbourhood(), c.ctx), c.own)
 
 
 def check_translation(mixer):
@@ -111,14 +111,16 @@ def check_translation(mixer):
     moved = case_of(mixer, spread=0.25)
     moved.own += 2.0
     moved.v += 2.0
-    torch.testing.assert_close(mixer(moved.hood(), c.ctx), mixer(c.hood(), c.ctx) + 2.0, rtol=0, atol=1e-5)
+    torch.testing.assert_close(
+        mixer(moved.neighbourhood(), c.ctx), mixer(c.neighbourhood(), c.ctx) + 2.0, rtol=0, atol=1e-5
+    )
 
 
 def check_finite(mixer):
     """[8] Any finite input gives a finite result, near agreement and far from it."""
     for spread in (1e-6, 1e-3, 1.0, 1e3, 1e6):
         c = case_of(mixer, spread=spread)
-        assert torch.isfinite(mixer(c.hood(), c.ctx)).all()
+        assert torch.isfinite(mixer(c.neighbourhood(), c.ctx)).all()
 
 
 def check_state(mixer):

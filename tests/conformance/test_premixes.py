@@ -21,7 +21,7 @@ def stats(hood) -> Stats:
 
 def test_rows_sum_to_one_or_nothing_comes_out_and_only_what_was_heard_goes_in(premix):
     c = case(heard=0.6)
-    a_BMM = premix.matrix(stats(c.hood()), c.ctx)
+    a_BMM = premix.matrix(stats(c.neighbourhood()), c.ctx)
     assert a_BMM.dtype == torch.float64
     assert a_BMM.shape == (5, 5, 5)
     sum_BM = a_BMM.sum(2)
@@ -36,7 +36,7 @@ def test_rows_sum_to_one_or_nothing_comes_out_and_only_what_was_heard_goes_in(pr
 
 def test_a_batch_is_many_singles(premix):
     c = case()
-    whole = premix.matrix(stats(c.hood()), c.ctx)
+    whole = premix.matrix(stats(c.neighbourhood()), c.ctx)
     for b in range(len(c.own)):
         hood, ctx = c.single(b)
         alone = premix.matrix(stats(hood), ctx)[0]
@@ -48,7 +48,7 @@ def test_a_batch_is_many_singles(premix):
 def test_the_order_of_slots_makes_no_difference(premix):
     c = case()
     order = torch.tensor([2, 0, 3, 1])
-    whole, there = stats(c.hood()), torch.cat([torch.tensor([0]), 1 + order])
+    whole, there = stats(c.neighbourhood()), torch.cat([torch.tensor([0]), 1 + order])
     moved = Stats(c.meta.slots(order), whole.gram[:, there][:, :, there], whole.norm2[:, order])
     a_BMM, moved_BMM = premix.matrix(whole, c.ctx)[:, :, there], premix.matrix(moved, c.ctx)
     expected = a_BMM[:, there] if premix.keeps_slots else a_BMM
@@ -58,7 +58,7 @@ def test_the_order_of_slots_makes_no_difference(premix):
 def test_with_nobody_heard_oneself_stays(premix):
     c = case()
     c.meta.ok[:] = False
-    a_BMM = premix.matrix(stats(c.hood()), c.ctx)
+    a_BMM = premix.matrix(stats(c.neighbourhood()), c.ctx)
     assert (a_BMM[:, 0, 0] == 1).all()
     assert (a_BMM.flatten(1)[:, 1:] == 0).all()
 
@@ -67,7 +67,7 @@ def test_identical_vectors_stay_identical(premix):
     c = case()
     c.v[:] = c.own[:, None]
     z_BMW = torch.cat([c.own[:, None], c.v], 1).double()
-    a_BMM = premix.matrix(stats(c.hood()), c.ctx)
+    a_BMM = premix.matrix(stats(c.neighbourhood()), c.ctx)
     there = a_BMM.sum(2) > 0.5
     torch.testing.assert_close((a_BMM @ z_BMW)[there], z_BMW[there], rtol=0, atol=1e-12)
 

@@ -17,7 +17,7 @@ from starlette.requests import Request
 
 from peer.config.peer_file import ControlSettings
 from peer.control import calls
-from peer.control.client import NoAnswerError, NoDaemonError, RefusedError, ask, follow, order
+from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError, http_get, http_post, http_stream
 from peer.control.handlers import content_routes, training_routes
 from peer.control.page import Page
 from peer.control.server import ControlAddress, serve_control
@@ -25,18 +25,18 @@ from peer.daemon import owner_routes
 from peer.errors import NetError
 from peer.identity import Identity
 from peer.status.content import (
+    CallProgress,
     CidRequest,
-    Fetched,
+    FetchResult,
     ModelList,
     ModelRow,
     OnProgress,
-    Progress,
     ProvideRequest,
     model_list,
     row_of,
     unpin,
 )
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 from peer.store.content import ContentStore, GcReport, VerifyReport, add_provided, is_provided
 from peer.store.content_index import FETCHED
 from tests.control.a_status import a_status
@@ -52,11 +52,11 @@ class FakeNetwork:
 
     def __init__(self, store: ContentStore) -> None:
         self.store = store
-        self.progress: list[Progress] = [Progress(what="looking for providers")]
-        self.answer: Fetched | Exception | None = None  # None: goes on for ever
+        self.progress: list[CallProgress] = [CallProgress(what="looking for providers")]
+        self.answer: FetchResult | Exception | None = None  # None: goes on for ever
         self.num_fetching = 0
 
-    async def fetch(self, digest: bytes, on_progress: OnProgress) -> Fetched:
+    async def fetch(self, digest: bytes, on_progress: OnProgress) -> FetchResult:
         self.num_fetching += 1
         try:
             for progress in self.progress:
@@ -99,7 +99,7 @@ async def address(
     settings = ControlSettings(socket=tmp_path / "control.sock", http="127.0.0.1:0")
     serve = partial(serve_control, owner_routes=content_routes(network, store))
     with trio.fail_after(GUARD_S):
-        yield await nursery.start(serve, settings, a_status, Metrics())
+        yield await nursery.start(serve, settings, a_status, DaemonMetrics())
 
 
 async def in_thread(work: Callable[..., bytes], *arguments: object) -> bytes:
@@ -108,7 +108,7 @@ async def in_thread(work: Callable[..., bytes], *arguments: object) -> bytes:
 
 async def lines(address: ControlAddress, path: str, request: msgspec.Struct | None = None) -> list[dict[str, object]]:
     body = msgspec.json.encode(request or {})
-    found = await trio.to_thread.run_sync(lambda: list(follow(address.unix_socket, path, body)))
+    found = await trio.to_thread.run_sync(lambda: list(http_stream(address.unix_socket, path, body)))
     return [json.loads(line) for line in found]
 
 
@@ -120,15 +120,15 @@ async def test_what_is_provided_is_listed(address: ControlAddress, store: Conten
     (stored,) = store.objects()
     assert is_provided(stored)
     assert stored.path.read_bytes() == content(1)
-    found = msgspec.json.decode(await in_thread(ask, address.unix_socket, "/models"), type=ModelList)
+    found = msgspec.json.decode(await in_thread(http_get, address.unix_socket, "/models"), type=ModelList)
     assert [(each.cid, each.providers) for each in found.models] == [(stored.cid, 3)]
     assert (found.size_bytes, found.max_bytes) == (store.size_bytes(), 1 << 20)
 
 
 async def test_a_fetch_tells_how_far_it_is(address: ControlAddress, network: FakeNetwork, store: ContentStore) -> None:
     stored = add(store, content(1), pinned=FETCHED)
-    network.answer = Fetched(cid=stored.cid, path=str(stored.path), size_bytes=stored.root.size_bytes)
-    network.progress = [Progress(done_bytes=1, total_bytes=3996, providers=2)]
+    network.answer = FetchResult(cid=stored.cid, path=str(stored.path), size_bytes=stored.root.size_bytes)
+    network.progress = [CallProgress(done_bytes=1, total_bytes=3996, providers=2)]
     found = await lines(address, "/fetch", CidRequest(cid=stored.cid))
     assert found[-1]["type"] == "done"
     assert found[-1]["result"] == msgspec.to_builtins(network.answer)
@@ -140,13 +140,13 @@ async def test_progress_comes_while_it_goes_on_and_ends_when_the_client_goes(
 ) -> None:
     request = msgspec.json.encode(CidRequest(cid=add(store, content(1)).cid))
 
-    def first_news() -> Progress:
-        with contextlib.closing(follow(address.unix_socket, "/fetch", request)) as following:
-            told = (msgspec.json.decode(line, type=Progress) for line in following)
-            return next(progress for progress in told if progress != Progress())
+    def first_news() -> CallProgress:
+        with contextlib.closing(http_stream(address.unix_socket, "/fetch", request)) as following:
+            told = (msgspec.json.decode(line, type=CallProgress) for line in following)
+            return next(progress for progress in told if progress != CallProgress())
 
     news = await trio.to_thread.run_sync(first_news)
-    assert news == Progress(what="looking for providers")
+    assert news == CallProgress(what="looking for providers")
     assert network.num_fetching <= 1
     await until(lambda: network.num_fetching == 0)
 
@@ -168,12 +168,12 @@ async def test_what_takes_long_is_not_cut_off(
     settings = ControlSettings(socket=tmp_path / "control.sock")
     serve = partial(serve_control, owner_routes=content_routes(network, store))
     with trio.fail_after(GUARD_S):
-        address = await nursery.start(serve, settings, a_status, Metrics())
+        address = await nursery.start(serve, settings, a_status, DaemonMetrics())
         cid = add(store, content(1)).cid
 
-        async def fetch(digest: bytes, on_progress: OnProgress) -> Fetched:
+        async def fetch(digest: bytes, on_progress: OnProgress) -> FetchResult:
             await trio.sleep(0.3)  # the client is silent for much longer than a request may take to come in
-            return Fetched(cid=cid, path="/x", size_bytes=1)
+            return FetchResult(cid=cid, path="/x", size_bytes=1)
 
         monkeypatch.setattr(network, "fetch", fetch)
         found = await lines(address, "/fetch", CidRequest(cid=cid))
@@ -186,7 +186,7 @@ async def test_pins_gc_and_verify(address: ControlAddress, store: ContentStore) 
 
     async def post(path: str, request: msgspec.Struct) -> dict[str, object]:
         answer: dict[str, object] = json.loads(
-            await in_thread(order, address.unix_socket, path, msgspec.json.encode(request))
+            await in_thread(http_post, address.unix_socket, path, msgspec.json.encode(request))
         )
         return answer
 
@@ -194,7 +194,7 @@ async def test_pins_gc_and_verify(address: ControlAddress, store: ContentStore) 
     assert (await post("/store/pin", CidRequest(cid=one.cid, reason="me")))["pins"] == ["me", "operator"]
     assert (await post("/store/unpin", CidRequest(cid=one.cid, reason="me")))["pins"] == ["operator"]
     report = msgspec.json.decode(
-        await in_thread(order, address.unix_socket, "/store/gc", b'{"to_bytes": 0}'), type=GcReport
+        await in_thread(http_post, address.unix_socket, "/store/gc", b'{"to_bytes": 0}'), type=GcReport
     )
     assert report.num_objects == 1
     assert store.info(two.digest) is None
@@ -222,15 +222,15 @@ async def test_pins_gc_and_verify(address: ControlAddress, store: ContentStore) 
     ],
 )
 async def test_a_bad_request_is_one_line(address: ControlAddress, path: str, request_: bytes, complaint: str) -> None:
-    with pytest.raises(RefusedError, match=complaint):
-        await in_thread(order, address.unix_socket, path, request_)
-    with pytest.raises(RefusedError, match=complaint):
-        await trio.to_thread.run_sync(lambda: list(follow(address.unix_socket, path, request_)))
+    with pytest.raises(RequestRefusedError, match=complaint):
+        await in_thread(http_post, address.unix_socket, path, request_)
+    with pytest.raises(RequestRefusedError, match=complaint):
+        await trio.to_thread.run_sync(lambda: list(http_stream(address.unix_socket, path, request_)))
 
 
 async def test_a_request_has_a_bound(address: ControlAddress) -> None:
     with pytest.raises(NoAnswerError, match="413"):
-        await in_thread(order, address.unix_socket, "/provide", b" " * 70_000)
+        await in_thread(http_post, address.unix_socket, "/provide", b" " * 70_000)
 
 
 async def test_loopback_may_not_change_or_list_anything(address: ControlAddress) -> None:
@@ -247,7 +247,10 @@ async def test_loopback_may_not_change_or_list_anything(address: ControlAddress)
 
 
 def test_no_daemon_is_told_apart_from_a_bad_one(tmp_path: Path) -> None:
-    for work in (lambda: order(tmp_path / "s", "/provide", b"{}"), lambda: list(follow(tmp_path / "s", "/fetch", b""))):
+    for work in (
+        lambda: http_post(tmp_path / "s", "/provide", b"{}"),
+        lambda: list(http_stream(tmp_path / "s", "/fetch", b"")),
+    ):
         with pytest.raises(NoDaemonError, match="no daemon is running at"):
             work()
 

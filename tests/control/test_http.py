@@ -15,12 +15,12 @@ import trio
 
 from peer.config.addresses import parse_loopback
 from peer.config.peer_file import ControlSettings
-from peer.control.client import NoAnswerError, ask, process_at
+from peer.control.client import NoAnswerError, http_get, process_at
 from peer.control.server import ControlAddress, serve_control
 from peer.control.sockets import MAX_SOCKET_PATH_BYTES, listening_loopback_socket, listening_unix_socket
 from peer.errors import ConfigError
 from peer.status.device import Status
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 from tests.control.a_status import a_status
 
 GUARD_S = 10
@@ -28,7 +28,7 @@ GUARD_S = 10
 
 @pytest.fixture
 async def address(tmp_path: Path, nursery: trio.Nursery) -> AsyncIterator[ControlAddress]:
-    metrics = Metrics()
+    metrics = DaemonMetrics()
     metrics.watch(a_status)
     settings = ControlSettings(socket=tmp_path / "control.sock", http="127.0.0.1:0")
     with trio.fail_after(GUARD_S):
@@ -48,7 +48,7 @@ def get(path: str, *headers: str) -> str:
 
 
 async def test_status_over_the_unix_socket(address: ControlAddress) -> None:
-    body = await trio.to_thread.run_sync(ask, address.unix_socket, "/status")
+    body = await trio.to_thread.run_sync(http_get, address.unix_socket, "/status")
     assert msgspec.json.decode(body, type=Status) == a_status()
     assert json.loads(body)["schema"] == 1
 
@@ -70,7 +70,7 @@ async def test_a_prometheus_elsewhere_gets_the_metrics_and_nothing_else(tmp_path
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    metrics = Metrics()
+    metrics = DaemonMetrics()
     metrics.watch(a_status)
     settings = ControlSettings(socket=tmp_path / "control.sock")
     with trio.fail_after(GUARD_S):
@@ -106,20 +106,20 @@ async def test_http_is_off_by_default_and_stopping_leaves_nothing(tmp_path: Path
     settings = ControlSettings(socket=tmp_path / "control.sock")
     with trio.fail_after(GUARD_S):
         async with trio.open_nursery() as inner:
-            address = await inner.start(serve_control, settings, a_status, Metrics())
+            address = await inner.start(serve_control, settings, a_status, DaemonMetrics())
             assert address == ControlAddress(tmp_path / "control.sock", "")
-            assert await trio.to_thread.run_sync(ask, address.unix_socket, "/healthz") == b"gathering\n"
+            assert await trio.to_thread.run_sync(http_get, address.unix_socket, "/healthz") == b"gathering\n"
             inner.cancel_scope.cancel()
     assert not settings.socket.exists()
     with pytest.raises(NoAnswerError, match="no daemon is running at"):
-        ask(settings.socket, "/healthz")
+        http_get(settings.socket, "/healthz")
 
 
 async def test_a_port_in_use_is_a_config_error_and_frees_the_socket(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         settings = ControlSettings(socket=tmp_path / "s", http=f"127.0.0.1:{taken.getsockname()[1]}")
         with pytest.raises(ConfigError, match=r"^control\.http: cannot listen"):
-            await serve_control(settings, a_status, Metrics())
+            await serve_control(settings, a_status, DaemonMetrics())
     assert not (tmp_path / "s").exists()
 
 
@@ -129,7 +129,7 @@ async def test_ipv6_loopback(tmp_path: Path, nursery: trio.Nursery) -> None:
     except OSError:
         pytest.skip("this machine has no IPv6 loopback")
     settings = ControlSettings(socket=tmp_path / "s", http="[::1]:0")
-    address = await nursery.start(serve_control, settings, a_status, Metrics())
+    address = await nursery.start(serve_control, settings, a_status, DaemonMetrics())
     assert address.http.startswith("[::1]:")
     assert (await raw(address.http, get("/healthz", "Host: [::1]"))).startswith(b"HTTP/1.1 200")
 
@@ -162,7 +162,7 @@ async def test_the_client_says_what_is_wrong_with_an_answer(
 ) -> None:
     nursery.start_soon(trio.to_thread.run_sync, answering(tmp_path / "s", answer))
     with pytest.raises(NoAnswerError, match=line):
-        await trio.to_thread.run_sync(ask, tmp_path / "s", "/status")
+        await trio.to_thread.run_sync(http_get, tmp_path / "s", "/status")
 
 
 def test_the_client_does_not_wait_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +171,7 @@ def test_the_client_does_not_wait_for_ever(tmp_path: Path, monkeypatch: pytest.M
         mute.bind(str(tmp_path / "s"))
         mute.listen()
         with pytest.raises(NoAnswerError, match=r"did not answer within 0\.05 s"):
-            ask(tmp_path / "s", "/status")
+            http_get(tmp_path / "s", "/status")
 
 
 def connects(path: Path) -> bool:

@@ -12,27 +12,27 @@ from peer.core.hybrid_clock import ClockReport, HybridClock
 from peer.core.messages import PeerId
 from peer.learning.protocols.pairs import PairLearning
 from peer.learning.protocols.rounds import RoundLearning
-from peer.learning.trainer_supervisor import Progress
+from peer.learning.trainer_supervisor import LearningProgress
 from peer.monitoring.reporting import StatusReporter
-from peer.train.client.requests import Mixed, Opened, Trained
+from peer.train.client.requests import Mixed, SnapshotWritten, TrainerOpened
 
-OPENED = Opened(b"", 1, 4, 10, round=0, steps=0, device="cpu", resumed=False, accuracy=0.1)
+OPENED = TrainerOpened(b"", 1, 4, 10, round=0, steps=0, device="cpu", resumed=False, accuracy=0.1)
 RESUMED = msgspec.structs.replace(OPENED, round=7, accuracy=0.8)
-TRAINED = Trained(Path(), b"", 4, 1, loss=0.0, accuracy=0.7)
+TRAINED = SnapshotWritten(Path(), b"", 4, 1, loss=0.0, accuracy=0.7)
 MIXED = Mixed(1, 2, accuracy=0.9, disagreement=0.1)
 
 
 @pytest.mark.parametrize(
     ("learning", "progress", "expected"),
     [
-        (RoundLearning, Progress(opened=OPENED, trained=TRAINED, accuracy=0.7), None),
-        (RoundLearning, Progress(opened=OPENED, trained=TRAINED, accuracy=0.7, mixed=MIXED), 0.9),
-        (RoundLearning, Progress(opened=RESUMED, trained=TRAINED, accuracy=0.7), 0.8),
-        (PairLearning, Progress(opened=OPENED, accuracy=0.6), 0.6),
+        (RoundLearning, LearningProgress(opened=OPENED, trained=TRAINED, accuracy=0.7), None),
+        (RoundLearning, LearningProgress(opened=OPENED, trained=TRAINED, accuracy=0.7, mixed=MIXED), 0.9),
+        (RoundLearning, LearningProgress(opened=RESUMED, trained=TRAINED, accuracy=0.7), 0.8),
+        (PairLearning, LearningProgress(opened=OPENED, accuracy=0.6), 0.6),
     ],
 )
 def test_the_mixed_model_is_the_one_that_an_exchange_left(
-    learning: type, progress: Progress, expected: float | None
+    learning: type, progress: LearningProgress, expected: float | None
 ) -> None:
     reporting = SimpleNamespace(_learning=object.__new__(learning))
     assert StatusReporter._accuracy_mixed(reporting, progress) == expected  # type: ignore[arg-type]  # all that it reads

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from peer.core.interface import Misbehaved
-from peer.core.messages import Manifest, Message, Model, PeerId, Refuse, Want
+from peer.core.messages import FileHeader, FileRefused, FileRequest, Manifest, Message, PeerId
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.snapshots import CheckModel, ExchangeConfig, ExchangeEvent, ModelDropped, RoundReady
 
@@ -152,7 +152,9 @@ class Net:
 
     def cut(self, a: str, b: str) -> None:
         """Break the link between two peers; what flew on it is lost, answers to requests have streams of their own."""
-        self.flying = [f for f in self.flying if {f[0], f[1]} != {a, b} or isinstance(f[2], Want | Model | Refuse)]
+        self.flying = [
+            f for f in self.flying if {f[0], f[1]} != {a, b} or isinstance(f[2], FileRequest | FileHeader | FileRefused)
+        ]
         self[a].core.link_down(PeerId(b), self.now)
         self[b].core.link_down(PeerId(a), self.now)
 
@@ -165,5 +167,5 @@ class Net:
         return [f"{sender}>{to} {type(message).__name__}" for sender, to, message in self.flying]
 
 
-def answer_to(want: Want, found: Manifest) -> Model:
-    return Model(want.request_id, found.sha256, found.size_bytes)
+def answer_to(want: FileRequest, found: Manifest) -> FileHeader:
+    return FileHeader(want.request_id, found.sha256, found.size_bytes)

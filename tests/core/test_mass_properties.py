@@ -7,7 +7,15 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, precondition, rule
 
 from peer.core.messages import PeerId
-from peer.core.push_sum import MassConfig, MassMisbehaved, Parcel, PushSumCore, Refund, Settled, Take
+from peer.core.push_sum import (
+    MassConfig,
+    MassMisbehaved,
+    Parcel,
+    PushSumCore,
+    ShareArrived,
+    ShareDelivered,
+    ShareRefunded,
+)
 from peer.core.timers import Backoff
 from tests.core.lossy_machine import LinkedMachine
 from tests.core.lossy_world import LossyWorld, Shell
@@ -54,13 +62,13 @@ class MassShell(Shell):
     def act(self) -> None:
         while (event := self.core.next_event()) is not None:
             match event:
-                case Take():
+                case ShareArrived():
                     self.taken.append((event.sender, event.number))
                     self.amount += int(event.share)
-                case Refund():
+                case ShareRefunded():
                     self.refunded.append((event.receiver, event.number))
                     self.amount += int(event.share)
-                case Settled():
+                case ShareDelivered():
                     pass
                 case MassMisbehaved():
                     self.misbehaved.append(event)

@@ -12,12 +12,12 @@ from peer.core.push_sum import (
     MassConfig,
     MassMisbehaved,
     Parcel,
+    ParcelTaken,
+    ParcelVoided,
     PushSumCore,
-    Refund,
-    Settled,
-    Take,
-    Took,
-    Void,
+    ShareArrived,
+    ShareDelivered,
+    ShareRefunded,
 )
 from peer.core.timers import Backoff
 from tests.core.harness import manifest
@@ -43,11 +43,11 @@ def test_a_share_is_taken_once_and_settled():
     assert a.messages_to_send(0.0) == [(B, Parcel(0, 0, b"share"))]
     for _ in range(2):
         b.receive_message(Parcel(0, 0, b"share"), A, 1.0)
-        assert b.messages_to_send(1.0) == [(A, Took(0))]
-    assert events(b) == [Take(A, 0, b"share")]
+        assert b.messages_to_send(1.0) == [(A, ParcelTaken(0))]
+    assert events(b) == [ShareArrived(A, 0, b"share")]
     for _ in range(2):
-        a.receive_message(Took(0), B, 2.0)
-    assert events(a) == [Settled(B, 0, b"share")]
+        a.receive_message(ParcelTaken(0), B, 2.0)
+    assert events(a) == [ShareDelivered(B, 0, b"share")]
     assert (a.get_timer(), a.num_open) == (None, 0)
 
 
@@ -65,8 +65,8 @@ def test_a_parcel_is_repeated_and_then_asked_back():
     assert said[first][0] == 100.0
     assert set(kinds[first:]) == {Cancel}
     assert events(a) == []  # nobody takes anything back by itself
-    a.receive_message(Void(0), B, 200.0)
-    assert events(a) == [Refund(B, 0, b"share")]
+    a.receive_message(ParcelVoided(0), B, 200.0)
+    assert events(a) == [ShareRefunded(B, 0, b"share")]
 
 
 def test_what_is_void_is_never_taken_and_what_is_taken_never_void():
@@ -75,8 +75,13 @@ def test_what_is_void_is_never_taken_and_what_is_taken_never_void():
     b.receive_message(Parcel(5, 5, b"late"), A, 1.0)
     b.receive_message(Parcel(6, 5, b"next"), A, 1.0)
     b.receive_message(Cancel(6, 5), A, 2.0)
-    assert [message for _, message in b.messages_to_send(2.0)] == [Void(5), Void(5), Took(6), Took(6)]
-    assert events(b) == [Take(A, 6, b"next")]
+    assert [message for _, message in b.messages_to_send(2.0)] == [
+        ParcelVoided(5),
+        ParcelVoided(5),
+        ParcelTaken(6),
+        ParcelTaken(6),
+    ]
+    assert events(b) == [ShareArrived(A, 6, b"next")]
 
 
 def test_nobody_gets_an_answer_while_the_bytes_arrive():
@@ -86,9 +91,9 @@ def test_nobody_gets_an_answer_while_the_bytes_arrive():
     b.receive_message(Cancel(0, 0), A, 1.0)
     assert (events(b), b.messages_to_send(1.0)) == ([], [])
     b.receive_message(parcel, A, 2.0)
-    assert (events(b), b.messages_to_send(2.0)) == ([Take(A, 0, b"share")], [(A, Took(0))])
+    assert (events(b), b.messages_to_send(2.0)) == ([ShareArrived(A, 0, b"share")], [(A, ParcelTaken(0))])
     assert not b.announce(parcel, A), "a repetition: no bytes are fetched twice"
-    assert (events(b), b.messages_to_send(3.0)) == ([], [(A, Took(0))])
+    assert (events(b), b.messages_to_send(3.0)) == ([], [(A, ParcelTaken(0))])
 
 
 def test_parcels_that_arrive_are_as_many_as_the_window():
@@ -110,12 +115,12 @@ def test_no_more_is_given_than_the_window_from_the_oldest_open_one():
     a = core()
     assert [a.give(B, b"share", 0.0) for _ in range(3)] == [0, 1, None]
     assert not a.can_give(B)
-    a.receive_message(Took(1), B, 0.0)
+    a.receive_message(ParcelTaken(1), B, 0.0)
     assert not a.can_give(B)  # 0 is still open
-    a.receive_message(Took(0), B, 0.0)
+    a.receive_message(ParcelTaken(0), B, 0.0)
     assert a.give(B, b"share", 0.0) == 2
     a.messages_to_send(0.0)
-    a.receive_message(Took(2), B, 0.0)
+    a.receive_message(ParcelTaken(2), B, 0.0)
     assert [a.give(to, b"share", 0.0) for to in (A, B, C, C)] == [3, 4, 5, None]  # max_open
 
 
@@ -141,14 +146,14 @@ def test_what_is_not_settled_is_remembered_when_older_parcels_are():
     for number in (1, 2):
         b.receive_message(Parcel(number, 1, b""), A, 0.0)
     assert events(b) == []
-    assert b.messages_to_send(0.0) == [(A, Took(1)), (A, Void(2))]
+    assert b.messages_to_send(0.0) == [(A, ParcelTaken(1)), (A, ParcelVoided(2))]
 
 
 def test_both_sides_survive_a_crash():
     a, b = core(), core()
     a.give(B, b"one", 0.0)
     a.give(B, b"two", 0.0)
-    a.receive_message(Took(1), B, 0.0)
+    a.receive_message(ParcelTaken(1), B, 0.0)
     a.cancel(B, 0, 0.0)
     a = core(journal=a.journal(), now=9.0)
     a.handle_timer(9.0)
@@ -157,8 +162,8 @@ def test_both_sides_survive_a_crash():
     b.receive_message(Parcel(0, 0, b"one"), A, 0.0)
     b = core(journal=b.journal())
     b.receive_message(Parcel(0, 0, b"one"), A, 1.0)
-    assert (events(b), b.messages_to_send(1.0)) == ([], [(A, Took(0))])
-    a.receive_message(Took(0), B, 10.0)
+    assert (events(b), b.messages_to_send(1.0)) == ([], [(A, ParcelTaken(0))])
+    a.receive_message(ParcelTaken(0), B, 10.0)
     assert a.give(B, b"three", 10.0) == 2
 
 
@@ -168,9 +173,9 @@ def test_what_admission_refuses_is_refunded():
     ((_, parcel),) = a.messages_to_send(0.0)
     assert b.announce(parcel, A)
     b.refuse(A, parcel)
-    assert b.messages_to_send(0.0) == [(A, Void(0))]
-    a.receive_message(Void(0), B, 1.0)
-    assert events(a) == [Refund(B, 0, b"nan")]
+    assert b.messages_to_send(0.0) == [(A, ParcelVoided(0))]
+    a.receive_message(ParcelVoided(0), B, 1.0)
+    assert events(a) == [ShareRefunded(B, 0, b"nan")]
 
 
 def test_so_many_senders_are_remembered():
@@ -202,6 +207,6 @@ def test_what_no_network_explains_is_misbehaviour(lie, kind):
 def test_strangers_settle_nothing():
     a = core()
     a.give(B, b"share", 0.0)
-    for message in (Took(0), Void(0)):
+    for message in (ParcelTaken(0), ParcelVoided(0)):
         a.receive_message(message, C, 0.0)
     assert events(a) == []

@@ -15,25 +15,25 @@ from peer.core.reconciliation import (
     NUM_BUCKETS,
     RECORDS,
     Buckets,
-    Compare,
-    Difference,
     Heads,
-    Versions,
+    RootDigest,
+    VersionDiff,
+    VersionSet,
     number_of,
     version_of,
 )
 
 
-def versions(held: dict[bytes, bytes] | None = None) -> Versions:
-    found = Versions(CHAINS, random.Random(1))
+def versions(held: dict[bytes, bytes] | None = None) -> VersionSet:
+    found = VersionSet(CHAINS, random.Random(1))
     for key, version in (held or {}).items():
         found.put(key, version)
     return found
 
 
-def converse(first: Versions, second: Versions) -> tuple[list[Difference], list[Difference], int]:
+def converse(first: VersionSet, second: VersionSet) -> tuple[list[VersionDiff], list[VersionDiff], int]:
     """Let `first` begin; returns what each found, and the bytes on the wire."""
-    found: tuple[list[Difference], list[Difference]] = ([], [])
+    found: tuple[list[VersionDiff], list[VersionDiff]] = ([], [])
     message, size = first.compare(), 0
     for turn in range(1, 9):
         size += len(msgspec.msgpack.encode(message))
@@ -107,7 +107,7 @@ def test_an_announcement_is_no_question() -> None:
 @pytest.mark.parametrize(
     "message",
     [
-        Compare(RECORDS, bytes(8)),
+        RootDigest(RECORDS, bytes(8)),
         Buckets(CHAINS, b"short"),
         Heads(CHAINS, b"x" * (HEAD_BYTES + 1), b"\xff" * 8),
         Heads(CHAINS, b"", b"\xff"),

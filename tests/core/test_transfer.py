@@ -49,7 +49,7 @@ def play(core: TransferCore, lines: dict[PeerId, Line], *, within_s: float = 1e4
                 for index in range(get.first, get.first + get.count):
                     line.ask(index, now)
                 core.announced(peer, Chunks(get.first, get.count))
-        idle = [core.look_again_at(peer, now) for peer in lines if not core.num_owed(peer)]
+        idle = [core.next_request_at(peer, now) for peer in lines if not core.num_owed(peer)]
         now = min([line.next_at() for line in lines.values()] + idle)
         assert now <= within_s, "it hangs"
         for peer, line in lines.items():
@@ -160,7 +160,7 @@ def test_a_spoiled_chunk_is_asked_of_another() -> None:
     assert core.arrived(A, 0, 1.0)
     core.provider_up(B, 1.0)
     assert core.requests(B, 1.0) == [], "it may still be right"
-    core.spoiled(0)
+    core.corrupted(0)
     core.provider_down(A)
     assert [get.first for get in core.requests(B, 1.0)] == [0]
 
@@ -251,7 +251,7 @@ class Machine(RuleBasedStateMachine):
             self.kept.add(index)
             self.core.stored(index)
         else:
-            self.core.spoiled(index)
+            self.core.corrupted(index)
 
     @invariant()
     def nothing_is_lost(self) -> None:
@@ -271,7 +271,7 @@ class Machine(RuleBasedStateMachine):
         for peer in self.core.providers():
             self.core.provider_down(peer)
         for index in self.unchecked:
-            self.core.spoiled(index)
+            self.core.corrupted(index)
         play(self.core, {last: Line(10.0)})
 
 
@@ -412,7 +412,7 @@ def test_whoever_comes_and_goes_the_bounds_hold_and_no_place_stays_free(steps: l
             places.leave(known.pop(who % len(known)))
         going = [upload for upload in known if not places.num_before(upload)]
         waiting = sorted((upload for upload in known if places.num_before(upload)), key=places.num_before)
-        assert len(going) == places.num_going_on <= BOUNDS.num_places
+        assert len(going) == places.num_active <= BOUNDS.num_places
         assert [places.num_before(upload) for upload in waiting] == list(range(1, len(waiting) + 1))
         assert len(waiting) <= BOUNDS.max_waiting
         assert sum(upload.is_guest for upload in going) <= BOUNDS.num_places_for_guests

@@ -10,8 +10,8 @@ import structlog
 import trio
 
 from peer.errors import ConfigError, MurmurationError, StoreError, TrainerError, UnfitDataError
-from peer.train.client.requests import A, Opened, Request
-from peer.train.client.settings import TrainConfig, can_take_on
+from peer.train.client.requests import A, TrainerOpened, TrainerRequest
+from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import as_trainer_error
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
@@ -30,18 +30,18 @@ class InlineExecutor:
     def configure(self, changes: Mapping[str, Any]) -> None:
         self._config = msgspec.structs.replace(self._config, **changes)
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         if (trainer := self._trainer) is not None:
-            if can_take_on(self._trainer_config, self._config):
+            if can_reconfigure(self._trainer_config, self._config):
                 self._trainer_config = self._config
-                return await self._run(lambda: trainer.go_on(self._config))
+                return await self._run(lambda: trainer.reconfigure(self._config))
             await self.aclose()
         opening = new_trainer(self._config, on_notice=lambda event, detail: log.warning(event, detail=detail))
         opened = await self._run(opening.open)
         self._trainer, self._trainer_config = opening, self._config
         return opened
 
-    async def do(self, request: Request[A]) -> A:
+    async def do(self, request: TrainerRequest[A]) -> A:
         return await self._run(lambda: self._opened().do(request))
 
     def hurry(self) -> None:

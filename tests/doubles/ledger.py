@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from netsim.virtual.models.learning import ReceivedSlot, Version
+from netsim.virtual.model_interface import ReceivedSlot, Version
 
 
 class Ledger:

@@ -16,17 +16,17 @@ from peer.core.messages import NOT_A_MEMBER, PeerId
 from peer.core.routing.addresses import is_circuit, split_circuit, split_peer
 from peer.errors import ConfigError, NetError
 from peer.net.transport import (
-    NOT_SPOKEN,
-    Door,
+    UNSUPPORTED_PROTOCOL,
     FaultLog,
     Limits,
     Path,
     PathListener,
+    ProtocolFilter,
     Stream,
     StreamHandler,
     Traffic,
+    allow_all,
     is_better,
-    open_door,
 )
 
 WINDOW = 256 * 1024  # bytes in flight in one direction of a stream, as in yamux
@@ -201,7 +201,7 @@ class MemoryTransport:
         self.handlers: dict[str, StreamHandler] = {}
         self.limits = limits
         self.nursery: trio.Nursery | None = None
-        self.door: Door = open_door
+        self.protocol_filter: ProtocolFilter = allow_all
         self.fault_log = FaultLog("network_fault")
         self.faults: Counter[str] = self.fault_log.counts
         self._network = network
@@ -281,7 +281,7 @@ class MemoryTransport:
         remote = connection.remote_of(self)
         if protocol not in remote.handlers:
             remote.fault_log.note("unknown_protocol", self.peer_id, protocol=protocol)
-            raise NetError(f"{NOT_SPOKEN} {protocol}")
+            raise NetError(f"{UNSUPPORTED_PROTOCOL} {protocol}")
         if sum(stream.peer == self.peer_id for stream in connection.streams) >= remote.limits.max_streams_per_peer:
             remote.fault_log.note("too_many_streams", self.peer_id)
             raise NetError("too many streams")
@@ -299,7 +299,7 @@ class MemoryTransport:
         try:
             if delay_s:
                 await trio.sleep(delay_s)
-            if self.door(stream.peer, protocol):
+            if self.protocol_filter(stream.peer, protocol):
                 await handler(stream)
             else:
                 self.fault_log.note(NOT_A_MEMBER, stream.peer, protocol=protocol)

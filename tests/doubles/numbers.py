@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from netsim.virtual.models.learning import Version
+from netsim.virtual.model_interface import Version
 
 Vector = npt.NDArray[np.float64]
 

@@ -10,7 +10,7 @@ import pytest
 
 from peer.config.peer_file import WhenSettings
 from peer.learning import conditions, pauses
-from peer.learning.conditions import Seen, judge, look
+from peer.learning.conditions import MachineState, check_conditions, read_machine_state
 
 NOON, MIDNIGHT = (datetime.datetime(2026, 12, 22, hour, tzinfo=datetime.UTC) for hour in (12, 0))
 
@@ -41,28 +41,28 @@ def test_mains(tmp_path: Path, supplies: dict[str, dict[str, str]], is_on_mains:
         (tmp_path / name).mkdir()
         for file, text in files.items():
             (tmp_path / name / file).write_text(text + "\n")
-    seen = look(WhenSettings(power="mains"), tmp_path)
-    assert seen == Seen(on_mains=is_on_mains)
-    assert judge(WhenSettings(power="mains"), seen, NOON).waits_for == ("" if is_on_mains else "mains power")
+    seen = read_machine_state(WhenSettings(power="mains"), tmp_path)
+    assert seen == MachineState(on_mains=is_on_mains)
+    assert check_conditions(WhenSettings(power="mains"), seen, NOON).waits_for == ("" if is_on_mains else "mains power")
 
 
 def test_what_cannot_be_found_out_does_not_hold_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conditions, "_property", lambda *_: None)
     when = WhenSettings(power="mains", metered=False, idle_min=3)
-    verdict = judge(when, look(when, tmp_path / "no-such-folder"), NOON)
+    verdict = check_conditions(when, read_machine_state(when, tmp_path / "no-such-folder"), NOON)
     assert verdict.waits_for == ""
     assert verdict.unknown == ("when.power", "when.metered", "when.idle_min")
 
 
 def test_all_must_hold() -> None:
     when = WhenSettings(power="mains", metered=False, idle_min=3, hours="22:00-07:00")
-    seen = Seen(on_mains=False, is_metered=True, idle_s=179)
-    assert judge(when, seen, NOON).waits_for == (
+    seen = MachineState(on_mains=False, is_metered=True, idle_s=179)
+    assert check_conditions(when, seen, NOON).waits_for == (
         "mains power and a connection that is not metered and keyboard and mouse to be idle for 3 min "
         "and the hours 22:00-07:00"
     )
-    assert not judge(when, Seen(on_mains=True, is_metered=False, idle_s=180), MIDNIGHT).waits_for
-    assert not judge(WhenSettings(), Seen(), NOON).waits_for
+    assert not check_conditions(when, MachineState(on_mains=True, is_metered=False, idle_s=180), MIDNIGHT).waits_for
+    assert not check_conditions(WhenSettings(), MachineState(), NOON).waits_for
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_all_must_hold() -> None:
 )
 def test_hours(hours: str, now: str, is_within: bool) -> None:
     at = datetime.datetime.combine(NOON.date(), datetime.time.fromisoformat(now))
-    assert (not judge(WhenSettings(hours=hours), Seen(), at).waits_for) == is_within
+    assert (not check_conditions(WhenSettings(hours=hours), MachineState(), at).waits_for) == is_within
 
 
 @pytest.mark.parametrize("hours", ["22-7", "22:00-25:00", "22:00", "night"])
@@ -95,11 +95,11 @@ def test_answers_of_the_system_bus(monkeypatch: pytest.MonkeyPatch) -> None:
         return type("Answer", (), {"stdout": said[command[-1]] + "\n"})
 
     monkeypatch.setattr(pauses.subprocess, "run", run)
-    seen = look(WhenSettings(metered=False, idle_min=1))
+    seen = read_machine_state(WhenSettings(metered=False, idle_min=1))
     assert seen.is_metered
     assert seen.idle_s is not None
     assert seen.idle_s > 1e9
     said |= {"Metered": "u 4", "IdleHint": "b false"}
-    assert look(WhenSettings(metered=False, idle_min=1)) == Seen(is_metered=False, idle_s=0.0)
+    assert read_machine_state(WhenSettings(metered=False, idle_min=1)) == MachineState(is_metered=False, idle_s=0.0)
     said["Metered"] = "s nonsense and more"
-    assert look(WhenSettings(metered=False)).is_metered is None
+    assert read_machine_state(WhenSettings(metered=False)).is_metered is None

@@ -8,22 +8,22 @@ from typing import Any, TypeVar, cast
 import pytest
 import trio
 
-from aggregation.algorithms.pairwise import SPARE, fitted
+from aggregation.algorithms.pairwise import SPARE, fit_to_graph
 from peer.core.messages import PeerId
-from peer.core.rounds.partners import Meetings
-from peer.core.step_throttle import KeepingPace
+from peer.core.rounds.partners import EdgeClocks
+from peer.core.step_throttle import StepThrottle
 from peer.core.timers import UnitTime
 from peer.learning.protocols import pairs
-from peer.learning.protocols.events import Changes
+from peer.learning.protocols.events import TrainerChanges
 from peer.learning.protocols.pairs import GraphFit
 from peer.node.node import Node
 from topology.families import registry as families
 from topology.graph import Graph
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 from topology.spectra import chi, least_rate
 
 T = TypeVar("T")
-ACID, DADAO = Piece("acid"), Piece("dadao", {"mu": 0.1, "smoothness": 1.0})
+ACID, DADAO = ComponentSpec("acid"), ComponentSpec("dadao", {"mu": 0.1, "smoothness": 1.0})
 
 
 def graph_of(count: int, family: str = "ring") -> Graph[PeerId]:
@@ -54,20 +54,22 @@ class Told:
     """Writes down what the trainer is told."""
 
     def __init__(self) -> None:
-        self.algorithms: list[Piece] = []
+        self.algorithms: list[ComponentSpec] = []
 
-    async def set_algorithm(self, algorithm: Piece) -> None:
+    async def set_algorithm(self, algorithm: ComponentSpec) -> None:
         await trio.lowlevel.checkpoint()
         self.algorithms.append(algorithm)
 
 
-async def told_of(algorithm: Piece, *graphs: Graph[PeerId], is_optimal: bool = False) -> tuple[Meetings, list[Piece]]:
+async def told_of(
+    algorithm: ComponentSpec, *graphs: Graph[PeerId], is_optimal: bool = False
+) -> tuple[EdgeClocks, list[ComponentSpec]]:
     place, told = Place(), Told()
-    meetings = Meetings(PeerId("p00"), rate=1.0, seed=1, time=UnitTime(0.0, 1.0))
-    pace = KeepingPace(PeerId("p00"), seed=1, time=meetings.time, is_needed=False)
+    meetings = EdgeClocks(PeerId("p00"), rate=1.0, seed=1, time=UnitTime(0.0, 1.0))
+    pace = StepThrottle(PeerId("p00"), seed=1, time=meetings.time, is_needed=False)
     fit = GraphFit(cast(Node, place), meetings, pace, algorithm, rate=1.0, has_optimal_rates=is_optimal)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(fit.run, cast(Changes, told))
+        nursery.start_soon(fit.run, cast(TrainerChanges, told))
         for graph in graphs:
             place.see(graph)
             await trio.sleep(10.0)
@@ -103,8 +105,8 @@ async def test_edges_have_optimal_rates_as_long_as_those_can_be_found(
             for one, other in [(0, 1), (0, 2), (1, 2), (2, 3), (3, 4), (4, 5)]
         ],
     )
-    optimal, _ = await told_of(Piece("ad-psgd"), lollipop, is_optimal=True)
-    many, _ = await told_of(Piece("ad-psgd"), graph_of(9), is_optimal=True)
+    optimal, _ = await told_of(ComponentSpec("ad-psgd"), lollipop, is_optimal=True)
+    many, _ = await told_of(ComponentSpec("ad-psgd"), graph_of(9), is_optimal=True)
     alike = 1.0 * 6 / 2 / 6
     assert {clock.rate for clock in optimal._clocks.values()} != {alike}
     assert {clock.rate for clock in many._clocks.values()} == {0.5}
@@ -115,7 +117,7 @@ async def test_edges_have_optimal_rates_as_long_as_those_can_be_found(
 def test_dadao_gets_the_meetings_that_it_needs_and_the_chi_that_is_right_for_them(family: str, rate: float) -> None:
     """2 χ₁ χ₂ ≤ 1 at the rates of the edges, with χ₁ as the authors have it: at the least rates that do."""
     graph = graph_of(12, family)
-    fit = fitted(DADAO, graph, rate, is_optimal=False)
+    fit = fit_to_graph(DADAO, graph, rate, is_optimal=False)
     chi1, chi2 = chi(graph, fit.rates)
     assert 2 * chi1 * chi2 <= 1 / SPARE**2 + 1e-9
     assert sum(fit.rates.values()) == pytest.approx(max(rate * 12 / 2, SPARE * least_rate(graph) * len(graph.edges)))

@@ -12,10 +12,19 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-from peer.core.merge.group import MAX_GROUP, Gather, GroupJournal, Joined, Part, Settled, Together, group_of
+from peer.core.merge.group import (
+    MAX_GROUP,
+    GroupJournal,
+    MergeDecided,
+    MergePart,
+    MergePrepare,
+    MergePromise,
+    MergeProposal,
+    group_of,
+)
 from peer.core.messages import Message, PeerId
 from peer.errors import StoreError
-from peer.learning.protocols.merge import MAX_FETCHES, GroupMerge
+from peer.learning.protocols.merge import MAX_FETCHES, GroupMergeShell
 from peer.store.record import read_record
 
 HOLDER, OWN = PeerId("a"), PeerId("b")
@@ -39,11 +48,11 @@ class Stage:
             view_changed=trio.Event(),
             offload=self.offload,
             flush=lambda: self.merge.act(trio.current_time()),
-            tell=lambda peer, message: self.said.append(message),
+            send_to_member=lambda peer, message: self.said.append(message),
         )
         transfers: Any = self
         self.node, self.members = node, members
-        self.merge = GroupMerge(
+        self.merge = GroupMergeShell(
             node, transfers, self.freeze, record=folder / "record", rng=random.Random(1), epoch=epoch
         )
 
@@ -103,14 +112,14 @@ async def stage(folder: Path, members: Sequence[PeerId] = MEMBERS, epoch: int = 
         nursery.cancel_scope.cancel()
 
 
-def parts(word: str) -> tuple[Part, ...]:
-    return tuple(Part(peer, f"{word} {peer}".encode()) for peer in MEMBERS if peer != OWN)
+def parts(word: str) -> tuple[MergePart, ...]:
+    return tuple(MergePart(peer, f"{word} {peer}".encode()) for peer in MEMBERS if peer != OWN)
 
 
 async def test_many_lists_cost_no_more_than_one(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with stage(tmp_path) as made:
         for number in range(10):
-            made.hear(Together(GROUP, number * len(MEMBERS), parts(str(number))))
+            made.hear(MergeProposal(GROUP, number * len(MEMBERS), parts(str(number))))
             await trio.sleep(15.0)
         await trio.sleep(60.0)
         assert made.most == MAX_FETCHES
@@ -121,12 +130,12 @@ async def test_nothing_is_said_before_it_is_on_the_disk(tmp_path: Path, autojump
     async with stage(tmp_path) as made:
         made.said.clear()
         made.disk_is_full = True
-        made.hear(Gather(GROUP, 0, 0, MEMBERS))
+        made.hear(MergePrepare(GROUP, 0, 0, MEMBERS))
         await trio.sleep(5.0)
         assert made.said == []
         made.disk_is_full = False
         await trio.sleep(5.0)
-        assert [type(message) for message in made.said] == [Joined]
+        assert [type(message) for message in made.said] == [MergePromise]
         written = read_record(tmp_path / "record", GroupJournal)
         assert written is not None
         assert written.joined == 1
@@ -134,26 +143,26 @@ async def test_nothing_is_said_before_it_is_on_the_disk(tmp_path: Path, autojump
 
 async def test_what_is_settled_is_fetched_and_known_to_the_next_life(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with stage(tmp_path) as made:
-        made.hear(Settled(GROUP, parts("x")))
+        made.hear(MergeDecided(GROUP, parts("x")))
         assert list((await made.merge.parts()).paths) == [Path(part.vectors.decode()) for part in parts("x")]
         assert {part.vectors for part in parts("x")} <= made.held
-        made.hear(Gather(GROUP, 20, 0, MEMBERS))
+        made.hear(MergePrepare(GROUP, 20, 0, MEMBERS))
         await trio.sleep(1.0)
     async with stage(tmp_path) as again:
-        again.hear(Gather(GROUP, 40, 0, MEMBERS))
+        again.hear(MergePrepare(GROUP, 40, 0, MEMBERS))
         await trio.sleep(1.0)
-        assert again.said == [Settled(GROUP, parts("x"))]
+        assert again.said == [MergeDecided(GROUP, parts("x"))]
 
 
 async def test_another_exchange_follows_when_rounds_were_added(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with stage(tmp_path) as made:
-        made.hear(Settled(GROUP, parts("x")))
+        made.hear(MergeDecided(GROUP, parts("x")))
         await trio.sleep(60.0)
     async with stage(tmp_path, epoch=120) as again:
         group = group_of(120, MEMBERS)
-        again.hear(Gather(group, 0, 120, MEMBERS))
+        again.hear(MergePrepare(group, 0, 120, MEMBERS))
         await trio.sleep(1.0)
-        assert again.said == [Joined(group, 0, b"own", 0, ())]
+        assert again.said == [MergePromise(group, 0, b"own", 0, ())]
 
 
 async def test_too_many_keep_their_own_models(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -168,8 +177,8 @@ async def test_who_merged_alone_gets_the_result_of_the_others_when_they_are_ther
         assert list((await made.merge.parts()).paths) == [Path("own")]
         made.see(MEMBERS)
         await trio.sleep(1.0)
-        assert made.said == [Gather(GROUP, 0, 0, MEMBERS)] * 3
-        made.hear(Settled(GROUP, parts("x")))
+        assert made.said == [MergePrepare(GROUP, 0, 0, MEMBERS)] * 3
+        made.hear(MergeDecided(GROUP, parts("x")))
         assert list((await made.merge.parts()).paths) == [Path(part.vectors.decode()) for part in parts("x")]
 
 
@@ -177,6 +186,6 @@ async def test_a_result_of_few_is_not_final_if_more_members_are_already_known(tm
     few = (HOLDER, OWN)
     async with stage(tmp_path, few) as made:
         made.members = MEMBERS  # the change of the view has not been announced yet
-        made.hear(Settled(group_of(0, few), (Part(HOLDER, b"x"),)))
+        made.hear(MergeDecided(group_of(0, few), (MergePart(HOLDER, b"x"),)))
         await trio.sleep(1.0)
-        assert Gather(GROUP, 0, 0, MEMBERS) in made.said
+        assert MergePrepare(GROUP, 0, 0, MEMBERS) in made.said

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from peer.core.merge.secret_member import Attempt, Group, Join, Share
+from peer.core.merge.secret_member import Group, MergeAttempt, Share, SignedKeys
 from peer.core.messages import PeerId
 from peer.identity import Identity
 from peer.learning.protocols.masking import MaskKeys
@@ -17,8 +17,8 @@ MASKS = {one.peer_id: MaskKeys.of(one, one.public_key, b"merge") for one in IDEN
 
 
 def group_of(number: int = 1) -> Group:
-    attempt = Attempt(number, MEMBERS[0])
-    return Group(attempt, tuple(MEMBERS), tuple(Join(who, MASKS[who].keys(attempt)) for who in MEMBERS))
+    attempt = MergeAttempt(number, MEMBERS[0])
+    return Group(attempt, tuple(MEMBERS), tuple(SignedKeys(who, MASKS[who].keys(attempt)) for who in MEMBERS))
 
 
 GROUP = group_of()
@@ -83,7 +83,7 @@ def test_masks_of_a_copied_public_key_do_not_cancel() -> None:
 
 def test_another_attempt_group_and_merge_have_other_keys() -> None:
     who = MEMBERS[0]
-    keys, newer = MASKS[who].keys(GROUP.attempt), MASKS[who].keys(Attempt(2, MEMBERS[0]))
+    keys, newer = MASKS[who].keys(GROUP.attempt), MASKS[who].keys(MergeAttempt(2, MEMBERS[0]))
     other = MaskKeys.of(IDENTITIES[0], IDENTITIES[0].public_key, b"another merge").keys(GROUP.attempt)
     assert len({field for one in (keys, newer, other) for field in msgspec.structs.astuple(one)}) == 9
     smaller = msgspec.structs.replace(GROUP, joins=GROUP.joins[:3])

@@ -15,7 +15,7 @@ import trio
 
 from peer.config.peer_file import DataSettings
 from peer.core.timers import Backoff
-from peer.learning.new_data import WRITER_S, NewData
+from peer.learning.new_data import WRITER_S, DataWatcher
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import inline
 from peer.notices import Notices
@@ -26,7 +26,7 @@ from peer.train.readers.changes import stamps_of, version_of
 from peer.train.trainer.kinds import new_trainer
 from tests.doubles.inline_executor import InlineExecutor
 from tests.train.team import opened, team
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 READER = """
 from pathlib import Path
@@ -92,7 +92,7 @@ def test_equal_samples_are_split_as_before_after_a_restart(tmp_path):
 
 
 def test_a_reload_keeps_model_and_optimizer_and_trains_on_all_samples(tmp_path):
-    config, file = device(tmp_path, step=Piece("adam"))
+    config, file = device(tmp_path, step=ComponentSpec("adam"))
     trainer = opened(config)
     steps = trainer.train(0).steps
     trainer.mix(0, 1, 0, [])
@@ -120,17 +120,17 @@ def data(path):
 
 
 def test_sliced_steps_are_repeated_with_the_new_data(tmp_path):
-    config, file = device(tmp_path, protocol="pairs", algorithm=Piece("ad-psgd"))
+    config, file = device(tmp_path, protocol="pairs", algorithm=ComponentSpec("ad-psgd"))
     trainer = new_trainer(config)
     trainer.open()
-    trainer.do(requests.Begin(0, 0.0))
-    assert not trainer.do(requests.GoOn(0.0)).is_done
+    trainer.do(requests.BeginSteps(0, 0.0))
+    assert not trainer.do(requests.ContinueSteps(0.0)).is_done
     file.write_text(lines(range(400)))
     samples = trainer.do(requests.Reload(on_disk(file))).data.samples
-    assert not trainer.do(requests.Finish(0.0)).is_known
-    trainer.do(requests.Begin(0, 0.0))
-    trainer.do(requests.GoOn(1e9))
-    assert trainer.do(requests.Finish(1.0)).steps == -(-samples // config.batch_size)
+    assert not trainer.do(requests.FinishSteps(0.0)).is_known
+    trainer.do(requests.BeginSteps(0, 0.0))
+    trainer.do(requests.ContinueSteps(1e9))
+    assert trainer.do(requests.FinishSteps(1.0)).steps == -(-samples // config.batch_size)
 
 
 @on_linux
@@ -163,7 +163,7 @@ async def watched(folder: Path) -> AsyncIterator[SimpleNamespace]:
     supervisor = TrainerSupervisor(InlineExecutor(config), restart=Backoff(1.0, 1.0), rng=random.Random(1))
     await supervisor.open()
     notices, reloads = Notices(), []
-    watch = NewData(config.data, config.folder, notices, inline, lambda: reloads.append(trio.current_time()))
+    watch = DataWatcher(config.data, config.folder, notices, inline, lambda: reloads.append(trio.current_time()))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run, supervisor)
         await trio.sleep(600)

@@ -12,7 +12,7 @@ import trio
 from peer.config.peer_file import WhenSettings
 from peer.core.timers import Backoff
 from peer.errors import StoreError
-from peer.learning.conditions import Seen
+from peer.learning.conditions import MachineState
 from peer.learning.pauses import LOOK_S, STEADY_S, TrainingPauses
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.store.pause import Pause, PauseFile
@@ -23,7 +23,7 @@ def wall_s() -> float:
     return 1e9 + trio.current_time()
 
 
-def breaks_of(peer: InProcessPeer, folder: Path, when: WhenSettings, seen: list[Seen]) -> TrainingPauses:
+def pauses_of(peer: InProcessPeer, folder: Path, when: WhenSettings, seen: list[MachineState]) -> TrainingPauses:
     return TrainingPauses(folder, when, look=lambda _: seen[0], wall_s=wall_s)
 
 
@@ -41,12 +41,12 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_pause_costs_the_others_nothing(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with memory_swarm(tmp_path, quorum=1.0, deadline_s=60.0) as swarm:
         resting, *others = await swarm.start_all("abc", interval_s=10)
-        breaks = breaks_of(resting, tmp_path, WhenSettings(), [])
+        pauses = pauses_of(resting, tmp_path, WhenSettings(), [])
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(breaks.run, resting.node, lambda: resting.learning.supervisor)
+            nursery.start_soon(pauses.run, resting.node, lambda: resting.learning.supervisor)
             await swarm.until_round(2)
-            breaks.set_pause(Pause(until_s=wall_s() + 100))
-            assert breaks.reason.startswith("the end of the pause at ")
+            pauses.set_pause(Pause(until_s=wall_s() + 100))
+            assert pauses.reason.startswith("the end of the pause at ")
             await trio.sleep(5)
             assert resting.executor.calls[-1] == "aclose"
             assert all(resting.identity.peer_id not in peer.exchange.neighbours for peer in others)
@@ -57,7 +57,7 @@ async def test_a_pause_costs_the_others_nothing(tmp_path: Path, autojump_clock: 
             assert resting.exchange.round == stood_at
             assert PauseFile(tmp_path).read() is not None
             await trio.sleep(50)
-            assert not breaks.reason
+            assert not pauses.reason
             await swarm.until_round(before + 14)
             assert resting.executor.calls.count("train") <= others[0].executor.calls.count("train") - 8
             nursery.cancel_scope.cancel()
@@ -66,18 +66,18 @@ async def test_a_pause_costs_the_others_nothing(tmp_path: Path, autojump_clock: 
 async def test_conditions_hold_at_once_and_end_when_they_are_steady(
     tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
-    plugged, unplugged = Seen(on_mains=True), Seen(on_mains=False)
+    plugged, unplugged = MachineState(on_mains=True), MachineState(on_mains=False)
     seen = [plugged]
     async with memory_swarm(tmp_path) as swarm:
         (peer,) = await swarm.start_all("a")
-        breaks = breaks_of(peer, tmp_path, WhenSettings(power="mains"), seen)
+        pauses = pauses_of(peer, tmp_path, WhenSettings(power="mains"), seen)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(breaks.run, peer.node, lambda: peer.learning.supervisor)
+            nursery.start_soon(pauses.run, peer.node, lambda: peer.learning.supervisor)
             await trio.sleep(LOOK_S)
-            assert not breaks.reason
+            assert not pauses.reason
             seen[0] = unplugged
             await trio.sleep(LOOK_S + 1)
-            assert breaks.reason == "mains power"
+            assert pauses.reason == "mains power"
             assert not peer.node.membership.own_record.trains
             for _ in range(10):  # a loose plug
                 seen[0] = plugged if seen[0] is unplugged else unplugged
@@ -94,21 +94,21 @@ async def test_others_hear_of_the_end_also_when_settings_change_shortly_before(
     tmp_path: Path, autojump_clock: trio.abc.Clock
 ) -> None:
     """Another learning takes the place of the one that is held back, and no condition holds any more."""
-    seen = [Seen(on_mains=False)]
+    seen = [MachineState(on_mains=False)]
     async with memory_swarm(tmp_path) as swarm:
         (peer,) = await swarm.start_all("a")
         executor = ScriptedExecutor(tmp_path)
         cares = [TrainerSupervisor(executor, restart=Backoff(1.0, 1.0), rng=random.Random(1)) for _ in range(2)]
-        breaks = breaks_of(peer, tmp_path, WhenSettings(power="mains"), seen)
+        pauses = pauses_of(peer, tmp_path, WhenSettings(power="mains"), seen)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(breaks.run, peer.node, lambda: cares[0])
+            nursery.start_soon(pauses.run, peer.node, lambda: cares[0])
             await trio.sleep(LOOK_S)
-            seen[0] = Seen(on_mains=True)
+            seen[0] = MachineState(on_mains=True)
             await trio.sleep(LOOK_S + 1)
-            assert not breaks.reason
+            assert not pauses.reason
             assert not peer.node.membership.own_record.trains
             cares.pop(0).retire()
-            await breaks.settle(cares[0])
+            await pauses.settle(cares[0])
             assert "open" not in executor.calls
             await trio.sleep(STEADY_S)
             assert executor.calls.count("open") == 1
@@ -122,12 +122,12 @@ async def test_a_device_that_was_paused_starts_paused_and_stops_cleanly(
     PauseFile(tmp_path).write(Pause())
     async with memory_swarm(tmp_path) as swarm:
         peer = swarm.make("a")
-        breaks = breaks_of(peer, tmp_path, WhenSettings(), [])
+        pauses = pauses_of(peer, tmp_path, WhenSettings(), [])
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(breaks.run, peer.node, lambda: peer.learning.supervisor)
+            nursery.start_soon(pauses.run, peer.node, lambda: peer.learning.supervisor)
             await swarm.start(peer)
             await trio.sleep(10)
-            assert breaks.reason == "the end of the pause (`murmuration resume`)"
+            assert pauses.reason == "the end of the pause (`murmuration resume`)"
             assert "train" not in peer.executor.calls
             peer.executor.calls.clear()
             with trio.fail_after(5):

@@ -8,7 +8,7 @@ from peer.config.swarm_file import PrivacySettings
 from peer.learning.protocols.round_exchange import RoundPartners
 from tests.life.device import Swarm, person
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 from topology.samplers import registry
 
 
@@ -45,11 +45,11 @@ async def test_members_pull_from_those_with_their_classes(tmp_path, nursery, aut
 @pytest.mark.parametrize(
     ("protocol", "noise", "why"),
     [
-        (Piece("pushes"), 0.0, "needs protocol 'rounds'"),
-        (Piece("rounds"), 1.0, "hides its data"),
-        (Piece("rounds", {"group": True, "secret": True}), 0.0, "hides its data"),
+        (ComponentSpec("pushes"), 0.0, "needs protocol 'rounds'"),
+        (ComponentSpec("rounds"), 1.0, "hides its data"),
+        (ComponentSpec("rounds", {"group": True, "secret": True}), 0.0, "hides its data"),
     ],
 )
 def test_a_swarm_that_cannot_publish_profiles_is_rejected(protocol, noise, why):
     with pytest.raises(BadParameterError, match=why):
-        check_profiles(Piece("affinity"), protocol, PrivacySettings(noise=noise))
+        check_profiles(ComponentSpec("affinity"), protocol, PrivacySettings(noise=noise))

@@ -17,9 +17,9 @@ from peer.learning.protocols.events import PairRecord
 from peer.learning.protocols.transfers import KEPT_RELEASED, ModelTransfers
 from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.store.content import ContentStore
-from peer.store.content_objects import Stored
+from peer.store.content_objects import StoredObject
 from peer.store.record import read_record
-from peer.train.client.requests import Admit, Verdict
+from peer.train.client.requests import CheckSnapshot, SnapshotVerdict
 
 ALICE, BOB = PeerId("alice"), PeerId("bob")
 
@@ -47,14 +47,14 @@ class Street:
         await trio.sleep(0.1)
         return act(*arguments)
 
-    async def fetch(self, wanted: Any, providers: list[PeerId]) -> Stored:
+    async def fetch(self, wanted: Any, providers: list[PeerId]) -> StoredObject:
         await trio.sleep(1.0)
         return self.store.add_file(self.file, lambda root: root, in_place=False, pinned=wanted.pinned, durable=False)
 
-    async def attempt(self, look: Admit) -> Verdict:
+    async def attempt(self, look: CheckSnapshot) -> SnapshotVerdict:
         await trio.sleep(len(self._verdicts))  # the first look takes longest
         assert look.path.read_bytes() == b"weights", "removed while it was looked at"
-        return Verdict(self._verdicts.pop(0))
+        return SnapshotVerdict(self._verdicts.pop(0))
 
 
 async def fetch_twice(street: Street) -> dict[PeerId, bool]:

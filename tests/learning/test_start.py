@@ -8,9 +8,9 @@ import trio
 from trio.testing import MockClock
 
 from peer.identity import Identity
-from peer.learning.shell import MEETING_S, enough_learners, others_met
+from peer.learning.shell import MEETING_S, wait_for_learners, wait_for_members
 from peer.learning.sites import Sites
-from peer.learning.trainer_supervisor import Progress
+from peer.learning.trainer_supervisor import LearningProgress
 
 OWN, OTHER = (Identity(bytes([number]) * 32) for number in (1, 2))
 
@@ -35,14 +35,14 @@ class WorldAccess:
         return {("member", "active_round"): self.round} if self.round else {}
 
 
-async def until_it_begins(node: Any, progress: Progress) -> float:
+async def until_it_begins(node: Any, progress: LearningProgress) -> float:
     with trio.move_on_after(100.0):
-        await enough_learners(node, Sites(node), 2, progress)
+        await wait_for_learners(node, Sites(node), 2, progress)
     return trio.current_time()
 
 
 async def test_it_begins_when_enough_are_there(autojump_clock: MockClock) -> None:
-    node, progress = WorldAccess(OWN), Progress()
+    node, progress = WorldAccess(OWN), LearningProgress()
     async with trio.open_nursery() as nursery:
 
         @nursery.start_soon
@@ -57,7 +57,7 @@ async def test_it_begins_when_enough_are_there(autojump_clock: MockClock) -> Non
 
 async def test_or_when_somebody_else_has_begun(autojump_clock: MockClock) -> None:
     """Those who are missing may have gone for good."""
-    node, progress = WorldAccess(OWN, OTHER), Progress()
+    node, progress = WorldAccess(OWN, OTHER), LearningProgress()
     node.round = "0"
     async with trio.open_nursery() as nursery:
 
@@ -67,7 +67,7 @@ async def test_or_when_somebody_else_has_begun(autojump_clock: MockClock) -> Non
             node.round = "1"
 
         with trio.move_on_after(100.0):
-            await enough_learners(node, Sites(node), 3, progress)  # type: ignore[arg-type]  # all that it is asked for
+            await wait_for_learners(node, Sites(node), 3, progress)  # type: ignore[arg-type]  # all that it is asked for
         assert 30.0 <= trio.current_time() <= 32.0
 
 
@@ -83,9 +83,9 @@ async def test_the_last_exchange_waits_for_the_members_that_a_new_daemon_has_not
             node.view_changed.set()
             node.view_changed = trio.Event()
 
-        await others_met(node, 2, 0.0, Progress())
+        await wait_for_members(node, 2, 0.0, LearningProgress())
         assert trio.current_time() == 1.5
-    await others_met(node, 3, 0.0, Progress())  # the third has gone for good
+    await wait_for_members(node, 3, 0.0, LearningProgress())  # the third has gone for good
     assert trio.current_time() == MEETING_S
-    await others_met(node, 3, 0.0, Progress())
+    await wait_for_members(node, 3, 0.0, LearningProgress())
     assert trio.current_time() == MEETING_S

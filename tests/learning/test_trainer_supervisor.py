@@ -17,7 +17,7 @@ from peer.errors import StoreError, TrainerError, UnfitDataError
 from peer.learning import trainer_supervisor
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.status.device import CORRECTION
-from peer.train.client.requests import Opened, Saved, Standing, Train
+from peer.train.client.requests import SavedCheckpoint, Train, TrainerAck, TrainerOpened
 from peer.train.out_of_memory import describe_shortage
 from tests.node.harness import ScriptedExecutor
 from tests.waiting import until
@@ -30,7 +30,7 @@ def supervisor_of(executor: ScriptedExecutor) -> TrainerSupervisor:
 class SlowStart(ScriptedExecutor):
     """Its trainer takes ten seconds to load."""
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         opened = await super().open()
         await trio.sleep(10.0)
         return opened
@@ -44,7 +44,7 @@ async def test_a_pause_ends_a_trainer_that_is_just_starting_again(tmp_path: Path
         nursery.start_soon(supervisor.attempt, lambda: executor.do(Train(0)))
         await trio.sleep(5.0)
         assert executor.calls == ["open", "train", "open"]
-        nursery.start_soon(supervisor.hold_back, trio.sleep_forever)
+        nursery.start_soon(supervisor.suspend, trio.sleep_forever)
         await trio.sleep(1.0)
         assert executor.calls[-1] == "aclose", "it goes on loading"
         assert supervisor.progress.num_breaks == 0, "there was none to end"
@@ -54,28 +54,28 @@ async def test_a_pause_ends_a_trainer_that_is_just_starting_again(tmp_path: Path
 class Saving(ScriptedExecutor):
     """Its trainer saves when it ends, ten seconds before the next one begins."""
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         opened = await super().open()
         if "aclose" not in self.calls:
             return opened
-        return msgspec.structs.replace(opened, resumed=True, saved=Saved(7, age_s=10.0))
+        return msgspec.structs.replace(opened, resumed=True, saved=SavedCheckpoint(7, age_s=10.0))
 
 
 async def test_what_was_saved_for_a_pause_is_told_with_its_age(tmp_path: Path, autojump_clock: MockClock) -> None:
     supervisor = supervisor_of(Saving(tmp_path))
     await supervisor.open()
-    supervisor.note_saved(Saved(3, age_s=2.0))
+    supervisor.note_saved(SavedCheckpoint(3, age_s=2.0))
     assert (supervisor.progress.saved_round, supervisor.progress.saved_at) == (3, trio.current_time() - 2.0)
-    assert await supervisor.hold_back(partial(trio.sleep, 10.0))
+    assert await supervisor.suspend(partial(trio.sleep, 10.0))
     assert (supervisor.progress.saved_round, supervisor.progress.saved_at) == (7, trio.current_time() - 10.0)
 
 
 class Asked(ScriptedExecutor):
     """Its trainer saves when it is asked to."""
 
-    async def save(self) -> Standing:
+    async def save(self) -> TrainerAck:
         self._enter("save")
-        return Standing()
+        return TrainerAck()
 
 
 async def test_only_an_open_trainer_is_asked_to_save(tmp_path: Path, autojump_clock: MockClock) -> None:

@@ -15,11 +15,11 @@ import trio
 
 from peer.admission.keyring import MembershipCard, card_of, read_card, write_card
 from peer.admission.settings import RoundPace
-from peer.admission.tickets import Terms
+from peer.admission.tickets import InvitationTerms
 from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile, swarm_id
 from peer.core.admission.ticket import read_ticket
 from peer.core.membership.view import MembershipConfig
-from peer.core.rounds.early_stopping import Resting
+from peer.core.rounds.early_stopping import PlateauBackoff
 from peer.identity import Identity, peer_id_of
 from peer.net.admission.joining import ask_to_join
 from peer.net.link import LinkSettings
@@ -27,12 +27,12 @@ from peer.net.links import Links
 from peer.net.transport import inline
 from peer.node.access_control import AccessControl
 from peer.node.node import new_membership
-from peer.state.member_report import Facts, publish_facts
+from peer.state.member_report import MemberReport, publish_report
 from peer.state.shared_state import SharedState
 from peer.store.content import ContentStore
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node.in_memory import new_node
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 START_MS = 1_750_000_000_000
 ROUND_S = 3.0
@@ -46,8 +46,8 @@ def person(name: str) -> Identity:
 
 SWARM = SwarmFile(
     name="birds",
-    task=Piece("digits-mlp"),
-    topology=Piece("complete"),
+    task=ComponentSpec("digits-mlp"),
+    topology=ComponentSpec("complete"),
     rounds=RoundSettings(interval_s=ROUND_S, patience=12),
     membership=MembershipSettings(
         admission="invite", founder=person("ann").peer_id, probe_interval_s=10.0, probe_timeout_s=2.0
@@ -97,7 +97,7 @@ class Device:
         )
         self.desk = self.access_control.guard(self.node, transport, self.state, lambda _: None)
         if version == "0.1.0":
-            self.access_control._keyring.set_marks = lambda marks, now_s: None  # type: ignore[method-assign,union-attr]
+            self.access_control._keyring.set_fingerprints = lambda marks, now_s: None  # type: ignore[method-assign,union-attr]
         self.resting = self._resting()
         self.gets_better = True
         self._scope, self.is_over = trio.CancelScope(), trio.Event()
@@ -114,9 +114,9 @@ class Device:
     def pace(self) -> RoundPace:
         return RoundPace(self.round, ROUND_S, counts_rounds=True)
 
-    def _resting(self) -> Resting:
+    def _resting(self) -> PlateauBackoff:
         rounds = self.desk.settings.present.rounds
-        return Resting(patience=rounds.patience, interval_s=rounds.interval_s, max_s=rounds.rest_max_s)
+        return PlateauBackoff(patience=rounds.patience, interval_s=rounds.interval_s, max_s=rounds.rest_max_s)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         try:
@@ -134,10 +134,10 @@ class Device:
                     )
                     nursery.start_soon(
                         partial(
-                            publish_facts,
+                            publish_report,
                             self.state,
                             name=self.name,
-                            facts=lambda: Facts(self.round, 0.9, 0.1, "cpu"),
+                            report=lambda: MemberReport(self.round, 0.9, 0.1, "cpu"),
                             num_members=lambda: len(self.membership.members()),
                             rng=self._rng,
                         )
@@ -195,7 +195,7 @@ class Swarm:
             await self.running.pop(name).stop()
 
     def ticket(self, inviter: str, **terms: int) -> str:
-        return self.running[inviter].desk.ticket(Terms(**terms))
+        return self.running[inviter].desk.ticket(InvitationTerms(**terms))
 
     async def joins(self, name: str, ticket: str) -> None:
         """Join, and start."""

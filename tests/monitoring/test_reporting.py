@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import trio
 
-from peer.atomic import Sink
+from peer.atomic import HashingWriter
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import ControlSettings, DataSettings, PeerFile, StoreSettings, SwarmSettings
 from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings, SwarmFile, example_swarm
@@ -23,27 +23,27 @@ from peer.monitoring.notices import note_damage, note_labels, why_labels_are_unc
 from peer.notices import Notices
 from peer.state import member_report, own_chain
 from peer.store.snapshots import Origin, SnapshotStore
-from peer.train.client.requests import LabelDoubts
+from peer.train.client.requests import LabelSuspects
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.train.team import team
 from tests.waiting import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def test_labels_in_doubt_are_shown_until_they_are_right():
     notices = Notices()
     names = {PeerId("12D3b"): "budapest"}
-    note_labels(notices, LabelDoubts(members=(PeerId("12D3b"),), classes=("no", "yes")), names.__getitem__)
+    note_labels(notices, LabelSuspects(members=(PeerId("12D3b"),), classes=("no", "yes")), names.__getitem__)
     (notice,) = notices.all()
     assert notice.says.endswith("Are the labels of budapest right?")
     assert "'no' and 'yes' are swapped" in notice.do
-    note_labels(notices, LabelDoubts(own=True), names.__getitem__)
+    note_labels(notices, LabelSuspects(own=True), names.__getitem__)
     (notice,) = notices.all()
     assert "this device" in notice.says
     assert "wrong sign" in notice.do
     assert "data.path" in notice.do
-    note_labels(notices, LabelDoubts(), names.__getitem__)
+    note_labels(notices, LabelSuspects(), names.__getitem__)
     assert notices.all() == ()
 
 
@@ -52,21 +52,21 @@ def test_labels_stay_unchecked_where_only_models_may_depend_on_them():
     assert why_labels_are_unchecked(plain) == ""
     private = msgspec.structs.replace(plain, privacy=PrivacySettings(noise=1.0))
     assert "[privacy]" in why_labels_are_unchecked(private)
-    secret = msgspec.structs.replace(plain, protocol=Piece("rounds", {"group": True, "secret": True}))
+    secret = msgspec.structs.replace(plain, protocol=ComponentSpec("rounds", {"group": True, "secret": True}))
     assert "secret merge" in why_labels_are_unchecked(secret)
 
 
 # A device that is paused shows the round and the model that it has, though its trainer does not start.
 
 
-SWARM = SwarmFile(name="rests", task=Piece("digits-mlp", {"hidden": 8}), method=MethodSettings(gossip_steps=2))
+SWARM = SwarmFile(name="rests", task=ComponentSpec("digits-mlp", {"hidden": 8}), method=MethodSettings(gossip_steps=2))
 WHO = Identity(b"a" * 32)
 
 
 class Bytes:
     size_bytes = 1
 
-    def write(self, sink: Sink) -> None:
+    def write(self, sink: HashingWriter) -> None:
         sink.write(b"x")
 
 
@@ -103,7 +103,7 @@ async def test_a_device_that_trained_alone_shows_its_gain_also_after_a_restart(
     ):
         monkeypatch.setattr(module, name, 0.1)
     monkeypatch.setattr(member_report, "ENTRIES_PER_S", 100.0)
-    monkeypatch.setattr(held_out, "LEAST_PAUSE_S", 0.1)
+    monkeypatch.setattr(held_out, "MIN_PAUSE_S", 0.1)
     network = MemoryNetwork()
     swarm = msgspec.structs.replace(
         SWARM, method=MethodSettings(batch_size=64), rounds=RoundSettings(interval_s=0.1, deadline_s=0.2)

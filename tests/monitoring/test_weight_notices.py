@@ -4,30 +4,32 @@ import pytest
 from msgspec.structs import replace
 
 from peer.config.swarm_file import MethodSettings, example_swarm
-from peer.core.rounds.influence import LEAST_ROUNDS, Cause, Recent
+from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCause
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
 from peer.notices import Notices
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 OLD = example_swarm()
-ROBUST = replace(OLD, method=MethodSettings(mixer=Piece("nna", {"f": 5}), site_weights="rows"))
+ROBUST = replace(OLD, method=MethodSettings(mixer=ComponentSpec("nna", {"f": 5}), site_weights="rows"))
 
 
 @pytest.mark.parametrize(
     ("cause", "swarm", "words"),
     [
-        (Cause.LATE, OLD, ("ZURICH", "too late", "swarm set rounds.max_wait_s 600", "rounds.quorum 1")),
-        (Cause.UNLINKED, OLD, ("ZURICH", "no link", "doctor")),
-        (Cause.TOO_FEW, ROBUST, ("ZURICH", "too few", "Invite")),
-        (Cause.REJECTED, ROBUST, ("ZURICH", "'nna' rejects", "method.mixer linear")),
-        (Cause.ENDED, OLD, ("script ended", "by_epochs=True")),
-        (Cause.BEHIND, OLD, ("This device is slower", "rounds.max_wait_s")),
+        (WeightLossCause.LATE, OLD, ("ZURICH", "too late", "swarm set rounds.max_wait_s 600", "rounds.quorum 1")),
+        (WeightLossCause.UNLINKED, OLD, ("ZURICH", "no link", "doctor")),
+        (WeightLossCause.TOO_FEW, ROBUST, ("ZURICH", "too few", "Invite")),
+        (WeightLossCause.REJECTED, ROBUST, ("ZURICH", "'nna' rejects", "method.mixer linear")),
+        (WeightLossCause.ENDED, OLD, ("script ended", "by_epochs=True")),
+        (WeightLossCause.BEHIND, OLD, ("This device is slower", "rounds.max_wait_s")),
     ],
 )
 def test_a_member_that_is_left_out_is_named_until_it_counts(cause, swarm, words):
-    notices, counts = Notices(), Recent(0.25, 0.25, cause, is_left_out=False)
-    note_weights(notices, swarm, {"zurich": Recent(0.25, 0.0, cause, is_left_out=True), "bern": counts}, 0, str.upper)
+    notices, counts = Notices(), RecentWeights(0.25, 0.25, cause, is_left_out=False)
+    note_weights(
+        notices, swarm, {"zurich": RecentWeights(0.25, 0.0, cause, is_left_out=True), "bern": counts}, 0, str.upper
+    )
     (notice,) = notices.all()
     assert mentions(f"{notice.says} {notice.do}", " … ".join(words))
     assert "BERN" not in notice.says
@@ -37,9 +39,9 @@ def test_a_member_that_is_left_out_is_named_until_it_counts(cause, swarm, words)
 
 def test_ten_rounds_without_a_mix_are_a_warning():
     notices = Notices()
-    note_weights(notices, OLD, {}, LEAST_ROUNDS - 1, str)
+    note_weights(notices, OLD, {}, MIN_ROUNDS - 1, str)
     assert notices.all() == ()
-    note_weights(notices, OLD, {}, LEAST_ROUNDS, str)
+    note_weights(notices, OLD, {}, MIN_ROUNDS, str)
     (notice,) = notices.all()
     assert mentions(notice.says, "No model was mixed")
     assert mentions(notice.do, "swarm set")

@@ -9,7 +9,7 @@ import trio
 from peer.core.messages import Hello, PeerId
 from peer.identity import Identity
 from peer.net.link import LinkSettings
-from peer.net.links import LinkDown, Links, LinkUp, Received
+from peer.net.links import LinkDown, Links, LinkUp, MessageReceived
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.waiting import until
 
@@ -63,7 +63,7 @@ class Member:
                     self.story.append(f"up {name}")
                 case LinkDown():
                     self.story.append(f"down {name} ({event.reason})")
-                case Received():
+                case MessageReceived():
                     self.received.append(event.message)
 
     async def until(self, condition: Callable[[], bool]) -> None:

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from peer.net.dialing import ANSWERED_S, HEAD_START_S, MAX_ENTRIES, STAGGER_S, TCP_HEAD_START_S, Bans, Race
+from peer.net.dialing import ANSWERED_S, HEAD_START_S, MAX_ENTRIES, STAGGER_S, TCP_HEAD_START_S, Bans, DialRace
 
 DIRECT = [f"/ip4/10.0.0.{i}/tcp/1" for i in range(4)]
 QUIC = "/ip4/10.0.0.9/udp/1/quic-v1"
@@ -35,7 +35,7 @@ async def race(takes: dict, addresses: list, limit: int = 64, answers_at_s: floa
     dials.takes = takes
     start = trio.current_time()
     has_answered = lambda: trio.current_time() >= start + answers_at_s  # noqa: E731
-    is_won = await Race(dials, trio.CapacityLimiter(limit), has_answered).run(addresses)
+    is_won = await DialRace(dials, trio.CapacityLimiter(limit), has_answered).run(addresses)
     dials.began = {address: round(at - start, 6) for address, at in dials.began.items()}
     return is_won, round(trio.current_time() - start, 6), dials
 
@@ -129,7 +129,7 @@ async def test_attempts_are_bounded_over_all_peers(autojump_clock):
 
     async with trio.open_nursery() as nursery:
         for _ in range(10):
-            nursery.start_soon(Race(attempt, limiter).run, DIRECT)
+            nursery.start_soon(DialRace(attempt, limiter).run, DIRECT)
     assert (now, most) == (0, 3)
 
 

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from peer.core.messages import Hello
-from peer.net.content.download import Fetcher, Wanted
+from peer.net.content.download import Fetcher, FetchSpec
 from peer.net.content.protocol import ContentServer
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LinkSettings
@@ -57,7 +57,7 @@ async def test_peers_that_speak_ipv6_only(nursery, tmp_path, listen):
     ):
         ContentServer(there, lambda peer, want: "").register(other.transport)
         digest = there.add_file(tmp_path / "model", in_place=True).digest
-        stored = await Fetcher(one.transport, here).fetch(Wanted(digest), [other.transport.peer_id])
+        stored = await Fetcher(one.transport, here).fetch(FetchSpec(digest), [other.transport.peer_id])
         assert stored.path.stat().st_size == 3_000_000
     assert not one.transport.faults
     assert not other.transport.faults

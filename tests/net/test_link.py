@@ -6,7 +6,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.messages import Goodbye, Hello, Model, Queued, Refuse, Seen, Want
+from peer.core.messages import FileHeader, FileRefused, FileRequest, Goodbye, Hello, OfferAck, Queued
 from peer.core.wire import AnyMessage, LinkMessage
 from peer.errors import FramingError
 from peer.net.link import MAX_BYTES, MAX_FRAME_BYTES, MAX_MESSAGES, MessageReader, Outbox, encode_frame, send_message
@@ -40,10 +40,10 @@ class Pieces:
 
 MESSAGES = [
     Hello(bytes(32), agent="x"),
-    Seen(7),
-    Want(1, bytes(32)),
-    Model(1, bytes(32), 10),
-    Refuse(1, "busy"),
+    OfferAck(7),
+    FileRequest(1, bytes(32)),
+    FileHeader(1, bytes(32), 10),
+    FileRefused(1, "busy"),
     Queued(1, 2),
     Goodbye(),
 ]
@@ -72,8 +72,8 @@ def test_messages_and_raw_bytes_come_out_as_they_went_in_however_they_are_cut(cu
 
 async def test_the_end_after_a_whole_frame_is_none():
     assert await MessageReader(Pieces()).receive() is None
-    reader = MessageReader(Pieces(encode_frame(Seen(1))))
-    assert await reader.receive() == Seen(1)
+    reader = MessageReader(Pieces(encode_frame(OfferAck(1))))
+    assert await reader.receive() == OfferAck(1)
     assert await reader.receive() is None
 
 
@@ -81,14 +81,14 @@ async def test_the_end_after_a_whole_frame_is_none():
     ("data", "kind"),
     [
         (b"\x00", "cut_short"),
-        (encode_frame(Seen(1))[:-1], "cut_short"),
+        (encode_frame(OfferAck(1))[:-1], "cut_short"),
         (b"\x00\x01\x00\x01" + bytes(70_000), "frame_too_long"),
         (b"\xff\xff\xff\xff", "frame_too_long"),
         (b"\x00\x00\x00\x00", "bad_message"),
         (b"\x00\x00\x00\x03abc", "bad_message"),
         (b"\x00\x00\x00\x05" + b"\x91\xc4\x02ab", "bad_message"),
         (b"\x00\x00\x10\x00" + b"\x91" * 4096, "bad_message"),
-        (encode_frame(Want(1, bytes(32))), "bad_message"),
+        (encode_frame(FileRequest(1, bytes(32))), "bad_message"),
     ],
 )
 async def test_broken_frames_are_framing_errors(data, kind):
@@ -107,7 +107,7 @@ async def test_a_length_of_gigabytes_allocates_nothing():
 async def test_newer_fields_are_skipped():
     body = msgspec.msgpack.encode(["Seen", 5, "added later"])
     stream = Pieces(len(body).to_bytes(4, "big") + body)
-    assert await MessageReader(stream, AnyMessage).receive() == Seen(5)
+    assert await MessageReader(stream, AnyMessage).receive() == OfferAck(5)
 
 
 async def test_our_own_message_must_fit():

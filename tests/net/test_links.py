@@ -9,12 +9,12 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from peer.core.messages import Goodbye, Hello, Records, Seen, Want
+from peer.core.messages import FileRequest, Goodbye, Hello, OfferAck, Records
 from peer.core.routing.discovery import NEWS_S
 from peer.errors import NetError
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LINK_PROTOCOL, LinkSettings, MessageReader, OpenGreeting, encode_frame, send_message
-from peer.net.links import Links, LinkUp, Received
+from peer.net.links import Links, LinkUp, MessageReceived
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
 
@@ -37,10 +37,10 @@ async def test_a_wanted_peer_is_linked_and_messages_flow_both_ways(autojump_cloc
         a.links.set_wanted({b.peer_id: [b.address]})
         await b.until(lambda: bool(b.story))
         assert a.links.peers() == [b.peer_id]
-        assert a.links.send(b.peer_id, Seen(1))
-        assert b.links.send(a.peer_id, Seen(2))
-        await a.until(lambda: a.received == [Seen(2)])
-        await b.until(lambda: b.received == [Seen(1)])
+        assert a.links.send(b.peer_id, OfferAck(1))
+        assert b.links.send(a.peer_id, OfferAck(2))
+        await a.until(lambda: a.received == [OfferAck(2)])
+        await b.until(lambda: b.received == [OfferAck(1)])
     assert a.story == ["up b", "down b (goodbye:leaving)"]
     assert b.story == ["up a"], "who leaves knows"
 
@@ -87,7 +87,7 @@ async def test_addresses_that_become_known_while_nobody_answers_are_dialed_at_on
 async def test_send_to_a_stranger_is_refused(autojump_clock, network):
     a, b = members(network, 2)
     async with a.running():
-        assert not a.links.send(b.peer_id, Seen(1))
+        assert not a.links.send(b.peer_id, OfferAck(1))
 
 
 async def test_a_message_that_is_too_long_for_the_wire_costs_nobody_the_link(autojump_clock, network):
@@ -96,8 +96,8 @@ async def test_a_message_that_is_too_long_for_the_wire_costs_nobody_the_link(aut
         a.links.set_wanted({b.peer_id: [b.address]})
         await b.until(lambda: bool(b.story))
         assert not a.links.send(b.peer_id, Goodbye("x" * 100_000))
-        assert a.links.send(b.peer_id, Seen(1))
-        await b.until(lambda: b.received == [Seen(1)])
+        assert a.links.send(b.peer_id, OfferAck(1))
+        await b.until(lambda: b.received == [OfferAck(1)])
 
 
 async def test_both_want_each_other_and_get_one_link(autojump_clock, network):
@@ -120,11 +120,11 @@ async def test_links_opened_from_both_ends_at_once_become_one(autojump_clock, ne
             for here, there in order:
                 nursery.start_soon(here.links.open_link, there.peer_id)
         for i in range(3):
-            assert a.links.send(b.peer_id, Seen(i))
-            assert b.links.send(a.peer_id, Seen(i))
+            assert a.links.send(b.peer_id, OfferAck(i))
+            assert b.links.send(a.peer_id, OfferAck(i))
         await trio.sleep(100)
         assert (a.story, b.story) == (["up b"], ["up a"])
-        assert a.received == b.received == [Seen(0), Seen(1), Seen(2)]
+        assert a.received == b.received == [OfferAck(0), OfferAck(1), OfferAck(2)]
         assert len(a.transport.connections[b.peer_id].streams) == 1
 
 
@@ -323,11 +323,11 @@ async def test_a_full_queue_refuses_and_recovers(autojump_clock, network):
         a.links.set_wanted({b.peer_id: [b.address]})
         await trio.sleep(1)
         sent = 0
-        while a.links.send(b.peer_id, Seen(sent)):
+        while a.links.send(b.peer_id, OfferAck(sent)):
             sent += 1
         assert sent == 64
         await trio.sleep(1)
-        assert a.links.send(b.peer_id, Seen(0)), "the stream has taken what waited"
+        assert a.links.send(b.peer_id, OfferAck(0)), "the stream has taken what waited"
         nursery.cancel_scope.cancel()
 
 
@@ -343,13 +343,13 @@ async def test_a_flooding_peer_waits_and_others_do_not(autojump_clock, network):
         sent = 0
         for _ in range(2000):
             for _ in range(60):
-                sent += b.links.send(a.peer_id, Seen(2**52))
+                sent += b.links.send(a.peer_id, OfferAck(2**52))
             await trio.sleep(0.01)
         assert sent < 30_000, "window and queues are bounded"
-        assert c.links.send(a.peer_id, Seen(7))
+        assert c.links.send(a.peer_id, OfferAck(7))
         a.is_reading = True
         await trio.sleep(5)
-        assert Seen(7) in a.received
+        assert OfferAck(7) in a.received
         assert len(a.received) == sent + 1
 
 
@@ -359,10 +359,10 @@ async def test_leaving_says_goodbye(autojump_clock, network):
         async with b.running():
             a.links.set_wanted({b.peer_id: [b.address]})
             await trio.sleep(10)
-            assert b.links.send(a.peer_id, Seen(1)), "queued, and sent before the farewell"
+            assert b.links.send(a.peer_id, OfferAck(1)), "queued, and sent before the farewell"
         await trio.sleep(0.01)
         assert a.story[1] == "down b (goodbye:leaving)"
-        assert a.received == [Seen(1)]
+        assert a.received == [OfferAck(1)]
 
 
 async def test_leaving_is_bounded_when_nobody_listens(autojump_clock, network):
@@ -426,9 +426,9 @@ HELLO = encode_frame(Hello(SWARM))
         ([b"\xff\xff\xff\xff"], "frame_too_long"),
         ([HELLO, b"\xff\xff\xff\xff"], "frame_too_long"),
         ([HELLO, b"\x00\x00\x00\x04abcd"], "bad_message"),
-        ([HELLO, encode_frame(Want(1, bytes(32)))], "bad_message"),
+        ([HELLO, encode_frame(FileRequest(1, bytes(32)))], "bad_message"),
         ([HELLO, HELLO], "bad_message"),
-        ([encode_frame(Seen(1))], "no_hello"),
+        ([encode_frame(OfferAck(1))], "no_hello"),
         ([encode_frame(Hello(OTHER_SWARM))], "wrong_swarm"),
     ],
 )
@@ -531,7 +531,7 @@ class Member:
 
     async def listen(self):
         async for event in self.links.events:
-            if isinstance(event, Received):
+            if isinstance(event, MessageReceived):
                 self.heard.append(event.message)
             else:
                 self.story.append("up" if isinstance(event, LinkUp) else f"down {event.reason}")
@@ -551,10 +551,10 @@ async def test_everybody_dials_everybody_and_each_pair_has_one_link(nursery, lis
         await until(lambda: all(len(member.links.peers()) == NUM_PEERS - 1 for member in members))
         for member in members:
             for peer in member.links.peers():
-                assert member.links.send(peer, Seen(1))
+                assert member.links.send(peer, OfferAck(1))
         await until(lambda: all(len(member.heard) >= NUM_PEERS - 1 for member in members))
     for member in members:
         assert member.story == ["up"] * (NUM_PEERS - 1)
-        assert member.heard == [Seen(1)] * (NUM_PEERS - 1)
+        assert member.heard == [OfferAck(1)] * (NUM_PEERS - 1)
         assert not member.links.faults
         assert not member.transport.faults

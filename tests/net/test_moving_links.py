@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from peer.core.messages import Goodbye, Hello, Seen
+from peer.core.messages import Goodbye, Hello, OfferAck
 from peer.errors import NetError
 from peer.net.link import LINK_PROTOCOL, MOVE_PROTOCOL, LinkSettings, MessageReader, send_message
 from tests.doubles import memory_transport
@@ -41,11 +41,11 @@ async def test_a_link_moves_and_nothing_is_lost_or_overtaken(autojump_clock, net
             if step == 50:
                 network.open_direct("a", "b")
             for here, there in ((a, b), (b, a)):
-                assert here.links.send(there.peer_id, Seen(sent))
+                assert here.links.send(there.peer_id, OfferAck(sent))
             sent += 1
             await trio.sleep(0.01)
         await trio.sleep(5)
-        assert a.received == b.received == [Seen(i) for i in range(sent)]
+        assert a.received == b.received == [OfferAck(i) for i in range(sent)]
         assert (a.story, b.story) == (["up b"], ["up a"])
         for here, there in ((a, b), (b, a)):
             assert here.links._links[there.peer_id].path == "direct"
@@ -63,10 +63,10 @@ async def test_a_link_moves_from_the_relay_to_quic_and_on_to_tcp_before_it_has_s
             if sent == 70:  # the first move takes some round trips of 200 ms
                 network.open_direct("a", "b")
             for here, there in ((a, b), (b, a)):
-                assert here.links.send(there.peer_id, Seen(sent))
+                assert here.links.send(there.peer_id, OfferAck(sent))
             await trio.sleep(0.01)
         await trio.sleep(5)
-        assert a.received == b.received == [Seen(i) for i in range(300)]
+        assert a.received == b.received == [OfferAck(i) for i in range(300)]
         assert (a.story, b.story) == (["up b"], ["up a"])
         assert a.links._links[b.peer_id].path == b.links._links[a.peer_id].path == "direct"
         assert a.links.faults == b.links.faults == {}
@@ -82,7 +82,7 @@ async def test_what_is_being_sent_when_a_link_moves_arrives(autojump_clock, netw
         sent = 0
         for _ in range(300):
             for _ in range(60):
-                sent += a.links.send(b.peer_id, Seen(sent))
+                sent += a.links.send(b.peer_id, OfferAck(sent))
             await trio.sleep(0.001)
         pipe = a.transport.connections[b.peer_id].streams[0]._in
         assert len(pipe.buffer) + pipe.num_in_flight > 4000, "the old path is not clogged"
@@ -90,7 +90,7 @@ async def test_what_is_being_sent_when_a_link_moves_arrives(autojump_clock, netw
         await trio.sleep(1)
         a.is_reading = b.is_reading = True
         await trio.sleep(100)
-        assert b.received == [Seen(i) for i in range(sent)]
+        assert b.received == [OfferAck(i) for i in range(sent)]
         assert b.story == ["up a"]
         assert a.links._links[b.peer_id].path == "direct"
 
@@ -134,9 +134,9 @@ async def test_a_direct_path_that_dies_at_once_leaves_the_link_where_it_is(autoj
         network.relay("a", "b")
         network.drop("a", "b")
         await trio.sleep(10)
-        assert a.links.send(b.peer_id, Seen(1))
+        assert a.links.send(b.peer_id, OfferAck(1))
         await trio.sleep(1)
-        assert b.received == [Seen(1)]
+        assert b.received == [OfferAck(1)]
         assert (a.story, b.story) == (["up b"], ["up a"])
         assert a.links._links[b.peer_id].path == "relayed"
 
@@ -193,15 +193,15 @@ async def test_the_farewell_may_come_before_the_new_link(autojump_clock, network
         await b.transport.dial(a.address)
         stream = await b.transport.open_stream(a.peer_id, LINK_PROTOCOL)
         await send_message(stream, Hello(SWARM))
-        await send_message(stream, Seen(1))
+        await send_message(stream, OfferAck(1))
         await send_message(stream, Goodbye("moved"))
         await trio.sleep(1)
         stream = await b.transport.open_stream(a.peer_id, MOVE_PROTOCOL)
         await send_message(stream, Hello(SWARM))
-        await send_message(stream, Seen(2))
+        await send_message(stream, OfferAck(2))
         await trio.sleep(1)
         assert a.story == ["up b"]
-        assert a.received == [Seen(1), Seen(2)]
+        assert a.received == [OfferAck(1), OfferAck(2)]
         nursery.cancel_scope.cancel()
 
 

@@ -9,7 +9,7 @@ import trio
 
 from peer.core.membership.swim import Ack, Ping, RecordsWanted
 from peer.core.messages import Message, PeerId, Records
-from peer.core.reconciliation import RECORDS, Compare
+from peer.core.reconciliation import RECORDS, RootDigest
 from peer.errors import NetError
 from peer.net import probes
 from peer.net.probes import LINGER_S, PROBE_PROTOCOL, Probes
@@ -100,7 +100,7 @@ async def test_what_belongs_on_a_link_that_has_just_ended_does_not_pass_for_nons
     a, b = houses
     a.probes.send(PeerId("b"), Ping(1), ())
     a.probes.send(PeerId("b"), RecordsWanted(b""), ())
-    a.probes.send(PeerId("b"), Compare(RECORDS, bytes(8)), ())
+    a.probes.send(PeerId("b"), RootDigest(RECORDS, bytes(8)), ())
     a.probes.send(PeerId("b"), Ping(2), ())
     await trio.sleep(1)
     assert not b.faults

@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from peer.core.membership.duplicate_key import KEY_IN_USE, KeyUse, OtherDevice
+from peer.core.membership.duplicate_key import KEY_IN_USE, DuplicateKeyDetector, OtherDevice
 from peer.core.messages import Goodbye, Hello, PeerId
 from peer.identity import Identity, verify
 from peer.net.link import LINK_PROTOCOL, LinkSettings, MessageReader, send_message
@@ -19,9 +19,11 @@ from .swarm import SWARM, Member, peer_ids
 ADDRESSES = {"old": "192.168.1.20", "new": "192.168.1.30"}
 
 
-def key_use(identity: Identity, instance: bytes, since_ms: int, *, gives_way: bool = False) -> KeyUse:
+def key_use(identity: Identity, instance: bytes, since_ms: int, *, gives_way: bool = False) -> DuplicateKeyDetector:
     sign = None if gives_way else identity.sign
-    return KeyUse(instance, since_ms, sign=sign, verify=lambda said, by: verify(identity.public_key, said, by))
+    return DuplicateKeyDetector(
+        instance, since_ms, sign=sign, verify=lambda said, by: verify(identity.public_key, said, by)
+    )
 
 
 class Device(Member):

@@ -19,7 +19,7 @@ from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import scenario_of
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.exchanges.rounds import RoundProtocol
-from netsim.virtual.models.learning import version_of
+from netsim.virtual.model_interface import version_of
 from netsim.virtual.world import World
 from peer.config.toml_text import toml_value
 from peer.core.rounds.snapshots import KEPT

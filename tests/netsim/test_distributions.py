@@ -13,8 +13,8 @@ from netsim import distributions
 from netsim.distributions import draw, registry, uniform_of
 from topology.errors import BadParameterError
 
-LEAST_U, MOST_U = 2.0**-53, 1 - 2.0**-53
-us = st.floats(LEAST_U, MOST_U)
+MIN_U, MAX_U = 2.0**-53, 1 - 2.0**-53
+us = st.floats(MIN_U, MAX_U)
 
 LAWS = {
     "uniform": ({"low": 2, "high": 5}, scipy.stats.uniform(2, 3)),
@@ -70,7 +70,7 @@ def test_quantiles_are_finite_and_do_not_decrease(found, u, v):
 
 @pytest.mark.parametrize("found", ALL)
 def test_extreme_draws_are_finite_and_not_below_the_least(found):
-    assert found.least <= found.quantile(LEAST_U) <= found.quantile(MOST_U) < math.inf
+    assert found.least <= found.quantile(MIN_U) <= found.quantile(MAX_U) < math.inf
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_extreme_draws_are_finite_and_not_below_the_least(found):
 )
 def test_of_one_value_only_the_least_is_the_mean_to_the_bit(name, params, value):
     found = registry.build(name, params)
-    assert found.least == found.mean == found.quantile(0.5) == found.quantile(MOST_U) == value
+    assert found.least == found.mean == found.quantile(0.5) == found.quantile(MAX_U) == value
 
 
 @pytest.mark.parametrize("found", [built(label) for label in LAWS])
@@ -102,7 +102,7 @@ def test_the_mean_of_a_bounded_power_law_is_the_integral_of_its_quantiles(shape)
 
     integral, _ = scipy.integrate.quad(share_by_logarithm, 0, 36, epsabs=1e-9, limit=200)
     assert found.mean == pytest.approx(integral, rel=1e-7)
-    assert found.quantile(MOST_U) <= 300
+    assert found.quantile(MAX_U) <= 300
 
 
 def test_a_power_law_without_end_may_have_no_mean():

@@ -25,19 +25,28 @@ from aggregation.sites import UNWEIGHTED, Weighting
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, Manifest
 from peer.core.rounds.exchange import ExchangeCore
-from peer.core.rounds.influence import Weighed
+from peer.core.rounds.influence import ModelWeight
 from peer.core.rounds.snapshots import ExchangeConfig
 from peer.core.timers import Backoff
 from peer.errors import StoreError, TrainerError
 from peer.identity import Identity, is_authentic, peer_id_of, signed
 from peer.learning.protocols.rounds import RoundLearning
-from peer.learning.shell import Learning
+from peer.learning.shell import LearningLoop
 from peer.net.link import LinkSettings
 from peer.net.links import Links
 from peer.node.node import Node, new_membership
 from peer.store.content import ContentStore, Describe
 from peer.store.dag import sign_root
-from peer.train.client.requests import A, Mixed, Opened, Request, Saved, Slot, Trained, Verdict
+from peer.train.client.requests import (
+    A,
+    Mixed,
+    SavedCheckpoint,
+    Slot,
+    SnapshotVerdict,
+    SnapshotWritten,
+    TrainerOpened,
+    TrainerRequest,
+)
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.node.in_memory import new_node
 from tests.waiting import until
@@ -61,17 +70,17 @@ class ScriptedExecutor:
     is_busy: bool = False
     accuracy_at: Callable[[int], float] = lambda _round: 0.5
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         self._enter("open")
-        return Opened(SPACE, 1, 4, 10, self.first_round, 0, "none", self.first_round > 0, 0.0)
+        return TrainerOpened(SPACE, 1, 4, 10, self.first_round, 0, "none", self.first_round > 0, 0.0)
 
-    async def do(self, request: Request[A]) -> A:
+    async def do(self, request: TrainerRequest[A]) -> A:
         """Have it answered by the method of its name, `train_from` for `TrainFrom`."""
         method = re.sub(r"(?<=.)(?=[A-Z])", "_", type(request).__name__).lower()
         answer: A = await getattr(self, method)(*msgspec.structs.astuple(request))
         return answer
 
-    async def train(self, round: int, site: Weighting = UNWEIGHTED) -> Trained:
+    async def train(self, round: int, site: Weighting = UNWEIGHTED) -> SnapshotWritten:
         self._enter("train")
         self.is_busy = True
         try:
@@ -81,23 +90,23 @@ class ScriptedExecutor:
         self.value += 1.0
         return self._written()
 
-    async def snapshot(self) -> Trained:
+    async def snapshot(self) -> SnapshotWritten:
         self._enter("snapshot")
         return self._written()
 
-    def _written(self, value: float | None = None) -> Trained:
+    def _written(self, value: float | None = None) -> SnapshotWritten:
         data = struct.pack("<f", self.value if value is None else value)
         path = self.folder / f"own-{len(self.calls)}"
         path.write_bytes(data)
-        return Trained(path, hashlib.sha256(data).digest(), 4, 1, loss=0.0, accuracy=0.5)
+        return SnapshotWritten(path, hashlib.sha256(data).digest(), 4, 1, loss=0.0, accuracy=0.5)
 
-    async def admit(self, path: Path, manifest: Manifest | None = None) -> Verdict:
+    async def admit(self, path: Path, manifest: Manifest | None = None) -> SnapshotVerdict:
         assert not self.is_busy, "executor calls come one at a time"
         self._enter("admit")
         if manifest is None:
-            return Verdict("" if struct.unpack("<f", path.read_bytes())[0] < math.inf else "not_finite")
+            return SnapshotVerdict("" if struct.unpack("<f", path.read_bytes())[0] < math.inf else "not_finite")
         assert path.stat().st_size == manifest.size_bytes
-        return Verdict(self.refuse.get(manifest.author, ""))
+        return SnapshotVerdict(self.refuse.get(manifest.author, ""))
 
     async def mix(
         self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
@@ -106,19 +115,21 @@ class ScriptedExecutor:
         values = [struct.unpack("<f", slot.path.read_bytes())[0] for slot in slots]
         self.value = (self.value + sum(values)) / (1 + len(values))
         self.mixed_values.append(self.value)
-        weights = {peer_id_of(slot.manifest.author): Weighed(*[1 / (1 + len(slots))] * 2) for slot in slots}
-        return Mixed(next_round, len(slots), self.accuracy_at(round), 0.0, saved=Saved(next_round), weights=weights)
+        weights = {peer_id_of(slot.manifest.author): ModelWeight(*[1 / (1 + len(slots))] * 2) for slot in slots}
+        return Mixed(
+            next_round, len(slots), self.accuracy_at(round), 0.0, saved=SavedCheckpoint(next_round), weights=weights
+        )
 
     async def adopt(self, path: Path, round: int) -> Mixed:
         self._enter("adopt")
         self.value = struct.unpack("<f", path.read_bytes())[0]
-        return Mixed(round, 1, 0.5, 0.0, saved=Saved(round))
+        return Mixed(round, 1, 0.5, 0.0, saved=SavedCheckpoint(round))
 
-    async def train_from(self, path: Path, round: int, site: Weighting) -> Trained:
+    async def train_from(self, path: Path, round: int, site: Weighting) -> SnapshotWritten:
         self.value = struct.unpack("<f", path.read_bytes())[0]
         return await self.train(round)
 
-    async def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> Trained:
+    async def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> SnapshotWritten:
         self._enter("average")
         values = [struct.unpack("<f", path.read_bytes())[0] for path in paths]
         return self._written(statistics.fmean(values, weights or None))
@@ -149,7 +160,7 @@ class InProcessPeer:
     transport: MemoryTransport
     links: Links
     node: Node
-    learning: Any  # a `peer.learning.shell.Learning`
+    learning: Any  # a `peer.learning.shell.LearningLoop`
     executor: ScriptedExecutor
     store: ContentStore
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -218,7 +229,7 @@ class MemorySwarm:
         incarnation: int,
         start_members: int,
         interval_s: float,
-    ) -> Learning:
+    ) -> LearningLoop:
         rng = random.Random(identity.peer_id)
         return RoundLearning(
             node,
@@ -258,16 +269,16 @@ class MemorySwarm:
         await self.until(lambda: all(p.learning.exchange is not None and p.exchange.round >= round for p in waited_for))
 
 
-def describer(identity: Identity) -> Callable[[Trained, int], Describe]:
+def describer(identity: Identity) -> Callable[[SnapshotWritten, int], Describe]:
     return lambda trained, round: (
         lambda outline: sign_root(identity, msgspec.structs.replace(outline, kind="snapshot", round=round))
     )
 
 
-def _signer(identity: Identity, incarnation: int) -> Callable[[Trained, int, int], Manifest]:
+def _signer(identity: Identity, incarnation: int) -> Callable[[SnapshotWritten, int, int], Manifest]:
     count = 0
 
-    def sign(trained: Trained, round: int, degree: int) -> Manifest:
+    def sign(trained: SnapshotWritten, round: int, degree: int) -> Manifest:
         nonlocal count
         count += 1
         return signed(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from peer.core.membership.view import MembershipCore
-from peer.net.content.protocol import Pace
+from peer.net.content.protocol import TransferDeadlines
 from peer.net.links import Links
 from peer.net.transport import Transport, inline
 from peer.node.node import Node
@@ -25,7 +25,7 @@ def new_node(
     return Node(
         transport=transport,
         links=links,
-        pace=Pace(stall_s=5.0),
+        pace=TransferDeadlines(stall_s=5.0),
         membership=membership,
         family=families.build(family, params or {}),
         seed=seed,

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from peer.core.rounds import early_stopping
 from peer.core.rounds.early_stopping import PATIENCE_ALONE
-from peer.train.client.requests import Opened
+from peer.train.client.requests import TrainerOpened
 from tests.node.harness import InProcessPeer, MemorySwarm, memory_swarm
 
 ABSENCE_S = 70.0
@@ -96,7 +96,7 @@ async def test_a_newcomer_with_a_slow_start_gets_the_offer_that_it_missed(
         newcomer = swarm.make("b")
         open_at_once = newcomer.executor.open
 
-        async def open_slowly() -> Opened:
+        async def open_slowly() -> TrainerOpened:
             await trio.sleep(32)  # the founder's offers are now at least 15 s apart
             return await open_at_once()
 

@@ -18,16 +18,16 @@ from peer.errors import NetError
 from peer.identity import Identity
 from peer.net.transport import inline
 from peer.node import content
-from peer.node.content import KEPT_POINTED, POINT_PAUSE_S, Beginning, IsAdmitted, SwarmContent
+from peer.node.content import KEPT_POINTED, POINT_PAUSE_S, IsAdmitted, StartingSnapshot, SwarmContent
 from peer.node.discovery import Discovery
-from peer.status.content import CidRequest, Progress
+from peer.status.content import CallProgress, CidRequest
 from peer.store.content import Describe
 from peer.store.content_index import FETCHED, POINTED, PROVIDED
 from peer.store.dag import Root, parse_root_cid, sign_root
-from peer.train.client.requests import Opened
+from peer.train.client.requests import TrainerOpened
 from tests.node.harness import SPACE, SWARM, InProcessPeer, MemorySwarm, memory_swarm
 
-OPENED = Opened(SPACE, 1, 4, 10, 0, 0, "none", False, 0.0)
+OPENED = TrainerOpened(SPACE, 1, 4, 10, 0, 0, "none", False, 0.0)
 
 
 @dataclass
@@ -99,7 +99,7 @@ def file(folder: Path, data: bytes = bytes(range(256)) * 5000) -> Path:
     return path
 
 
-def nothing(_progress: Progress) -> None:
+def nothing(_progress: CallProgress) -> None:
     pass
 
 
@@ -108,7 +108,7 @@ async def test_what_one_provides_a_linked_member_fetches(tmp_path: Path, autojum
         a, b = await start(swarm, "a"), await start(swarm, "b")
         giving, asking = content_of(a, None), content_of(b, None)
         row = await giving.provide(file(tmp_path), "weights")
-        progress: list[Progress] = []
+        progress: list[CallProgress] = []
         fetched = await asking.fetch(parse_root_cid(row.cid), progress.append)
         assert Path(fetched.path).read_bytes() == file(tmp_path).read_bytes()
         assert (fetched.cid, fetched.name, fetched.size_bytes) == (row.cid, "weights", 1_280_000)
@@ -327,11 +327,11 @@ async def test_learning_begins_where_the_swarm_is(tmp_path: Path, autojump_clock
         beginning.write_bytes(b"\0\0\xc8\x42")  # 100.0
         newcomer = swarm.make("a", start_members=5)
 
-        async def newest(opened: Opened, admit: IsAdmitted) -> Beginning | None:
+        async def newest(opened: TrainerOpened, admit: IsAdmitted) -> StartingSnapshot | None:
             del opened
             await trio.sleep(3)
             manifest = Manifest(SWARM, SPACE, b"a" * 32, 0, 14, 0, 0, 0, 4, bytes(32))
-            return Beginning(beginning, 14) if await admit(beginning, manifest) else None
+            return StartingSnapshot(beginning, 14) if await admit(beginning, manifest) else None
 
         newcomer.learning._newest = newest
         await swarm.start(newcomer)
@@ -346,10 +346,10 @@ async def test_nobody_begins_with_a_part_of_a_model(tmp_path: Path, autojump_clo
         newcomer = swarm.make("a", start_members=1)
         open_whole = newcomer.executor.open
 
-        async def open_part() -> Opened:
+        async def open_part() -> TrainerOpened:
             return msgspec.structs.replace(await open_whole(), is_whole=False)
 
-        async def newest(opened: Opened, admit: IsAdmitted) -> Beginning | None:
+        async def newest(opened: TrainerOpened, admit: IsAdmitted) -> StartingSnapshot | None:
             raise AssertionError("nothing is to be looked for")
 
         newcomer.executor.open = open_part  # type: ignore[method-assign]

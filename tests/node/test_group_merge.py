@@ -9,11 +9,11 @@ from pathlib import Path
 import trio
 from trio.testing import MockClock
 
-from peer.learning.protocols.merge import GroupMerge
+from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.rounds import Freeze
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.train.client.requests import Opened
+from peer.train.client.requests import TrainerOpened
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor
 
 
@@ -22,10 +22,12 @@ def merging(swarm: MemorySwarm, folder: Path, name: str, value: float) -> InProc
     (folder / name).mkdir()
     peer = swarm.make(name, executor=ScriptedExecutor(folder / name, value=value))
 
-    def make_merge(supervisor: TrainerSupervisor, opened: Opened, freeze: Freeze) -> GroupMerge:
+    def make_merge(supervisor: TrainerSupervisor, opened: TrainerOpened, freeze: Freeze) -> GroupMergeShell:
         rng = random.Random(name)
         transfers = ModelTransfers(peer.node, supervisor, size_bytes=opened.model_bytes, rng=rng, purpose="merge")
-        return GroupMerge(peer.node, transfers, partial(freeze, transfers), record=folder / name / "merge", rng=rng)
+        return GroupMergeShell(
+            peer.node, transfers, partial(freeze, transfers), record=folder / name / "merge", rng=rng
+        )
 
     peer.learning._make_merge = make_merge
     return peer

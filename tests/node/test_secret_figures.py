@@ -8,13 +8,13 @@ import pytest
 
 from peer.daemon import Daemon
 from tests.control.a_status import a_status
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 @pytest.mark.parametrize(("is_secret", "told"), [(False, 0.942), (True, None)])
 def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told: float | None) -> None:
     progress = SimpleNamespace(own_accuracy=None, mixed=None)
-    protocol = Piece("rounds", {"group": True, "secret": True} if is_secret else {})
+    protocol = ComponentSpec("rounds", {"group": True, "secret": True} if is_secret else {})
     daemon = SimpleNamespace(
         reporting=SimpleNamespace(status=a_status, is_apart=False),
         _alone=SimpleNamespace(own=None, measured={}),
@@ -25,6 +25,6 @@ def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told:
             common=SimpleNamespace(why_off="secret" if is_secret else ""),
         ),
     )
-    facts = Daemon._facts(daemon)  # type: ignore[arg-type]  # all that it reads
+    facts = Daemon._report(daemon)  # type: ignore[arg-type]  # all that it reads
     assert facts.accuracy == told
     assert (facts.loss is None) == is_secret

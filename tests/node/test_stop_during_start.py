@@ -14,9 +14,9 @@ from peer.daemon import Daemon
 from peer.identity import Identity
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-SWARM = SwarmFile(name="stops", task=Piece("digits-mlp", {"hidden": 8}))
+SWARM = SwarmFile(name="stops", task=ComponentSpec("digits-mlp", {"hidden": 8}))
 WHO = Identity(b"a" * 32)
 
 

@@ -7,10 +7,10 @@ import random
 import pytest
 import trio
 
-from peer.core.membership.duplicate_key import KeyUse, OtherDevice
+from peer.core.membership.duplicate_key import DuplicateKeyDetector, OtherDevice
 from peer.core.messages import Hello
 from peer.net.link import OpenGreeting
-from peer.node.duplicate_key import ENOUGH, GREETING_S, LOOK_S, until_key_is_free
+from peer.node.duplicate_key import FREE_CHECKS_NEEDED, GREETING_S, LOOK_S, until_key_is_free
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.net.swarm import SWARM, peer_ids
 from tests.net.test_same_key import Device, key_use
@@ -38,7 +38,7 @@ class Waiting:
         self._num_looks += 1
         return self.network.transport(f"look {self._num_looks}", self.old.peer_id)
 
-    def _key(self) -> KeyUse:
+    def _key(self) -> DuplicateKeyDetector:
         return key_use(self.old.identity, f"look {self._num_looks}".encode(), now_ms(), gives_way=True)
 
 
@@ -56,7 +56,7 @@ async def test_a_copy_goes_on_when_the_other_device_has_been_gone_for_minutes(au
             await trio.sleep(900)
             assert not copy.is_free.is_set()
             assert member.story == ["up old"], "looking disturbs nobody"
-        await trio.sleep(ENOUGH * (LOOK_S + GREETING_S + 2.0))
+        await trio.sleep(FREE_CHECKS_NEEDED * (LOOK_S + GREETING_S + 2.0))
         assert copy.is_free.is_set()
 
 

@@ -47,12 +47,12 @@ from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSe
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
 from peer.core.merge.group import GroupConfig
 from peer.core.messages import Hello
-from peer.core.rounds.early_stopping import CommonProgress
+from peer.core.rounds.early_stopping import PlateauDetector
 from peer.core.rounds.influence import RECENT_ROUNDS
 from peer.errors import StoreError, TrainerError
 from peer.identity import Identity
 from peer.learning.factory import LearningFactory
-from peer.learning.shell import Learning
+from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import train_config
 from peer.monitoring.weight_notices import note_weights
 from peer.net.links import Links
@@ -66,23 +66,23 @@ from peer.store.content import ContentStore
 from peer.store.content_index import EXCHANGE, newest_for
 from peer.store.incarnation import Incarnation
 from peer.store.snapshots import SnapshotStore
-from peer.train.client.requests import AnyRequest, GoOn, Mix, Snapshot, Train, TrainFrom
+from peer.train.client.requests import AnyRequest, ContinueSteps, Mix, Train, TrainFrom, WriteSnapshot
 from peer.train.trainer import checkpoint
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.node.in_memory import new_node
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 PROTOCOLS = {  # protocol, algorithm, sampler
-    "rounds": (Piece("rounds"), "gossip", "static"),
-    "merge": (Piece("rounds", {"group": True}), "gossip", "static"),
-    "secret merge": (Piece("rounds", {"group": True, "secret": True}), "gossip", "static"),
-    "modest": (Piece("modest", {"sample": 2}), "gossip", "static"),
-    "pairs": (Piece("pairs"), "ad-psgd", "static"),
-    "pushes": (Piece("pushes"), "push-sum", "static"),
-    "public copies": (Piece("rounds"), "choco", "static"),
-    "overlap": (Piece("rounds", {"overlap": 0.5}), "gossip", "static"),
-    "changing partners, merge": (Piece("rounds", {"group": True}), "gossip", "graph-matching"),
+    "rounds": (ComponentSpec("rounds"), "gossip", "static"),
+    "merge": (ComponentSpec("rounds", {"group": True}), "gossip", "static"),
+    "secret merge": (ComponentSpec("rounds", {"group": True, "secret": True}), "gossip", "static"),
+    "modest": (ComponentSpec("modest", {"sample": 2}), "gossip", "static"),
+    "pairs": (ComponentSpec("pairs"), "ad-psgd", "static"),
+    "pushes": (ComponentSpec("pushes"), "push-sum", "static"),
+    "public copies": (ComponentSpec("rounds"), "choco", "static"),
+    "overlap": (ComponentSpec("rounds", {"overlap": 0.5}), "gossip", "static"),
+    "changing partners, merge": (ComponentSpec("rounds", {"group": True}), "gossip", "graph-matching"),
 }
 FAULTS = {
     "kill": "the daemon is killed, and starts again",
@@ -147,11 +147,11 @@ def drawn(seed: int) -> Plan:
     swarm = SwarmFile(
         name="world",
         seed=seed,
-        task=Piece("digits-mlp", {"hidden": 4}),
-        topology=Piece(rng.choice(("complete", "ring"))),
+        task=ComponentSpec("digits-mlp", {"hidden": 4}),
+        topology=ComponentSpec(rng.choice(("complete", "ring"))),
         protocol=protocol,
-        sampler=Piece(sampler),
-        method=MethodSettings(algorithm=Piece(algorithm), batch_size=256),
+        sampler=ComponentSpec(sampler),
+        method=MethodSettings(algorithm=ComponentSpec(algorithm), batch_size=256),
         rounds=RoundSettings(total=total, deadline_s=5.0, quorum=rng.choice((0.5, 1.0)), start_members=survivors),
     )
     latency_s = rng.choice((0.0, 0.05, 0.5))
@@ -164,9 +164,11 @@ def drawn(seed: int) -> Plan:
 
 def _long(plan: Plan, rng: random.Random) -> Plan:
     """Return the plan with many rounds of plain gossip, perhaps with a robust rule, and with one slow device."""
-    mixer = rng.choice((Piece("linear"), Piece("linear"), Piece("nna", {"f": 1})))
-    swarm = _changed(plan.swarm, method={"algorithm": Piece("gossip"), "mixer": mixer}, rounds={"total": LONG_ROUNDS})
-    swarm = replace(swarm, protocol=Piece("rounds"), sampler=Piece("static"))
+    mixer = rng.choice((ComponentSpec("linear"), ComponentSpec("linear"), ComponentSpec("nna", {"f": 1})))
+    swarm = _changed(
+        plan.swarm, method={"algorithm": ComponentSpec("gossip"), "mixer": mixer}, rounds={"total": LONG_ROUNDS}
+    )
+    swarm = replace(swarm, protocol=ComponentSpec("rounds"), sampler=ComponentSpec("static"))
     speeds = [rng.choice((8.0, 20.0, 40.0)), *(3.0 + speed for speed in plan.speeds[1:])]
     return dataclasses.replace(plan, swarm=swarm, speeds=speeds)
 
@@ -186,7 +188,7 @@ class Worker(InlineExecutor):
         self.mixes: list[dict[str, float]] = []  # the weight of each author
 
     async def do(self, request: AnyRequest) -> Any:
-        if isinstance(request, Train | TrainFrom | GoOn):
+        if isinstance(request, Train | TrainFrom | ContinueSteps):
             await trio.sleep(self.steps_s)
         dies, self.dies = self.dies, ""
         answer = await super().do(request) if dies != "before" else None
@@ -220,7 +222,7 @@ class Device:
     plan: Plan
     network: MemoryNetwork
     identity: Identity
-    learning: Learning | None = None
+    learning: LearningLoop | None = None
     transport: MemoryTransport | None = None
     worker: Worker | None = None
     away_s: float = 0.0
@@ -328,7 +330,7 @@ class Device:
                 executor,
                 founded_rounds=swarm.rounds.total,
                 incarnation=lambda: incarnation.number,
-                common=CommonProgress(0),
+                common=PlateauDetector(0),
                 on_round=lambda: None,
                 notices=Notices(),
                 rng=rng,
@@ -348,7 +350,7 @@ class Device:
     def _check_files(self, store: ContentStore) -> None:
         assert not (damaged := store.verify().damaged), f"{self.name}: {damaged}"
         snapshots = SnapshotStore(self.state / "snapshots", max_bytes=1 << 30)
-        newest = snapshots.newest_sound("checkpoint")
+        newest = snapshots.newest_intact("checkpoint")
         assert snapshots.num_damaged == 0, f"{self.name}: a checkpoint is damaged"
         saved = newest.header.round if newest is not None else 0
         if self.plan.swarm.protocol.name == "modest":  # it saves the model that the next round begins with
@@ -360,7 +362,7 @@ class Device:
         assert self.learning is not None
         if self.plan.swarm.protocol.name == "modest":
             return self.learning.exchange.core.newest.digest
-        return (await self.learning.supervisor.retry_until_done(Snapshot())).path.read_bytes()
+        return (await self.learning.supervisor.retry_until_done(WriteSnapshot())).path.read_bytes()
 
 
 async def play(plan: Plan, folder: Path) -> list[Device]:

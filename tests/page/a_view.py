@@ -8,7 +8,7 @@ from peer.status.device import Finding, GainStatus, Status
 from peer.status.history import Point
 from peer.status.members import PeerRow
 from peer.status.view import View, view_of
-from peer.store.daily_totals import Day
+from peer.store.daily_totals import DailyTotals
 from tests.control.a_status import PEER, a_status
 
 NOW_S = 1_797_000_000.0
@@ -52,7 +52,7 @@ def history() -> list[Point]:
     return points
 
 
-DAY = Day(
+DAY = DailyTotals(
     date="2026-12-11", received_bytes=12_345_678, sent_bytes=9_876_543, written_bytes=38_000_000, computed_s=371.0
 )
 CARES = (

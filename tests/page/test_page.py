@@ -19,7 +19,7 @@ from peer.control.handlers import exported
 from peer.control.page import MAX_TOKENS, UNUSED_S, Page, PageAccess, PageActions, content_policy, page_app
 from peer.control.server import serve_control
 from peer.errors import ConfigError, MurmurationError
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 from tests.control.a_status import a_status
 from tests.page.a_view import MARKUP, a_view, history
 
@@ -160,7 +160,7 @@ async def test_the_command_opens_it(tmp_path: Path, nursery: trio.Nursery, capsy
     await nursery.start(page.run)
     (tmp_path / "peer.toml").write_text("")
     settings = ControlSettings(socket=tmp_path / "control.sock")
-    await nursery.start(partial(serve_control, owner_routes=page.routes()), settings, a_status, Metrics())
+    await nursery.start(partial(serve_control, owner_routes=page.routes()), settings, a_status, DaemonMetrics())
     command = ["open", str(tmp_path), "--no-open"]
     urls = []
     for _ in range(2):
@@ -189,7 +189,7 @@ async def test_a_browser_is_opened_where_there_is_one(
     (tmp_path / "peer.toml").write_text("")
     (tmp_path / "state").mkdir()
     opened: list[str] = []
-    monkeypatch.setattr("peer.control.client.order", lambda *_: b'{"url": "http://127.0.0.1:1234/#secret"}')
+    monkeypatch.setattr("peer.control.client.http_post", lambda *_: b'{"url": "http://127.0.0.1:1234/#secret"}')
     monkeypatch.setattr("webbrowser.open", lambda url: not opened.append(url))
     monkeypatch.setattr("peer.cli.status.has_desktop", lambda: True)
     assert exit_code_of(["open", str(tmp_path)]) == 0

@@ -20,11 +20,11 @@ from peer.config.peer_file import ControlSettings
 from peer.control.page import Page
 from peer.control.server import serve_control
 from peer.status.device import CommonStatus, NeighbourRow
-from peer.status.history import MAX_NEW_LINES, MAX_POINTS, History, Point
+from peer.status.history import MAX_NEW_LINES, MAX_POINTS, Point, RoundHistory
 from peer.status.members import PeerRow
-from peer.status.prometheus import Metrics
+from peer.status.prometheus import DaemonMetrics
 from peer.status.view import MAX_MEMBERS_SHOWN, view_of
-from peer.store.daily_totals import Counts, Day, DayCount, counts_of
+from peer.store.daily_totals import DailyCounter, DailyTotals, ProcessTotals, counts_of
 from tests.control.a_status import a_status
 from tests.page.a_view import MARKUP, NOW_S, a_view, history
 
@@ -99,50 +99,50 @@ def test_figures_of_members_are_fresh_or_left_out(
     assert (row.round, row.accuracy) == shown
 
 
-DAY = Day(date="2026-12-22", sent_bytes=5)
+DAY = DailyTotals(date="2026-12-22", sent_bytes=5)
 
 
 def point(round: int, at_s: int | None = None) -> Point:
     return Point(at_s=10 * round if at_s is None else at_s, round=round, accuracy=0.5)
 
 
-def rounds(history: History) -> list[int]:
+def rounds(history: RoundHistory) -> list[int]:
     return [point.round for point in history.points]
 
 
 def test_a_restart_goes_on_from_the_file(tmp_path: Path) -> None:
-    history = History(tmp_path / "history.jsonl")
+    history = RoundHistory(tmp_path / "history.jsonl")
     for number in range(5):
         history.add(point(number))
     history.write(DAY)
-    again = History(tmp_path / "history.jsonl")
+    again = RoundHistory(tmp_path / "history.jsonl")
     assert again.points == history.points
     assert again.day == DAY
     assert (tmp_path / "history.jsonl").stat().st_mode & 0o077 == 0  # nobody else's business
     again.add(point(5))
     again.write(None)
-    assert rounds(History(tmp_path / "history.jsonl")) == [0, 1, 2, 3, 4, 5]
+    assert rounds(RoundHistory(tmp_path / "history.jsonl")) == [0, 1, 2, 3, 4, 5]
 
 
 def test_a_metric_may_be_below_0(tmp_path: Path) -> None:
     """R² is, for a model that is worse than the mean."""
-    history = History(tmp_path / "history.jsonl")
+    history = RoundHistory(tmp_path / "history.jsonl")
     history.add(Point(at_s=1, round=1, accuracy=-2.5))
     history.write(None)
-    assert History(tmp_path / "history.jsonl").points == history.points
+    assert RoundHistory(tmp_path / "history.jsonl").points == history.points
 
 
 def test_a_device_that_went_back_begins_there(tmp_path: Path) -> None:
-    history = History(tmp_path / "history.jsonl")
+    history = RoundHistory(tmp_path / "history.jsonl")
     for number in (0, 5, 6, 7, 7, 6):
         history.add(point(number))
         history.write(None)
-    assert rounds(history) == rounds(History(tmp_path / "history.jsonl")) == [0, 5, 6]
+    assert rounds(history) == rounds(RoundHistory(tmp_path / "history.jsonl")) == [0, 5, 6]
 
 
 def test_years_take_little_room(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
-    history = History(path)
+    history = RoundHistory(path)
     sizes, num_rounds = [], 30_000
     for number in range(num_rounds):
         history.add(point(number, at_s=number * 3600))  # 3.4 years
@@ -157,7 +157,7 @@ def test_years_take_little_room(tmp_path: Path) -> None:
     assert (kept[0], kept[-15:]) == (0, list(range(num_rounds - 15, num_rounds)))
     gaps = [later - earlier for earlier, later in itertools.pairwise(kept)]
     assert max(gaps) < num_rounds / 100
-    assert rounds(History(path))[-1] == num_rounds - 1
+    assert rounds(RoundHistory(path))[-1] == num_rounds - 1
 
 
 @pytest.mark.parametrize(
@@ -165,20 +165,20 @@ def test_years_take_little_room(tmp_path: Path) -> None:
 )
 def test_damaged_lines_are_left_out_and_do_not_stay(tmp_path: Path, damage: bytes) -> None:
     path = tmp_path / "history.jsonl"
-    history = History(path)
+    history = RoundHistory(path)
     history.add(point(1))
     history.write(DAY)
     path.write_bytes(path.read_bytes() + damage)
-    again = History(path)
+    again = RoundHistory(path)
     assert rounds(again) == [1]
     again.add(point(2))
     again.write(DAY)
     assert len(path.read_bytes().splitlines()) == 2
-    assert rounds(History(path)) == [1, 2]
+    assert rounds(RoundHistory(path)) == [1, 2]
 
 
 def test_a_folder_that_cannot_be_written_costs_the_record_only(tmp_path: Path) -> None:
-    history = History(tmp_path / "gone" / "history.jsonl")
+    history = RoundHistory(tmp_path / "gone" / "history.jsonl")
     history.add(point(1))
     history.write(DAY)
     assert rounds(history) == [1]
@@ -186,18 +186,18 @@ def test_a_folder_that_cannot_be_written_costs_the_record_only(tmp_path: Path) -
 
 def test_the_sums_of_a_day_outlive_processes_and_end_at_midnight() -> None:
     noon = datetime.datetime(2026, 12, 22, 12).timestamp()
-    count = DayCount(Day(date="2026-12-22", sent_bytes=100, computed_s=5.0), {1: Counts(1000, 50.0)})
-    first = count.add(noon, 7, 8, [(1, Counts(1500, 51.0)), (2, Counts(10, 1.0))])
-    assert first == Day(date="2026-12-22", received_bytes=7, sent_bytes=108, written_bytes=510, computed_s=7.0)
-    second = count.add(noon + 1, 7, 9, [(1, Counts(1500, 51.0)), (3, Counts(20, 2.0))])  # another trainer
+    count = DailyCounter(DailyTotals(date="2026-12-22", sent_bytes=100, computed_s=5.0), {1: ProcessTotals(1000, 50.0)})
+    first = count.add(noon, 7, 8, [(1, ProcessTotals(1500, 51.0)), (2, ProcessTotals(10, 1.0))])
+    assert first == DailyTotals(date="2026-12-22", received_bytes=7, sent_bytes=108, written_bytes=510, computed_s=7.0)
+    second = count.add(noon + 1, 7, 9, [(1, ProcessTotals(1500, 51.0)), (3, ProcessTotals(20, 2.0))])  # another trainer
     assert (second.sent_bytes, second.written_bytes, second.computed_s) == (109, 530, 9.0)
-    tomorrow = count.add(noon + 86_400, 10, 9, [(1, Counts(1501, 51.5))])
-    assert tomorrow == Day(date="2026-12-23", received_bytes=3, written_bytes=1, computed_s=0.5)
+    tomorrow = count.add(noon + 86_400, 10, 9, [(1, ProcessTotals(1501, 51.5))])
+    assert tomorrow == DailyTotals(date="2026-12-23", received_bytes=3, written_bytes=1, computed_s=0.5)
 
 
 def test_the_system_counts() -> None:
     assert counts_of(os.getpid()).computed_s > 0
-    assert counts_of(2**22 + 1) == Counts()  # more than Linux gives
+    assert counts_of(2**22 + 1) == ProcessTotals()  # more than Linux gives
 
 
 def test_the_common_figure_and_rounds_without_progress_are_told() -> None:
@@ -214,7 +214,7 @@ async def test_a_pipe_gets_one_look(
     (tmp_path / "peer.toml").write_text("")
     settings = ControlSettings(socket=tmp_path / "control.sock")
     routes = Page(a_view, history).routes()
-    await nursery.start(partial(serve_control, owner_routes=routes), settings, a_status, Metrics())
+    await nursery.start(partial(serve_control, owner_routes=routes), settings, a_status, DaemonMetrics())
     assert await trio.to_thread.run_sync(exit_code_of, ["top", str(tmp_path)]) == 0
     shown = capsys.readouterr().out
     for words in ("digits  Learning at 96.9 %  round 412 of 1,000", "! clock: The clock", MARKUP, "38.0 MB written"):

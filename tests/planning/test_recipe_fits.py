@@ -16,10 +16,10 @@ from peer.config.sites import site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
 from peer.planning.checks import check_algorithm
-from peer.planning.fitting import drafted
+from peer.planning.fitting import draft_settings
 from peer.train.task import tasks
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 AMOUNT = ("--param", "target=max_heart_rate")
 LINEAR = {"target": "y", "numbers": ["n", "m"], "categories": {"c": ["u", "v"]}, "hidden": [], "ridge": 0.1}
@@ -34,7 +34,7 @@ def test_the_remedy_of_a_rejection_works_as_printed(recipe: str, tmp_path: Path)
 
 
 def test_modest_does_not_train_alone() -> None:
-    assert drafted("modest", Piece("digits-mlp")).rounds.start_members == 2
+    assert draft_settings("modest", ComponentSpec("digits-mlp")).rounds.start_members == 2
 
 
 def test_a_classifier_is_rejected_for_an_amount(tmp_path: Path) -> None:
@@ -43,9 +43,11 @@ def test_a_classifier_is_rejected_for_an_amount(tmp_path: Path) -> None:
 
 
 def test_only_new_swarms_get_the_f_that_follows_their_members() -> None:
-    assert drafted("monna", Piece("digits-mlp")).method.mixer == Piece("nna", {"f": 0, "neighbours_per_f": 3})
+    assert draft_settings("monna", ComponentSpec("digits-mlp")).method.mixer == ComponentSpec(
+        "nna", {"f": 0, "neighbours_per_f": 3}
+    )
     released = settings_of({"name": "x", "task": {"name": "digits-mlp"}, "recipe": "monna"}, SwarmFile, "file")
-    assert released.method.mixer == RECIPES["monna"].composition.mixer == Piece("nna", {"f": 5})
+    assert released.method.mixer == RECIPES["monna"].composition.mixer == ComponentSpec("nna", {"f": 5})
 
 
 @pytest.mark.parametrize("recipe", ["balance", "dadao", "dgc", "monna"])
@@ -63,7 +65,7 @@ def test_a_founder_can_have_monna_with_a_perceptron(given: str, tmp_path: Path) 
 
 def test_dadao_names_its_alternative_for_other_models(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--method a2cid2"):
-        drafted("dadao", Piece("digits-mlp"))
+        draft_settings("dadao", ComponentSpec("digits-mlp"))
     with pytest.raises(ConfigError, match="--method a2cid2"):
         created(["--method", "dadao", "--param", "hidden=[8]"], tmp_path)
 
@@ -99,7 +101,7 @@ def test_mu_and_l_bound_the_curvature_on_rows_unlike_the_founders(options: tuple
 def test_a_smaller_ridge_needs_a_smaller_mu(tmp_path: Path) -> None:
     swarm = created(["--method", "dadao"], tmp_path)
     with pytest.raises(BadParameterError, match=r"mu must be at most 0\.01"):
-        check_algorithm(swarm.method, Piece("table", {**swarm.task.params, "ridge": 0.01}))
+        check_algorithm(swarm.method, ComponentSpec("table", {**swarm.task.params, "ridge": 0.01}))
 
 
 def test_dadao_scales_no_gradients_because_that_would_lower_mu(tmp_path: Path) -> None:

@@ -4,15 +4,20 @@ import pytest
 
 from peer.config.swarm_file import example_swarm
 from peer.errors import ConfigError
-from peer.planning.fitting import drafted, fitted
+from peer.planning.fitting import draft_settings, fit_settings
 from peer.planning.site_fits import with_choice
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-TASKS = [Piece("digits-mlp"), Piece("file", {"file": "task.py"}), Piece("script"), Piece("table", {"target": "ill"})]
+TASKS = [
+    ComponentSpec("digits-mlp"),
+    ComponentSpec("file", {"file": "task.py"}),
+    ComponentSpec("script"),
+    ComponentSpec("table", {"target": "ill"}),
+]
 
 
 def new(recipe="d-psgd", task=TASKS[0]):
-    return fitted(drafted(recipe, task), None)
+    return fit_settings(draft_settings(recipe, task), None)
 
 
 @pytest.mark.parametrize("task", TASKS, ids=lambda task: task.name)

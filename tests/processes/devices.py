@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from peer.control.client import NoAnswerError, ask
+from peer.control.client import NoAnswerError, http_get
 from peer.status.device import Status
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
@@ -58,7 +58,7 @@ class Devices:
 
     def status(self, name: str) -> Status | None:
         with suppress(NoAnswerError, msgspec.DecodeError):
-            return msgspec.json.decode(ask(self.folder / name / "control.sock", "/status"), type=Status)
+            return msgspec.json.decode(http_get(self.folder / name / "control.sock", "/status"), type=Status)
         return None
 
     def until(self, condition: Callable[[], object]) -> None:

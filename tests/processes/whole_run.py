@@ -37,8 +37,8 @@ def until(condition: Callable[[], object], swarm: LocalSwarm, *, every_s: float 
     deadline = time.monotonic() + OTHERS_GUARD_S
     while not condition():
         for daemon in swarm.daemons:
-            assert not has_failed(daemon), f"exit code {daemon.process.returncode}:\n{daemon.last_words(50)}"
-        assert time.monotonic() < deadline, "\n".join(daemon.last_words(10) for daemon in swarm.daemons)
+            assert not has_failed(daemon), f"exit code {daemon.process.returncode}:\n{daemon.log_tail(50)}"
+        assert time.monotonic() < deadline, "\n".join(daemon.log_tail(10) for daemon in swarm.daemons)
         time.sleep(every_s)
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from sklearn import metrics
 
-from peer.results.histograms import Histogram, ranked
+from peer.results.histograms import Histogram, ranking_metrics
 from peer.train.evaluation.scores import Scores
 
 
@@ -27,7 +27,7 @@ def scores_of(logits, labels):
 @pytest.mark.parametrize("shares", [(0.95, 0.05), (0.1, 0.9), (0.1, 0.85, 0.05)])
 def test_weighted_sites_give_the_figures_of_all_rows(shares):
     sites, factors = [drawn(3000, 1, shares), drawn(2000, 2, shares, signal=0.3)], (1.0, 3.0)
-    found = ranked((scores_of(*site).histograms, factor) for site, factor in zip(sites, factors, strict=True))
+    found = ranking_metrics((scores_of(*site).histograms, factor) for site, factor in zip(sites, factors, strict=True))
     logits, labels = map(torch.cat, zip(*sites, strict=True))
     weights, chances = np.repeat(factors, [3000, 2000]), logits.softmax(1)
     rare = [number for number, share in enumerate(shares) if share < 0.5]
@@ -41,8 +41,8 @@ def test_weighted_sites_give_the_figures_of_all_rows(shares):
 
 
 def test_the_intervals_hold_the_truth_in_most_samples():
-    truth = ranked([(scores_of(*drawn(100_000, 0)).histograms, 1.0)])
-    found = [ranked([(scores_of(*drawn(700, seed)).histograms, 1.0)]) for seed in range(1, 201)]
+    truth = ranking_metrics([(scores_of(*drawn(100_000, 0)).histograms, 1.0)])
+    found = [ranking_metrics([(scores_of(*drawn(700, seed)).histograms, 1.0)]) for seed in range(1, 201)]
     for name in ("auc", "average_precision"):
         value = getattr(truth, name).value
         assert 0.88 <= np.mean([getattr(one, name).low <= value <= getattr(one, name).high for one in found]) < 1
@@ -50,20 +50,20 @@ def test_the_intervals_hold_the_truth_in_most_samples():
 
 def test_a_constant_answer_has_the_figures_of_guessing():
     logits, labels = drawn(2000, 1)
-    found = ranked([(scores_of(logits[:1].expand(2000, 2), labels).histograms, 1.0)])
+    found = ranking_metrics([(scores_of(logits[:1].expand(2000, 2), labels).histograms, 1.0)])
     assert (found.auc.value, found.average_precision.value) == pytest.approx((0.5, found.by_chance), abs=1e-4)
     assert found.constant_accuracy == pytest.approx(0.95, abs=0.02)
 
 
 @pytest.mark.parametrize("shares", [(0.5, 0.5), (1 - 1e-9, 1e-9), (0.89, *[0.01] * 11)])
 def test_equal_classes_one_class_or_many_have_no_figures(shares):
-    assert ranked([(scores_of(*drawn(500, 1, shares)).histograms, 1.0)]) is None
+    assert ranking_metrics([(scores_of(*drawn(500, 1, shares)).histograms, 1.0)]) is None
 
 
 def test_scores_that_are_infinite_or_nan():
     labels = torch.tensor([0, 0, 0, 1])
     sure = torch.tensor([[900.0, 0.0]] * 3 + [[0.0, 900.0]])
-    perfect = ranked([(scores_of(sure, labels).histograms, 1.0)]).auc
+    perfect = ranking_metrics([(scores_of(sure, labels).histograms, 1.0)]).auc
     assert perfect.value == 1.0
     assert perfect.low < 0.5, "one row proves little"
     assert scores_of(sure * torch.nan, labels).histograms == ()

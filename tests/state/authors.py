@@ -6,8 +6,8 @@ import msgspec
 
 from peer.core.replication.chains import START, Envelope
 from peer.identity import Identity
-from peer.state.documents import Changes, Documents
-from peer.state.schema import Dates
+from peer.state.documents import Changes, DocumentStore
+from peer.state.schema import TimestampCorrection
 
 SWARM = b"s" * 32
 
@@ -18,7 +18,7 @@ class Author:
     def __init__(self, name: str) -> None:
         self.identity = Identity(name.encode().ljust(32, b"."))
         self.key = self.identity.public_key
-        self.documents = Documents()
+        self.documents = DocumentStore()
         self.seq, self.previous = 0, START
 
     def entry(self, body: bytes, *, is_checkpoint: bool = False, at: int = 0) -> Envelope:
@@ -30,7 +30,7 @@ class Author:
         """Write the next entry, as an honest author does."""
         at = at or self.seq + 1
         if is_checkpoint:
-            body = self.documents.draft_checkpoint(self.key, changes, Dates(at))
+            body = self.documents.draft_checkpoint(self.key, changes, TimestampCorrection(at))
         else:
             body = self.documents.draft(self.key, changes)
         entry = self.entry(body, is_checkpoint=is_checkpoint, at=at)

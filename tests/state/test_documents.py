@@ -11,8 +11,8 @@ from pycrdt import Array, Doc, Map, Text
 
 from peer.core.messages import PublicKey
 from peer.core.replication.chains import MAX_BODY_BYTES, Envelope
-from peer.state.documents import MAX_DOCUMENT_BYTES, Changes, Documents, FormError, check_form, client_of
-from peer.state.schema import MAX_DEPTH, MAX_KEY_LENGTH, MAX_KEYS, MAX_VALUE_BYTES, Dates
+from peer.state.documents import MAX_DOCUMENT_BYTES, Changes, DocumentStore, MalformedUpdateError, check_form, client_of
+from peer.state.schema import MAX_DEPTH, MAX_KEY_LENGTH, MAX_KEYS, MAX_VALUE_BYTES, TimestampCorrection
 from tests.state.authors import Author
 
 
@@ -22,7 +22,7 @@ def kv(value: object, at: int = 0) -> str:
 
 def test_each_author_has_a_document_and_entries_change_it() -> None:
     heard: list[tuple[PublicKey, Changes]] = []
-    documents = Documents(lambda author, changes: heard.append((author, dict(changes))))
+    documents = DocumentStore(lambda author, changes: heard.append((author, dict(changes))))
     ada, bob = Author("ada"), Author("bob")
     for entry in (
         ada.write({("kv", "x"): kv(1), ("member", "name"): '"Ada"'}),
@@ -71,7 +71,7 @@ def test_each_author_has_a_document_and_entries_change_it() -> None:
     ],
 )
 def test_what_may_not_stand_there_is_refused_and_nothing_changes(root: str, key: str, text: str, reason: str) -> None:
-    documents, ada = Documents(), Author("ada")
+    documents, ada = DocumentStore(), Author("ada")
     documents.apply(ada.write({("kv", "x"): kv(1), ("kv", "y"): kv(1)}))
     before = documents._documents[ada.key]
     body = ada.documents.draft(ada.key, {("kv", "x"): kv(2), ("kv", "y"): None, (root, key): text})
@@ -81,7 +81,7 @@ def test_what_may_not_stand_there_is_refused_and_nothing_changes(root: str, key:
 
 
 def test_of_some_maps_there_are_few_keys() -> None:
-    documents, ada = Documents(), Author("ada")
+    documents, ada = DocumentStore(), Author("ada")
     figure = '{"round": 1, "value": 0.5}'
     full: Changes = {("bench", f"{place}"): figure for place in range(MAX_KEYS["bench"])}
     assert documents.apply(ada.write(full)) == ""
@@ -90,7 +90,7 @@ def test_of_some_maps_there_are_few_keys() -> None:
 
 
 def test_a_document_fits_into_a_checkpoint_however_it_came_about() -> None:
-    documents, ada = Documents(), Author("ada")
+    documents, ada = DocumentStore(), Author("ada")
     rng = random.Random(1)
     reason, count = "", 0
     while not reason:
@@ -100,7 +100,7 @@ def test_a_document_fits_into_a_checkpoint_however_it_came_about() -> None:
         if not reason:
             ada.write(changes)
     assert reason == "document_too_large"
-    checkpoint = ada.documents.draft_checkpoint(ada.key, {}, Dates(10**6))
+    checkpoint = ada.documents.draft_checkpoint(ada.key, {}, TimestampCorrection(10**6))
     assert 0.7 * MAX_DOCUMENT_BYTES < len(checkpoint) <= MAX_BODY_BYTES
 
 
@@ -108,10 +108,10 @@ def test_loading_gives_the_same_documents_and_names_those_that_are_none() -> Non
     ada, bob, eve = Author("ada"), Author("bob"), Author("eve")
     entries = [ada.write({("kv", f"{step % 5}"): kv(step)}, is_checkpoint=step % 30 == 20) for step in range(50)]
     entries += [bob.write({("kv", "x"): kv(1)}), bob.write({("kv", "x"): None}), eve.entry(b"\0"), eve.entry(b"\0\0")]
-    one_by_one, heard = Documents(), list[PublicKey]()
+    one_by_one, heard = DocumentStore(), list[PublicKey]()
     for entry in entries[:-2]:
         one_by_one.apply(entry)
-    at_once = Documents(lambda author, _: heard.append(author))
+    at_once = DocumentStore(lambda author, _: heard.append(author))
     with at_once.loading() as useless:
         assert {at_once.apply(entry) for entry in entries} == {""}
     assert at_once._documents == one_by_one._documents
@@ -121,14 +121,14 @@ def test_loading_gives_the_same_documents_and_names_those_that_are_none() -> Non
 
 
 def test_a_checkpoint_is_the_same_document_without_its_history() -> None:
-    documents, ada = Documents(), Author("ada")
+    documents, ada = DocumentStore(), Author("ada")
     for step in range(300):
         documents.apply(ada.write({("kv", f"{step % 5}"): kv(step)}))
     before = documents.entries(ada.key)
     grown = len(documents._documents[ada.key].state)
     changes: Changes = {("kv", "0"): None, ("kv", "new"): kv("x")}
     checkpoint = ada.write(changes, is_checkpoint=True)
-    for replica in (documents, newcomer := Documents()):
+    for replica in (documents, newcomer := DocumentStore()):
         assert replica.apply(checkpoint) == ""
         assert replica.entries(ada.key) == {
             **{k: v for k, v in before.items() if k != ("kv", "0")},
@@ -141,12 +141,12 @@ def test_a_checkpoint_is_the_same_document_without_its_history() -> None:
 
 
 def test_an_author_whose_clock_was_set_back_goes_on_with_a_checkpoint() -> None:
-    documents, ada = Documents(), Author("ada")
+    documents, ada = DocumentStore(), Author("ada")
     ban = '{"reason":"","with_invited":false,"at":%d}'
     late: Changes = {("kv", "x"): kv([1], at=900), ("bans", "p"): ban % 800, ("admitted", "i/p"): "700"}
     assert documents.apply(ada.write(late, at=1000)) == ""
     checkpoint = ada.write({("kv", "y"): kv(2, at=5)}, is_checkpoint=True, at=10)
-    for replica in (documents, Documents()):
+    for replica in (documents, DocumentStore()):
         assert replica.apply(checkpoint) == ""
         assert replica.entries(ada.key) == {
             ("kv", "x"): "[[1],10]",
@@ -157,13 +157,13 @@ def test_an_author_whose_clock_was_set_back_goes_on_with_a_checkpoint() -> None:
     liar = Author("liar")
     first = liar.write(late, at=1000)
     entry = liar.entry(first.body, is_checkpoint=True, at=10)
-    for replica in (documents, Documents()):
+    for replica in (documents, DocumentStore()):
         replica.apply(first)
         assert replica.apply(entry) == "from_the_future", "also where the same was there before"
 
 
 def test_an_update_of_another_document_or_out_of_order_is_refused() -> None:
-    documents, ada, bob = Documents(), Author("ada"), Author("bob")
+    documents, ada, bob = DocumentStore(), Author("ada"), Author("bob")
     first, second = ada.write({("kv", "x"): kv(1)}), ada.write({("kv", "x"): kv(2)})
     assert documents.apply(bob.entry(first.body)) == "another_client"
     assert documents.apply(second) == "gap_or_overlap"
@@ -175,7 +175,7 @@ def test_an_update_of_another_document_or_out_of_order_is_refused() -> None:
 def test_replicas_agree_whatever_an_author_writes() -> None:
     """Entries of any kind; one replica sees all, one starts anew from time to time with what the first one kept."""
     rng = random.Random(4)
-    steady, ada = Documents(), Author("ada")
+    steady, ada = DocumentStore(), Author("ada")
     kept: list[Envelope] = []
     reasons = set()
     for step in range(300):
@@ -186,7 +186,7 @@ def test_replicas_agree_whatever_an_author_writes() -> None:
             entry = ada.entry(update(item, clock=clock, client=client_of(ada.key)), at=step + 1)
         else:
             entry = ada.entry(ada.documents.draft(ada.key, {("kv", key): value}), at=step + 1)
-        again = Documents()
+        again = DocumentStore()
         assert [again.apply(one) for one in kept] == [""] * len(kept)
         reason = steady.apply(entry)
         assert again.apply(entry) == reason
@@ -277,7 +277,7 @@ def test_an_honest_author_passes_whatever_it_writes() -> None:
 def test_other_types_are_refused(write: Callable[[Doc[Map[str]]], None], reason: str) -> None:
     doc = Doc[Map[str]](client_id=CLIENT)
     write(doc)
-    with pytest.raises(FormError, match=f"^{reason}$"):
+    with pytest.raises(MalformedUpdateError, match=f"^{reason}$"):
         check(doc.get_update())
 
 
@@ -313,7 +313,7 @@ def test_other_types_are_refused(write: Callable[[Doc[Map[str]]], None], reason:
     ],
 )
 def test_what_would_harm_or_confuse_yjs_is_refused(data: bytes, reason: str) -> None:
-    with pytest.raises(FormError, match=f"^{reason}$"):
+    with pytest.raises(MalformedUpdateError, match=f"^{reason}$"):
         check(data)
 
 
@@ -364,7 +364,7 @@ def test_mutated_updates_are_refused_or_harmless() -> None:
             data[place : place + rng.randrange(3)] = bytes(rng.randrange(256) for _ in range(rng.randrange(3)))
         try:
             check(bytes(data))
-        except FormError as error:
+        except MalformedUpdateError as error:
             outcomes.add(str(error))
             continue
         Doc[Map[str]]().apply_update(bytes(data))

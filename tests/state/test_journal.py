@@ -21,7 +21,7 @@ from peer.core.replication.chains import Accepted, Envelope, Forked, Superseded
 from peer.errors import ConfigError, StoreError
 from peer.identity import Identity
 from peer.net.transport import inline
-from peer.state.journal import Forgotten, Journal, open_journal
+from peer.state.journal import ChainDeleted, Journal, open_journal
 from peer.state.shared_state import SharedState
 from tests.state.authors import SWARM, Author
 
@@ -53,7 +53,7 @@ def test_what_is_written_is_there_again_in_order(journal: Journal) -> None:
     later = kv(bob, 3, is_checkpoint=True)
     journal.note([Accepted(later), Superseded(bob.key, later.seq)])
     assert sorted(journal.entries(), key=lambda entry: entry.author != ada.key) == [checkpoint, later]
-    journal.note([Forgotten(bob.key)])
+    journal.note([ChainDeleted(bob.key)])
     journal.withdraw(checkpoint)
     assert journal.entries() == []
     assert journal.num_damaged == 0

@@ -14,14 +14,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from peer.core.rounds.snapshots import ExchangeCounts
 from peer.core.routing.reachability import ReachStatus
 from peer.status.device import Status
-from peer.status.prometheus import EVENTS, FAULT_KINDS, Metrics
+from peer.status.prometheus import EVENTS, FAULT_KINDS, DaemonMetrics
 from tests.control.a_status import PEER, a_status
 
 ROOT = Path(__file__).parents[2]
 
 
 def samples_of(status: Status) -> dict[tuple[str, frozenset[tuple[str, str]]], float]:
-    metrics = Metrics()
+    metrics = DaemonMetrics()
     metrics.watch(lambda: status)
     families = text_string_to_metric_families(metrics.render().decode())
     return {(sample.name, frozenset(sample.labels.items())): sample.value for one in families for sample in one.samples}
@@ -53,14 +53,14 @@ def test_unknown_faults_do_not_grow_the_number_of_series() -> None:
 
 
 def test_no_peer_id_anywhere() -> None:
-    metrics = Metrics()
+    metrics = DaemonMetrics()
     metrics.watch(a_status)
     assert PEER.encode() not in metrics.render()
     assert b"neighbourA" not in metrics.render()
 
 
 def test_distributions() -> None:
-    metrics = Metrics()
+    metrics = DaemonMetrics()
     metrics.round_seconds.observe(0.3)
     metrics.mixed_age_seconds.observe(100.0)
     text = metrics.render().decode()
@@ -70,7 +70,7 @@ def test_distributions() -> None:
 
 
 def test_two_daemons_in_one_process_do_not_share() -> None:
-    one, other = Metrics(), Metrics()
+    one, other = DaemonMetrics(), DaemonMetrics()
     one.round_seconds.observe(1.0)
     assert "murmuration_round_seconds_count 0.0" in other.render().decode()
 
@@ -118,7 +118,7 @@ NAMES_A_FAULT = {
     "note_violation": 0,
     "on_violation": 0,
     "FramingError": 0,
-    "Verdict": 0,
+    "SnapshotVerdict": 0,
     "BadRecord": 1,
     "Misbehaved": 1,
 }
@@ -155,7 +155,7 @@ DASHBOARD = Path(__file__).parents[2] / "deploy" / "grafana.json"
 
 
 def test_every_metric_on_the_dashboard_exists() -> None:
-    metrics = Metrics()
+    metrics = DaemonMetrics()
     metrics.watch(a_status)
     exported = set(re.findall(r"^(murmuration_\w+)", metrics.render().decode(), re.MULTILINE))
     panels = json.loads(DASHBOARD.read_text())["panels"]

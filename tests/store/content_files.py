@@ -10,9 +10,9 @@ from pathlib import Path
 
 import msgspec
 
-from peer.store.chunks import Incoming
+from peer.store.chunks import IncomingFile
 from peer.store.content import ContentStore
-from peer.store.content_objects import Stored
+from peer.store.content_objects import StoredObject
 from peer.store.dag import Root, encode_root
 
 CHUNK = 1024
@@ -35,7 +35,7 @@ def named(name: str) -> Callable[[Root], Root]:
     return lambda outline: msgspec.structs.replace(outline, name=name)
 
 
-def add(store: ContentStore, data: bytes, name: str = "model", **settings: object) -> Stored:
+def add(store: ContentStore, data: bytes, name: str = "model", **settings: object) -> StoredObject:
     """Add a copy of a file with these bytes."""
     path = new_file(store.folder.parent / "files", data, f"{name}-{len(data)}")
     settings = {"in_place": False, "chunk_bytes": CHUNK} | settings
@@ -49,7 +49,7 @@ def block_of(data: bytes, name: str = "model") -> bytes:
     return encode_root(Root(name=name, size_bytes=len(data), chunk_bytes=CHUNK, chunks=chunks))
 
 
-def receive(incoming: Incoming, data: bytes) -> None:
+def receive(incoming: IncomingFile, data: bytes) -> None:
     """Write all chunks that are missing, the last one first."""
     for index in reversed(incoming.missing()):
         incoming.write(index, data[index * CHUNK : (index + 1) * CHUNK])

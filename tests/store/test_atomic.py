@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.atomic import Disk, Sink, atomic_path, atomic_write, is_temporary
+from peer.atomic import Disk, HashingWriter, atomic_path, atomic_write, is_temporary
 from peer.errors import StoreError
 from tests.store.power import FailingPower, FullDisk, names
 
@@ -40,7 +40,7 @@ def test_returns_what_reached_the_disk_and_only_the_owner_may_read_it(tmp_path: 
 
 
 def test_a_writer_may_write_in_pieces_of_any_buffer(tmp_path: Path) -> None:
-    def write(sink: Sink) -> None:
+    def write(sink: HashingWriter) -> None:
         sink.write(b"one ")
         sink.write(memoryview(bytearray(b"two")))
 
@@ -91,7 +91,7 @@ def test_a_full_disk_is_named(target: Path, error: int, reason: str) -> None:
 
 
 def test_an_exception_of_the_writer_comes_through(target: Path) -> None:
-    def write(sink: Sink) -> None:
+    def write(sink: HashingWriter) -> None:
         sink.write(b"half")
         raise ZeroDivisionError
 

@@ -20,7 +20,7 @@ from peer.atomic import atomic_write
 from peer.errors import RootError, StoreError
 from peer.identity import Identity
 from peer.store.content import MAX_PARTIALS, PARTIAL_EXPIRES_S, RANK_PER_USE_S, ContentStore
-from peer.store.content_objects import Stored
+from peer.store.content_objects import StoredObject
 from peer.store.dag import Root, decode_root, root_digest, sign_root
 from peer.store.tensor_file import TensorData, TensorFile
 from tests.store.conftest import Heard
@@ -274,7 +274,7 @@ def on_disk(store: ContentStore) -> int:
     return sum(path.stat().st_size for path in paths)
 
 
-def left(store: ContentStore, *added: Stored) -> list[int]:
+def left(store: ContentStore, *added: StoredObject) -> list[int]:
     """Which of these are still there."""
     return [number for number, stored in enumerate(added) if is_here(store, stored.digest)]
 

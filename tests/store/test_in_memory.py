@@ -167,7 +167,7 @@ def test_the_folder_in_memory_is_ours_while_the_daemon_runs(
     with memory_folder(state, shared) as found:
         assert found is None, "others could put files there"
     folder.rmdir()
-    monkeypatch.setattr(content_folder, "LEAST_FREE_BYTES", 1 << 60)
+    monkeypatch.setattr(content_folder, "MIN_FREE_BYTES", 1 << 60)
     with memory_folder(state, shared) as found:
         assert found is None
 

@@ -12,7 +12,7 @@ import pytest
 from peer.admission.keyring import MembershipCard, read_card, write_card
 from peer.errors import ConfigError
 from peer.store.ownership import Owner, claim, owner_of
-from peer.store.record import mended, read_record, write_record
+from peer.store.record import read_record, repair_bit_flip, write_record
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):
@@ -76,8 +76,8 @@ def test_one_flipped_bit_is_put_right_and_two_are_not() -> None:
     for _ in range(200):
         one, other = rng.sample(range(8 * len(data)), 2)
         number = int.from_bytes(data, "big") ^ 1 << one
-        assert mended(number.to_bytes(len(data), "big"), checksum) == data
-        assert mended((number ^ 1 << other).to_bytes(len(data), "big"), checksum) is None
+        assert repair_bit_flip(number.to_bytes(len(data), "big"), checksum) == data
+        assert repair_bit_flip((number ^ 1 << other).to_bytes(len(data), "big"), checksum) is None
 
 
 # One changed letter in a small JSON file is noticed, and a released file without a checksum is believed.

@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peer.atomic import Disk, Sink
+from peer.atomic import Disk, HashingWriter
 from peer.errors import ConfigError, IntegrityError, StoreError
-from peer.store.snapshots import Kind, Origin, Snapshot, SnapshotStore, committed, verify_file
+from peer.store.snapshots import Kind, Origin, SnapshotStore, StoredSnapshot, committed, verify_file
 from tests.store.power import FailingPower, FullDisk, names, plug_in_again
 
 GENEROUS = 1 << 30
@@ -29,7 +29,7 @@ class Bytes:
         self.size_bytes = len(data)
         self._data = data
 
-    def write(self, sink: Sink) -> None:
+    def write(self, sink: HashingWriter) -> None:
         sink.write(self._data)
 
 
@@ -49,16 +49,16 @@ def origin(round: int) -> Origin:
     return Origin(swarm=b"s" * 32, space=b"p" * 32, round=round, steps=10 * round)
 
 
-def commit(store: SnapshotStore, round: int, kind: Kind = "checkpoint", size_bytes: int = 1000) -> Snapshot:
+def commit(store: SnapshotStore, round: int, kind: Kind = "checkpoint", size_bytes: int = 1000) -> StoredSnapshot:
     return store.commit(kind, Bytes(content(round, size_bytes)), origin(round))
 
 
-def commit_draft(store: SnapshotStore, round: int) -> Snapshot:
+def commit_draft(store: SnapshotStore, round: int) -> StoredSnapshot:
     data = memoryview(content(round))
     return store.draft([data[:300], data[300:]], len(data), origin(round)).commit()
 
 
-Commit = Callable[[SnapshotStore, int], Snapshot]
+Commit = Callable[[SnapshotStore, int], StoredSnapshot]
 both_ways = pytest.mark.parametrize("commit", [commit, commit_draft])
 
 
@@ -74,23 +74,23 @@ def rounds(store: SnapshotStore, kind: Kind = "checkpoint") -> list[int]:
 @both_ways
 def test_what_was_committed_is_found_by_the_next_process(tmp_path: Path, commit: Commit) -> None:
     snapshot = commit(new_store(tmp_path), 3)
-    found = new_store(tmp_path).newest_sound("checkpoint")
+    found = new_store(tmp_path).newest_intact("checkpoint")
     assert found == snapshot
     assert found.path.read_bytes() == content(3)
     assert (found.header.round, found.header.steps) == (3, 30)
     assert found.header.swarm == (b"s" * 32).hex()
-    assert new_store(tmp_path).newest_sound("snapshot") is None
+    assert new_store(tmp_path).newest_intact("snapshot") is None
 
 
 def test_an_empty_folder_has_none(tmp_path: Path) -> None:
-    assert new_store(tmp_path / "new" / "folder").newest_sound("snapshot") is None
+    assert new_store(tmp_path / "new" / "folder").newest_intact("snapshot") is None
 
 
 def test_the_same_round_again_does_not_touch_the_first(tmp_path: Path) -> None:
     store = new_store(tmp_path)
     first, second = commit(store, 5), commit(store, 5)
     assert first.path != second.path
-    assert store.newest_sound("checkpoint") == second
+    assert store.newest_intact("checkpoint") == second
 
 
 @pytest.mark.parametrize(
@@ -119,8 +119,8 @@ def test_a_damaged_file_is_set_aside_for_the_one_before(tmp_path: Path, damage: 
         header.write_bytes(b"")
     heard: list[tuple[str, str]] = []
     store = new_store(tmp_path, on_damaged=lambda name, reason: heard.append((name, reason)))
-    assert store.newest_sound("checkpoint") == first
-    assert store.newest_sound("checkpoint") == first
+    assert store.newest_intact("checkpoint") == first
+    assert store.newest_intact("checkpoint") == first
     assert store.num_damaged == 1
     assert [name for name, _ in heard] == [second.name]
     assert second.name in heard[0][1]
@@ -135,7 +135,7 @@ def test_a_file_of_a_later_version_is_refused_and_left_as_it_is(tmp_path: Path, 
     header = commit(store, 2).path.with_suffix(".json")
     header.write_text(json.dumps(json.loads(header.read_text()) | change))
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    for look in (lambda: new_store(tmp_path).newest_sound("checkpoint"), lambda: committed(tmp_path)):
+    for look in (lambda: new_store(tmp_path).newest_intact("checkpoint"), lambda: committed(tmp_path)):
         with pytest.raises(ConfigError, match=f"^{header}: written by a later version of Murmuration"):
             look()
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
@@ -149,7 +149,7 @@ def test_further_fields_and_missing_new_ones_are_no_matter(tmp_path: Path) -> No
     del fields["check"]
     for known in (fields, fields | {"colour": "green"}):
         header.write_text(json.dumps(known))
-        found = new_store(tmp_path).newest_sound("checkpoint")
+        found = new_store(tmp_path).newest_intact("checkpoint")
         assert found is not None
         assert found.header.round == 2
 
@@ -169,7 +169,7 @@ def test_all_damaged_means_none_and_one_is_kept_to_look_at(tmp_path: Path) -> No
     for path in (commit(store, 1).path, commit(store, 2).path):
         path.write_bytes(b"")
     store = new_store(tmp_path)
-    assert store.newest_sound("checkpoint") is None
+    assert store.newest_intact("checkpoint") is None
     assert store.num_damaged == 2
     assert len(list(tmp_path.glob("*.safetensors.damaged"))) == 1
 
@@ -179,7 +179,7 @@ def test_an_unreadable_file_is_not_taken_for_a_damaged_one(tmp_path: Path) -> No
     path.unlink()
     path.mkdir()
     with pytest.raises(StoreError) as caught:
-        new_store(tmp_path).newest_sound("checkpoint")
+        new_store(tmp_path).newest_intact("checkpoint")
     assert not isinstance(caught.value, IntegrityError)
 
 
@@ -213,7 +213,7 @@ def test_pruning_never_takes_the_last_sound_one(tmp_path: Path) -> None:
         commit(store, turn).path.write_bytes(b"damaged meanwhile" * 100)
     store = new_store(tmp_path, keep=1, max_bytes=7000)
     store.prune()
-    assert store.newest_sound("checkpoint") == sound
+    assert store.newest_intact("checkpoint") == sound
     assert commit(store, 4, size_bytes=1500).header.round == 4
     assert not list(tmp_path.glob("*.damaged")), "room is made at their cost first"
 
@@ -238,7 +238,7 @@ def test_a_full_disk_costs_the_new_file_only(tmp_path: Path, free_bytes: int, co
     with pytest.raises(StoreError, match="the disk is full"):
         commit(store, 2)
     assert names(tmp_path) == before
-    assert store.newest_sound("checkpoint") == first
+    assert store.newest_intact("checkpoint") == first
 
 
 def test_a_draft_is_no_checkpoint_until_it_is_committed(tmp_path: Path) -> None:
@@ -247,8 +247,8 @@ def test_a_draft_is_no_checkpoint_until_it_is_committed(tmp_path: Path) -> None:
     draft = store.draft([memoryview(content(2))], 1000, origin(2))
     commit(store, 2, "snapshot")  # prunes
     assert draft.path.read_bytes() == content(2)
-    assert new_store(tmp_path).newest_sound("checkpoint") == first
-    assert draft.commit() == new_store(tmp_path).newest_sound("checkpoint") != first
+    assert new_store(tmp_path).newest_intact("checkpoint") == first
+    assert draft.commit() == new_store(tmp_path).newest_intact("checkpoint") != first
 
 
 def test_a_draft_that_cannot_be_flushed_leaves_no_file_and_frees_its_room(tmp_path: Path) -> None:
@@ -279,7 +279,7 @@ def test_power_may_fail_after_any_call(tmp_path: Path, commit: Commit) -> None:
             plug_in_again(after, files)
             again = new_store(after)
             again.clean()
-            newest = again.newest_sound("checkpoint")
+            newest = again.newest_intact("checkpoint")
             assert (newest.header.round if newest else 0) >= promised
             if newest is not None:
                 assert newest.path.read_bytes() == content(newest.header.round)
@@ -305,13 +305,13 @@ def test_no_older_checkpoint_goes_for_the_sake_of_one_that_waits_for_the_disk(tm
 
     def look() -> None:
         store.prune()
-        found.append(store.newest_sound("checkpoint"))
+        found.append(store.newest_intact("checkpoint"))
 
     disk.look = look
     second = commit(store, 2)
     assert found == [first, first], "its tensors, then its header"
     disk.look = lambda: None
-    assert store.newest_sound("checkpoint") == second
+    assert store.newest_intact("checkpoint") == second
     assert rounds(store) == [2]
 
 
@@ -320,7 +320,7 @@ def test_a_file_is_verified_to_its_end(tmp_path: Path, kind: Kind, chunk_bytes: 
     """By one hash, or by those of its chunks, which others fetch it by."""
     store = new_store(tmp_path)
     written = store.commit(kind, Bytes(content(1, (1 << 20) + 7)), origin(1), chunk_bytes=chunk_bytes)
-    found = new_store(tmp_path).newest_sound(kind)
+    found = new_store(tmp_path).newest_intact(kind)
     assert found == written._replace(chunks=b"")
     data = bytearray(found.path.read_bytes())
     data[-1] ^= 1

@@ -18,7 +18,7 @@ from peer.atomic import atomic_write
 from peer.errors import StoreError
 from peer.store.tensor_file import (
     MAX_RECEIVED_HEADER_BYTES,
-    Layout,
+    FileLayout,
     TensorData,
     TensorFile,
     TensorShape,
@@ -167,7 +167,7 @@ FORM = {
     "values": TensorShape("F32", (4,)),
     "with a name that makes the header longer than that of a plain snapshot": TensorShape("F32", (2, 3)),
 }
-CODED = Layout(FORM)
+CODED = FileLayout(FORM)
 
 
 def coded(**shapes: tuple[int, ...]) -> bytes:

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from topology.errors import BadParameterError
 from topology.families import registry
-from topology.families.base import Placed, scatter
+from topology.families.base import SpatialFamily, scatter
 from topology.families.regular import shape
 from topology.graph import Graph
 from topology.hashing import encoded, fraction, position, positions_after, words
@@ -243,9 +243,9 @@ SETTINGS = PLACED | {"erdos-renyi": {"p": 0.1}}
 
 def test_which_families_have_places():
     without_file = [name for name in registry.names() if name != "file"]
-    assert {name for name in without_file if isinstance(registry.build(name, SETTINGS.get(name)), Placed)} == set(
-        PLACED
-    )
+    assert {
+        name for name in without_file if isinstance(registry.build(name, SETTINGS.get(name)), SpatialFamily)
+    } == set(PLACED)
 
 
 @given(members=names, seed=st.integers(-(2**63), 2**63), data=st.data())

@@ -88,7 +88,7 @@ def test_without_the_solver_the_error_says_what_to_install(missing, monkeypatch)
 
 
 def test_what_the_solver_does_not_solve_is_an_error():
-    cp = optimal.modelling()
+    cp = optimal.import_cvxpy()
     x = cp.Variable()
     with pytest.raises(UnsolvedError, match=r"a program: .*infeasible"):
         optimal.solve(cp.Problem(cp.Minimize(x), [x >= 1, x <= 0]), "a program")
@@ -98,7 +98,7 @@ def test_what_the_solver_does_not_solve_is_an_error():
 
 @pytest.mark.parametrize("nearly", [False, True])
 def test_almost_solved_is_enough_only_for_callers_who_measure(nearly, monkeypatch):
-    cp = optimal.modelling()
+    cp = optimal.import_cvxpy()
     problem = cp.Problem(cp.Minimize(cp.Variable(nonneg=True)))
     monkeypatch.setattr(type(problem), "status", property(lambda _: cp.OPTIMAL_INACCURATE))
     if nearly:

@@ -108,7 +108,7 @@ def test_closed_forms_by_hand(name, averaging, mixing):
 
 
 def test_large_closed_forms_need_no_program(monkeypatch):
-    monkeypatch.setattr(optimal, "modelling", None)
+    monkeypatch.setattr(optimal, "import_cvxpy", None)
     assert second_eigenvalue(fastest_averaging_weights(of(nx.hypercube_graph(10)))) == pytest.approx(9 / 11, abs=1e-6)
 
 

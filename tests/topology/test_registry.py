@@ -5,7 +5,7 @@ import textwrap
 import msgspec
 import pytest
 
-from topology.errors import BadParameterError, BrokenPieceError, DuplicatePieceError, UnknownPieceError
+from topology.errors import BadParameterError, BrokenComponentError, DuplicateComponentError, UnknownComponentError
 from topology.registry import Registry
 
 GROUP = "murmuration.test_pieces"
@@ -50,12 +50,12 @@ def test_a_piece_registered_at_runtime_is_known_until_it_is_forgotten(registry):
     registry.unregister("quiet")
     registry.unregister("loud")  # a built-in one stays
     assert registry.names() == ("loud",)
-    with pytest.raises(UnknownPieceError):
+    with pytest.raises(UnknownComponentError):
         registry.build("quiet")
 
 
 def test_an_unknown_name_offers_the_nearest_and_lists_all(registry):
-    with pytest.raises(UnknownPieceError, match=r"'lound'; did you mean 'loud'.*known: loud"):
+    with pytest.raises(UnknownComponentError, match=r"'lound'; did you mean 'loud'.*known: loud"):
         registry.build("lound")
 
 
@@ -85,9 +85,9 @@ def test_a_piece_without_parameters_says_so(registry):
 def test_a_taken_name_is_refused_and_registering_the_same_class_again_is_not(registry):
     registry.register("quiet")(Quiet)
     registry.register("quiet")(Quiet)
-    with pytest.raises(DuplicatePieceError):
+    with pytest.raises(DuplicateComponentError):
         registry.register("quiet")(Loud)
-    with pytest.raises(DuplicatePieceError):
+    with pytest.raises(DuplicateComponentError):
         registry.register("loud")(Quiet)
 
 
@@ -100,7 +100,7 @@ def test_a_class_that_is_no_piece_is_refused(registry):
             pass
 
     for cls in (NoConfig, LaxConfig):
-        with pytest.raises(BrokenPieceError):
+        with pytest.raises(BrokenComponentError):
             registry.register("x")(cls)
 
 
@@ -145,21 +145,21 @@ def test_an_outside_package_joins_by_its_entry_point(registry, install):
 def test_two_outside_packages_may_not_claim_one_name(registry, install):
     install("outside_two", "whisper", WHISPER)
     install("outside_three", "whisper", WHISPER)
-    with pytest.raises(DuplicatePieceError, match="outside_three:Whisper and outside_two:Whisper"):
+    with pytest.raises(DuplicateComponentError, match="outside_three:Whisper and outside_two:Whisper"):
         registry.build("whisper")
 
 
 def test_an_outside_package_may_not_take_a_built_in_name(registry, install):
     install("outside_four", "loud", WHISPER)
     assert isinstance(registry.build("loud", {"volume": 1}), Loud)
-    with pytest.raises(DuplicatePieceError, match="outside_four:Whisper"):
+    with pytest.raises(DuplicateComponentError, match="outside_four:Whisper"):
         registry.names()
 
 
 @pytest.mark.parametrize("source", ["raise RuntimeError('no')", "import no_such_module", "Whisper = 3", "x = 1"])
 def test_a_broken_outside_piece_is_named(registry, install, source):
     install("outside_five", "whisper", source)
-    with pytest.raises(BrokenPieceError, match="whisper"):
+    with pytest.raises(BrokenComponentError, match="whisper"):
         registry.build("whisper")
 
 

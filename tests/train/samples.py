@@ -10,9 +10,9 @@ import safetensors.numpy
 
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.core.messages import Manifest
-from peer.train.client.requests import Opened, Saved, Slot, Trained
+from peer.train.client.requests import SavedCheckpoint, Slot, SnapshotWritten, TrainerOpened
 from peer.train.client.settings import TrainConfig
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 SWARM = b"s" * 32
 ROGUE = Path(__file__).with_name("rogue_tasks.py")
@@ -31,8 +31,8 @@ def digits(folder: Path, index: int = 0, **changes: object) -> TrainConfig:
         swarm=SWARM,
         seed=7,
         node=f"peer-{index}",
-        task=Piece("digits-mlp", {"hidden": 16}),
-        step=Piece("sgd", {"lr": 0.2, "momentum": 0.5}),
+        task=ComponentSpec("digits-mlp", {"hidden": 16}),
+        step=ComponentSpec("sgd", {"lr": 0.2, "momentum": 0.5}),
         data=DataSettings(of=4, index=index),
         train=ON_CPU,
         folder=folder,
@@ -42,10 +42,12 @@ def digits(folder: Path, index: int = 0, **changes: object) -> TrainConfig:
 
 def rogue(folder: Path, how: str, **params: object) -> TrainConfig:
     """A peer whose task misbehaves; see `rogue_tasks.py`."""
-    return digits(folder, task=Piece("rogue", {"how": how, **params}), data=DataSettings(), plugins=(ROGUE,))
+    return digits(folder, task=ComponentSpec("rogue", {"how": how, **params}), data=DataSettings(), plugins=(ROGUE,))
 
 
-def manifest_of(opened: Opened, trained: Trained, round: int, *, author: bytes = b"a", degree: int = 1) -> Manifest:
+def manifest_of(
+    opened: TrainerOpened, trained: SnapshotWritten, round: int, *, author: bytes = b"a", degree: int = 1
+) -> Manifest:
     return Manifest(
         swarm=SWARM,
         space=opened.space,
@@ -60,11 +62,13 @@ def manifest_of(opened: Opened, trained: Trained, round: int, *, author: bytes =
     )
 
 
-def slot_of(opened: Opened, trained: Trained, round: int, *, author: bytes = b"a", degree: int = 1) -> Slot:
+def slot_of(
+    opened: TrainerOpened, trained: SnapshotWritten, round: int, *, author: bytes = b"a", degree: int = 1
+) -> Slot:
     return Slot(trained.path, manifest_of(opened, trained, round, author=author, degree=degree), 0)
 
 
-def without_age(saved: Saved | None) -> Saved | None:
+def without_age(saved: SavedCheckpoint | None) -> SavedCheckpoint | None:
     """What was said of a checkpoint, but for its age."""
     return saved and msgspec.structs.replace(saved, age_s=0.0)
 

@@ -11,10 +11,10 @@ from peer.train.client.settings import TrainConfig
 from peer.train.task import tasks
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import ON_CPU, SWARM, changed, slot_of
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
-def site(task: Piece, data: Path, folder: Path, **changes: Any) -> TrainConfig:
+def site(task: ComponentSpec, data: Path, folder: Path, **changes: Any) -> TrainConfig:
     """A device that learns `task` as a new swarm does, from all that is in `data`."""
     config = TrainConfig(
         swarm=SWARM,
@@ -22,7 +22,7 @@ def site(task: Piece, data: Path, folder: Path, **changes: Any) -> TrainConfig:
         node=folder.name,
         task=task,
         step=tasks.piece(task.name).step,
-        selector=Piece("trained"),
+        selector=ComponentSpec("trained"),
         data=DataSettings(path=data, holdout=0.0),
         batch_size=8,
         train=ON_CPU,

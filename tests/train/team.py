@@ -9,7 +9,7 @@ from peer.config.peer_file import DataSettings
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import ON_CPU, SWARM, changed
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 HEADER = """
 import numpy as np
@@ -35,9 +35,9 @@ def team(folder: Path, source: str, **changes: object) -> TrainConfig:
         swarm=SWARM,
         seed=7,
         node="peer-0",
-        task=Piece("file", {"file": str(file)}),
-        step=Piece("sgd", {"lr": 0.1}),
-        selector=Piece("trained"),
+        task=ComponentSpec("file", {"file": str(file)}),
+        step=ComponentSpec("sgd", {"lr": 0.1}),
+        selector=ComponentSpec("trained"),
         data=DataSettings(path=folder),
         batch_size=8,
         train=ON_CPU,

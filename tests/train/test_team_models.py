@@ -17,14 +17,14 @@ from peer.core.layouts import difference
 from peer.errors import ConfigError
 from peer.train.client.requests import Train
 from peer.train.client.settings import TrainConfig
-from peer.train.models.layout import described, space_of, thawing_in
+from peer.train.models.layout import described, space_of, unfreezable_parameters
 from peer.train.models.master_weights import MasterWeights
-from peer.train.models.watch import MixWatch
-from peer.train.script.trainers import Script, Scripted
+from peer.train.models.watch import OverwriteMonitor
+from peer.train.script.trainers import Script, ScriptTrainer
 from tests.train.samples import SWARM
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-CANONICAL = MethodSettings(layout="canonical", selector=Piece("trained"))
+CANONICAL = MethodSettings(layout="canonical", selector=ComponentSpec("trained"))
 
 
 def net(outputs: int = 2) -> nn.Sequential:
@@ -45,9 +45,9 @@ WRAPPERS = {
 }
 
 
-@pytest.mark.parametrize("selector", [Piece("trained"), Piece("regex", {"exclude": r"2\..*"})])
+@pytest.mark.parametrize("selector", [ComponentSpec("trained"), ComponentSpec("regex", {"exclude": r"2\..*"})])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
-def test_wrappers_change_neither_the_hash_nor_the_vector(wrapper: str, selector: Piece) -> None:
+def test_wrappers_change_neither_the_hash_nor_the_vector(wrapper: str, selector: ComponentSpec) -> None:
     method = MethodSettings(layout="canonical", selector=selector)
     plain, inner = net(), net()
     for model in (plain, inner):
@@ -98,14 +98,14 @@ def test_the_difference_of_two_models_is_named(own, theirs, said: str) -> None:
 
 
 def test_frozen_layers_are_exchanged_only_if_they_are_few_and_have_no_adapters() -> None:
-    assert len(thawing_in(frozen_net(), None)) == 2
-    assert not thawing_in(frozen_net(), False)
+    assert len(unfreezable_parameters(frozen_net(), None)) == 2
+    assert not unfreezable_parameters(frozen_net(), False)
     adapted = frozen_net()
     adapted.lora_A = nn.Linear(1, 1)
     large = nn.Sequential(nn.Linear(1000, 1001, device="meta").requires_grad_(False), nn.Linear(2, 2))
     for model in (adapted, large):
-        assert not thawing_in(model, None)
-        assert len(thawing_in(model, True)) == 2
+        assert not unfreezable_parameters(model, None)
+        assert len(unfreezable_parameters(model, True)) == 2
 
 
 class Site:
@@ -113,10 +113,10 @@ class Site:
 
     def __init__(self, folder: Path, model: nn.Module, unfreezes: bool | None = False) -> None:
         self.model, self.notices = model, {}
-        method = {"layout": "canonical", "selector": Piece("trained"), "local_steps": 1}
-        config = TrainConfig(swarm=SWARM, seed=1, node="a", task=Piece("script"), folder=folder, **method)
+        method = {"layout": "canonical", "selector": ComponentSpec("trained"), "local_steps": 1}
+        config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, **method)
         script = Script(model, 24, unfreezes=unfreezes)
-        self.trainer = Scripted(config, script, on_progress=lambda *_: None, on_notice=self.notices.__setitem__)
+        self.trainer = ScriptTrainer(config, script, on_progress=lambda *_: None, on_notice=self.notices.__setitem__)
         self.opened = self.trainer.open()
         self.trainer.show()
 
@@ -229,7 +229,7 @@ def test_a_personal_twin_is_no_master() -> None:
 @pytest.mark.parametrize("undoes", [False, True])
 def test_a_copy_that_undoes_each_mix_stops_the_script(undoes: bool) -> None:
     model = nn.Linear(3, 2, bias=False)
-    watch = MixWatch(model)
+    watch = OverwriteMonitor(model)
 
     def rounds() -> None:
         for _ in range(4):

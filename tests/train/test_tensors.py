@@ -7,7 +7,7 @@ import torch
 
 from aggregation.mixers import registry
 from aggregation.mixers.aggregate import aggregate
-from aggregation.neighbourhood import Meta, Neighbourhood, Rows
+from aggregation.neighbourhood import Meta, Neighbourhood, VectorValues
 from benchmarks.measuring import forget_peak, peak_bytes, resident_bytes
 from peer.atomic import atomic_write
 from peer.store.tensor_file import snapshot_size
@@ -44,10 +44,10 @@ def test_they_are_what_the_files_hold_in_any_order_of_reading(tmp_path, width):
 
 def test_the_distance_of_large_models_is_estimated_by_a_part_of_them(monkeypatch):
     x, v = torch.randn(2, 1_000_000, generator=torch.Generator().manual_seed(0))
-    exact = distances(x, Rows([v], len(v)))
+    exact = distances(x, VectorValues([v], len(v)))
     monkeypatch.setattr(tensors, "MANY_ENTRIES", 1000)
-    assert distances(x, Rows([v], len(v))) == pytest.approx(exact, rel=0.01)
-    assert distances(x, Rows([v], len(v))) != exact
+    assert distances(x, VectorValues([v], len(v))) == pytest.approx(exact, rel=0.01)
+    assert distances(x, VectorValues([v], len(v))) != exact
 
 
 def test_no_neighbours(tmp_path):

@@ -17,7 +17,11 @@ if TYPE_CHECKING:
     pass
 
 
-__all__ = ["Family", "registry"]
+from topology.families.base import SpatialFamily
+
+__all__ = ["Family", "Placed", "registry"]
+
+Placed = SpatialFamily  # the released name
 
 registry: Registry[Family] = Registry(
     "graph family",
@@ -27,7 +31,7 @@ registry: Registry[Family] = Registry(
         "clustered": "topology.families.random_graphs:Clustered",
         "complete": "topology.families.regular:Complete",
         "erdos-renyi": "topology.families.random_graphs:ErdosRenyi",
-        "exponential": "topology.families.regular:Exponential",
+        "exponential": "topology.families.regular:ExponentialGraph",
         "file": "topology.families.file:File",
         "geometric": "topology.families.random_graphs:Geometric",
         "hypercube": "topology.families.regular:Hypercube",

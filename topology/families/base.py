@@ -30,7 +30,7 @@ class Family(Protocol):
 
 
 @runtime_checkable
-class Placed(Protocol):
+class SpatialFamily(Protocol):
     """A family whose members have places on the map, such that neighbours are near each other."""
 
     def positions(self, members: Iterable[Node], seed: int) -> dict[Node, Place]:
@@ -38,7 +38,7 @@ class Placed(Protocol):
 
 
 def scatter(members: Iterable[Node], seed: int) -> dict[Node, Place]:
-    """Return an independent, uniform place for each member, for graphs that are not `Placed`.
+    """Return an independent, uniform place for each member, for graphs that are not `SpatialFamily`.
 
     A member's place depends on its own name and the seed only. Cost: two hashes per member.
     """

@@ -46,7 +46,7 @@ _HIDDEN = str.maketrans(", ", "\ue000\ue001")  # characters for private use
 _SHOWN = str.maketrans("\ue000\ue001", ", ")
 
 
-class Line(NamedTuple):
+class NumberedLine(NamedTuple):
     """A non-empty line and its number in the file."""
 
     number: int
@@ -114,11 +114,11 @@ def _with_whole_tuples(text: str) -> str:
     return _TUPLE.sub(lambda found: found[0].translate(_HIDDEN), text)
 
 
-def _lines(text: str, name: str) -> tuple[list[Line], str, Heading | None]:
+def _lines(text: str, name: str) -> tuple[list[NumberedLine], str, Heading | None]:
     """Return the lines that are neither empty nor comments, their separator, and the heading if there is one."""
     plain = _with_whole_tuples(_ATTRIBUTES.sub("", _BLANK.sub(" ", unicodedata.normalize("NFC", text))))
     lines = [
-        Line(number, line)
+        NumberedLine(number, line)
         for number, line in enumerate(plain.split("\n"), start=1)
         if line.strip(" \t;,") and line.lstrip()[0] not in "#%"
     ]
@@ -130,7 +130,7 @@ def _lines(text: str, name: str) -> tuple[list[Line], str, Heading | None]:
     return lines, *_layout(lines, (declared[1],) if declared else _SEPARATORS)
 
 
-def _layout(lines: Sequence[Line], separators: Sequence[str]) -> tuple[str, Heading | None]:
+def _layout(lines: Sequence[NumberedLine], separators: Sequence[str]) -> tuple[str, Heading | None]:
     """Return the first of `separators` that all lines use (otherwise blanks), and the heading if there is one."""
     for separator in separators:
         heading = _heading(lines, separator)
@@ -140,7 +140,7 @@ def _layout(lines: Sequence[Line], separators: Sequence[str]) -> tuple[str, Head
     return _BLANKS, _heading(lines, _BLANKS)
 
 
-def _are_blanks_meant(lines: Sequence[Line]) -> bool:
+def _are_blanks_meant(lines: Sequence[NumberedLine]) -> bool:
     """Return whether blanks are the real separator, as in `1 2<tab>0.5` or `1 2 0,5`."""
     return all(
         (len(words := line.text.split()) > 2 and all(map(_NUMBER.fullmatch, words))) or _is_decimal(words)
@@ -152,7 +152,7 @@ def _is_decimal(words: Sequence[str]) -> bool:
     return len(words) == 3 and "," in words[2] and "," not in words[0] + words[1] and bool(_NUMBER.fullmatch(words[2]))
 
 
-def _heading(lines: Sequence[Line], separator: str) -> Heading | None:
+def _heading(lines: Sequence[NumberedLine], separator: str) -> Heading | None:
     for place, line in enumerate(islice(lines, _MAX_ABOVE)):
         names = [cell.lower() for cell in _split(line.text, separator)]
         for ends in _HEADINGS:
@@ -169,7 +169,7 @@ def _is_title(text: str, separator: str, columns: tuple[int, int]) -> bool:
     return separator != _BLANKS and not all(column < len(cells) and cells[column] for column in columns)
 
 
-def _check_quotes(lines: Sequence[Line], name: str) -> None:
+def _check_quotes(lines: Sequence[NumberedLine], name: str) -> None:
     for line in lines:
         if _OPEN_QUOTE.search(_QUOTED.sub("x", line.text)):
             raise BadParameterError(
@@ -178,7 +178,7 @@ def _check_quotes(lines: Sequence[Line], name: str) -> None:
             )
 
 
-def _cells(line: Line, separator: str, name: str) -> list[str]:
+def _cells(line: NumberedLine, separator: str, name: str) -> list[str]:
     """Return the cells of a line, without a trailing comment."""
     text = line.text
     if "#" in text or "%" in text:
@@ -188,7 +188,7 @@ def _cells(line: Line, separator: str, name: str) -> list[str]:
     return _split(text, separator)
 
 
-def _comment_at(line: Line, separator: str, name: str) -> int:
+def _comment_at(line: NumberedLine, separator: str, name: str) -> int:
     """Return the start of a line's comment. A name with blanks may contain a word such as #5."""
     found = _COMMENT.search(_QUOTED.sub(lambda quoted: "x" * len(quoted[0]), line.text))
     if found is None:
@@ -212,7 +212,7 @@ def _split(text: str, separator: str) -> list[str]:
 
 
 def _other_heading(
-    rows: Sequence[Sequence[str]], name: str, lines: Sequence[Line], *, has_blanks: bool
+    rows: Sequence[Sequence[str]], name: str, lines: Sequence[NumberedLine], *, has_blanks: bool
 ) -> Heading | None:
     """Return the first row as the heading if it has unusual column names that no node has.
 
@@ -241,7 +241,7 @@ def _other_heading(
 
 
 def _unusual_heading(
-    rows: Sequence[Sequence[str]], name: str, lines: Sequence[Line], *, has_blanks: bool
+    rows: Sequence[Sequence[str]], name: str, lines: Sequence[NumberedLine], *, has_blanks: bool
 ) -> Heading | None:
     if any(map(_NUMBER.fullmatch, rows[0][:2])):
         return None
@@ -256,7 +256,7 @@ def _unusual_heading(
     )
 
 
-def _check_neighbours(lines: Sequence[Line], rows: Sequence[Sequence[str]], name: str) -> None:
+def _check_neighbours(lines: Sequence[NumberedLine], rows: Sequence[Sequence[str]], name: str) -> None:
     """Reject an adjacency list. Its lines differ in length and have node names after the first two cells."""
     if len(set(map(len, rows))) < 2:
         return
@@ -280,7 +280,9 @@ def _check_numbering(rows: Sequence[Sequence[str]], name: str) -> None:
         raise BadParameterError(f"{name}: which columns have the nodes? Call them source and target in a line above")
 
 
-def _check_words(lines: Sequence[Line], further: Sequence[Sequence[str]], edges: Sequence[Edge], name: str) -> None:
+def _check_words(
+    lines: Sequence[NumberedLine], further: Sequence[Sequence[str]], edges: Sequence[Edge], name: str
+) -> None:
     """Reject names that seem to contain blanks: a `further` word after the first two is a node in another line."""
     nodes = {end for edge in edges for end in edge} if any(further) else set()
     for line, words in zip(lines, further, strict=True):

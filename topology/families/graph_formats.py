@@ -23,7 +23,7 @@ _COUNT = re.compile(r"\s*(\d+)[ \t]*\n")
 _GML_GRAPH = re.compile(r"^\s*graph\s*\[", re.MULTILINE)
 
 
-class Found(NamedTuple):
+class ParsedGraph(NamedTuple):
     """The content of a graph file. Edges may repeat and be loops. Only a mixing matrix has weights."""
 
     nodes: Iterable[str]
@@ -31,42 +31,42 @@ class Found(NamedTuple):
     weights: EdgeWeights | None = None
 
 
-def _table(content: bytes, name: str) -> Found:
+def _table(content: bytes, name: str) -> ParsedGraph:
     matrix = matrix_in(table_in(text_of(content), name), name)
     return _edge_list(content, name) if matrix is None else _of_matrix(matrix, name)
 
 
-def _edge_list(content: bytes, name: str) -> Found:
+def _edge_list(content: bytes, name: str) -> ParsedGraph:
     text = text_of(content)
     count = _COUNT.match(text)  # the first line of DecentralizePy's files
     if count is None:
         edges = edges_in(text, name)
-        return Found((node for edge in edges for node in edge), edges)
+        return ParsedGraph((node for edge in edges for node in edge), edges)
     edges = edges_in("\n" * count[0].count("\n") + text[count.end() :], name)
     return _among(_declared(int(count[1]), 0), edges)
 
 
-def _text_matrix(content: bytes, name: str) -> Found:
+def _text_matrix(content: bytes, name: str) -> ParsedGraph:
     matrix = matrix_in(table_in(text_of(content), name), name, is_certain=True)
     if matrix is None:
         raise ValueError("expected as many rows as each row has numbers")
     return _of_matrix(matrix, name)
 
 
-def _npy(content: bytes, name: str) -> Found:
+def _npy(content: bytes, name: str) -> ParsedGraph:
     from numpy.lib.format import read_array
 
     return _of_array(read_array(BytesIO(content), allow_pickle=False), name)
 
 
-def _npz(content: bytes, name: str) -> Found:
+def _npz(content: bytes, name: str) -> ParsedGraph:
     try:
         return _of_array(_scipy(name).sparse.load_npz(BytesIO(content)), name)
     except BadZipFile as error:
         raise ValueError(error) from None
 
 
-def _matrix_market(content: bytes, name: str) -> Found:
+def _matrix_market(content: bytes, name: str) -> ParsedGraph:
     return _of_array(_scipy(name).io.mmread(BytesIO(text_of(content).encode())), name, first=1)
 
 
@@ -80,7 +80,7 @@ def _scipy(name: str) -> ModuleType:
     return module
 
 
-def _of_array(array: Any, name: str, first: int = 0) -> Found:
+def _of_array(array: Any, name: str, first: int = 0) -> ParsedGraph:
     """Return the graph in an array of numpy or a sparse matrix of scipy."""
     if len(array.shape) != 2 or array.shape[0] != array.shape[1]:
         raise ValueError(f"expected a square matrix, got the shape {array.shape}")
@@ -92,23 +92,23 @@ def _of_array(array: Any, name: str, first: int = 0) -> Found:
     return _of_matrix(Matrix(names, entries), name)
 
 
-def _of_matrix(matrix: Matrix, name: str) -> Found:
-    return Found(matrix.names, matrix.edges(name), matrix.weights(name))
+def _of_matrix(matrix: Matrix, name: str) -> ParsedGraph:
+    return ParsedGraph(matrix.names, matrix.edges(name), matrix.weights(name))
 
 
-def _graphml(content: bytes, _name: str) -> Found:
+def _graphml(content: bytes, _name: str) -> ParsedGraph:
     import networkx as nx
 
     return _of_networkx(nx.read_graphml(BytesIO(content)))
 
 
-def _gexf(content: bytes, _name: str) -> Found:
+def _gexf(content: bytes, _name: str) -> ParsedGraph:
     import networkx as nx
 
     return _of_networkx(nx.read_gexf(BytesIO(content)))
 
 
-def _gml(content: bytes, _name: str) -> Found:
+def _gml(content: bytes, _name: str) -> ParsedGraph:
     import networkx as nx
 
     # The Topology Zoo has parallel edges, but does not declare them.
@@ -119,7 +119,7 @@ def _gml(content: bytes, _name: str) -> Found:
         return _of_networkx(nx.parse_gml(text, label="id"))
 
 
-def _json(content: bytes, name: str) -> Found:
+def _json(content: bytes, name: str) -> ParsedGraph:
     import networkx as nx
     import numpy as np
 
@@ -133,16 +133,16 @@ def _json(content: bytes, name: str) -> Found:
     return _among(list(map(str, declared)), _of_networkx(nx.node_link_graph(data, edges=key)).edges)
 
 
-def _of_networkx(graph: Any) -> Found:
-    return Found([str(node) for node in graph.nodes], [(str(a), str(b)) for a, b in graph.edges()])
+def _of_networkx(graph: Any) -> ParsedGraph:
+    return ParsedGraph([str(node) for node in graph.nodes], [(str(a), str(b)) for a, b in graph.edges()])
 
 
-def _adjlist(content: bytes, _name: str) -> Found:
+def _adjlist(content: bytes, _name: str) -> ParsedGraph:
     rows = [words for line in text_of(content).split("\n") if (words := words_in(line.partition("#")[0]))]
-    return Found((node for row in rows for node in row), [(row[0], other) for row in rows for other in row[1:]])
+    return ParsedGraph((node for row in rows for node in row), [(row[0], other) for row in rows for other in row[1:]])
 
 
-def _pajek(content: bytes, _name: str) -> Found:
+def _pajek(content: bytes, _name: str) -> ParsedGraph:
     """Read a Pajek network. networkx would need a line for each vertex, and would misread lists of neighbours."""
     labels: dict[str, str] = {}
     edges: list[Edge] = []
@@ -169,10 +169,10 @@ def _pajek(content: bytes, _name: str) -> Found:
     found = _among(list(labels), edges)
     if len(set(labels.values())) < len(labels):
         return found
-    return Found(labels.values(), [(labels[a], labels[b]) for a, b in edges])
+    return ParsedGraph(labels.values(), [(labels[a], labels[b]) for a, b in edges])
 
 
-def _metis(content: bytes, _name: str) -> Found:
+def _metis(content: bytes, _name: str) -> ParsedGraph:
     """Read a METIS graph: a line with the numbers of nodes and edges, then the neighbours of each node."""
     lines = [line.split() for line in text_of(content).lstrip().split("\n") if not line.startswith("%")]
     head, rows = lines[0], lines[1:]
@@ -194,14 +194,14 @@ def _declared(count: int, first: int) -> list[str]:
     return numbered(count, first)
 
 
-def _among(nodes: list[str], edges: list[Edge]) -> Found:
+def _among(nodes: list[str], edges: list[Edge]) -> ParsedGraph:
     known = set(nodes)
     for end in (end for edge in edges for end in edge if end not in known):
         raise ValueError(f"an edge ends at {end!r:.80}, which is none of its {len(nodes)} nodes")
-    return Found(nodes, edges)
+    return ParsedGraph(nodes, edges)
 
 
-Format = tuple[str, Callable[[bytes, str], Found]]
+Format = tuple[str, Callable[[bytes, str], ParsedGraph]]
 """The name of a format in messages, and its reader."""
 
 FORMATS: dict[str, Format] = {

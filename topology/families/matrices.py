@@ -15,8 +15,8 @@ EdgeWeights = Mapping[tuple[str, str], float]
 Table = Sequence[Sequence[str]]
 
 ROUNDING = 0.005  # the error of a weight with two decimals
-MOST_ROUNDING = 0.05  # of a whole row
-MOST_COLUMNS = 4  # of a square table that is taken for an edge list without a question
+MAX_ROUNDING = 0.05  # of a whole row
+MAX_COLUMNS = 4  # of a square table that is taken for an edge list without a question
 _BRACKETS = "[] "  # of a printed array
 
 
@@ -72,7 +72,7 @@ class Matrix(NamedTuple):
         sums, counts = [0.0] * len(self.names), Counter(place[axis] for place in self.entries)
         for place, value in self.entries.items():
             sums[place[axis]] += value
-        return sums, [i for i, total in enumerate(sums) if abs(total - 1) > min(ROUNDING * counts[i], MOST_ROUNDING)]
+        return sums, [i for i, total in enumerate(sums) if abs(total - 1) > min(ROUNDING * counts[i], MAX_ROUNDING)]
 
 
 def numbered(count: int, first: int = 0) -> list[str]:
@@ -97,7 +97,7 @@ def matrix_in(table: Table, name: str, *, is_certain: bool = False) -> Matrix | 
         is_typical, are_edges = matrix.is_typical(), _are_edges(rows)
         if is_certain or has_both or (is_typical and not are_edges and (len(rows) > 2 or _has_fractions(rows))):
             return matrix
-        if len(rows) > 2 and (is_typical or not are_edges or len(rows) > MOST_COLUMNS):
+        if len(rows) > 2 and (is_typical or not are_edges or len(rows) > MAX_COLUMNS):
             raise BadParameterError(
                 f'{name}: is this a matrix or an edge list? Set format = "matrix" or format = "edges" beside the path'
             )

@@ -11,7 +11,7 @@ import msgspec
 
 from topology.families.base import Place, scatter
 from topology.graph import Graph, Node
-from topology.hashing import POSITION_BITS, Urn, encoded, pair_hashes, position, positions_after, words
+from topology.hashing import POSITION_BITS, ConsistentSampler, encoded, pair_hashes, position, positions_after, words
 
 _CORE = 0.8  # members use this share of each side of their cluster's cell, so that clusters stay apart on the map
 _WHOLE_SQUARE = 1.5  # a radius beyond the map's diagonal
@@ -61,8 +61,8 @@ class BarabasiAlbert:
     member, which gives the same distribution. P(degree = k) → 2m(m+1) / (k(k+1)(k+2)), so the tail is k⁻³, the mean
     degree is 2m, and hubs have degrees around m·√n. The diameter is of order ln n / ln ln n for m ≥ 2. Fewer than m
     losses never disconnect it. Random losses do little harm, but the loss of hubs does much.
-    Draws select members, not ranks (`Urn`). So a join or a leave changes about 10·m edges on average for any n, and
-    more if it affects a hub. Cost O(m·n), 0.6 s for m = 2 and n = 10⁴.
+    Draws select members, not ranks (`ConsistentSampler`). So a join or a leave changes about 10·m edges on average for
+    any n, and more if it affects a hub. Cost O(m·n), 0.6 s for m = 2 and n = 10⁴.
     Source: [Barabási & Albert 1999, Emergence of Scaling in Random Networks]; its law by copying the ends of edges
     [Krapivsky & Redner 2001, Organization of growing random networks]; arrival and draws by hash are ours.
     """
@@ -86,14 +86,14 @@ class BarabasiAlbert:
         self.config = config
 
     def build(self, members: Iterable[Node], seed: int) -> Graph[Node]:
-        urn = Urn(members, seed, "barabasi-albert arrival")
+        urn = ConsistentSampler(members, seed, "barabasi-albert arrival")
         targets: list[list[int]] = []
         for rank, name in enumerate(urn.order):
             targets.append(list(range(rank)) if rank <= self.config.m else self._attach(urn, targets, name, seed))
         edges = ((urn.order[i], urn.order[j]) for i, chosen in enumerate(targets) for j in chosen)
         return Graph.from_edges(urn.order, edges)
 
-    def _attach(self, urn: Urn[Node], targets: list[list[int]], name: Node, seed: int) -> list[int]:
+    def _attach(self, urn: ConsistentSampler[Node], targets: list[list[int]], name: Node, seed: int) -> list[int]:
         """Return m distinct earlier ranks. Each uses a separate random stream, so that one can change alone."""
         chosen: list[int] = []
         for slot in range(self.config.m):
@@ -120,9 +120,9 @@ class WattsStrogatz:
     after a few shortcuts, which makes a small world. Agreement is as slow as on a ring at rewire = 0, and almost as
     fast as on a random graph at 1. The graph is connected with high probability, except for a small degree with rewire
     near 1. Nothing prevents that case.
-    Each pair's hash decides on its rewiring, and an `Urn` draws the new end. So a join or a leave changes 3·degree/2
-    ring edges and about 3·rewire·degree shortcuts on average, for any n. n ≤ degree+1 gives the complete graph.
-    Cost O(n·degree), 0.3 s for degree 4 and n = 10⁴.
+    Each pair's hash decides on its rewiring, and an `ConsistentSampler` draws the new end. So a join or a leave changes
+    3·degree/2 ring edges and about 3·rewire·degree shortcuts on average, for any n. n ≤ degree+1 gives the complete
+    graph. Cost O(n·degree), 0.3 s for degree 4 and n = 10⁴.
     Source: [Watts & Strogatz 1998, Collective dynamics of 'small-world' networks]; clustering by [Barrat & Weigt 2000,
     On the properties of small-world network models]; the draws by hash are ours.
     """
@@ -159,7 +159,7 @@ class WattsStrogatz:
         n = len(nodes)
         if n <= self.config.degree + 1:
             return Graph.from_edges(nodes, combinations(nodes, 2))
-        urn = Urn(nodes, seed, "watts-strogatz")
+        urn = ConsistentSampler(nodes, seed, "watts-strogatz")
         neighbours: dict[Node, set[Node]] = {name: set() for name in nodes}
         rewired: list[tuple[Node, Node]] = []
         limit = self.config.rewire * 2**POSITION_BITS
@@ -175,7 +175,9 @@ class WattsStrogatz:
             self._rewire(a, b, urn, neighbours, seed)
         return Graph(neighbours)
 
-    def _rewire(self, a: Node, b: Node, urn: Urn[Node], neighbours: dict[Node, set[Node]], seed: int) -> None:
+    def _rewire(
+        self, a: Node, b: Node, urn: ConsistentSampler[Node], neighbours: dict[Node, set[Node]], seed: int
+    ) -> None:
         """Give `a` a random new neighbour in place of `b`, unless all members are its neighbours already."""
         numbers = words(seed, "shortcut", a, b)
         while len(neighbours[a]) < len(urn.order) - 1:

@@ -181,7 +181,7 @@ def _pairs(n: int) -> Iterator[tuple[int, int]]:
                 yield i, stand_in
 
 
-class Exponential:
+class ExponentialGraph:
     """Members on a circle by hash(seed, name); neighbours are 1, 2, 4, … places apart, in both directions.
 
         E = {(π(i), π(i + 2ᵏ mod n)) : 0 ≤ k < ⌈log₂ n⌉},   π the members by hash(seed, name)

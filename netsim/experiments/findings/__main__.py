@@ -12,7 +12,7 @@ from netsim.experiments.findings.disasters import DISASTER, MATCHED, PARTITION, 
 from netsim.experiments.findings.experiment import Experiment, write
 from netsim.experiments.findings.graphs_and_peers import BYZANTINE, STRAGGLERS, TOPOLOGIES
 from netsim.experiments.findings.sampling import EPIDEMIC, MODEST_CRASH, epidemic_on_cifar, traffic_experiment
-from netsim.experiments.running import run_shown
+from netsim.experiments.running import run_with_progress
 from peer.errors import ConfigError, MurmurationError
 
 
@@ -56,7 +56,7 @@ def findings(
             console.print(f"{experiment.name} is skipped, because {experiment.needs}")
             continue
         tasks = {task.folder: task for task in experiment.tasks(quick=quick)}
-        run_shown(list(tasks.values()), out, workers=workers, threads=1, dask="", console=Console())
+        run_with_progress(list(tasks.values()), out, workers=workers, threads=1, dask="", console=Console())
         path = write(experiment, experiment.read(out, quick=quick), docs or (out if quick else Path("docs")))
         console.print(f"Page: {path}")
 

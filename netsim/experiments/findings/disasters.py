@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from netsim.experiments.findings.experiment import (
     Claim,
-    Column,
     Experiment,
-    Runs,
+    MetricColumn,
     Variation,
+    VariationRuns,
     accuracy,
     at_time,
     curves,
@@ -33,10 +33,10 @@ DISASTER_SEEDS = (0, 1, 2, 3, 4)
 FEW_SEEDS = DISASTER_SEEDS[:3]
 
 COLUMNS = (
-    Column("accuracy", accuracy),
-    Column("worst peer", worst),
-    Column("largest component", largest_share, 2),
-    Column("isolated", final("num_isolated"), 1),
+    MetricColumn("accuracy", accuracy),
+    MetricColumn("worst peer", worst),
+    MetricColumn("largest component", largest_share, 2),
+    MetricColumn("isolated", final("num_isolated"), 1),
 )
 
 SETUP = """\
@@ -60,11 +60,11 @@ MATCHED_SETUP = """\
 This is the [disaster](disaster.md) with a learning rate of 0.075. The rate was fitted to one run of *none*, so that
 it reaches about the 0.905 of the independent simulation. All other rows are predictions."""
 
-Blow = tuple[float, int]
+Disaster = tuple[float, int]
 """(q, t): the share that is hit, and the round."""
 
-ALL_BLOWS: tuple[Blow, ...] = ((0.1, 1), (0.1, 10), (0.3, 1), (0.3, 10))
-WORST: Blow = (0.3, 1)
+ALL_DISASTERS: tuple[Disaster, ...] = ((0.1, 1), (0.1, 10), (0.3, 1), (0.3, 10))
+WORST: Disaster = (0.3, 1)
 REPAIRED = "hubs, q = 0.3, t = 1, repair"
 STAYING = "relays that stay, q = 0.3"
 
@@ -79,7 +79,7 @@ _DISASTERS: Mapping[str, tuple[str, str, Mapping[str, Any]]] = {
 """For each disaster: its scenario, the key path of the share, and further settings."""
 
 
-def variations(base: Mapping[str, Any], seeds: tuple[int, ...], blows: Sequence[Blow]) -> tuple[Variation, ...]:
+def variations(base: Mapping[str, Any], seeds: tuple[int, ...], blows: Sequence[Disaster]) -> tuple[Variation, ...]:
     """Return the variations: no disaster, each disaster for each blow, and the worst with repair. All get `base`."""
     found = [Variation("none", "disaster", {**base, "timeline": []}, seeds)]
     found += [_hit(name, q, t, base, seeds) for q, t in blows for name in _DISASTERS]
@@ -103,9 +103,9 @@ def _staying(base: Mapping[str, Any], seeds: tuple[int, ...]) -> Variation:
     return Variation(STAYING, "disaster-relays", {**base, "timeline": []}, seeds)
 
 
-def _disaster_claims(runs: Runs) -> list[Claim]:
+def _disaster_claims(runs: VariationRuns) -> list[Claim]:
     def at(name: str) -> list[float | None]:
-        return runs.figures(name, accuracy)
+        return runs.metrics(name, accuracy)
 
     none, repaired = "none", REPAIRED
     hubs, relays, data, random, leaves = (f"{who}, q = 0.3, t = 1" for who in _DISASTERS)
@@ -132,8 +132,8 @@ def _disaster_claims(runs: Runs) -> list[Claim]:
     ]
 
 
-def _picture(title: str) -> Callable[[Runs], Figure]:
-    def draw(runs: Runs) -> Figure:
+def _picture(title: str) -> Callable[[VariationRuns], Figure]:
+    def draw(runs: VariationRuns) -> Figure:
         blow = ", q = 0.3, t = 1"
         shown = {one.replace(blow, ""): runs[one] for one in runs if one == "none" or f"{blow}," in f"{one},"}
         return curves_over_rounds(title, shown)
@@ -145,7 +145,7 @@ DISASTER = Experiment(
     name="disaster",
     title="Disaster: loss of the hubs",
     setup=SETUP,
-    variations=(*variations({}, DISASTER_SEEDS, ALL_BLOWS), _staying({}, DISASTER_SEEDS)),
+    variations=(*variations({}, DISASTER_SEEDS, ALL_DISASTERS), _staying({}, DISASTER_SEEDS)),
     columns=COLUMNS,
     claims=_disaster_claims,
     picture=_picture("A disaster hits 30 % of the peers in round 1"),
@@ -195,7 +195,7 @@ concern only the order of the rows.""",
     )
 
 
-def _disaster_mnist_claims(runs: Runs) -> list[Claim]:
+def _disaster_mnist_claims(runs: VariationRuns) -> list[Claim]:
     hubs, relays, data, random, leaves = (f"{who}, q = 0.3, t = 1" for who in _DISASTERS)
     return [
         Claim("random - hubs", runs.differences(random, hubs), low=0.05),
@@ -221,7 +221,7 @@ PARTITION_VARIATIONS = (
 )
 
 
-def _partition_claims(runs: Runs) -> list[Claim]:
+def _partition_claims(runs: VariationRuns) -> list[Claim]:
     split, whole = (variation.name for variation in PARTITION_VARIATIONS)
     return [
         Claim(
@@ -239,7 +239,7 @@ def _partition_claims(runs: Runs) -> list[Claim]:
     ]  # fmt: skip
 
 
-def _partition_picture(runs: Runs) -> Figure:
+def _partition_picture(runs: VariationRuns) -> Figure:
     return curves(
         "The network is split from 60 s to 180 s",
         dict(runs),
@@ -260,12 +260,12 @@ random halves cannot reach each other from second 60 to second 180. Links betwee
 afterwards. *Consensus* is the mean squared distance from the mean model.""",
     variations=PARTITION_VARIATIONS,
     columns=(
-        Column("consensus at 60 s", before, 4),
-        Column("at 180 s", apart, 4),
-        Column("at the end", after, 4),
-        Column("accuracy at 180 s", at_time("accuracy_mean", HEALS_S)),
-        Column("at the end", accuracy),
-        Column("worst peer", worst),
+        MetricColumn("consensus at 60 s", before, 4),
+        MetricColumn("at 180 s", apart, 4),
+        MetricColumn("at the end", after, 4),
+        MetricColumn("accuracy at 180 s", at_time("accuracy_mean", HEALS_S)),
+        MetricColumn("at the end", accuracy),
+        MetricColumn("worst peer", worst),
     ),
     claims=_partition_claims,
     picture=_partition_picture,
@@ -326,16 +326,16 @@ crash as in the [smaller experiment](modest-crash.md).
         ),
         columns=(
             *COLUMNS[:2],
-            Column("peers online at the end", final("num_alive"), 0),
-            Column("s per round", lambda run: run.totals[-1].at_s / max(1, run.totals[-1].round_max), 1),
-            Column("GB sent", lambda run: run.totals[-1].bytes_sent / 1e9, 2),
+            MetricColumn("peers online at the end", final("num_alive"), 0),
+            MetricColumn("s per round", lambda run: run.totals[-1].at_s / max(1, run.totals[-1].round_max), 1),
+            MetricColumn("GB sent", lambda run: run.totals[-1].bytes_sent / 1e9, 2),
         ),
         claims=_thousand_claims,
         needs=mnist_needs(path),
     )
 
 
-def _thousand_claims(runs: Runs) -> list[Claim]:
+def _thousand_claims(runs: VariationRuns) -> list[Claim]:
     return [
         Claim("sampling: accuracy lost to churn", runs.differences(ALL_THERE, COMING), high=0.03),
         Claim("sampling: accuracy lost when 800 crash", runs.differences(ALL_THERE, CRASHED), high=0.03),

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 import numpy as np
 
-from netsim.experiments.campaign import Task, load_scenario, tasks_of
+from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
 from netsim.experiments.report import curves as series
 from netsim.experiments.report import style
-from netsim.experiments.report.curves import Estimate, Vector, estimate
+from netsim.experiments.report.curves import MeanEstimate, Vector, estimate
 from netsim.results.run_folder import Run, TotalsRow, read_run
 from netsim.scenario.scenario_file import Scenario
 from peer.config.toml_text import toml_value
@@ -54,9 +54,9 @@ class Variation(msgspec.Struct, frozen=True):
         seeds = self.seeds or scenario.seeds
         return msgspec.structs.replace(scenario, seeds=seeds[:QUICK_SEEDS] if quick else seeds)
 
-    def tasks(self, *, quick: bool = False) -> list[Task]:
+    def tasks(self, *, quick: bool = False) -> list[RunSpec]:
         """Return its runs. Raises `ConfigError` for a scenario that cannot be run."""
-        return tasks_of(self.read(quick=quick), {key: (value,) for key, value in self.settings.items()}, self.scenario)
+        return run_specs(self.read(quick=quick), {key: (value,) for key, value in self.settings.items()}, self.scenario)
 
     @property
     def command(self) -> str:
@@ -78,7 +78,7 @@ def _bare(value: object) -> str:
     return toml_value(value)
 
 
-class Column(NamedTuple):
+class MetricColumn(NamedTuple):
     """A column of the first table: the mean and confidence of a figure over each row's runs."""
 
     title: str
@@ -100,7 +100,7 @@ class Claim(NamedTuple):
     """An explanation that is shown only if the claim fails."""
 
     @property
-    def measured(self) -> Estimate:
+    def measured(self) -> MeanEstimate:
         return estimate(self.values)
 
     @property
@@ -111,7 +111,7 @@ class Claim(NamedTuple):
         return bool(self.low <= self.measured.mean <= self.high)
 
 
-class Runs(Mapping[str, list[Run]]):
+class VariationRuns(Mapping[str, list[Run]]):
     """The runs of an experiment by the name of their variation, in the order of the seeds."""
 
     def __init__(self, runs: Mapping[str, list[Run]]) -> None:
@@ -126,13 +126,13 @@ class Runs(Mapping[str, list[Run]]):
     def __len__(self) -> int:
         return len(self._runs)
 
-    def figures(self, name: str, of: OfRun) -> list[Value]:
+    def metrics(self, name: str, of: OfRun) -> list[Value]:
         """Return a figure of each run of a variation."""
         return [of(run) for run in self[name]]
 
     def paired(self, names: Sequence[str], of: OfRun, combine: Callable[..., float]) -> list[Value]:
         """Return `combine(figure of the first, of the second, ...)` for each seed, or None if a figure is missing."""
-        columns = [self.figures(name, of) for name in names]
+        columns = [self.metrics(name, of) for name in names]
         return [None if None in row else combine(*row) for row in zip(*columns, strict=True)]
 
     def differences(self, one: str, other: str, of: OfRun | None = None) -> list[Value]:
@@ -141,7 +141,7 @@ class Runs(Mapping[str, list[Run]]):
 
     def ratios(self, above: tuple[str, OfRun], below: tuple[str, OfRun]) -> list[Value]:
         """Return a figure of one variation divided by one of another, for each seed; None if either is missing or 0."""
-        pairs = zip(self.figures(*above), self.figures(*below), strict=True)
+        pairs = zip(self.metrics(*above), self.metrics(*below), strict=True)
         return [a / b if a and b else None for a, b in pairs]
 
 
@@ -152,19 +152,19 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     setup: str
     variations: tuple[Variation, ...]
-    columns: tuple[Column, ...]
-    claims: Callable[[Runs], list[Claim]]
-    picture: Callable[[Runs], Figure] | None = None
+    columns: tuple[MetricColumn, ...]
+    claims: Callable[[VariationRuns], list[Claim]]
+    picture: Callable[[VariationRuns], Figure] | None = None
     needs: str = ""
     """A missing input that prevents the experiment from running."""
 
-    def tasks(self, *, quick: bool = False) -> list[Task]:
+    def tasks(self, *, quick: bool = False) -> list[RunSpec]:
         """Return all runs."""
         return [task for variation in self.variations for task in variation.tasks(quick=quick)]
 
-    def read(self, out: Path, *, quick: bool = False) -> Runs:
+    def read(self, out: Path, *, quick: bool = False) -> VariationRuns:
         """Read the finished runs. Raises `ConfigError` if one is missing."""
-        return Runs(
+        return VariationRuns(
             {
                 variation.name: [read_run(out / task.folder) for task in variation.tasks(quick=quick)]
                 for variation in self.variations
@@ -241,7 +241,7 @@ def mnist_needs(path: str) -> str:
     return "" if path else "it needs MNIST's files: give their folder as `--mnist PATH`"
 
 
-MOST_BANDS = 5
+MAX_BANDS = 5
 """Most curves that get confidence bands, because more bands hide each other."""
 
 
@@ -267,7 +267,7 @@ def curves(
     x_scale: float = 1.0,
     longest: float = float("inf"),
 ) -> Figure:
-    """Plot the mean curve of each variation. Up to `MOST_BANDS` curves on a linear axis get 95 % confidence bands.
+    """Plot the mean curve of each variation. Up to `MAX_BANDS` curves on a linear axis get 95 % confidence bands.
 
     `x` and `y` are fields of the totals, which are multiplied by `x_scale` and `scale`. `longest` limits x.
     """
@@ -277,7 +277,7 @@ def curves(
         color = style.PALETTE[place % len(style.PALETTE)]
         dash = style.DASHES[place // len(style.PALETTE) % len(style.DASHES)]
         axes.plot(x_scale * grid, scale * mean, dash, color=color, linewidth=1.6, label=style.plot_text(name))
-        if np.isfinite(half).any() and len(runs) <= MOST_BANDS and not log:
+        if np.isfinite(half).any() and len(runs) <= MAX_BANDS and not log:
             axes.fill_between(
                 x_scale * grid, scale * (mean - half), scale * (mean + half), color=color, alpha=0.12, linewidth=0
             )
@@ -328,7 +328,7 @@ TABLES = Path("experiments")
 """The folders of the plots and of the experiments' pages, in the folder of the manual."""
 
 
-def page(experiment: Experiment, runs: Runs) -> str:
+def page(experiment: Experiment, runs: VariationRuns) -> str:
     """Return the page of one experiment: its setup, results, claims and commands."""
     claims = experiment.claims(runs)
     judged = [claim.came_out for claim in claims if claim.came_out is not None]
@@ -355,7 +355,7 @@ def page(experiment: Experiment, runs: Runs) -> str:
     return "\n".join([*lines, "```", ""])
 
 
-def write(experiment: Experiment, runs: Runs, docs: Path) -> Path:
+def write(experiment: Experiment, runs: VariationRuns, docs: Path) -> Path:
     """Write the experiment's page and plot below the folder `docs`, and return the path of the page."""
     if experiment.picture is not None:
         (docs / IMAGES).mkdir(parents=True, exist_ok=True)
@@ -367,7 +367,7 @@ def write(experiment: Experiment, runs: Runs, docs: Path) -> Path:
     return path
 
 
-def shown(value: Estimate, digits: int) -> str:
+def shown(value: MeanEstimate, digits: int) -> str:
     """Return a mean with its confidence: "0.741 ± 0.020"."""
     if not value.num_runs:
         return "-"
@@ -375,13 +375,13 @@ def shown(value: Estimate, digits: int) -> str:
     return text if math.isnan(value.half_width) else f"{text} ± {value.half_width:.{digits}f}"
 
 
-def _rows(experiment: Experiment, runs: Runs) -> Iterator[str]:
+def _rows(experiment: Experiment, runs: VariationRuns) -> Iterator[str]:
     columns = experiment.columns
     yield "| " + " | ".join(["variation", "runs", *(column.title for column in columns)]) + " |"
     yield "|---" * (len(columns) + 2) + "|"
     for variation in experiment.variations:
         several = runs[variation.name]
-        cells = [mean_shown(runs.figures(variation.name, column.of), column.digits) for column in columns]
+        cells = [mean_shown(runs.metrics(variation.name, column.of), column.digits) for column in columns]
         yield "| " + " | ".join([variation.name, str(len(several)), *cells]) + " |"
 
 

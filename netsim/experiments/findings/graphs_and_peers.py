@@ -10,11 +10,11 @@ import numpy.typing as npt
 
 from netsim.experiments.findings.experiment import (
     Claim,
-    Column,
     Experiment,
+    MetricColumn,
     OfRun,
-    Runs,
     Variation,
+    VariationRuns,
     accuracy,
     curves,
     curves_over_rounds,
@@ -61,7 +61,7 @@ def gap(run: Run) -> float:
     return spectral_gap(metropolis_weights(graph_of(run)))
 
 
-def left_over(run: Run) -> float:
+def residual_disagreement(run: Run) -> float:
     """Return the steady-state disagreement, as a multiple of the disagreement that each round adds.
 
         (1/n) Σ_{k≥2} λ_k² / (1 - λ_k²),   λ_k the eigenvalues of the Metropolis matrix
@@ -86,9 +86,9 @@ def _ranks(values: Sequence[float]) -> npt.NDArray[np.float64]:
     return np.asarray((last - (counts - 1) / 2)[inverse], dtype=np.float64)
 
 
-def _correlations(runs: Runs, one: OfRun, other: OfRun) -> list[float | None]:
+def _correlations(runs: VariationRuns, one: OfRun, other: OfRun) -> list[float | None]:
     """Return Spearman's ρ over the graphs, for each seed."""
-    columns = [(runs.figures(name, one), runs.figures(name, other)) for name in runs]
+    columns = [(runs.metrics(name, one), runs.metrics(name, other)) for name in runs]
     found: list[float | None] = []
     for seed in range(len(columns[0][0])):
         pairs = [(xs[seed], ys[seed]) for xs, ys in columns]
@@ -97,7 +97,7 @@ def _correlations(runs: Runs, one: OfRun, other: OfRun) -> list[float | None]:
     return found
 
 
-def _topologies_claims(runs: Runs) -> list[Claim]:
+def _topologies_claims(runs: VariationRuns) -> list[Claim]:
     def ratio(one: str, other: str, of: OfRun) -> list[float | None]:
         return runs.paired([one, other], of, lambda a, b: a / b)
 
@@ -105,7 +105,7 @@ def _topologies_claims(runs: Runs) -> list[Claim]:
         Claim("rank correlation of gap and consensus", _correlations(runs, gap, consensus), "-1", -1.0, -0.75, 2),
         Claim(
             "rank correlation of residual and consensus",
-            _correlations(runs, left_over, consensus), "1", 0.85, 1.0, 2,
+            _correlations(runs, residual_disagreement, consensus), "1", 0.85, 1.0, 2,
         ),
         Claim("rank correlation of gap and worst accuracy", _correlations(runs, gap, worst), "1", 0.7, 1.0, 2),
         Claim("rank correlation of gap and mean accuracy", _correlations(runs, gap, accuracy), "1", 0.6, 1.0, 2),
@@ -121,9 +121,9 @@ def _topologies_claims(runs: Runs) -> list[Claim]:
     ]  # fmt: skip
 
 
-def _topologies_picture(runs: Runs) -> Figure:
+def _topologies_picture(runs: VariationRuns) -> Figure:
     points = {
-        name: (estimate(runs.figures(name, left_over)).mean, estimate(runs.figures(name, consensus)).mean)
+        name: (estimate(runs.metrics(name, residual_disagreement)).mean, estimate(runs.metrics(name, consensus)).mean)
         for name in runs
         if name != "complete"  # its residual is 0, which a logarithmic axis cannot show
     }
@@ -152,13 +152,13 @@ momentum 0.5, batches of 16) and one mix with Metropolis weights.
         for name, family in FAMILIES.items()
     ),
     columns=(
-        Column("gap", gap, 4),
-        Column("residual", left_over, 3),
-        Column("consensus", consensus, 4),
-        Column("accuracy", accuracy),
-        Column("worst peer", worst),
-        Column("merged model", final("accuracy_merged")),
-        Column("MB sent", lambda run: run.totals[-1].bytes_sent / 1e6, 0),
+        MetricColumn("gap", gap, 4),
+        MetricColumn("residual", residual_disagreement, 3),
+        MetricColumn("consensus", consensus, 4),
+        MetricColumn("accuracy", accuracy),
+        MetricColumn("worst peer", worst),
+        MetricColumn("merged model", final("accuracy_merged")),
+        MetricColumn("MB sent", lambda run: run.totals[-1].bytes_sent / 1e6, 0),
     ),
     claims=_topologies_claims,
     picture=_topologies_picture,
@@ -182,7 +182,7 @@ duration = when_reached("round_median", ROUNDS, lambda row: row.at_s)
 until_target = when_reached("accuracy_mean", TARGET, lambda row: row.at_s)
 
 
-def _stragglers_claims(runs: Runs) -> list[Claim]:
+def _stragglers_claims(runs: VariationRuns) -> list[Claim]:
     some, everybody, nobody_slow = (variation.name for variation in STRAGGLERS_VARIATIONS)
     return [
         Claim(
@@ -206,7 +206,7 @@ def _stragglers_claims(runs: Runs) -> list[Claim]:
     ]  # fmt: skip
 
 
-def _stragglers_picture(runs: Runs) -> Figure:
+def _stragglers_picture(runs: VariationRuns) -> Figure:
     return curves(
         "A fifth of the peers is five times slower",
         dict(runs),
@@ -227,10 +227,10 @@ times slower. A peer mixes when it has the models of a quorum of its neighbours.
 if it is at most 3 rounds old.""",
     variations=STRAGGLERS_VARIATIONS,
     columns=(
-        Column("s until the median is done", duration, 1),
-        Column("s until 80 %", until_target, 1),
-        Column("accuracy", accuracy),
-        Column("worst peer", worst),
+        MetricColumn("s until the median is done", duration, 1),
+        MetricColumn("s until 80 %", until_target, 1),
+        MetricColumn("accuracy", accuracy),
+        MetricColumn("worst peer", worst),
     ),
     claims=_stragglers_claims,
     picture=_stragglers_picture,
@@ -255,11 +255,11 @@ BYZANTINE_VARIATIONS = tuple(
 )
 
 
-def _byzantine_claims(runs: Runs) -> list[Claim]:
+def _byzantine_claims(runs: VariationRuns) -> list[Claim]:
     less = runs.differences
     return [
-        Claim("mean, no attack", runs.figures("mean, no attack", accuracy), "0.942", 0.907, 0.977),
-        Claim("mean, sign flip: accuracy", runs.figures("mean, sign flip", accuracy), "0.10", high=0.3),
+        Claim("mean, no attack", runs.metrics("mean, no attack", accuracy), "0.942", 0.907, 0.977),
+        Claim("mean, sign flip: accuracy", runs.metrics("mean, sign flip", accuracy), "0.10", high=0.3),
         Claim("NNA, sign flip: accuracy lost", less("NNA, no attack", "NNA, sign flip"), "0.003", high=0.035),
         Claim("NNA, ALIE: accuracy lost", less("NNA, no attack", "NNA, ALIE"), "0.003", high=0.035),
         Claim(
@@ -271,7 +271,7 @@ def _byzantine_claims(runs: Runs) -> list[Claim]:
     ]
 
 
-def _byzantine_picture(runs: Runs) -> Figure:
+def _byzantine_picture(runs: VariationRuns) -> Figure:
     return curves_over_rounds("Five of 26 peers attack", dict(runs))
 
 
@@ -285,9 +285,9 @@ shifted within the honest spread (*ALIE*). The rule is the plain mean, or the me
 f = 5). The expected figures are from an independent simulation of 20 peers with 4 attackers.""",
     variations=BYZANTINE_VARIATIONS,
     columns=(
-        Column("accuracy", accuracy),
-        Column("worst peer", worst),
-        Column("consensus", consensus, 4),
+        MetricColumn("accuracy", accuracy),
+        MetricColumn("worst peer", worst),
+        MetricColumn("consensus", consensus, 4),
     ),
     claims=_byzantine_claims,
     picture=_byzantine_picture,

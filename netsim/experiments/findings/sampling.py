@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 from netsim.experiments.findings.experiment import (
     SHOWN_PATH,
     Claim,
-    Column,
     Experiment,
+    MetricColumn,
     OfRun,
-    Runs,
     Variation,
+    VariationRuns,
     accuracy,
     curves,
     curves_over_rounds,
@@ -102,9 +102,9 @@ def megabytes(run: Run) -> float:
     return run.totals[-1].bytes_sent / 1e6
 
 
-def _modest_crash_claims(runs: Runs) -> list[Claim]:
+def _modest_crash_claims(runs: VariationRuns) -> list[Claim]:
     def share(name: str) -> list[float | None]:
-        return runs.figures(name, survived)
+        return runs.metrics(name, survived)
 
     modest, one_peer = "MoDeST until 90 %", "one-peer exponential until 90 %"
     until = megabytes_until("accuracy_mean", MODEST_CRASH_TARGET)
@@ -116,7 +116,7 @@ def _modest_crash_claims(runs: Runs) -> list[Claim]:
     return [
         Claim(
             "no crash: accuracy after 200 rounds",
-            runs.figures("no crash", accuracy),
+            runs.metrics("no crash", accuracy),
             "0.957",
             0.945,
             0.968,
@@ -124,7 +124,7 @@ def _modest_crash_claims(runs: Runs) -> list[Claim]:
         ),
         Claim(
             "no crash: seconds per round",
-            runs.figures("no crash", round_time),
+            runs.metrics("no crash", round_time),
             "4.19",
             3.8,
             4.6,
@@ -140,20 +140,20 @@ def _modest_crash_claims(runs: Runs) -> list[Claim]:
         Claim("a = 3, sf = 0.8, gradual", share("a = 3, sf = 0.8, T_agg; gradual"), "0.70 (21 of 30)", 0.3, 1.0, 2),
         Claim(
             "gradual: seconds per round after the last crash",
-            runs.figures("gradual", round_time_after(220.0)),
+            runs.metrics("gradual", round_time_after(220.0)),
             "5.2",
             digits=2,
         ),
-        Claim("gradual: seconds per round after 600 s", runs.figures("gradual", round_time_after(600.0)), digits=2),
+        Claim("gradual: seconds per round after 600 s", runs.metrics("gradual", round_time_after(600.0)), digits=2),
         Claim(
             "a = 3, sf = 0.8, gradual: seconds per round after the last crash",
-            runs.figures("a = 3, sf = 0.8, T_agg; gradual", round_time_after(220.0)),
+            runs.metrics("a = 3, sf = 0.8, T_agg; gradual", round_time_after(220.0)),
             digits=2,
         ),
     ]
 
 
-def _modest_crash_picture(runs: Runs) -> Figure:
+def _modest_crash_picture(runs: VariationRuns) -> Figure:
     shown = ("gradual", "at once", "a = 1, sf = 1, nothing else; gradual", "a = 3, sf = 0.8, T_agg; gradual")
     return curves(
         "80 of 100 peers crash from 60 s on",
@@ -181,12 +181,12 @@ Traffic is compared with D-PSGD on the one-peer exponential graph, where each pe
 accuracy is that of the newest aggregate, and D-PSGD's is the mean over its peers. Pings and headers count, too.""",
     variations=MODEST_CRASH_VARIATIONS,
     columns=(
-        Column("accuracy", accuracy),
-        Column("rounds", rounds_done, 1),
-        Column("s per round", round_time, 2),
-        Column("MB sent", megabytes, 1),
-        Column("restarts", lambda run: float(run.record.counters.get("rounds_restarted", 0)), 1),
-        Column("peers left", final("num_alive"), 0),
+        MetricColumn("accuracy", accuracy),
+        MetricColumn("rounds", rounds_done, 1),
+        MetricColumn("s per round", round_time, 2),
+        MetricColumn("MB sent", megabytes, 1),
+        MetricColumn("restarts", lambda run: float(run.record.counters.get("rounds_restarted", 0)), 1),
+        MetricColumn("peers left", final("num_alive"), 0),
     ),
     claims=_modest_crash_claims,
     picture=_modest_crash_picture,
@@ -259,19 +259,21 @@ after 63 rounds.""",
             d_psgd(MERGE, {"rounds.total": 20, **rounds(schedule=NEVER, merge=7)}),
         ),
         columns=(
-            Column("MB sent", traffic, 1),
-            Column("MB sent, mean model", traffic_of_mean, 1),
-            Column("round", when_reached("accuracy_mean", TRAFFIC_TARGET, lambda row: float(row.round_median)), 1),
-            Column("seconds", when_reached("accuracy_mean", TRAFFIC_TARGET, lambda row: row.at_s), 0),
-            Column("accuracy at the end", accuracy),
-            Column("MB sent at the end", megabytes, 0),
+            MetricColumn("MB sent", traffic, 1),
+            MetricColumn("MB sent, mean model", traffic_of_mean, 1),
+            MetricColumn(
+                "round", when_reached("accuracy_mean", TRAFFIC_TARGET, lambda row: float(row.round_median)), 1
+            ),
+            MetricColumn("seconds", when_reached("accuracy_mean", TRAFFIC_TARGET, lambda row: row.at_s), 0),
+            MetricColumn("accuracy at the end", accuracy),
+            MetricColumn("MB sent at the end", megabytes, 0),
         ),
         claims=_traffic_claims,
         needs=mnist_needs(path),
     )
 
 
-def _traffic_claims(runs: Runs) -> list[Claim]:
+def _traffic_claims(runs: VariationRuns) -> list[Claim]:
     def less(other: str) -> list[float | None]:
         return runs.ratios((D_PSGD, traffic), (other, traffic))
 
@@ -313,7 +315,7 @@ EPIDEMIC_VARIATIONS = (
 )
 
 
-def _epidemic_claims(runs: Runs) -> list[Claim]:
+def _epidemic_claims(runs: VariationRuns) -> list[Claim]:
     static, oracle, local = (variation.name for variation in EPIDEMIC_VARIATIONS)
     return [
         Claim(
@@ -346,12 +348,12 @@ and all received ones. It sends its model to four others in each round:
 - *local*: to four peers that it draws itself. Some peers then receive no model, and others many.""",
     variations=EPIDEMIC_VARIATIONS,
     columns=(
-        Column("accuracy", accuracy),
-        Column("worst peer", worst),
-        Column("consensus", consensus, 4),
-        Column("MB sent", lambda run: run.totals[-1].bytes_sent / 1e6, 1),
-        Column("seconds", final("at_s"), 0),
-        Column("rounds skipped", lambda run: float(run.record.counters.get("rounds_skipped", 0)), 1),
+        MetricColumn("accuracy", accuracy),
+        MetricColumn("worst peer", worst),
+        MetricColumn("consensus", consensus, 4),
+        MetricColumn("MB sent", lambda run: run.totals[-1].bytes_sent / 1e6, 1),
+        MetricColumn("seconds", final("at_s"), 0),
+        MetricColumn("rounds skipped", lambda run: float(run.record.counters.get("rounds_skipped", 0)), 1),
     ),
     claims=_epidemic_claims,
     picture=lambda runs: curves_over_rounds("Digits, 64 peers, four receivers each", runs),
@@ -407,11 +409,11 @@ murmuration sweep epidemic-cifar10 \\
             Variation(CIFAR_ORACLE, "epidemic-cifar10", base, CIFAR_SEEDS),
         ),
         columns=(
-            Column("accuracy", accuracy),
-            Column("worst peer", worst),
-            Column("merged model", final("accuracy_merged")),
-            Column("consensus", consensus, 4),
-            Column("GB sent", lambda run: megabytes(run) / 1000, 1),
+            MetricColumn("accuracy", accuracy),
+            MetricColumn("worst peer", worst),
+            MetricColumn("merged model", final("accuracy_merged")),
+            MetricColumn("consensus", consensus, 4),
+            MetricColumn("GB sent", lambda run: megabytes(run) / 1000, 1),
         ),
         claims=_cifar_claims,
         picture=lambda runs: curves_over_rounds("CIFAR-10, 96 peers, equal traffic", runs),
@@ -419,7 +421,7 @@ murmuration sweep epidemic-cifar10 \\
     )
 
 
-def _cifar_claims(runs: Runs) -> list[Claim]:
+def _cifar_claims(runs: VariationRuns) -> list[Claim]:
     def ratio(of: OfRun) -> list[float | None]:
         return runs.ratios((CIFAR_ORACLE, of), (CIFAR_STATIC, of))
 

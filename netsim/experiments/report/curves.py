@@ -24,7 +24,7 @@ from netsim.experiments.report.factors import UNSET
 from netsim.results.run_folder import Run, TotalsRow
 from peer.config.toml_text import toml_key, toml_value
 from peer.errors import ConfigError
-from peer.trackers import Row, RunName, TensorBoard
+from peer.trackers import CurveRow, RunName, TensorBoard
 
 Vector = npt.NDArray[np.float64]
 GRID_POINTS = 400
@@ -47,7 +47,7 @@ class Bands(NamedTuple):
     high: Vector
 
 
-class Estimate(NamedTuple):
+class MeanEstimate(NamedTuple):
     """A mean over runs, the half width of its 95 % confidence interval (NaN for one run), and the number of runs."""
 
     mean: float
@@ -111,13 +111,13 @@ def mean_with_confidence(values_RG: npt.NDArray[np.float64]) -> tuple[Vector, Ve
         return mean_G, t_G * np.sqrt(variance_G / count_G)
 
 
-def estimate(values: Sequence[float | None]) -> Estimate:
+def estimate(values: Sequence[float | None]) -> MeanEstimate:
     """Return the mean of one figure over runs; None and NaN are left out."""
     known = np.array([value for value in values if value is not None and np.isfinite(value)])
     if not len(known):
-        return Estimate(np.nan, np.nan, 0)
+        return MeanEstimate(np.nan, np.nan, 0)
     mean, half = mean_with_confidence(known[:, None])
-    return Estimate(float(mean[0]), float(half[0]), len(known))
+    return MeanEstimate(float(mean[0]), float(half[0]), len(known))
 
 
 def bands_over_peers(at_s: Vector, value: Vector, chosen: npt.NDArray[np.bool_] | None = None) -> Bands:
@@ -227,11 +227,11 @@ class Pool(NamedTuple):
     panel: str = ""
     rank: tuple[int, int] = (0, 0)  # the places of its curve and its panel
 
-    def final(self, name: str) -> Estimate:
+    def final(self, name: str) -> MeanEstimate:
         """Return the last value of a field of the totals, over the runs."""
         return estimate([getattr(run.totals[-1], name) for run in self.runs])
 
-    def time_to(self, threshold: float) -> Estimate:
+    def time_to(self, threshold: float) -> MeanEstimate:
         """Return when the mean accuracy reached a threshold, over the runs that reached it."""
         return estimate(
             [time_to(column(r.totals, "at_s"), column(r.totals, "accuracy_mean"), threshold) for r in self.runs]
@@ -358,6 +358,8 @@ def write_event_files(runs: Sequence[Run], folder: Path) -> None:
         name, rows = RunName(run.folder.name, run.record.name), []
         for row in run.totals:
             values = {key: getattr(row, key) for key in row.__struct_fields__ if key != "at_s"}
-            rows.append(Row(row.round_median, row.at_s, {key: one for key, one in values.items() if one is not None}))
+            rows.append(
+                CurveRow(row.round_median, row.at_s, {key: one for key, one in values.items() if one is not None})
+            )
         with contextlib.closing(TensorBoard(folder, name, continues=False)) as tracker:
             tracker.write(rows)

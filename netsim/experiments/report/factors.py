@@ -15,7 +15,7 @@ from peer.errors import ConfigError
 
 UNSET = "not set"
 ONE_PANEL = "none"
-MOST_PANELS = 12
+MAX_PANELS = 12
 METHODS = ("recipe", "method.algorithm", "method.mixer", "protocol", "method", "name")
 """The keys whose values are curves rather than panels, most likely first."""
 
@@ -65,7 +65,7 @@ def split(factors: Sequence[Factor], key: str = "") -> list[tuple[str, str]]:
     panels = _joined(of_panels)
     curves = _joined([one for one in factors if one not in of_panels]) or [""] * len(panels)
     pairs = list(zip(curves, panels, strict=True))
-    is_grid = len(set(panels)) <= MOST_PANELS and 2 * len(set(panels)) <= len(pairs)
+    is_grid = len(set(panels)) <= MAX_PANELS and 2 * len(set(panels)) <= len(pairs)
     return pairs if len(set(pairs)) == len(pairs) and (key or is_grid) else []
 
 

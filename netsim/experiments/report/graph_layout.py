@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from netsim.results.run_folder import RunRecord
 
-MOST_BY_FORCES = 600
+MAX_BY_FORCES = 600
 SHORT_EDGES = 0.7  # of the mean distance of two peers: graphs that ignore positions have 1, geometric ones 0.3
 
 Edges = npt.NDArray[np.int64]
@@ -30,7 +30,7 @@ def layout(record: RunRecord, edges_E2: Edges) -> tuple[Points, str]:
     if len(known) == len(positions) and _positions_matter(record, np.array(known, dtype=np.float64), edges_E2):
         return np.array(known, dtype=np.float64), "Places are those of the scenario."
     num_peers = len(record.peers)
-    if num_peers <= MOST_BY_FORCES:
+    if num_peers <= MAX_BY_FORCES:
         return _remembered(num_peers, edges_E2.tobytes()), "Linked peers are drawn near each other."
     return by_degree(num_peers, edges_E2), "The best connected peers are drawn in the middle; nearness means nothing."
 

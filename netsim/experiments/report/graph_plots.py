@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from netsim.experiments.report.curves import Vector
 from netsim.experiments.report.graph_layout import Edges, Points, layout
-from netsim.experiments.report.measured import Measured
+from netsim.experiments.report.measured import RunArrays
 from netsim.experiments.report.style import (
     FAINT,
     GREY,
@@ -26,20 +26,20 @@ from netsim.experiments.report.style import (
     PAGE,
     PALETTE,
     Plot,
-    any_script,
     blank_figure,
-    drawn_with,
-    dress,
+    current_style,
+    ignoring_missing_glyphs,
     labels,
     legend_below,
     letters,
-    look,
     mark_events,
     percent_axis,
     points,
+    style_axes,
+    using_style,
     wrapped,
 )
-from netsim.results.histories import GRAPHS, Change, changes_of, states_at
+from netsim.results.histories import GRAPHS, GraphChange, changes_of, states_at
 from netsim.results.run_folder import Run, RunRecord
 from peer.atomic import plain_reason
 from peer.errors import ConfigError, StoreError
@@ -49,13 +49,13 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-MOST_EDGES = 40_000
+MAX_EDGES = 40_000
 DENSE_EDGES = 1_500
 ON_PAPER = "cividis"  # also readable in grey
 ON_PAGE = ("#d9480f", "#e9b949", "#12998f")  # from low to high accuracy; readable on a light and on a dark page
 SIDE_IN = 4.4  # of a picture whose marks have their full size
 NUM_PICTURES = 4  # in a strip
-MOST_FRAMES, FRAMES_PER_S, FRAME_DPI = 60, 5, 110
+MAX_FRAMES, FRAMES_PER_S, FRAME_DPI = 60, 5, 110
 
 Mask = npt.NDArray[np.bool_]
 
@@ -79,7 +79,7 @@ class _Painter:
         self._count, self._scale = len(record.peers), side_in / SIDE_IN
         known = 100 * accuracies[np.isfinite(accuracies)]
         self._norm = Normalize(min(known.min(), known.max() - 0.5), known.max()) if len(known) else None
-        self._colours = LinearSegmentedColormap.from_list("page", ON_PAGE) if look() == PAGE else ON_PAPER
+        self._colours = LinearSegmentedColormap.from_list("page", ON_PAGE) if current_style() == PAGE else ON_PAPER
         self._kinds: dict[str, tuple[dict[str, Any], int]] = {}
 
     def draw(self, axes: Axes, scene: Scene) -> int:
@@ -89,7 +89,7 @@ class _Painter:
         axes.set_aspect("equal", adjustable="datalim")
         axes.axis("off")
         axes.update_datalim(self._points)
-        drawn = scene.edges[:: -(-len(scene.edges) // MOST_EDGES) or 1]
+        drawn = scene.edges[:: -(-len(scene.edges) // MAX_EDGES) or 1]
         opacity = float(np.clip(1500 / (len(drawn) + 1), 0.05, 0.6))
         width = float(np.clip(20 / np.sqrt(len(drawn) + 1), 0.25, 0.9)) * np.sqrt(self._scale)
         lines = _lines(self._points[drawn])
@@ -126,7 +126,7 @@ class _Painter:
         from matplotlib.transforms import ScaledTranslation
 
         if self._norm is not None:
-            colours, shrink = ScalarMappable(self._norm, self._colours), min(0.7, 2.8 / look().width_in)
+            colours, shrink = ScalarMappable(self._norm, self._colours), min(0.7, 2.8 / current_style().width_in)
             bar = figure.colorbar(colours, ax=list(axes), location="bottom", shrink=shrink, aspect=34, pad=0.02)
             bar.set_label(name, fontsize=points(8.5), color=INK)
             bar.ax.tick_params(labelsize=points(8))
@@ -149,12 +149,12 @@ def graph_plots(record: RunRecord, final_accuracy_N: Vector, of: str = "", scale
         return []
     before, after = _edges(record.edges_before), _edges(record.edges_after)
     is_online = np.isin(np.arange(len(record.peers)), record.alive_after)
-    side_in = min(0.85 * look().width_in, points(SIDE_IN))
+    side_in = min(0.85 * current_style().width_in, points(SIDE_IN))
     painter = _Painter(record, final_accuracy_N if scale is None else scale, side_in)
 
     def plot(name: str, title: str, edges: Edges, num_peers: int) -> Plot:
         title = f"{of}\n{title}".strip()
-        figure = blank_figure(title, side_in + points(0.55 + 0.3 * look().has_title))
+        figure = blank_figure(title, side_in + points(0.55 + 0.3 * current_style().has_title))
         axes = figure.subplots()
         num_drawn = painter.draw(axes, Scene(edges, is_online, final_accuracy_N))
         painter.explain(figure, [axes], "accuracy at the end, %", has_counts=True)
@@ -170,17 +170,17 @@ def graph_plots(record: RunRecord, final_accuracy_N: Vector, of: str = "", scale
     ]
 
 
-def graph_strip(measured: Measured, of: str = "") -> list[Plot]:
+def graph_strip(measured: RunArrays, of: str = "") -> list[Plot]:
     """Plot the graph at a few measurements side by side, if it changed during the run."""
     changes = changes_of(measured.run)
     if len(changes) < 2:
         return []
     rows = _telling_rows(measured.totals["at_s"], changes)
     scenes = _scenes(measured, changes, rows)
-    columns = len(rows) if letters(1) >= 1 and look() != PAGE else min(2, len(rows))
-    num_rows, side_in = -(-len(rows) // columns), 0.92 * look().width_in / columns
+    columns = len(rows) if letters(1) >= 1 and current_style() != PAGE else min(2, len(rows))
+    num_rows, side_in = -(-len(rows) // columns), 0.92 * current_style().width_in / columns
     title = f"{of}\nThe graph over time".strip()
-    figure = blank_figure(title, num_rows * (side_in + points(0.35)) + points(0.55 + 0.3 * look().has_title))
+    figure = blank_figure(title, num_rows * (side_in + points(0.35)) + points(0.55 + 0.3 * current_style().has_title))
     grid = list(figure.subplots(num_rows, columns, squeeze=False).ravel())
     painter = _Painter(measured.record, np.concatenate([scene.accuracy for scene in scenes]), side_in)
     num_marks = 0
@@ -200,7 +200,7 @@ def graph_strip(measured: Measured, of: str = "") -> list[Plot]:
     return [Plot("graph-strip", title, caption, figure, is_dense=num_marks > DENSE_EDGES)]
 
 
-def _telling_rows(times_s: Vector, changes: Sequence[Change]) -> list[int]:
+def _telling_rows(times_s: Vector, changes: Sequence[GraphChange]) -> list[int]:
     """Return rows of the totals: before the first change, after the largest ones, the last, and some in between."""
     last = len(times_s) - 1
     largest = sorted(changes[1:], key=lambda one: -sum(map(len, (one.joined, one.left, one.added, one.removed))))
@@ -213,7 +213,7 @@ def _telling_rows(times_s: Vector, changes: Sequence[Change]) -> list[int]:
     return sorted(rows)
 
 
-def _scenes(measured: Measured, changes: Sequence[Change], rows: Sequence[int]) -> list[Scene]:
+def _scenes(measured: RunArrays, changes: Sequence[GraphChange], rows: Sequence[int]) -> list[Scene]:
     everybody = np.arange(len(measured.record.peers))
     return [
         Scene(_edges(sorted(state.edges)), np.isin(everybody, list(state.online)), measured.accuracy_at(state.at_s))
@@ -221,7 +221,7 @@ def _scenes(measured: Measured, changes: Sequence[Change], rows: Sequence[int]) 
     ]
 
 
-def _heading(measured: Measured, changes: Sequence[Change], row: int, before: int, width: int) -> str:
+def _heading(measured: RunArrays, changes: Sequence[GraphChange], row: int, before: int, width: int) -> str:
     """Describe a row of the totals in two lines, with the events since the row `before`.
 
     An event at the very time of a row came before it if the graph had changed by then.
@@ -248,8 +248,12 @@ def write_animation(run: Run, path: Path) -> None:
     if not changes:
         raise ConfigError(f"{run.folder}: has no {GRAPHS}, because an older version wrote it; run it into a new folder")
     try:
-        with drawn_with(PAGE._replace(has_title=False)), any_script(), tempfile.TemporaryDirectory() as folder:
-            _animate(Measured(run), changes, Path(folder, f"graph{kind}"))
+        with (
+            using_style(PAGE._replace(has_title=False)),
+            ignoring_missing_glyphs(),
+            tempfile.TemporaryDirectory() as folder,
+        ):
+            _animate(RunArrays(run), changes, Path(folder, f"graph{kind}"))
             path.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(Path(folder, f"graph{kind}"), path)
     except OSError as error:
@@ -258,11 +262,11 @@ def write_animation(run: Run, path: Path) -> None:
         raise StoreError(f"cannot write {path}: ffmpeg ended with code {error.returncode}; name a .gif") from error
 
 
-def _animate(measured: Measured, changes: Sequence[Change], path: Path) -> None:
+def _animate(measured: RunArrays, changes: Sequence[GraphChange], path: Path) -> None:
     from matplotlib.animation import FFMpegWriter, PillowWriter
 
     last = len(measured.time) - 1
-    rows = np.unique(np.linspace(0, last, min(last + 1, MOST_FRAMES)).round().astype(int)).tolist()
+    rows = np.unique(np.linspace(0, last, min(last + 1, MAX_FRAMES)).round().astype(int)).tolist()
     scenes = _scenes(measured, changes, rows)
     painter = _Painter(measured.record, np.array([0.0, 1.0]), 4.0)
     figure = blank_figure("", 6.4)
@@ -286,9 +290,9 @@ def _animate(measured: Measured, changes: Sequence[Change], path: Path) -> None:
             figure.set_layout_engine("none")  # all frames keep the layout of the first
 
 
-def _accuracy_curve(axes: Axes, measured: Measured) -> None:
+def _accuracy_curve(axes: Axes, measured: RunArrays) -> None:
     low, mean, high = (100 * measured.totals[f"accuracy_{name}"] for name in ("min", "mean", "max"))
-    dress(axes)
+    style_axes(axes)
     axes.fill_between(measured.time, low, high, color=PALETTE[0], alpha=0.18, linewidth=0)
     axes.plot(measured.time, mean, color=PALETTE[0])
     labels(axes, measured.time_label, "accuracy, %")

@@ -16,7 +16,7 @@ from netsim.results.histories import metric_rows
 from netsim.results.run_folder import EventRecord, Run
 
 
-class Measured:
+class RunArrays:
     """A run's measurements as arrays, read once for all plots."""
 
     def __init__(self, run: Run) -> None:

@@ -12,7 +12,7 @@ from html import escape
 from pathlib import Path
 
 from netsim.experiments.report.curves import (
-    Estimate,
+    MeanEstimate,
     Pool,
     as_toml,
     column,
@@ -81,7 +81,7 @@ footer { margin-top: 36px; }
 """
 """The look of a device's page, `peer/control/page.html`."""
 
-MOST_LEADING_GRAPHS = 2
+MAX_LEADING_GRAPHS = 2
 
 
 def _document(title: str, body: str) -> str:
@@ -103,7 +103,7 @@ def _opening_and_rest(plots: Sequence[Plot]) -> tuple[str, list[str]]:
     curves = [plot for plot in plots if not plot.name.startswith("graph")]
     graphs = [plot for plot in plots if plot.name.startswith("graph")]
     final = [plot for plot in graphs if not plot.name.startswith(("graph-before", "graph-strip"))]
-    leading = curves[:1] + (final if len(final) <= MOST_LEADING_GRAPHS else [])
+    leading = curves[:1] + (final if len(final) <= MAX_LEADING_GRAPHS else [])
     sections = {"Curves": curves[1:], "Graphs": [plot for plot in graphs if plot not in leading]}
     rest = [f"<h2>{heading}</h2>\n{figures(shown)}" for heading, shown in sections.items() if shown]
     return f'<div class="plots lead">{"".join(map(_figure, leading))}</div>', rest
@@ -155,8 +155,8 @@ def _preformatted(text: str) -> str:
     return f"<pre>{escape(text)}</pre>"
 
 
-MOST_MEMBERS = 20
-MOST_EVENTS = 200
+MAX_MEMBERS = 20
+MAX_EVENTS = 200
 """Most events that the page lists. The record has all of them."""
 
 _TIMES = (("d", 86_400.0), ("h", 3_600.0), ("min", 60.0), ("s", 1.0))
@@ -389,7 +389,7 @@ def _events(run: Run) -> str:
         return "<p>No event was on the timeline.</p>"
     rows = [
         (escape(seconds(event.at_s)), escape(event.name), escape(event.text), str(len(event.peers) or ""))
-        for event in events[:MOST_EVENTS]
+        for event in events[:MAX_EVENTS]
     ]
     more = len(events) - len(rows)
     rest = f"<p>And {more} more, which are in {RECORD}.</p>" if more > 0 else ""
@@ -402,7 +402,7 @@ def _weights(run: Run) -> list[str]:
         return []
     rows = [
         (escape(one.name), f"{one.peer.samples:,}", share(one.weights.due), share(one.weights.got))
-        for one in members[:MOST_MEMBERS]
+        for one in members[:MAX_MEMBERS]
     ]
     more = len(members) - len(rows)
     rest = f"<p>And {more} more, which are in {RECORD}.</p>" if more > 0 else ""
@@ -487,7 +487,7 @@ def _runs(pools: Sequence[Pool]) -> str:
     return table(("scenario", "seed", "accuracy", "ended at", "by", "to repeat it", "hash"), rows, numeric=(1, 2, 3))
 
 
-def _estimate(estimate: Estimate, factor: float, form: str) -> str:
+def _estimate(estimate: MeanEstimate, factor: float, form: str) -> str:
     if not estimate.num_runs:
         return "-"
     mean = form.format(factor * estimate.mean)
@@ -495,7 +495,7 @@ def _estimate(estimate: Estimate, factor: float, form: str) -> str:
     return f"{mean} ± {form.format(factor * estimate.half_width)}" if is_known else mean
 
 
-def _duration(estimate: Estimate, num_runs: int) -> str:
+def _duration(estimate: MeanEstimate, num_runs: int) -> str:
     """Return a time as mean ± confidence. If only some runs reached the threshold, add how many."""
     if not estimate.num_runs:
         return "never"
@@ -504,7 +504,7 @@ def _duration(estimate: Estimate, num_runs: int) -> str:
     return _in_units(estimate, _TIMES)
 
 
-def _in_units(estimate: Estimate, units: Sequence[tuple[str, float]]) -> str:
+def _in_units(estimate: MeanEstimate, units: Sequence[tuple[str, float]]) -> str:
     """Return a figure with one decimal, in the largest unit that makes it at least 2, or else in the smallest unit."""
     name, size = next((unit for unit in units if estimate.mean >= 2 * unit[1]), units[-1])
     return f"{_estimate(estimate, 1 / size, '{:.1f}')} {name}"

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from netsim.experiments.report.curves import Estimate, Pool, Vector, estimate
+from netsim.experiments.report.curves import MeanEstimate, Pool, Vector, estimate
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.run_plots import run_plots
-from netsim.experiments.report.style import Look, drawn_with, pdf, svg
+from netsim.experiments.report.style import PlotStyle, pdf, svg, using_style
 from netsim.results.run_folder import Run
 from peer.atomic import plain_reason
 from peer.errors import StoreError
@@ -25,7 +25,7 @@ MEASURES = ("accuracy_mean", "accuracy_min")
 """Fields of the last row of totals that are compared."""
 
 
-class Comparison(NamedTuple):
+class PairedComparison(NamedTuple):
     """A pool minus the first pool, over their common seeds. Runs with one seed share model and split, so they pair.
 
     `p_t` is from Student's paired test, and `p_wilcoxon` from the signed rank test, which assumes no normal
@@ -36,7 +36,7 @@ class Comparison(NamedTuple):
     name: str
     other: str
     measure: str
-    difference: Estimate
+    difference: MeanEstimate
     p_t: float
     p_wilcoxon: float
     p_holm: float
@@ -47,15 +47,17 @@ def has_tests() -> bool:
     return importlib.util.find_spec("scipy") is not None
 
 
-def comparisons(pools: Sequence[Pool]) -> list[Comparison]:
+def comparisons(pools: Sequence[Pool]) -> list[PairedComparison]:
     """Compare all pools with the first one, which is the baseline."""
-    found: list[Comparison] = []
+    found: list[PairedComparison] = []
     for measure in MEASURES:
         rows = []
         for pool in pools[1:]:
             differences = _differences(pools[0], pool, measure)
             p_t, p_wilcoxon = _p_values(differences)
-            rows.append(Comparison(pool.label, pools[0].label, measure, estimate(differences), p_t, p_wilcoxon, np.nan))
+            rows.append(
+                PairedComparison(pool.label, pools[0].label, measure, estimate(differences), p_t, p_wilcoxon, np.nan)
+            )
         corrected = holm([row.p_t for row in rows])
         found += [row._replace(p_holm=p) for row, p in zip(rows, corrected, strict=True)]
     return found
@@ -116,7 +118,7 @@ _LATEX = {
 }
 
 
-def write_paper(pools: Sequence[Pool], folder: Path, look: Look) -> list[Path]:
+def write_paper(pools: Sequence[Pool], folder: Path, look: PlotStyle) -> list[Path]:
     """Write the figures and tables of pools into a folder, and return the files. Raises `StoreError`, `ConfigError`.
 
     A single run gets its detailed figures and no tables.
@@ -133,8 +135,8 @@ def latex(text: str) -> str:
     return "".join(_LATEX.get(char, char) for char in text)
 
 
-def _figures(pools: Sequence[Pool], folder: Path, look: Look) -> Iterator[Path]:
-    with drawn_with(look):
+def _figures(pools: Sequence[Pool], folder: Path, look: PlotStyle) -> Iterator[Path]:
+    with using_style(look):
         for plot in run_plots(run) if (run := _only(pools)) else pool_plots(pools):
             for kind, content in (("pdf", pdf(plot.figure)), ("svg", svg(plot.figure))):
                 path = folder / f"{plot.name}.{kind}"
@@ -180,7 +182,7 @@ def _results_tex(pools: Sequence[Pool]) -> str:
     return _tabular(about, ["", *(latex(title) for _, title, _, _ in COLUMNS)], rows)
 
 
-def _tests_csv(found: Sequence[Comparison]) -> str:
+def _tests_csv(found: Sequence[PairedComparison]) -> str:
     head = ["name", "less", "measure", "pairs", "difference", "ci95", "p_t", "p_wilcoxon", "p_holm"]
     return _csv(
         head,
@@ -194,7 +196,7 @@ def _tests_csv(found: Sequence[Comparison]) -> str:
     )
 
 
-def _tests_tex(found: Sequence[Comparison]) -> str:
+def _tests_tex(found: Sequence[PairedComparison]) -> str:
     titles = {name: title for name, title, _, _ in COLUMNS}
     rows = (
         [
@@ -220,7 +222,7 @@ def _tabular(about: str, head: Sequence[str], rows: Iterator[list[str]]) -> str:
     return "\n".join([f"% {about}", r"% \usepackage{booktabs}", begin, *inner, r"\end{tabular}", ""])
 
 
-def _shown(value: Estimate, factor: float, digits: int) -> str:
+def _shown(value: MeanEstimate, factor: float, digits: int) -> str:
     if not value.num_runs:
         return "--"
     mean = f"${factor * value.mean:.{digits}f}"

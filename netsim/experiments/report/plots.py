@@ -21,33 +21,33 @@ from netsim.experiments.report.curves import (
     straight,
 )
 from netsim.experiments.report.graph_plots import graph_plots, graph_strip
-from netsim.experiments.report.measured import Measured, Series, events_along, metric_series, time_label
+from netsim.experiments.report.measured import RunArrays, Series, events_along, metric_series, time_label
 from netsim.experiments.report.run_plots import VIOLINS, violin
 from netsim.experiments.report.style import (
     ACCURACY,
     DASHES,
     INK,
-    MOST_MARKED,
+    MAX_MARKED,
     PALETTE,
     Plot,
     Unit,
     blank_figure,
     bytes_unit,
     count_axis,
-    dress,
+    current_style,
     inches,
     labels,
     legend_below,
     letters,
     line_width,
     log_axis,
-    look,
     mark_events,
     new_figure,
     percent_axis,
     plot_text,
     points,
     show_means,
+    style_axes,
     time_unit,
     wrapped,
 )
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 
 COUNTS = ("num_alive", "largest_component")
-MOST_GRAPHS = 4
+MAX_GRAPHS = 4
 CURVES_WITH_BANDS = 8  # in one panel
 PANEL_LETTERS = 18  # the least width of a panel
 LINE_LETTERS = 76  # the width of a figure on the page
@@ -89,7 +89,7 @@ def _places(pools: Sequence[Pool]) -> list[int]:
 def pool_plots(pools: Sequence[Pool], only: str = "") -> list[Plot]:
     """Return all plots that the pools have data for, or only the plot named `only`."""
     plots = [plot for name, draw in _makers(pools) if only in ("", name) and (plot := draw(name)) is not None]
-    return plots + (_graphs(pools) if len(pools) <= MOST_GRAPHS and not only else [])
+    return plots + (_graphs(pools) if len(pools) <= MAX_GRAPHS and not only else [])
 
 
 def _makers(pools: Sequence[Pool]) -> Iterator[tuple[str, Callable[[str], Plot | None]]]:
@@ -156,7 +156,7 @@ class _Panels:
             grid[place].remove()
             grid[place - columns].tick_params(labelbottom=True)
         for axes, text in zip(self.axes, titles, strict=True):
-            dress(axes)
+            style_axes(axes)
             axes.set_title(wrapped(text, letters(LINE_LETTERS) // columns), fontsize=points(8.5), color=INK, pad=4)
         self.axes[0].locator_params(axis="x", nbins=max(4, letters(10) // columns))
 
@@ -258,7 +258,7 @@ def _events(panels: _Panels, curves: Sequence[_Curve], unit: Unit) -> str:
             lined |= dict.fromkeys(event.name for event in here[0].events)
             continue
         for line, events in here:
-            if len(events) <= MOST_MARKED:
+            if len(events) <= MAX_MARKED:
                 xs = [event.at_s / unit.size for event in events]
                 ys = np.interp(xs, *np.asarray(line.get_xydata()).T)
                 axes.scatter(xs, ys, s=points(5) ** 2, facecolors="white", edgecolors=line.get_color(), zorder=20)
@@ -287,9 +287,9 @@ def _side_by_side(pools: Sequence[Pool], title: str, draw: Callable[[Pool, Axes,
         return panels.figure
     names = [wrapped(pool.label, letters(30)) for pool in pools]
     lines = max(name.count("\n") for name in names) + 1
-    figure = blank_figure(title, points(0.7 + 0.4 * look().has_title + (0.2 + 0.13 * lines) * len(pools)))
+    figure = blank_figure(title, points(0.7 + 0.4 * current_style().has_title + (0.2 + 0.13 * lines) * len(pools)))
     axes = figure.subplots()
-    dress(axes)
+    style_axes(axes)
     for place, (pool, colour) in enumerate(zip(pools, colours_of(pools), strict=True)):
         draw(pool, axes, place, colour, True)
     axes.set_yticks(range(len(pools)), names)
@@ -336,7 +336,7 @@ def _final_peers(pools: Sequence[Pool], name: str) -> Plot | None:
         return None
 
     def draw(pool: Pool, axes: Axes, place: float, colour: str, lying: bool) -> None:
-        finals = np.concatenate([Measured(run).final_accuracy() for run in pool.runs])
+        finals = np.concatenate([RunArrays(run).final_accuracy() for run in pool.runs])
         violin(axes, 100 * finals, place, colour, lying=lying)
 
     title = "Accuracy of the peers at the end"
@@ -344,7 +344,7 @@ def _final_peers(pools: Sequence[Pool], name: str) -> Plot | None:
 
 
 def _graphs(pools: Sequence[Pool]) -> list[Plot]:
-    plots, firsts = [], [Measured(pool.runs[0]) for pool in pools]
+    plots, firsts = [], [RunArrays(pool.runs[0]) for pool in pools]
     scale = np.concatenate([measured.final_accuracy() for measured in firsts])
     for place, (pool, measured) in enumerate(zip(pools, firsts, strict=True), 1):
         of = f"{pool.label}, seed {measured.record.seed}"

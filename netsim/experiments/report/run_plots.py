@@ -9,7 +9,7 @@ import numpy as np
 
 from netsim.experiments.report.curves import Bands, Vector, bands_over_peers
 from netsim.experiments.report.graph_plots import graph_plots, graph_strip
-from netsim.experiments.report.measured import Measured, Series, events_along, metric_series
+from netsim.experiments.report.measured import RunArrays, Series, events_along, metric_series
 from netsim.experiments.report.style import (
     ACCURACY,
     DASHES,
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 
-MOST_GROUPS = 7
+MAX_GROUPS = 7
 NUM_VIOLINS = 9
 OF_PEERS = "Over the measured honest peers that were online at the time."
 VIOLINS = "Violins: density over the online honest peers. Bars: 10 to 90 % of them. Rings: the median."
@@ -44,8 +44,8 @@ VIOLINS = "Violins: density over the online honest peers. Bars: 10 to 90 % of th
 
 def run_plots(run: Run) -> list[Plot]:
     """Return all plots of a run that it has data for."""
-    measured = Measured(run)
-    makers: Sequence[Callable[[Measured], Plot | None]] = (
+    measured = RunArrays(run)
+    makers: Sequence[Callable[[RunArrays], Plot | None]] = (
         _accuracy_over_time,
         _accuracy_by_group,
         _accuracy_over_bytes,
@@ -62,7 +62,7 @@ def run_plots(run: Run) -> list[Plot]:
     return plots + graph_plots(run.record, measured.final_accuracy()) + graph_strip(measured)
 
 
-def _accuracy_over_time(measured: Measured) -> Plot | None:
+def _accuracy_over_time(measured: RunArrays) -> Plot | None:
     bands = bands_over_peers(measured.at_s, measured.accuracy)
     if not np.isfinite(bands.mean).any():
         return None
@@ -84,7 +84,7 @@ def _accuracy_over_time(measured: Measured) -> Plot | None:
     return Plot("accuracy-time", title, OF_PEERS, figure)
 
 
-def _metric_over_time(measured: Measured, name: str, series: Series) -> Plot:
+def _metric_over_time(measured: RunArrays, name: str, series: Series) -> Plot:
     title = f"{name} over time"
     figure, (axes,) = new_figure(title)
     bands = bands_over_peers(series.at_s, series.value)
@@ -95,7 +95,7 @@ def _metric_over_time(measured: Measured, name: str, series: Series) -> Plot:
     return Plot(f"{series.file_name}-time", title, OF_PEERS, figure)
 
 
-def _accuracy_of_peers(measured: Measured) -> Plot | None:
+def _accuracy_of_peers(measured: RunArrays) -> Plot | None:
     """Plot the distribution over the peers at evenly spaced measurements."""
     times_s = np.unique(measured.at_s[np.isfinite(measured.accuracy)])
     if len(times_s) < 2:
@@ -133,12 +133,12 @@ def violin(axes: Axes, values: Vector, place: float, colour: str, *, width: floa
     axes.plot(*([place], [median])[::order], "o", color=colour, markerfacecolor="white", markersize=points(4))
 
 
-def _accuracy_by_group(measured: Measured) -> Plot | None:
+def _accuracy_by_group(measured: RunArrays) -> Plot | None:
     """Plot mean and quantiles of each group of peers, when there are several."""
     peers = measured.record.peers
     names = [peer.group for peer in peers]
     sizes = {name: names.count(name) for name in dict.fromkeys(names)}
-    chosen = sorted(sizes, key=lambda name: -sizes[name])[:MOST_GROUPS]
+    chosen = sorted(sizes, key=lambda name: -sizes[name])[:MAX_GROUPS]
     number = {name: place for place, name in enumerate(chosen)}
     group_of_row = np.array([number.get(name, -1) for name in names])[measured.peer]
     groups = [place for place in range(len(chosen)) if (group_of_row == place).any()]
@@ -164,7 +164,7 @@ def _accuracy_by_group(measured: Measured) -> Plot | None:
     return Plot("accuracy-groups", title, caption, figure)
 
 
-def _accuracy_over_bytes(measured: Measured) -> Plot | None:
+def _accuracy_over_bytes(measured: RunArrays) -> Plot | None:
     totals = measured.totals
     sent = totals["bytes_sent"]
     if not np.isfinite(totals["accuracy_mean"]).any() or sent[-1] <= 0:
@@ -182,7 +182,7 @@ def _accuracy_over_bytes(measured: Measured) -> Plot | None:
     return Plot("accuracy-bytes", title, "Every byte counts that a peer handed to the network, lost ones too.", figure)
 
 
-def _final_histogram(measured: Measured) -> Plot | None:
+def _final_histogram(measured: RunArrays) -> Plot | None:
     final = measured.final_accuracy()
     known = 100 * final[np.isfinite(final)]
     if not len(known):
@@ -204,7 +204,7 @@ def _final_histogram(measured: Measured) -> Plot | None:
     return Plot("final-accuracy", title, caption, figure)
 
 
-def _consensus_over_time(measured: Measured) -> Plot | None:
+def _consensus_over_time(measured: RunArrays) -> Plot | None:
     return _logarithmic(
         measured,
         "consensus",
@@ -214,11 +214,11 @@ def _consensus_over_time(measured: Measured) -> Plot | None:
     )
 
 
-def _loss_over_time(measured: Measured) -> Plot | None:
+def _loss_over_time(measured: RunArrays) -> Plot | None:
     return _logarithmic(measured, "loss_mean", "Training loss", "mean training loss", "")
 
 
-def _logarithmic(measured: Measured, name: str, title: str, label: str, caption: str) -> Plot | None:
+def _logarithmic(measured: RunArrays, name: str, title: str, label: str, caption: str) -> Plot | None:
     value = np.where(measured.totals[name] > 0, measured.totals[name], np.nan)
     if not np.isfinite(value).any():
         return None
@@ -231,7 +231,7 @@ def _logarithmic(measured: Measured, name: str, title: str, label: str, caption:
     return Plot(name.replace("_mean", "") + "-time", title, caption, figure)
 
 
-def _traffic_over_time(measured: Measured) -> Plot | None:
+def _traffic_over_time(measured: RunArrays) -> Plot | None:
     """Plot the mean send rate between two measurements."""
     time_s, sent = measured.totals["at_s"], measured.totals["bytes_sent"]
     if len(time_s) < 2 or sent[-1] <= 0:
@@ -251,7 +251,7 @@ def _traffic_over_time(measured: Measured) -> Plot | None:
     return Plot("traffic-time", title, caption, figure)
 
 
-def _alive_over_time(measured: Measured) -> Plot:
+def _alive_over_time(measured: RunArrays) -> Plot:
     totals, time = measured.totals, measured.time
     title = "Online peers and their connections"
     figure, (above, below) = new_figure(title, (2, 1), height_in=4.1)
@@ -278,7 +278,7 @@ def _alive_over_time(measured: Measured) -> Plot:
     return Plot("alive-time", title, "A connection counts while its peers can exchange models.", figure)
 
 
-def _rounds_over_time(measured: Measured) -> Plot:
+def _rounds_over_time(measured: RunArrays) -> Plot:
     totals = measured.totals
     title = "Rounds over time"
     figure, (axes,) = new_figure(title)
@@ -307,12 +307,12 @@ def _range(axes: Axes, x: Vector, low: Vector, high: Vector, name: str) -> None:
     axes.fill_between(x, low, high, color=PALETTE[0], alpha=0.18, linewidth=0, label=name)
 
 
-def _all_of_time(measured: Measured, axes: Axes) -> None:
+def _all_of_time(measured: RunArrays, axes: Axes) -> None:
     """Extend the axis over the whole run, so that plots can be compared by eye."""
     margin = 0.03 * max(measured.time[-1] - measured.time[0], 1e-9)
     axes.set_xlim(measured.time[0] - margin, measured.time[-1] + margin)
 
 
-def _events(measured: Measured, axes: Sequence[Axes]) -> None:
+def _events(measured: RunArrays, axes: Sequence[Axes]) -> None:
     _all_of_time(measured, axes[0])
     mark_events(axes, measured.record.events, measured.unit)

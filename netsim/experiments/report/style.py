@@ -1,7 +1,8 @@
 """The style of plots: matplotlib settings, sizes, colours, units, axes and event marks.
 
-Sizes in the code are those on the HTML page (`PAGE`). Within `drawn_with(look)`, font sizes and lines scale with
-`look.points`. Heights scale with `look.width_in`, but no more than the letters do, so wide figures are flat.
+Sizes in the code are those on the HTML page (`PAGE`). Within `using_style(look)`, font sizes and lines scale with
+`current_style.points`. Heights scale with `current_style.width_in`, but no more than the letters do, so wide figures
+are flat.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ import numpy.typing as npt
 from netsim.experiments.report.margins import fit_margins, is_plain_column
 from netsim.results.run_folder import EventRecord
 from peer.errors import ConfigError
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -96,7 +97,7 @@ INCHES = {"mm": 1 / 25.4, "cm": 1 / 2.54, "in": 1.0}
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*(mm|cm|in|pt)")
 
 
-class Look(NamedTuple):
+class PlotStyle(NamedTuple):
     """Figure width, font size of axis labels, font family, and whether figures contain their titles."""
 
     width_in: float
@@ -105,40 +106,40 @@ class Look(NamedTuple):
     has_title: bool = False
 
 
-PAGE = Look(width_in=5.2, points=9.0, has_title=True)
+PAGE = PlotStyle(width_in=5.2, points=9.0, has_title=True)
 COLUMN = "88 mm, 8 pt"
 """One column of a typical two-column journal."""
 
-_current: ContextVar[Look] = ContextVar("look", default=PAGE)
+_current: ContextVar[PlotStyle] = ContextVar("look", default=PAGE)
 
 
-def look() -> Look:
+def current_style() -> PlotStyle:
     """Return the current look."""
     return _current.get()
 
 
 def points(on_page: float) -> float:
     """Scale a font size from the page to the current look."""
-    return on_page * look().points / PAGE.points
+    return on_page * current_style().points / PAGE.points
 
 
 def inches(on_page: float) -> float:
     """Scale a height from the page to the current look."""
-    return on_page * min(look().width_in / PAGE.width_in, points(1.0))
+    return on_page * min(current_style().width_in / PAGE.width_in, points(1.0))
 
 
 def line_width(on_page: float) -> float:
     """Scale the width of a curve. Printed curves are thinner, so that they do not cover their bands."""
-    return on_page if look().width_in == PAGE.width_in else 0.7 * points(on_page)
+    return on_page if current_style().width_in == PAGE.width_in else 0.7 * points(on_page)
 
 
 def letters(on_page: float) -> int:
     """Return how many letters fit in the current look where `on_page` letters fit on the page."""
-    return int(on_page * look().width_in / PAGE.width_in / points(1.0))
+    return int(on_page * current_style().width_in / PAGE.width_in / points(1.0))
 
 
 @contextlib.contextmanager
-def drawn_with(chosen: Look) -> Iterator[None]:
+def using_style(chosen: PlotStyle) -> Iterator[None]:
     """Draw and save figures with a look. If its font is not installed, the nearest one is used."""
     _load()
     font = {"font.family": installed_font(chosen.font)} if chosen.font else {}
@@ -150,7 +151,7 @@ def drawn_with(chosen: Look) -> Iterator[None]:
             _current.reset(before)
 
 
-def look_of(text: str) -> Look:
+def parse_style(text: str) -> PlotStyle:
     """Read "88 mm, Times New Roman, 8 pt": width, font and size in any order, each may be left out.
 
     Raises `ConfigError`.
@@ -166,7 +167,7 @@ def look_of(text: str) -> Look:
             width_in = float(found[1]) * INCHES[found[2]]
     if not (1.0 <= width_in <= 40.0 and 3.0 <= size <= 40.0):
         raise ConfigError(f"{text!r}: write a width from 1 to 40 in and letters from 3 to 40 pt, e.g. {COLUMN}")
-    return Look(width_in, size, font)
+    return PlotStyle(width_in, size, font)
 
 
 SIMILAR_FONTS = (
@@ -208,7 +209,7 @@ DASHES = ("-", "--", "-.", ":")
 INK, FAINT, GREY, GRID = "#222222", "#6b6b6b", "#8f8f8f", "#e4e4e4"
 HEIGHT_IN = 3.2
 DOTS_PER_INCH, VECTOR_DOTS_PER_INCH = 150, 72
-MOST_MARKED = 14  # distinct events that still get a line and a label each; more are marks along the upper edge
+MAX_MARKED = 14  # distinct events that still get a line and a label each; more are marks along the upper edge
 LABEL_POINTS = 7.5
 
 
@@ -250,9 +251,9 @@ def blank_figure(title: str, height_in: float) -> Figure:
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(look().width_in, height_in), layout="constrained")
+    figure = Figure(figsize=(current_style().width_in, height_in), layout="constrained")
     FigureCanvasAgg(figure)
-    if look().has_title:
+    if current_style().has_title:
         shown = "\n".join(wrapped(line, letters(58)) for line in title.splitlines())
         figure.suptitle(shown, x=0.012, ha="left", fontsize=points(10.5), fontweight="bold", color=INK)
     return figure
@@ -263,11 +264,11 @@ def new_figure(title: str, rows: Sequence[float] = (1,), *, height_in: float = H
     figure = blank_figure(title, inches(height_in))
     axes = figure.subplots(len(rows), 1, sharex=True, squeeze=False, gridspec_kw={"height_ratios": list(rows)})[:, 0]
     for one in axes:
-        dress(one)
+        style_axes(one)
     return figure, axes
 
 
-def dress(axes: Axes) -> None:
+def style_axes(axes: Axes) -> None:
     """Give axes their spines, ticks and grid."""
     axes.spines[["top", "right"]].set_visible(False)
     axes.spines[["left", "bottom"]].set_color(FAINT)
@@ -306,7 +307,7 @@ def legend_below(
             handles, names, loc="lower center", ncols=columns, fontsize=points(8), frameon=False, labelcolor=INK,
             handlelength=2.2, columnspacing=1.2, handletextpad=0.5, borderaxespad=0.0, labelspacing=0.35,
         )  # fmt: skip
-        with any_script():
+        with ignoring_missing_glyphs():
             extent = box.get_window_extent()
         extra_in = extent.height / figure.dpi
         if extent.width / figure.dpi <= 0.92 * width_in or columns == 1:  # letters are wider in some formats
@@ -378,7 +379,7 @@ def mark_events(axes: Sequence[Axes], events: Sequence[EventRecord], unit: Unit,
     first = axes[0]
     low, high = first.get_xlim()
     marks = _merged(events, unit, 0.012 * (high - low))
-    if len(marks) > MOST_MARKED:
+    if len(marks) > MAX_MARKED:
         times = [event.at_s / unit.size for event in events]
         transform = first.get_xaxis_transform()
         first.plot(times, np.full(len(times), 1.0), "|", color=PALETTE[1], markersize=6, alpha=0.6, transform=transform,
@@ -387,7 +388,7 @@ def mark_events(axes: Sequence[Axes], events: Sequence[EventRecord], unit: Unit,
             _write(first, f"{len(events)} events", (low + high) / 2, 0, "center")
         first.set_xlim(low, high)
         return
-    width = 0.86 * look().width_in * 72
+    width = 0.86 * current_style().width_in * 72
     ends: list[float] = []
     for time, text in marks:
         for one in axes:
@@ -421,7 +422,7 @@ def pdf(figure: Figure) -> bytes:
 
 def plot_text(text: str) -> str:
     """Escape text for matplotlib: one line, no formulas, and escapes for unprintable characters."""
-    shown = visible(" ".join(text.split())).replace("$", r"\$")
+    shown = escape_unprintable(" ".join(text.split())).replace("$", r"\$")
     return f" {shown}" if shown.startswith("_") else shown  # legends skip labels that begin with _
 
 
@@ -451,7 +452,7 @@ def _write(axes: Axes, text: str, at: float, row: int, side: str) -> None:
 
 
 @contextlib.contextmanager
-def any_script() -> Iterator[None]:
+def ignoring_missing_glyphs() -> Iterator[None]:
     """Do not warn of missing glyphs, because names may be in any script."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="Glyph .* missing from")
@@ -463,7 +464,7 @@ def _saved(figure: Figure, **options: Any) -> bytes:
 
     content = io.BytesIO()
     settings: Any = {"svg.hashsalt": "murmuration", "svg.fonttype": "path"}
-    with mpl.rc_context(settings), any_script():
+    with mpl.rc_context(settings), ignoring_missing_glyphs():
         _lay_out(figure, options["format"], options.get("dpi", VECTOR_DOTS_PER_INCH))
         figure.savefig(content, **options)
     return content.getvalue()
@@ -478,7 +479,7 @@ def _lay_out(figure: Figure, kind: str, dots_per_inch: float) -> None:
     canvas, before = figure.canvas, figure.dpi
     try:
         figure.set_layout_engine(None)
-        if look() == PAGE and is_plain_column(figure):  # users may add anything to figures of other looks
+        if current_style() == PAGE and is_plain_column(figure):  # users may add anything to figures of other looks
             figure.set_dpi(VECTOR_DOTS_PER_INCH)
             fit_margins(figure, engine.get()["rect"][1])
         else:

@@ -7,17 +7,17 @@ from abc import abstractmethod
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from netsim.virtual.exchanges.shell import Peer, Peers, carry
-from netsim.virtual.models.learning import EventModels, Version, version_of
+from netsim.virtual.exchanges.shell import Peer, Peers, transfer_model
+from netsim.virtual.model_interface import EventModels, Version, version_of
 from netsim.virtual.population import distribution
 from netsim.virtual.world_access import WorldAccess
-from peer.core.messages import Message, Refuse, Want
+from peer.core.messages import FileRefused, FileRequest, Message
 
 if TYPE_CHECKING:
-    from peer.learning.protocols.merge import AgreeingCore
+    from peer.learning.protocols.merge import JournaledCore
 
 
-C = TypeVar("C", bound="AgreeingCore")
+C = TypeVar("C", bound="JournaledCore")
 
 
 class EventPeer(Peer[C]):
@@ -92,7 +92,7 @@ class EventPeer(Peer[C]):
         self._waiting[self._num_requests] = message
         self._unanswered.add(self._num_requests)
         wire = self.world.wire
-        wire.send(self.index, sender, Want(self._num_requests, vectors))
+        wire.send(self.index, sender, FileRequest(self._num_requests, vectors))
         patience_s = 2 * wire.latency_s(self.index, sender) + wire.silence_s
         self.world.queue.after(patience_s, self._give_up, sender, self._num_requests)
 
@@ -101,22 +101,22 @@ class EventPeer(Peer[C]):
             self._fetched(sender, request_id, False)
 
     def receive(self, sender: int, message: Message) -> None:
-        if isinstance(message, Want):
+        if isinstance(message, FileRequest):
             self._answer(sender, message)
-        elif isinstance(message, Refuse):
+        elif isinstance(message, FileRefused):
             self._fetched(sender, message.request_id, False)
         else:
             super().receive(sender, message)
 
-    def _answer(self, to: int, want: Want) -> None:
+    def _answer(self, to: int, want: FileRequest) -> None:
         version, requester, learning = version_of(want.sha256), self.protocol.peers[to], self.protocol.learning
         if not self.holds(version):
-            self.world.wire.send(self.index, to, Refuse(want.request_id, "unknown"))
+            self.world.wire.send(self.index, to, FileRefused(want.request_id, "unknown"))
             return
         requester._unanswered.discard(want.request_id)  # the transfer starts
         learning.hold(version)
         over = partial(requester._fetched, self.index, want.request_id)
-        carry(self.world, version, learning.exchange_bytes, self.index, to, over)
+        transfer_model(self.world, version, learning.exchange_bytes, self.index, to, over)
 
     def _fetched(self, sender: int, request_id: int, is_here: bool) -> None:
         if self.index in self.world.frozen:  # waits until the peer thaws

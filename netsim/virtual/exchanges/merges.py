@@ -13,46 +13,46 @@ from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from netsim.virtual.exchanges.shell import Holder, Shell, fetch
-from netsim.virtual.models.learning import Version, name_of, version_of
+from netsim.virtual.exchanges.shell import ModelProvider, SimShell, fetch
+from netsim.virtual.model_interface import Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
 from peer.core.membership.view import MembershipConfig
 from peer.core.merge.group import (
     FetchParts,
-    FreezeCopy,
+    FreezePart,
     GroupConfig,
     GroupCore,
+    GroupDecided,
     GroupEvent,
     GroupJournal,
-    GroupSettled,
-    Part,
+    MergePart,
 )
 from peer.core.merge.secret import SecretMergeCore
 from peer.core.merge.secret_member import (
     FetchModels,
-    GiveModel,
-    Given,
+    MaskedDigest,
+    MaskModel,
     Merged,
     SecretConfig,
     SecretJournal,
     SecretMergeEvent,
 )
 from peer.core.messages import Message, PeerId
-from peer.core.timers import Uniform
+from peer.core.timers import UniformSource
 from peer.learning.protocols.masking import MaskKeys
 
 if TYPE_CHECKING:
-    from peer.learning.protocols.merge import AgreeingCore
+    from peer.learning.protocols.merge import JournaledCore
 
 EPOCH = 0  # a simulated swarm merges only once
 MASKED_SIZE = 2  # times the size of a model: 8 bytes for each entry instead of 4
 RETRY_S = 1.0
 
-C = TypeVar("C", bound="AgreeingCore")
+C = TypeVar("C", bound="JournaledCore")
 Config = TypeVar("Config")
 
 
-class AgreedMerge(Shell[C], Generic[C, Config]):
+class SimAgreedMerge(SimShell[C], Generic[C, Config]):
     """One peer's side of a merge. `merges` are those of all peers; `ended` is called when the model is the mean."""
 
     def __init__(
@@ -60,8 +60,8 @@ class AgreedMerge(Shell[C], Generic[C, Config]):
         world: WorldAccess,
         index: int,
         config: Config,
-        rng: Uniform,
-        merges: Sequence[Holder],
+        rng: UniformSource,
+        merges: Sequence[ModelProvider],
         ended: Callable[[], None],
     ) -> None:
         super().__init__(world, index)
@@ -111,7 +111,7 @@ class AgreedMerge(Shell[C], Generic[C, Config]):
         self._ended()
 
 
-class GroupMerge(AgreedMerge[GroupCore, GroupConfig]):
+class SimGroupMerge(SimAgreedMerge[GroupCore, GroupConfig]):
     """The plain merge. Each fetched model is checked before the core learns of it."""
 
     def begin(self, members: Sequence[PeerId], round: int, now: float) -> None:
@@ -131,11 +131,11 @@ class GroupMerge(AgreedMerge[GroupCore, GroupConfig]):
 
     def do(self, core: GroupCore, event: GroupEvent, now: float) -> None:
         match event:
-            case FreezeCopy():
+            case FreezePart():
                 core.frozen(self._publish(), now)
             case FetchParts(ballot=ballot, parts=parts):
                 self._fetch(parts, partial(self._fetched, core, ballot))
-            case GroupSettled(parts=parts):
+            case GroupDecided(parts=parts):
                 self._settle(core, parts)
                 self.meet(core, now)
 
@@ -145,7 +145,7 @@ class GroupMerge(AgreedMerge[GroupCore, GroupConfig]):
             core.fetched(ballot, lacking, now)
             self.act(now)
 
-    def _settle(self, core: GroupCore, parts: Sequence[Part]) -> None:
+    def _settle(self, core: GroupCore, parts: Sequence[MergePart]) -> None:
         """Fetch all parts, and replace the local model with their mean."""
 
         def fetched(lacking: Sequence[PeerId]) -> None:
@@ -158,11 +158,11 @@ class GroupMerge(AgreedMerge[GroupCore, GroupConfig]):
 
         self._fetch(parts, fetched)
 
-    def _fetch(self, parts: Sequence[Part], done: Callable[[Sequence[PeerId]], None]) -> None:
+    def _fetch(self, parts: Sequence[MergePart], done: Callable[[Sequence[PeerId]], None]) -> None:
         """Fetch parts, and pass the owners of the failed ones to `done`."""
         missing, lacking = [part.peer for part in parts], list[PeerId]()
 
-        def over(part: Part, is_here: bool) -> None:
+        def over(part: MergePart, is_here: bool) -> None:
             version = version_of(part.vectors)
             if is_here and version not in self._held and not self.world.learning.verdict(self.index, version):
                 self.world.learning.hold(version)
@@ -178,7 +178,7 @@ class GroupMerge(AgreedMerge[GroupCore, GroupConfig]):
             is_here, providers = partial(self.holds, version), self._providers(part)
             fetch(self.world, version, providers, self.index, partial(over, part), is_here=is_here)
 
-    def _providers(self, part: Part) -> list[Holder]:
+    def _providers(self, part: MergePart) -> list[ModelProvider]:
         """Return the owner of a part, followed by other members that may have it."""
         from peer.learning.protocols.transfers import MAX_TRIES  # late, because it loads the daemon's libraries
 
@@ -192,7 +192,7 @@ def signature_of(who: PeerId, message: bytes) -> bytes:
     return hashlib.sha256(who.encode() + b"\0" + message).digest()
 
 
-class SecretMerge(AgreedMerge[SecretMergeCore, SecretConfig]):
+class SimSecretMerge(SimAgreedMerge[SecretMergeCore, SecretConfig]):
     """The secret merge, with the real keys and shares of `peer.learning.protocols.masking`.
 
     Models are not masked, because their mean is the same. On the wire they have the size of masked models.
@@ -234,7 +234,7 @@ class SecretMerge(AgreedMerge[SecretMergeCore, SecretConfig]):
 
     def do(self, core: SecretMergeCore, event: SecretMergeEvent, now: float) -> None:
         match event:
-            case GiveModel(group=group):
+            case MaskModel(group=group):
                 core.given(group, self._publish(), now)
             case FetchModels(models=models, members=members):
                 new = [given for given in models if given.model not in self._wanted]
@@ -244,7 +244,7 @@ class SecretMerge(AgreedMerge[SecretMergeCore, SecretConfig]):
             case Merged(models=models) if not self.is_done:
                 self._adopt_mean([given.model for given in models])
 
-    def _fetch(self, core: SecretMergeCore, given: Given, members: Sequence[PeerId]) -> None:
+    def _fetch(self, core: SecretMergeCore, given: MaskedDigest, members: Sequence[PeerId]) -> None:
         """Fetch a model from its owner or another member, retrying until it arrives."""
         version, queue = version_of(given.model), self.world.queue
         others = [peer for peer in members if peer not in (given.who, self.name)]

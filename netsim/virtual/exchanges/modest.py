@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from functools import partial
 
 from netsim.virtual.exchanges.shell import Peer, Peers, fetch
-from netsim.virtual.models.learning import Version, name_of, version_of
+from netsim.virtual.model_interface import Version, name_of, version_of
 from netsim.virtual.wire import size_of
 from netsim.virtual.world_access import WorldAccess
 from peer.core.messages import Message, PeerId
 from peer.core.modest.messages import (
     AggregateModels,
     CancelTraining,
-    HeaderSeen,
+    HeaderAck,
     ModelHeader,
     ModelRef,
     ModestConfig,
@@ -91,14 +91,14 @@ class ModestPeer(Peer[ModestCore]):
         name = self.world.names[sender]
         match message:
             case ModelHeader(ref=model, view=view):
-                self.world.wire.send(self.index, sender, HeaderSeen(model.digest))
+                self.world.wire.send(self.index, sender, HeaderAck(model.digest))
                 core.receive_message(ViewDelta(view), name, now)
                 if core.wants(model, name):
                     core.fetch_begins(model, name, now)
                     providers = [self.protocol.peers[sender]] * MAX_TRIES
                     over = partial(self._fetched, model, sender)
                     fetch(self.world, version_of(model.digest), providers, self.index, over)
-            case HeaderSeen():
+            case HeaderAck():
                 self._deliveries.seen(message, name)
             case _:
                 core.receive_message(message, name, now)
@@ -200,10 +200,10 @@ class ModestProtocol(Peers[ModestPeer]):
         self.newest_round = 0
         self.peers = [ModestPeer(self, index) for index in world.everybody()]
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:
         if says_goodbye:
             self.peers[peer].leave()
-        super().go(peer, says_goodbye=says_goodbye)
+        super().stop(peer, says_goodbye=says_goodbye)
 
     def dial(self, peer: int) -> None:
         """Do nothing, because this protocol needs no standing links."""

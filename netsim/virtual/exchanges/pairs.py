@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from typing import cast
 
-from aggregation.algorithms.pairwise import Fitted, fitted, needs_exchanges
+from aggregation.algorithms.pairwise import Fitted, fit_to_graph, needs_exchanges
 from netsim.virtual.exchanges.event_shell import EventPeer, EventPeers
-from netsim.virtual.models.learning import PairModels, Version, name_of, version_of
+from netsim.virtual.model_interface import PairModels, Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Pairs
 from peer.core.messages import Message, PeerId
@@ -20,17 +20,17 @@ from peer.core.pairs.messages import (
     Accept,
     Committed,
     ExchangeId,
-    FreezeCopy,
+    FreezeVectors,
     PairEvent,
     PairJournal,
     PairMisbehaved,
     Propose,
 )
 from peer.core.pairs.protocol import PairCore
-from peer.core.step_throttle import KeepingPace
+from peer.core.step_throttle import StepThrottle
 from peer.core.timers import AGREE_UNITS, UnitTime
 from topology.clocks import PoissonClock
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 class PairPeer(EventPeer[PairCore]):
@@ -86,7 +86,7 @@ class PairPeer(EventPeer[PairCore]):
         self._is_waiting = True
         self.keep_pace()
         if self.pace.is_behind:
-            for peer in self.pace.besides(self.world.linked_neighbours(self.index)):
+            for peer in self.pace.extra_partners(self.world.linked_neighbours(self.index)):
                 self.core.meet(peer, now)
             self.act(now)
 
@@ -114,7 +114,7 @@ class PairPeer(EventPeer[PairCore]):
 
     def _agreed(self) -> None:
         self._has_agreed = True
-        self.world.look_if_done(self.index)
+        self.world.check_done(self.index)
 
     def _forget_beginning(self) -> None:
         if self._began_with is not None:
@@ -155,7 +155,7 @@ class PairPeer(EventPeer[PairCore]):
 
     def do(self, core: PairCore, event: PairEvent, now: float) -> None:
         match event:
-            case FreezeCopy():
+            case FreezeVectors():
                 self._freeze(core, event, now)
             case Committed():
                 own, theirs = version_of(event.own), version_of(event.theirs)
@@ -168,7 +168,7 @@ class PairPeer(EventPeer[PairCore]):
             case PairMisbehaved(peer=peer, kind=kind):
                 self.punish(peer, kind)
 
-    def _freeze(self, core: PairCore, event: FreezeCopy, now: float) -> None:
+    def _freeze(self, core: PairCore, event: FreezeVectors, now: float) -> None:
         learning = self.protocol.learning
         own = learning.freeze(self.index, self.round, self.at)
         held = self._held[event.id] = [own]
@@ -189,12 +189,12 @@ class PairProtocol(EventPeers[PairPeer]):
 
     learning: PairModels
 
-    def __init__(self, world: WorldAccess, piece: Pairs) -> None:
+    def __init__(self, world: WorldAccess, spec: Pairs) -> None:
         super().__init__(world)
-        algorithm, config = world.scenario.method.algorithm, piece.config
+        algorithm, config = world.scenario.method.algorithm, spec.config
         self.learning = cast(PairModels, world.learning)
         self.gradients_at = config.gradients_at
-        self.config = piece.core(algorithm.name)
+        self.config = spec.core(algorithm.name)
         self._uniform = config.rate * len(world.names) / max(1, 2 * len(world.directory.whole.edges))
         self._time = UnitTime(0.0, self.unit_s)
         self._fit = self._fitted(algorithm, config)
@@ -202,20 +202,20 @@ class PairProtocol(EventPeers[PairPeer]):
         self._clocks: dict[tuple[int, int], PoissonClock[str]] = {}
         self.peers = [PairPeer(self, index) for index in world.everybody()]
 
-    def _fitted(self, algorithm: Piece, config: Pairs.Config) -> Fitted[PeerId]:
+    def _fitted(self, algorithm: ComponentSpec, config: Pairs.Config) -> Fitted[PeerId]:
         graph = self.world.directory.whole
         if not graph.edges:
             return Fitted({}, algorithm)
-        return fitted(algorithm, graph, config.rate, is_optimal=config.rates == "optimal")
+        return fit_to_graph(algorithm, graph, config.rate, is_optimal=config.rates == "optimal")
 
-    def make_pace(self, name: PeerId) -> KeepingPace:
+    def make_pace(self, name: PeerId) -> StepThrottle:
         """Return the pacing of a peer that starts. It delays local steps and keeps the algorithm's time."""
         is_needed = needs_exchanges(self.world.scenario.method.algorithm)
-        return KeepingPace(name, seed=self.world.seed, time=self._time, is_needed=is_needed)
+        return StepThrottle(name, seed=self.world.seed, time=self._time, is_needed=is_needed)
 
     def neighbours_changed(self, peer: int) -> None:
         shell = self.peers[peer]
-        if not shell.is_there:
+        if not shell.is_online:
             return
         neighbours = [self.world.index_of[name] for name in self.world.directory.neighbours(peer)]
         if self._fit.needed:
@@ -265,7 +265,7 @@ class PairProtocol(EventPeers[PairPeer]):
     def _tick(self, edge: tuple[int, int]) -> None:
         """Start an exchange on an edge. The clock stops if the edge is gone or the proposer is offline."""
         peer, other = edge
-        if not self.peers[peer].is_there or self.world.names[other] not in self.world.directory.neighbours(peer):
+        if not self.peers[peer].is_online or self.world.names[other] not in self.world.directory.neighbours(peer):
             self._ticking.discard(edge)
             return
         self._plan_tick(edge)

@@ -8,10 +8,10 @@ A peer never waits. After its last round it continues without local steps.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from netsim.virtual.exchanges.event_shell import EventPeer, EventPeers
-from netsim.virtual.models.learning import PushModels, Version, name_of, version_of
+from netsim.virtual.model_interface import PushModels, Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Pushes
 from peer.core.messages import Message, PeerId
@@ -21,17 +21,15 @@ from peer.core.push_sum import (
     MassMisbehaved,
     Parcel,
     PushSumCore,
-    Refund,
-    Settled,
+    ShareArrived,
     ShareBudget,
-    Take,
+    ShareDelivered,
+    ShareRefunded,
 )
 from peer.core.timers import AGREE_UNITS
 
 if TYPE_CHECKING:
-    from peer.learning.protocols.merge import AgreeingCore
-
-C = TypeVar("C", bound="AgreeingCore")
+    pass
 
 
 def receivers_of(world: WorldAccess, peer: int, turn: int, budget: ShareBudget) -> Sequence[PeerId]:
@@ -97,7 +95,7 @@ class PushPeer(EventPeer[PushSumCore]):
         self.round += not has_trained
         self.begin()
         if has_trained:
-            self.world.look_if_done(self.index)
+            self.world.check_done(self.index)
         else:
             self.world.round_done(self.index, self.round)
 
@@ -130,15 +128,15 @@ class PushPeer(EventPeer[PushSumCore]):
 
     def do(self, core: PushSumCore, event: MassEvent, now: float) -> None:  # noqa: ARG002  overrides
         match event:
-            case Take(share=name):
+            case ShareArrived(share=name):
                 self.protocol.learning.hold(version_of(name))
                 self.arrived.append(version_of(name))
                 self._budget.got()
-            case Refund(share=name):
+            case ShareRefunded(share=name):
                 self._given.remove(version_of(name))
                 self.returned.append(version_of(name))
                 self._budget.got()
-            case Settled(share=name):
+            case ShareDelivered(share=name):
                 self._given.remove(version_of(name))
                 self.protocol.learning.release(version_of(name))
             case MassMisbehaved(peer=peer, kind=kind):
@@ -150,12 +148,12 @@ class PushProtocol(EventPeers[PushPeer]):
 
     learning: PushModels
 
-    def __init__(self, world: WorldAccess, piece: Pushes) -> None:
+    def __init__(self, world: WorldAccess, spec: Pushes) -> None:
         super().__init__(world)
         self.learning = cast(PushModels, world.learning)
-        self.count = piece.config.count
-        self.is_paced = piece.config.is_paced and not world.directory.changes_by_round  # samplers do the pacing
-        self.config = piece.core()
+        self.count = spec.config.count
+        self.is_paced = spec.config.is_paced and not world.directory.changes_by_round  # samplers do the pacing
+        self.config = spec.core()
         self.peers = [PushPeer(self, index) for index in world.everybody()]
 
     def neighbours_changed(self, peer: int) -> None:

@@ -12,20 +12,20 @@ import hashlib
 from collections import Counter, deque
 from functools import partial
 
-from netsim.virtual.exchanges.merges import GroupMerge, SecretMerge
-from netsim.virtual.exchanges.shell import Holder, Peer, Peers, carry
-from netsim.virtual.models.learning import ReceivedSlot, Version, name_of, version_of
+from netsim.virtual.exchanges.merges import SimGroupMerge, SimSecretMerge
+from netsim.virtual.exchanges.shell import ModelProvider, Peer, Peers, transfer_model
+from netsim.virtual.model_interface import ReceivedSlot, Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
-from peer.config.components import codec_word
+from peer.config.components import codec_name
 from peer.config.net_settings import PROFILES, ProfileName
 from peer.config.protocols import Rounds, mixes_in_step
 from peer.config.sites import counts_rows, site_rule
 from peer.core.interface import Misbehaved
 from peer.core.merge.group import GroupConfig, GroupMessage
-from peer.core.merge.secret_member import Answer, Question, SecretConfig
-from peer.core.messages import Manifest, Message, Model, Offer, PeerId, Refuse, Want
+from peer.core.merge.secret_member import MergeReply, MergeRequest, SecretConfig
+from peer.core.messages import FileHeader, FileRefused, FileRequest, Manifest, Message, Offer, PeerId
 from peer.core.rounds.exchange import ExchangeCore, Phase
-from peer.core.rounds.partners import Partnering, Partners
+from peer.core.rounds.partners import Partners, PartnerSelector
 from peer.core.rounds.snapshots import (
     KEPT,
     CheckModel,
@@ -35,7 +35,7 @@ from peer.core.rounds.snapshots import (
     ModelDropped,
     RoundReady,
 )
-from peer.core.rounds.stream import FetchPlan, Moved, Step, StreamCore
+from peer.core.rounds.stream import DeltaOffer, FetchPlan, StreamCore, StreamDelta
 from peer.core.timers import Backoff
 from peer.core.uploads import Upload, UploadLimits, UploadSlots
 
@@ -84,7 +84,7 @@ class RoundPeer(Peer[ExchangeCore]):
         overlaps: bool = False,
     ) -> None:
         super().__init__(protocol, index)  # `round` counts exchanges, not rounds of the method
-        self.merge: GroupMerge | SecretMerge | None = None
+        self.merge: SimGroupMerge | SimSecretMerge | None = None
         self.steps_done = 0
         self._config = config
         self._interval_s = interval_s
@@ -98,11 +98,11 @@ class RoundPeer(Peer[ExchangeCore]):
         self._own: deque[Version] = deque()
         self._held: set[Version] = set()
         self._places = UploadSlots(BOUNDS)
-        self._uploads: list[tuple[Upload, int, Model]] = []  # waiting for a place
+        self._uploads: list[tuple[Upload, int, FileHeader]] = []  # waiting for a place
         self._stream: StreamCore | None = None
         self._public = self._sent = INITIAL  # digests of the public copy: in the checkpoint, and as last sent
         self._ways: dict[PeerId, FetchPlan] = {}
-        self._partnering = Partnering(lambda round: Partners(*self.world.directory.exchange(index, round)))
+        self._partnering = PartnerSelector(lambda round: Partners(*self.world.directory.exchange(index, round)))
 
     # Start and stop -------------------------------------------------------------------------------------------------
 
@@ -212,7 +212,7 @@ class RoundPeer(Peer[ExchangeCore]):
         if core is None or core.phase is not Phase.TRAINING:
             return
         self._is_training = True
-        if not core.is_resting:
+        if not core.skips_exchange:
             self._draw_neighbours(core)
         if self._config.max_wait_s:
             core.report_work()
@@ -237,11 +237,11 @@ class RoundPeer(Peer[ExchangeCore]):
             learning.train(self.index, round)
             self.steps_done += steps
         self._degree = len(core.neighbours)
-        if core.is_resting:
+        if core.skips_exchange:
             core.rest()
         else:
             took_time = now > self._began_at  # otherwise rounds without a deadline would stop the clock
-            core.publish(self._publish(core), now, is_alone=took_time and self.world.solitude.is_alone(now))
+            core.publish(self._publish(core), now, is_alone=took_time and self.world.isolation.is_alone(now))
             self._begin_steps(core, now)
         self.act(now)
         self._is_training = False
@@ -287,7 +287,7 @@ class RoundPeer(Peer[ExchangeCore]):
         )
         if self._stream is not None:  # a copy that is made again after a crash gets the same digest
             self._sent = hashlib.sha256(self._public + core.round.to_bytes(8)).digest()
-            self._stream.move(manifest, self._sent, Step(self._public, self._sent, learning.difference_bytes))
+            self._stream.move(manifest, self._sent, StreamDelta(self._public, self._sent, learning.difference_bytes))
         return manifest
 
     def _mix(self, core: ExchangeCore, ready: RoundReady, now: float) -> None:
@@ -305,7 +305,7 @@ class RoundPeer(Peer[ExchangeCore]):
             for slot in sorted(ready.slots, key=_author)
         ]
         world.watch.mixed(self.index, ready, received)
-        if not core.is_resting:
+        if not core.skips_exchange:
             self._count(core, ready)
         is_catching_up = ready.next_round > ready.round + 1
         if is_catching_up:
@@ -321,7 +321,7 @@ class RoundPeer(Peer[ExchangeCore]):
             next_at = max(now, self._began_at + self._interval_s) if core.has_local_steps else now
             self.later(next_at, self._begin_round)
         else:
-            if not isinstance(self.merge, SecretMerge):
+            if not isinstance(self.merge, SimSecretMerge):
                 core.publish_final(self._publish(core), now)
             if world.directory.changes_by_round:
                 self.take_neighbours()
@@ -331,7 +331,7 @@ class RoundPeer(Peer[ExchangeCore]):
         """Count which models of online neighbours have arrived."""
         tally, arrived = self.world.tally, {slot.peer for slot in ready.slots}
         for name in core.neighbours:
-            if self.protocol.peers[other := self.world.index_of[name]].is_there:
+            if self.protocol.peers[other := self.world.index_of[name]].is_online:
                 tally.due[other] += 1
                 tally.arrived[other] += name in arrived
         tally.unmixed[self.index] = 0 if arrived else tally.unmixed[self.index] + 1
@@ -348,16 +348,16 @@ class RoundPeer(Peer[ExchangeCore]):
         now = self.world.queue.now
         self.core.publish_final(self._publish(self.core), now)
         self.act(now)
-        self.world.look_if_done(self.index)
+        self.world.check_done(self.index)
 
     # Messages and events --------------------------------------------------------------------------------------------
 
     def deliver(self, core: ExchangeCore, message: Message, sender: int, now: float) -> None:
         """Pass a message to the merge or to the core."""
-        if self.merge is not None and isinstance(message, GroupMessage | Question | Answer):
+        if self.merge is not None and isinstance(message, GroupMessage | MergeRequest | MergeReply):
             self.merge.deliver(message, sender, now)
             return
-        if self._stream is not None and isinstance(message, Moved):
+        if self._stream is not None and isinstance(message, DeltaOffer):
             message = self._stream.receive(message, self.world.names[sender])
         core.receive_message(message, self.world.names[sender], now)
 
@@ -393,25 +393,25 @@ class RoundPeer(Peer[ExchangeCore]):
         core.checked(check.peer, check.manifest, reason, now)
 
     def send(self, to: int, message: Message) -> None:
-        """Send a `Model` as a transfer, and all other messages over the wire."""
-        if type(message) is Model:
+        """Send a `FileHeader` as a transfer, and all other messages over the wire."""
+        if type(message) is FileHeader:
             self._upload(to, message)
             return
         if self._stream is not None:
             if type(message) is Offer:
                 message = self._stream.offer(message)
-            elif type(message) is Want:
+            elif type(message) is FileRequest:
                 peer = self.world.names[to]
                 self._ways[peer] = self._stream.way(peer, message, self.world.learning.model_bytes)
         self.world.wire.send(self.index, to, message)
 
     # Transfers ------------------------------------------------------------------------------------------------------
 
-    def _upload(self, to: int, model: Model) -> None:
-        """Answer a `Want` when an upload place is free, as `peer/net/content/protocol.py` does."""
+    def _upload(self, to: int, model: FileHeader) -> None:
+        """Answer a `FileRequest` when an upload place is free, as `peer/net/content/protocol.py` does."""
         place = self._places.join(to, is_guest=False)
         if place is None:
-            self.world.wire.send(self.index, to, Refuse(model.request_id, "busy"))
+            self.world.wire.send(self.index, to, FileRefused(model.request_id, "busy"))
             return
         self.world.learning.hold(version_of(model.sha256))
         self._uploads.append((place, to, model))
@@ -424,9 +424,9 @@ class RoundPeer(Peer[ExchangeCore]):
             _, to, model = upload
             size_bytes = self.protocol.peers[to].lacks_bytes(self.index, model)
             over = partial(self._uploaded, *upload, self.life)
-            carry(self.world, version_of(model.sha256), size_bytes, self.index, to, over)
+            transfer_model(self.world, version_of(model.sha256), size_bytes, self.index, to, over)
 
-    def _uploaded(self, place: Upload, to: int, model: Model, life: int, has_arrived: bool) -> None:
+    def _uploaded(self, place: Upload, to: int, model: FileHeader, life: int, has_arrived: bool) -> None:
         if life == self.life:
             self._places.leave(place)
             self._begin_uploads()
@@ -435,7 +435,7 @@ class RoundPeer(Peer[ExchangeCore]):
         else:
             self.protocol.peers[to].transfer_broke(self.index, model.request_id)
 
-    def lacks_bytes(self, provider: int, model: Model) -> int:
+    def lacks_bytes(self, provider: int, model: FileHeader) -> int:
         """Return how many bytes this peer must fetch for a model of `provider`."""
         way = self._ways.get(self.world.names[provider])
         return model.size_bytes if way is None else max(1, way.size_bytes)
@@ -469,12 +469,12 @@ class RoundProtocol(Peers[RoundPeer]):
     def _end_with_merge(self, deadline_s: float, *, is_secret: bool) -> None:
         config = GroupConfig(patience_s=deadline_s)
         secret_config = SecretConfig(self.world.scenario.rounds.start_members, deadline_s)
-        merges: list[Holder] = []
+        merges: list[ModelProvider] = []
         for shell in self.peers:
             if is_secret:
-                shell.merge = SecretMerge(self.world, shell.index, secret_config, shell.rng, merges, shell.merged)
+                shell.merge = SimSecretMerge(self.world, shell.index, secret_config, shell.rng, merges, shell.merged)
             else:
-                shell.merge = GroupMerge(self.world, shell.index, config, shell.rng, merges, shell.merged)
+                shell.merge = SimGroupMerge(self.world, shell.index, config, shell.rng, merges, shell.merged)
             merges.append(shell.merge)
         self.world.directory.view_changed = self._view_changed
 
@@ -508,7 +508,7 @@ def config_of(world: WorldAccess, protocol: Rounds) -> ExchangeConfig:
         world.swarm,
         learning.space_hash,
         max_model_bytes=max(scenario.limits.model_max_bytes, learning.model_bytes),
-        codec=codec_word(scenario.method),
+        codec=codec_name(scenario.method),
         total_rounds=scenario.rounds.total,
         gossip_steps=scenario.method.gossip_steps,
         exchanges=protocol.schedule.exchanges,

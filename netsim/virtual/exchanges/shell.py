@@ -18,16 +18,16 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.membership import ABOUT_MEMBERS
-from netsim.virtual.models.learning import Version, name_of
+from netsim.virtual.model_interface import Version, name_of
 from netsim.virtual.wire import Over, size_of
 from netsim.virtual.world_access import WorldAccess
 from peer.core.interface import Core, Linked
-from peer.core.messages import Message, PeerId, Want
+from peer.core.messages import FileRequest, Message, PeerId
 
 C = TypeVar("C", bound=Core)
 
 
-class Holder(Protocol):
+class ModelProvider(Protocol):
     """A peer that serves models."""
 
     index: int
@@ -36,7 +36,7 @@ class Holder(Protocol):
         """Return whether the peer can send this model."""
 
 
-def carry(world: WorldAccess, version: Version, size_bytes: int, sender: int, to: int, over: Over) -> None:
+def transfer_model(world: WorldAccess, version: Version, size_bytes: int, sender: int, to: int, over: Over) -> None:
     """Transfer a model that the caller holds once, and release it afterwards."""
 
     def end(has_arrived: bool) -> None:
@@ -49,7 +49,7 @@ def carry(world: WorldAccess, version: Version, size_bytes: int, sender: int, to
 def fetch(
     world: WorldAccess,
     version: Version,
-    providers: Sequence[Holder],
+    providers: Sequence[ModelProvider],
     to: int,
     over: Over,
     *,
@@ -71,17 +71,17 @@ def fetch(
             try_next(others)
         elif provider.holds(version):
             world.learning.hold(version)
-            carry(world, version, size_bytes or world.learning.model_bytes, provider.index, to, transferred)
+            transfer_model(world, version, size_bytes or world.learning.model_bytes, provider.index, to, transferred)
         else:
             try_next([other for other in others if other is not provider])
 
     def transferred(has_arrived: bool) -> None:
         over(True) if has_arrived else try_next(others)
 
-    world.wire.transfer(to, provider.index, size_of(Want(0, name_of(version))), requested)
+    world.wire.transfer(to, provider.index, size_of(FileRequest(0, name_of(version))), requested)
 
 
-class Shell(ABC, Generic[C]):
+class SimShell(ABC, Generic[C]):
     """Runs a core of peer number `index`: sets its timers, handles its events and sends its messages."""
 
     __slots__ = ("_armed_at", "core", "index", "name", "world")
@@ -131,15 +131,15 @@ class Shell(ABC, Generic[C]):
         self._armed_at = math.inf
 
 
-class Peer(Shell[C]):
+class Peer(SimShell[C]):
     """One peer of `protocol`; a `Party` of the wire. `life` changes with each start and stop."""
 
-    __slots__ = ("is_there", "life", "protocol", "rng", "round")
+    __slots__ = ("is_online", "life", "protocol", "rng", "round")
 
     def __init__(self, protocol: Peers[Any], index: int) -> None:
         super().__init__(protocol.world, index)
         self.protocol = protocol
-        self.is_there = False
+        self.is_online = False
         self.life = 0
         self.round = 0
         self.rng = SeededRandom(self.world.seed, self.name, "core")
@@ -164,14 +164,14 @@ class Peer(Shell[C]):
     def start(self) -> None:
         """Go online, for the first time or after a crash."""
         self.life += 1
-        self.is_there = True
+        self.is_online = True
         self.core = self.make_core()
 
     def stop(self) -> None:
         """Go offline, as after kill -9."""
         super().stop()
         self.life += 1
-        self.is_there = False
+        self.is_online = False
 
     def later(self, at_s: float, action: Callable[[], None]) -> None:
         """Call `action` at `at_s`, unless the peer stops before then."""
@@ -221,7 +221,7 @@ P = TypeVar("P", bound=Peer[Any])
 
 
 class Peers(Generic[P]):
-    """All peers of a world, with the default behaviour of an `Exchange`."""
+    """All peers of a world, with the default behaviour of an `ExchangeProtocol`."""
 
     peers: Sequence[P]
 
@@ -230,19 +230,19 @@ class Peers(Generic[P]):
         self.total_rounds = world.scenario.rounds.total
         self._counted: Counter[str] = Counter()
 
-    def come(self, peer: int) -> None:
+    def start(self, peer: int) -> None:
         self.peers[peer].start()
         self.neighbours_changed(peer)
 
     def begin(self, peer: int) -> None:
         self.peers[peer].begin()
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:  # noqa: ARG002  the membership handles it
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:  # noqa: ARG002  the membership handles it
         self._counted.update(self.peers[peer].counters())
         self.peers[peer].stop()
 
     def neighbours_changed(self, peer: int) -> None:
-        if self.peers[peer].is_there:
+        if self.peers[peer].is_online:
             self.dial(peer)
 
     def dial(self, peer: int) -> None:

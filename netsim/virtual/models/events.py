@@ -24,9 +24,9 @@ from aggregation.mixers.averaging import Linear
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta
 from aggregation.sites import Weighting
 from aggregation.store import Store
-from netsim.virtual.cohort import Cohort
-from netsim.virtual.models.learning import Version
-from netsim.virtual.models.work import ModelRows, Planned, batches
+from netsim.virtual.cohorts.base import Cohort
+from netsim.virtual.model_interface import Version
+from netsim.virtual.models.work import DeferredModels, ModelRows, batches
 from netsim.virtual.sites import SiteSizes
 from peer.store.tensor_file import snapshot_size
 from peer.train.tensors import packet_layout
@@ -65,7 +65,7 @@ class Copies(ModelRows):
         return found
 
 
-class Work(NamedTuple):
+class PlannedEvent(NamedTuple):
     """One event of one peer. `dt` is the time since its previous event; `reads` and `writes` are rows of copies."""
 
     peer: int
@@ -77,12 +77,12 @@ class Work(NamedTuple):
     site: Weighting
 
 
-class _Copy(NamedTuple):
+class _StateCopy(NamedTuple):
     row: int
     level: int
 
 
-class PlannedEvents(Planned):
+class PlannedEvents(DeferredModels):
     """The states of all peers and their copies; the base of `PlannedPairs` and `PlannedPushes`."""
 
     def __init__(
@@ -100,7 +100,7 @@ class PlannedEvents(Planned):
         n = len(names)
         super().__init__(cohort, method, swarm=swarm, seed=seed, names=names, total_rounds=total_rounds, sites=sites)
         self._copies = Copies()
-        self._of_version: dict[Version, _Copy] = {}
+        self._of_version: dict[Version, _StateCopy] = {}
         self._at = [0.0] * n
         is_linear = method.outer is None and all(type(mixer) is Linear for mixer in method.mixers.values())
         self._conserved = method.algorithm.conserved if is_linear else None  # a robust rule conserves no sum
@@ -140,9 +140,9 @@ class PlannedEvents(Planned):
         level = self._next_level(level)
         written = [self._new_version() for _ in range(num_written)]
         for version in written:
-            self._of_version[version] = _Copy(self._copies.take(), level)
+            self._of_version[version] = _StateCopy(self._copies.take(), level)
         into = tuple(self._of_version[version].row for version in written)
-        work = Work(peer, round, at, max(0.0, at - self._at[peer]), tuple(rows), into, self._site_of(peer))
+        work = PlannedEvent(peer, round, at, max(0.0, at - self._at[peer]), tuple(rows), into, self._site_of(peer))
         self._add_work(level, kind, work)
         self._ready[peer] = level
         self._at[peer] = at
@@ -152,10 +152,10 @@ class PlannedEvents(Planned):
     # Work -----------------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def _do(self, kind: str, work: Sequence[Work], sub: Store, ctx: Ctx) -> None:
+    def _do(self, kind: str, work: Sequence[PlannedEvent], sub: Store, ctx: Ctx) -> None:
         """Apply events of one kind to the states `sub` of their peers, which are already advanced."""
 
-    def _do_level(self, level: dict[str, list[Work]]) -> None:
+    def _do_level(self, level: dict[str, list[PlannedEvent]]) -> None:
         for kind, events in sorted(level.items()):
             for work in batches(events, lambda one: (len(one.reads), len(one.writes))):
                 self._do_batch(kind, work)
@@ -165,7 +165,7 @@ class PlannedEvents(Planned):
     def _settle(self) -> None:
         self._copies.settle()
 
-    def _do_batch(self, kind: str, work: Sequence[Work]) -> None:
+    def _do_batch(self, kind: str, work: Sequence[PlannedEvent]) -> None:
         peers = [one.peer for one in work]
         ids = torch.tensor(peers)
         sub, ctx = self.state.take(ids), self._at_times(peers, [one.round for one in work], [one.at for one in work])
@@ -180,7 +180,7 @@ class PlannedEvents(Planned):
         elif probe is not None and kind in ("meet", "absorb"):  # peers without data have no local steps
             probe.mixed(peers, [None if self.num_steps(one.peer) else one.round for one in work], sub["x"])
 
-    def _train(self, work: Sequence[Work], st: Store, ctx: Ctx) -> None:
+    def _train(self, work: Sequence[PlannedEvent], st: Store, ctx: Ctx) -> None:
         """Run local steps on `st`, and record how they change the conserved sum."""
         peers = [one.peer for one in work]
         conserved = self._conserved
@@ -254,7 +254,7 @@ class PlannedPairs(PlannedEvents):
             under_way = (self._conserved(after) - self._conserved(before)).sum(dim=0)
         return self._imbalance(under_way)
 
-    def _do(self, kind: str, work: Sequence[Work], sub: Store, ctx: Ctx) -> None:
+    def _do(self, kind: str, work: Sequence[PlannedEvent], sub: Store, ctx: Ctx) -> None:
         if kind == "freeze":
             self._copies.put(torch.tensor([one.writes[0] for one in work]), sub)
         elif kind == "meet":
@@ -304,7 +304,7 @@ class PlannedPushes(PlannedEvents):
         names = [channel.name for channel in self._method.algorithm.channels]
         return self._imbalance(torch.cat([rows[name].double() for name in names], dim=1).sum(dim=0))
 
-    def _do(self, kind: str, work: Sequence[Work], sub: Store, ctx: Ctx) -> None:
+    def _do(self, kind: str, work: Sequence[PlannedEvent], sub: Store, ctx: Ctx) -> None:
         if kind == "steps":
             self._train(work, sub, ctx)
         elif kind == "give":
@@ -316,7 +316,7 @@ class PlannedPushes(PlannedEvents):
             for channel in self._method.algorithm.channels:
                 self._method.algorithm.refund(sub, channel.name, shares[channel.name])
 
-    def _give(self, work: Sequence[Work], sub: Store, ctx: Ctx) -> None:
+    def _give(self, work: Sequence[PlannedEvent], sub: Store, ctx: Ctx) -> None:
         count = len(work[0].writes)
         sent = self._method.outbox(sub, ctx, torch.full((len(work),), count))
         self._channels.keep_rest(self._method.algorithm, sub, sent, count, ctx)
@@ -325,7 +325,7 @@ class PlannedPushes(PlannedEvents):
             rows = torch.tensor([one.writes[k] for one in work])
             self._copies.put(rows, {name: _share(values, k) for name, values in sent.items()})
 
-    def _absorb(self, work: Sequence[Work], sub: Store, ctx: Ctx) -> None:
+    def _absorb(self, work: Sequence[PlannedEvent], sub: Store, ctx: Ctx) -> None:
         rows_BK = torch.tensor([one.reads for one in work])
         shares = self._copies.get(rows_BK.flatten())
         values = {

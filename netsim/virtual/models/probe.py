@@ -1,7 +1,7 @@
 """Measures every peer's model at the same point of its round: after mixing, and optionally after local steps.
 
 Peers are not in step. At any instant some have just mixed and others have just trained, and on skewed data a model that
-has just trained is much worse. So the models report to a `Probe` whenever they pass one of the two points.
+has just trained is much worse. So the models report to a `ModelProbe` whenever they pass one of the two points.
 
     by round    the models with which the peers ended that round, whenever each of them did
     by time     the model with which each peer ended its latest round
@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 
 from netsim.scenario.scenario_file import Scenario
-from netsim.virtual.models.learning import UNCOUNTED, Measurable
-from netsim.virtual.models.work import PIECE_ROWS, Evaluation
+from netsim.virtual.model_interface import UNCOUNTED, Measurable
+from netsim.virtual.models.work import CHUNK_ROWS, Evaluation
 
 
 class Quality(NamedTuple):
@@ -72,7 +72,7 @@ class _Round:
         return Quality(self.accuracy, merged, max(consensus, 0.0), self.trained, self.metrics)
 
 
-class _Kept(Evaluation):
+class _ModelCopies(Evaluation):
     """A copy of one model for each of `peers`. It begins with their current models."""
 
     def __init__(self, source: Evaluation, peers: Sequence[int]) -> None:
@@ -80,8 +80,8 @@ class _Kept(Evaluation):
         self.accuracy_of = source.accuracy_of  # type: ignore[method-assign]  # it may be faster
         self._place = {peer: place for place, peer in enumerate(peers)}
         self._matrix = torch.empty(len(peers), self._cohort.space.width)
-        for start in range(0, len(peers), PIECE_ROWS):
-            self._matrix[start : start + PIECE_ROWS] = source.models(peers[start : start + PIECE_ROWS])
+        for start in range(0, len(peers), CHUNK_ROWS):
+            self._matrix[start : start + CHUNK_ROWS] = source.models(peers[start : start + CHUNK_ROWS])
 
     def put(self, peers: Sequence[int], x_BD: Tensor) -> None:
         for peer, row in {peer: row for row, peer in enumerate(peers) if peer in self._place}.items():
@@ -91,7 +91,7 @@ class _Kept(Evaluation):
         return self._matrix[[self._place[peer] for peer in peers]]
 
 
-class Probe:
+class ModelProbe:
     """Measures the models of `peers`. A round is the number of rounds that a model includes, so the first one is 1.
 
     Every `every`-th round is measured; 0: none. `newest` needs `keeps_newest`, which costs a copy of each model.
@@ -110,8 +110,8 @@ class Probe:
         self._total_rounds = scenario.rounds.total
         self._rounds: dict[int, _Round] = defaultdict(_Round)
         self._closed = 0  # the last round that was returned
-        self._mixed = _Kept(models, peers) if keeps_newest else None
-        self._trained = _Kept(models, peers) if keeps_newest and self.has_trained else None
+        self._mixed = _ModelCopies(models, peers) if keeps_newest else None
+        self._trained = _ModelCopies(models, peers) if keeps_newest and self.has_trained else None
 
     def round_after(self, round: int, *, last: bool, catching_up: bool) -> int | None:
         """Return the round to report for a `Learning.mix` with these arguments, or None if the round goes on."""

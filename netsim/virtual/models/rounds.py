@@ -1,7 +1,7 @@
 """The models of the protocols `rounds` and `modest`, computed by torch in batches (see `work.py`).
 
 A snapshot shares the row of its author's model. If the algorithm sends other or more vectors, snapshots have separate
-rows. `norms`, `sizes` and `are_sound` are the trainer's checks (`peer.train.tensors.check_message`) for many rows.
+rows. `norms`, `sizes` and `are_valid` are the trainer's checks (`peer.train.tensors.check_message`) for many rows.
 
 Shapes: R rows, B peers of a batch, K slots, D entries of a model, W entries of a message.
 """
@@ -24,19 +24,19 @@ from aggregation.codecs import Codec
 from aggregation.method import Method, ModelCodec, SlotWeights
 from aggregation.neighbourhood import Ctx, Gathered, Inbox, Meta
 from aggregation.param_space import ParamSpace
-from aggregation.privacy import Noise
+from aggregation.privacy import GaussianMechanism
 from aggregation.seeding import derived_seed, peer_number
 from aggregation.sites import Weighting
 from aggregation.step_counts.base import StepCount
-from aggregation.store import MessageForm, Store
-from netsim.virtual.cohort import Cohort
-from netsim.virtual.models.learning import UNCOUNTED, ReceivedSlot, Version
-from netsim.virtual.models.work import MIN_WINDOW, ModelRows, Planned, batches
+from aggregation.store import MessageLayout, Store
+from netsim.virtual.cohorts.base import Cohort
+from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
+from netsim.virtual.models.work import MIN_WINDOW, DeferredModels, ModelRows, batches
 from netsim.virtual.sites import SiteSizes
-from netsim.virtual.tally import Tally
+from netsim.virtual.tally import WeightTally
 from peer.train.tensors import check_message, mean_of, norm, packet_layout
 from peer.train.trainer.rounds import VIEW
-from peer.train.trainer.snapshots import Several, snapshot_form
+from peer.train.trainer.snapshots import MultiChannelFormat, snapshot_form
 
 MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
 
@@ -48,7 +48,7 @@ def norms(x: Tensor, space: ParamSpace) -> Tensor:
     return size_R
 
 
-def sizes(rows: Tensor, form: MessageForm, space: ParamSpace) -> Tensor:
+def sizes(rows: Tensor, form: MessageLayout, space: ParamSpace) -> Tensor:
     """Return the largest norm among the model-like channels of each of `rows` [R, W], float64 [R]."""
     if form.is_model:
         return norms(rows, space)
@@ -56,15 +56,15 @@ def sizes(rows: Tensor, form: MessageForm, space: ParamSpace) -> Tensor:
     return torch.stack(found).amax(dim=0) if found else rows.new_zeros(len(rows), dtype=torch.float64)
 
 
-def are_sound(rows: Tensor, form: MessageForm, space: ParamSpace) -> Tensor:
+def are_valid(rows: Tensor, form: MessageLayout, space: ParamSpace) -> Tensor:
     """Return which `rows` [R, W] have no negative variance, and are finite in the parts that `sizes` skips, [R]."""
     if form.is_model:
-        return _has_sound_buffers(rows, space)
+        return _has_valid_buffers(rows, space)
     sound_R = rows.isfinite().all(dim=1)
-    return sound_R & _has_sound_buffers(rows[:, form.spans["x"]], space) if form.has_model else sound_R
+    return sound_R & _has_valid_buffers(rows[:, form.spans["x"]], space) if form.has_model else sound_R
 
 
-def _has_sound_buffers(x: Tensor, space: ParamSpace) -> Tensor:
+def _has_valid_buffers(x: Tensor, space: ParamSpace) -> Tensor:
     sound_R = torch.ones(len(x), dtype=torch.bool)
     for span in space.spans("buffer"):
         sound_R &= x[:, span].isfinite().all(dim=1)
@@ -149,7 +149,7 @@ class _Snapshot(NamedTuple):
     size_bytes: int
 
 
-class PlannedRounds(Planned):
+class PlannedRounds(DeferredModels):
     """`Learning` in batches. `cohort` trains and evaluates rows, and `method` mixes them."""
 
     def __init__(
@@ -163,21 +163,21 @@ class PlannedRounds(Planned):
         total_rounds: int,
         norm_cap_factor: float,
         codec: Codec | None = None,
-        noise: Noise | None = None,
+        noise: GaussianMechanism | None = None,
         attack: Attack | None = None,
         attackers: Sequence[int] = (),
         counters: Counter[str] | None = None,
         step_counts: StepCounts | None = None,
         overlap: float = 0.0,
         sites: SiteSizes | None = None,
-        tally: Tally | None = None,
+        tally: WeightTally | None = None,
     ) -> None:
         n = len(names)
         window = max(1, min(max(MIN_WINDOW, n // 4), MAX_WAITING_BYTES // (4 * cohort.space.width)))
         super().__init__(
             cohort, method, swarm=swarm, seed=seed, names=names, total_rounds=total_rounds, window=window, sites=sites
         )
-        self._tally = tally or Tally(n)
+        self._tally = tally or WeightTally(n)
         self._numbers = [peer_number(name) for name in names]
         self._norm_cap = norm_cap_factor
         self._codec = None if codec is None else ModelCodec(codec, cohort.space)
@@ -187,7 +187,7 @@ class PlannedRounds(Planned):
         self._attack_state = Store(x=torch.zeros(len(self._attackers), 1))
         self._sent: dict[int, Version] = {}  # with attackers: each peer's last honest message
         self._rows = ModelRows(cohort.space.width, 2 * n + 2 * window + min(64, window))
-        self._message = MessageForm(method.algorithm.channels, cohort.space)
+        self._message = MessageLayout(method.algorithm.channels, cohort.space)
         self._has_own_rows = not self._message.is_model
         self._sent_rows = ModelRows(self._message.width, 2 * n) if self._has_own_rows else self._rows
         self._row_of = [self._rows.take() for _ in range(n)]
@@ -202,7 +202,7 @@ class PlannedRounds(Planned):
         self._state = Store()  # of all peers, without x
         self._init_state()
         self._last_mix = [0] * n  # the level of each peer's last mix
-        self._form = form = snapshot_form(self._codec, self._message)
+        self._format = form = snapshot_form(self._codec, self._message)
         self.model_bytes, self._sizes_bytes = form.size_bytes, form.sizes_bytes
         self.difference_bytes = 0 if self._public is None else self._difference_bytes(self._public)
         self.num_refused = 0
@@ -271,9 +271,9 @@ class PlannedRounds(Planned):
     def publish(self, peer: int, round: int) -> Version:
         """For an attacker, return the crafted message instead."""
         size_bytes, algorithm = self._size(round), self._method.algorithm
-        if algorithm.adapts and isinstance(self._form, Several):
+        if algorithm.adapts and isinstance(self._format, MultiChannelFormat):
             lengths = algorithm.lengths(self._mixed_state(peer), round // self._method.gossip_steps, self._cohort.space)
-            size_bytes = self._form.size_with(self._level(round), lengths)
+            size_bytes = self._format.size_with(self._level(round), lengths)
         version = self._new_snapshot(peer, *self._written(peer, round), size_bytes)
         if not self._attackers:
             return version
@@ -510,10 +510,10 @@ class PlannedRounds(Planned):
         ctx = self._round_ctx(peers, rounds, [one.degree for one in work])
         ctx = replace(ctx, sites=[one.site for one in work])
         if self._noise is None:
-            ctx = replace(ctx, eval=self._cohort.judge(peers, ctx.rng))
+            ctx = replace(ctx, eval=self._cohort.evaluator(peers, ctx.rng))
         most = max(len(one.slots) for one in work)
         ids, meta = self._slots(work, most)
-        self._notice_view(sub, work, ctx)
+        self._check_view(sub, work, ctx)
         too_few_B = ~self._method.has_enough_models(meta)
         if num_held_back := int(too_few_B.sum()):
             self._counters["mixings_refused"] += num_held_back
@@ -592,11 +592,11 @@ class PlannedRounds(Planned):
         received = sizes(messages, self._message, space)[place]
         cap = self._norm_cap * norms(self._rows.matrix[own], space).clamp_min(1)
         is_small = received.isfinite() & (received <= cap[:, None].expand(ids.shape)[present])
-        fine[present] = is_small & are_sound(messages, self._message, space)[place]
+        fine[present] = is_small & are_valid(messages, self._message, space)[place]
         self.num_refused += int(len(place) - fine.sum())
         return fine
 
-    def _notice_view(self, sub: Store, work: Sequence[_Mixing], ctx: Ctx) -> None:
+    def _check_view(self, sub: Store, work: Sequence[_Mixing], ctx: Ctx) -> None:
         """Call the algorithm's `on_view` for the peers whose senders have changed since the previous round."""
         algorithm = self._method.algorithm
         if type(algorithm).on_view is Algorithm.on_view:

@@ -27,11 +27,11 @@ from aggregation.neighbourhood import Ctx
 from aggregation.seeding import rows_rng
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.store import Store
-from netsim.virtual.cohort import Cohort
-from netsim.virtual.models.learning import Reports, Version
+from netsim.virtual.cohorts.base import Cohort
+from netsim.virtual.model_interface import Reports, Version
 from netsim.virtual.sites import SiteSizes
 
-PIECE_ROWS = 256  # models that are measured in one call
+CHUNK_ROWS = 256  # models that are measured in one call
 BATCH = 256  # most rows in one call
 MIN_WINDOW = 1024
 
@@ -113,7 +113,7 @@ class Evaluation(ABC):
     def models(self, peers: Sequence[int]) -> Tensor:
         """Finish all waiting work, and return copies of the peers' models, [len(peers), D]."""
 
-    def _pieces(self, peers: Sequence[int]) -> Iterator[Tensor]:
+    def _chunks(self, peers: Sequence[int]) -> Iterator[Tensor]:
         for some in _cut(peers):
             yield self.models(some)
 
@@ -134,7 +134,7 @@ class Evaluation(ABC):
 
     def _mean(self, peers: Sequence[int]) -> Tensor:
         total = torch.zeros(self._cohort.space.width, dtype=torch.float64)
-        for x in self._pieces(peers):
+        for x in self._chunks(peers):
             total += x.double().sum(dim=0)
         return total / len(peers)
 
@@ -144,22 +144,22 @@ class Evaluation(ABC):
     def consensus(self, peers: Sequence[int]) -> float:
         """Return mean ‖x_i − x̄‖² over the parameters. Running statistics are left out, as they scale with the data."""
         mean, spans = self._mean(peers), self._cohort.space.parameters
-        total = sum(float((x[:, s] - mean[s]).square().sum()) for x in self._pieces(peers) for s in spans)
+        total = sum(float((x[:, s] - mean[s]).square().sum()) for x in self._chunks(peers) for s in spans)
         return total / len(peers)
 
     def digest(self, peers: Sequence[int]) -> str:
         digest = hashlib.sha256()
-        for x in self._pieces(peers):
+        for x in self._chunks(peers):
             digest.update(x.numpy().tobytes())
         return digest.hexdigest()
 
 
 def _cut(peers: Sequence[int]) -> Iterator[Sequence[int]]:
-    for start in range(0, len(peers), PIECE_ROWS):
-        yield peers[start : start + PIECE_ROWS]
+    for start in range(0, len(peers), CHUNK_ROWS):
+        yield peers[start : start + CHUNK_ROWS]
 
 
-class Planned(Evaluation):
+class DeferredModels(Evaluation):
     """Plans and runs the work of all peers. At most `window` items wait; 0 chooses it from the number of peers."""
 
     def __init__(

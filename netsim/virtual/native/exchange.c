@@ -118,13 +118,13 @@ typedef struct {
     void (*tell_rounds)(void);
     /* What both keep. */
     double now, until, loss; /* events after `until`, and of that instant those planned after `until_planned`, are left */
-    double alone_from;       /* as in `Solitude`, for the only peer that is online */
+    double alone_from;       /* as in `IsolationDetector`, for the only peer that is online */
     int64_t planned, until_planned, num_played, num_messages, num_lost, num_broken, node_rounds;
     int64_t *bytes_in, *bytes_out;
     int32_t *exchanges, *rounds, *rows; /* of peers: the exchange and the round that they are in, where their models are */
     uint8_t *is_done;
     int32_t *plan;
-    int64_t *due, *arrived, *unmixed; /* of peers, as in `Tally` */
+    int64_t *due, *arrived, *unmixed; /* of peers, as in `WeightTally` */
     int64_t plan_size, plan_room; /* beyond `plan_room` there is room for one more event */
     counts counts;
     int64_t copies_fetched, copies_moved;

@@ -16,9 +16,9 @@ import numpy.typing as npt
 
 from netsim.events import registry as happenings
 from netsim.seeded_random import SeededRandom
-from netsim.virtual.native.plans import Plan, PlaysPlans, Replay, library
+from netsim.virtual.native.plans import Plan, PlanRunner, Replay, library
 from netsim.virtual.population import distribution
-from netsim.virtual.wire import Party, Wire
+from netsim.virtual.wire import Wire, WireEndpoint
 from netsim.virtual.world_access import WorldAccess
 
 PLAYED, PLAN_IS_FULL, _ = range(3)
@@ -47,7 +47,10 @@ def needs_cores(world: WorldAccess) -> str:
 
 
 class NativeExchange(ABC):
-    """An `Exchange` and an `event_queue.EventSource`. C reads and writes `arrays`, which have their names in C."""
+    """An `ExchangeProtocol` and an `event_queue.EventSource`.
+
+    C reads and writes `arrays`, which have their names in C.
+    """
 
     prefix: ClassVar[str] = ""
     """The start of the names of the protocol's C functions."""
@@ -56,7 +59,7 @@ class NativeExchange(ABC):
         native = library()
         assert native is not None
         self.world = world
-        self.peers: Sequence[Party] = ()
+        self.peers: Sequence[WireEndpoint] = ()
         self._native = native
         self._error: BaseException | None = None
         self._until = 0.0
@@ -113,7 +116,7 @@ class NativeExchange(ABC):
 
         return guarded
 
-    def _look_at_rounds(self) -> None:
+    def _check_rounds(self) -> None:
         self._copy_to_world()
         self.world.look_at_rounds()
         self._copy_from_world()
@@ -131,7 +134,7 @@ class NativeExchange(ABC):
         """Copy the world's state to C, with the time up to which C may run."""
         state, queue, progress = self._state, self.world.queue, self.world.progress
         state.now, state.planned, state.loss = queue.now, queue.planned, self.world.wire.loss
-        state.alone_from = self.world.solitude.alone_from
+        state.alone_from = self.world.isolation.alone_from
         state.until, state.until_planned = min(queue.next_at(), (self._until, sys.maxsize))
         state.num_there, state.num_ahead = progress.num_there, progress.num_ahead
         state.num_done, state.reached = progress.num_done, progress.reached
@@ -191,14 +194,15 @@ class NativeExchange(ABC):
         if not state.plan_size:
             return
         numbers, state.plan_size = self._plan(), 0
-        if isinstance(learning, PlaysPlans):
+        if isinstance(learning, PlanRunner):
             rows = arrays["rows"].tolist() if "rows" in arrays else list(range(state.num_peers))
             learning.take_rows(rows, state.num_rows, state.num_held)
             learning.play(numbers, int(arrays["rounds"].max()), self._most_slots)
         else:
             self._replay.play(numbers)
 
-    # `Exchange` -----------------------------------------------------------------------------------------------------
+    # `ExchangeProtocol`
+    # -----------------------------------------------------------------------------------------------------
 
     def _steps_changed(self, peer: int) -> None:
         self.arrays["num_steps"][peer] = self.world.learning.num_steps(peer)

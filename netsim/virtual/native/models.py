@@ -30,16 +30,16 @@ from aggregation.neighbourhood import Ctx
 from aggregation.seeding import rows_rng, seed_material
 from aggregation.steps.optimizers import SGD
 from aggregation.store import Store
-from aggregation.weights.factors import Metropolis, Uniform
-from netsim.virtual.cohort import Cohort, StackedCohort
-from netsim.virtual.models.learning import UNCOUNTED, ReceivedSlot, Reports, Version
-from netsim.virtual.models.work import PIECE_ROWS, Evaluation, finite_mean
+from aggregation.weights.factors import Metropolis, UniformWeights
+from netsim.virtual.cohorts.base import Cohort, StackedCohort
+from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Reports, Version
+from netsim.virtual.models.work import CHUNK_ROWS, Evaluation, finite_mean
 from netsim.virtual.native import plans
 from netsim.virtual.native.plans import Plan, library, why_none
 from netsim.virtual.stacked.perceptron import StackedPerceptron
 from peer.train.task import Data
 from peer.train.tensors import packet_layout
-from peer.train.trainer.snapshots import Plain
+from peer.train.trainer.snapshots import PlainFormat
 
 SUMMED_ROWS = 32  # their float64 copies fit into the cache
 UNITS = 16  # layer widths are rounded up to a multiple of this, as in C
@@ -47,7 +47,7 @@ UNITS = 16  # layer widths are rounded up to a multiple of this, as in C
 Floats = npt.NDArray[np.float64]
 
 
-class Layer(NamedTuple):
+class NativeLayer(NamedTuple):
     """A linear layer with biases: its size, and the offsets of its parameters in a model."""
 
     num_in: int
@@ -128,7 +128,7 @@ class Perceptrons:
     def __init__(
         self,
         library: ctypes.CDLL,
-        layers: Sequence[Layer],
+        layers: Sequence[NativeLayer],
         data: Data,
         shares: Sequence[Tensor],
         seeds: Sequence[bytes],
@@ -160,7 +160,7 @@ class Perceptrons:
             self._by_row |= {"publics": self._by_row["models"], "public_size": self._by_row["size"]}
         if has_masses:
             self._by_row["masses"] = torch.zeros(0)
-        self._copies = torch.empty(PIECE_ROWS, stride)
+        self._copies = torch.empty(CHUNK_ROWS, stride)
         self._probe: Reports | None = None
         self._is_wanted = np.zeros(len(shares), np.bool_)
         self._player = _Player(
@@ -214,8 +214,8 @@ class Perceptrons:
         A plan reuses rows at once, so C copies the models that `probe` needs. It returns when its room is full.
         """
         self._player.rates = rates.ctypes.data
-        entries, is_wanted = np.zeros(PIECE_ROWS, np.int64), self._wanted(probe)
-        copies = _Copies(self._copies.data_ptr(), entries.ctypes.data, is_wanted.ctypes.data, 1, False, PIECE_ROWS)
+        entries, is_wanted = np.zeros(CHUNK_ROWS, np.int64), self._wanted(probe)
+        copies = _Copies(self._copies.data_ptr(), entries.ctypes.data, is_wanted.ctypes.data, 1, False, CHUNK_ROWS)
         if probe is not None:
             copies.every, copies.has_trained = probe.needs_every, probe.has_trained
         while len(numbers):
@@ -292,7 +292,7 @@ def _report(probe: Reports, numbers: Plan, entries: npt.NDArray[np.int64], x_RD:
     probe.mixed(peers, ended, x_RD)
 
 
-def _layout(layers: Sequence[Layer]) -> tuple[Tensor, int, list[_Layer]]:
+def _layout(layers: Sequence[NativeLayer]) -> tuple[Tensor, int, list[_Layer]]:
     """Return the index of each model entry in a row, the length of a row, and the layers with their offsets in it.
 
     The first layer is ordered by inputs. Later layers are ordered by outputs, padded to an even number.
@@ -328,7 +328,7 @@ def why_not_native(cohort: Cohort, method: Method) -> str:
     is_plain = (
         (type(method.algorithm) in (Gossip, PushSum) or _top_k_gossip(method, cohort) is not None)
         and {type(mixer) for mixer in method.mixers.values()} == {Linear}
-        and type(method.weights) in (Metropolis, Uniform)
+        and type(method.weights) in (Metropolis, UniformWeights)
         and type(method.step) is SGD
         and (method.outer, method.step_count, method.ledger) == (None, None, None)
     )
@@ -351,7 +351,7 @@ def _top_k_gossip(method: Method, cohort: Cohort) -> TopKGossip | None:
     return TopKGossip(gamma, kept(codec.config.ratio, width), packet_layout(codec.layout(width)).size_bytes)
 
 
-def _layers(cohort: StackedCohort) -> list[Layer] | None:
+def _layers(cohort: StackedCohort) -> list[NativeLayer] | None:
     model, data = cohort.model, cohort.train_set
     if not isinstance(model, StackedPerceptron) or not model.descends_on(data):
         return None
@@ -363,12 +363,12 @@ def _layers(cohort: StackedCohort) -> list[Layer] | None:
         if layer.bias is None:
             return None
         num_out, num_in = layer.weight.shape
-        found.append(Layer(num_in, num_out, layer.weight.span.start, layer.bias.span.start))
+        found.append(NativeLayer(num_in, num_out, layer.weight.span.start, layer.bias.span.start))
     return found
 
 
 class NativeModels(Evaluation):
-    """`Learning` and `PlaysPlans` for a cohort and a method that pass `why_not_native`."""
+    """`Learning` and `PlanRunner` for a cohort and a method that pass `why_not_native`."""
 
     def __init__(
         self,
@@ -392,7 +392,7 @@ class NativeModels(Evaluation):
         self._rate = method.step.rate
         self._rates = np.empty(0)
         self.space_hash = cohort.space.space_hash
-        self.model_bytes = Plain(cohort.space.width).size_bytes
+        self.model_bytes = PlainFormat(cohort.space.width).size_bytes
         n, choco = len(names), _top_k_gossip(method, cohort)
         self.difference_bytes = 0 if choco is None else choco.size_bytes
         self._rows = Perceptrons(
@@ -404,13 +404,13 @@ class NativeModels(Evaluation):
             batch_size=cohort.batch_size,
             step=method.step.config,
             max_growth=norm_cap_factor,
-            is_uniform=type(method.weights) is Uniform,
+            is_uniform=type(method.weights) is UniformWeights,
             choco=choco,
             has_masses=type(method.algorithm) is PushSum,
         )
         self._rows.make_room(3 * n)
-        for first in range(0, n, PIECE_ROWS):
-            some = range(first, min(first + PIECE_ROWS, n))
+        for first in range(0, n, CHUNK_ROWS):
+            some = range(first, min(first + CHUNK_ROWS, n))
             self._rows.put(some, cohort.first_models([names[peer] for peer in some]))
         self._row_of = list(range(n))
         self._num_steps = [cohort.num_steps(peer) for peer in range(n)]

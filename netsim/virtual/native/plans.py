@@ -11,7 +11,7 @@ from typing import Protocol, cast, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from netsim.virtual.models.learning import Learning, PushModels, ReceivedSlot, Version
+from netsim.virtual.model_interface import PushModels, ReceivedSlot, RoundModels, Version
 from peer.native import Library
 
 LIBRARY = Library("native", Path(__file__).parent)
@@ -85,8 +85,8 @@ def _entries(plan: Plan) -> Iterator[tuple[int, list[int]]]:
 
 
 @runtime_checkable
-class PlaysPlans(Protocol):
-    """A `Learning` that runs plans directly. The exchange assigns the rows."""
+class PlanRunner(Protocol):
+    """A `RoundModels` that runs plans directly. The exchange assigns the rows."""
 
     def take_rows(self, rows: list[int], num_rows: int, num_held: int) -> None:
         """Note that peer i's model is in row `rows[i]` after the next plan. `num_held` of `num_rows` are in use."""
@@ -96,9 +96,9 @@ class PlaysPlans(Protocol):
 
 
 class Replay:
-    """Runs plans on any `Learning`, with the calls that the shells would make."""
+    """Runs plans on any `RoundModels`, with the calls that the shells would make."""
 
-    def __init__(self, learning: Learning) -> None:
+    def __init__(self, learning: RoundModels) -> None:
         self._learning = learning
         self._versions: dict[int, Version] = {}  # by the number of a snapshot or share in plans
 

@@ -16,14 +16,14 @@ import numpy as np
 
 from netsim.virtual.exchanges.event_shell import unit_of
 from netsim.virtual.exchanges.pushes import receivers_of
-from netsim.virtual.models.learning import PushModels, name_of
+from netsim.virtual.model_interface import PushModels, name_of
 from netsim.virtual.native.exchange import NativeExchange
-from netsim.virtual.native.plans import LONG, Plan, PlaysPlans
+from netsim.virtual.native.plans import LONG, Plan, PlanRunner
 from netsim.virtual.wire import Wire, size_of
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Pushes
-from peer.core.messages import Message, Refuse, Want
-from peer.core.push_sum import Cancel, Parcel, ShareBudget, Took, Void
+from peer.core.messages import FileRefused, FileRequest, Message
+from peer.core.push_sum import Cancel, Parcel, ParcelTaken, ParcelVoided, ShareBudget
 from peer.core.timers import AGREE_UNITS
 
 COUNTED = ("given", "cancelled", "refunded", "delivered", "voided", "taken")
@@ -34,7 +34,7 @@ _AskSize = CFUNCTYPE(c_int64, c_int32, c_int64, c_int64)
 _TellRounds = CFUNCTYPE(None)
 
 
-class _World(ctypes.Structure):
+class _PushesWorld(ctypes.Structure):
     """The struct `world` of pushes.c. `ours` is private to C."""
 
     _fields_ = (
@@ -79,7 +79,7 @@ class _Peer:
     """The `Party` that passes changes of links to C."""
 
     def __init__(self, pushes: NativePushes, index: int) -> None:
-        self.is_there = False
+        self.is_online = False
         self._pushes = pushes
         self._index = index
 
@@ -94,7 +94,7 @@ class _Peer:
 
 
 class NativePushes(NativeExchange):
-    """The `Exchange` of a world that passes `needs_cores`."""
+    """The `ExchangeProtocol` of a world that passes `needs_cores`."""
 
     prefix = "push_"
     peers: Sequence[_Peer]
@@ -107,7 +107,7 @@ class NativePushes(NativeExchange):
         self._models = cast(PushModels, world.learning)
         self._budgets = [ShareBudget(name, seed=world.seed, count=count, is_paced=is_paced) for name in world.names]
         self.arrays |= {name: np.zeros(n, np.int32) for name in ("sides", "receivers")}
-        state = _World(
+        state = _PushesWorld(
             num_peers=n,
             total_rounds=world.scenario.rounds.total,
             agree_turns=AGREE_UNITS,
@@ -127,7 +127,7 @@ class NativePushes(NativeExchange):
             ask_latency_s=_AskTime(self._guarded(world.wire.latency_s)),
             ask_receivers=_AskReceivers(self._guarded(self._draw)),
             ask_size=_AskSize(self._guarded(_size_of)),
-            tell_rounds=_TellRounds(self._guarded(self._look_at_rounds)),
+            tell_rounds=_TellRounds(self._guarded(self._check_rounds)),
             plan_room=LONG,
         )
         self._begin_world(state, _Links(world.wire, self))
@@ -142,22 +142,22 @@ class NativePushes(NativeExchange):
         state = self._state
         return np.ctypeslib.as_array(state.plan, (state.plan_size,)) if state.plan_size else np.empty(0, np.int32)
 
-    def come(self, peer: int) -> None:
+    def start(self, peer: int) -> None:
         self._do_plan()
         self._models.wake(peer, self.world.queue.now / self._state.unit_s)
-        self.peers[peer].is_there = True
+        self.peers[peer].is_online = True
         self.call("push_come", peer)
         self.neighbours_changed(peer)
 
     def begin(self, peer: int) -> None:
         self.call("push_begin", peer)
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:  # noqa: ARG002  the wire and the membership handle it
-        self.peers[peer].is_there = False
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:  # noqa: ARG002  the wire and the membership handle it
+        self.peers[peer].is_online = False
         self.call("push_stop", peer)
 
     def neighbours_changed(self, peer: int) -> None:
-        if not self.world.directory.changes_by_round and self.peers[peer].is_there:
+        if not self.world.directory.changes_by_round and self.peers[peer].is_online:
             self.dial(peer)
 
     def dial(self, peer: int) -> None:
@@ -173,10 +173,10 @@ class NativePushes(NativeExchange):
         self._do_plan()
         room = np.zeros(2 * self._state.num_rows, np.int32)  # a share that is counted twice must show
         rows = room[: self._native.push_under_way(self._where, c_void_p(room.ctypes.data), len(room))].tolist()
-        return self._models.imbalance(rows if isinstance(self._models, PlaysPlans) else self._replay.versions_of(rows))
+        return self._models.imbalance(rows if isinstance(self._models, PlanRunner) else self._replay.versions_of(rows))
 
 
 def _size_of(kind: int, number: int, other: int) -> int:
     """Return the size of a message. As on the `Wire`, the first one sets the size of its kind."""
-    parcels = Parcel(number, other, name_of(1)), Cancel(number, other), Took(number), Void(number)
-    return size_of((*parcels, Want(other, name_of(1)), Refuse(other, "unknown"))[kind])
+    parcels = Parcel(number, other, name_of(1)), Cancel(number, other), ParcelTaken(number), ParcelVoided(number)
+    return size_of((*parcels, FileRequest(other, name_of(1)), FileRefused(other, "unknown"))[kind])

@@ -15,15 +15,15 @@ import numpy as np
 from aggregation.algorithms import registry as algorithms
 from aggregation.store import Delivery
 from netsim.virtual.exchanges.rounds import INITIAL, SIGNATURE, config_of
-from netsim.virtual.models.learning import name_of
+from netsim.virtual.model_interface import name_of
 from netsim.virtual.native.exchange import NativeExchange, Numbers, needs_cores
 from netsim.virtual.native.plans import LONG, Plan, why_none
 from netsim.virtual.wire import Wire, size_of
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Rounds
-from peer.core.messages import Manifest, Message, Offer, Refuse, Seen, Want
+from peer.core.messages import FileRefused, FileRequest, Manifest, Message, Offer, OfferAck
 from peer.core.rounds.snapshots import ExchangeCounts
-from peer.core.rounds.stream import Moved, Step
+from peer.core.rounds.stream import DeltaOffer, StreamDelta
 
 OFFER, SEEN, WANT, REFUSE, BUSY = range(5)
 MAX_NEIGHBOURS = 40
@@ -59,7 +59,7 @@ def why_not(world: WorldAccess, protocol: Rounds) -> str:
     return needs_cores(world) or next((reason for reason, holds in reasons.items() if holds), "") or why_none()
 
 
-class _World(ctypes.Structure):
+class _RoundsWorld(ctypes.Structure):
     """The struct `world` of exchange.c. `ours` is private to C."""
 
     _fields_ = (
@@ -97,7 +97,7 @@ class NativeWire(Wire):
         vars(self).update(vars(wire))
         self._rounds = rounds
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:
         self._rounds.call("go_offline", peer, says_goodbye)
 
     def ban(self, one: int, other: int, duration_s: float) -> None:
@@ -105,12 +105,12 @@ class NativeWire(Wire):
 
     def partition(self, sides: Sequence[int] | None) -> None:
         super().partition(sides)
-        whole = np.array(sides or [0] * self._num_parties, np.int32)
+        whole = np.array(sides or [0] * self._num_endpoints, np.int32)
         self._rounds.call("partition", _pointer(whole.ctypes.data))
 
 
 class NativeRounds(NativeExchange):
-    """The `Exchange` of a world that passes `why_not`."""
+    """The `ExchangeProtocol` of a world that passes `why_not`."""
 
     def __init__(self, world: WorldAccess, protocol: Rounds) -> None:
         super().__init__(world)
@@ -119,7 +119,7 @@ class NativeRounds(NativeExchange):
         self._most_slots = int(np.diff(self.arrays["first_edge"]).max())
         most_planned = (64 + 24 * self._most_slots) * (2 + self._most_slots)  # plan entries of one event
         scenario = world.scenario
-        state = _World(
+        state = _RoundsWorld(
             num_peers=len(world.names),
             total_rounds=config.total_rounds,
             gossip_steps=config.gossip_steps,
@@ -142,7 +142,7 @@ class NativeRounds(NativeExchange):
             ask_training_s=_AskTime(self._guarded(world.training_time)),
             ask_size=_AskSize(self._guarded(self._size_of)),
             tell_fault=_TellFault(self._guarded(self._punish)),
-            tell_rounds=_TellRounds(self._guarded(self._look_at_rounds)),
+            tell_rounds=_TellRounds(self._guarded(self._check_rounds)),
             plan_room=len(self.arrays["plan"]) - most_planned,
         )
         self._begin_world(state, NativeWire(world.wire, self))
@@ -184,14 +184,14 @@ class NativeRounds(NativeExchange):
             key, codec, digest = world.authors[world.names[author]], self._config.codec, name_of(1)
             header = (seq, round, steps, samples, degree, learning.model_bytes, digest)
             manifest = Manifest(world.swarm, learning.space_hash, key, *header, codec=codec, signature=SIGNATURE)
-            steps_to = (Step(INITIAL, INITIAL, learning.difference_bytes),) * request_id
-            message = Moved(manifest, INITIAL, steps_to) if learning.difference_bytes else Offer(manifest)
+            steps_to = (StreamDelta(INITIAL, INITIAL, learning.difference_bytes),) * request_id
+            message = DeltaOffer(manifest, INITIAL, steps_to) if learning.difference_bytes else Offer(manifest)
         elif kind == SEEN:
-            message = Seen(seq)
+            message = OfferAck(seq)
         elif kind == WANT:
-            message = Want(request_id, name_of(1))
+            message = FileRequest(request_id, name_of(1))
         else:
-            message = Refuse(request_id, "busy" if kind == BUSY else "unknown")
+            message = FileRefused(request_id, "busy" if kind == BUSY else "unknown")
         return size_of(message)
 
     def _punish(self, peer: int, culprit: int) -> None:
@@ -202,7 +202,8 @@ class NativeRounds(NativeExchange):
     def _plan(self) -> Plan:
         return self.arrays["plan"][: self._state.plan_size]
 
-    # `Exchange` -----------------------------------------------------------------------------------------------------
+    # `ExchangeProtocol`
+    # -----------------------------------------------------------------------------------------------------
 
     def _note_neighbours(self, peer: int) -> None:
         names, index = self.world.directory.neighbours(peer), self.world.index_of
@@ -213,7 +214,7 @@ class NativeRounds(NativeExchange):
         else:
             wanted[:] = np.isin(self.arrays["neighbours"][begin:end], [index[name] for name in names])
 
-    def come(self, peer: int) -> None:
+    def start(self, peer: int) -> None:
         self._note_neighbours(peer)
         self.call("come", peer)
 
@@ -224,7 +225,7 @@ class NativeRounds(NativeExchange):
     def begin(self, peer: int) -> None:
         self.call("begin_peer", peer)
 
-    def go(self, peer: int, *, says_goodbye: bool) -> None:  # noqa: ARG002  the wire and the membership handle it
+    def stop(self, peer: int, *, says_goodbye: bool) -> None:  # noqa: ARG002  the wire and the membership handle it
         self.call("stop_peer", peer)
 
     def dial(self, peer: int) -> None:

@@ -12,8 +12,8 @@ from typing import Any
 from torch import Tensor
 
 from aggregation.method import ChannelCodec, Method
-from netsim.virtual.cohort import Cohort
-from netsim.virtual.models.learning import Version
+from netsim.virtual.cohorts.base import Cohort
+from netsim.virtual.model_interface import Version
 from netsim.virtual.native import plans
 from netsim.virtual.native.models import NativeModels
 from peer.train.tensors import packet_layout
@@ -23,7 +23,7 @@ ROWS = 1 << 32
 
 
 class NativeShares(NativeModels):
-    """`PushModels` and `PlaysPlans` for a cohort and a method that pass `why_not_native`."""
+    """`PushModels` and `PlanRunner` for a cohort and a method that pass `why_not_native`."""
 
     def __init__(self, cohort: Cohort, method: Method, **settings: Any) -> None:
         super().__init__(cohort, method, **settings)

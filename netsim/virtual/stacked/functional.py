@@ -16,10 +16,10 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
 from aggregation.param_space import ParamSpace
-from netsim.virtual.stacked.model import Loans, PairTask, steps_of
+from netsim.virtual.stacked.model import ObjectPool, PairTask, steps_of
 from peer.results.metrics import Sums, total
 from peer.train.oracles.base import EVALUATION_BATCH, metric_batch
-from peer.train.oracles.batch_norm import let_single_samples_pass
+from peer.train.oracles.batch_norm import allow_single_samples
 from peer.train.task import Data, Task
 
 PIECE_SAMPLES = 32 * EVALUATION_BATCH  # rows x samples in one call; the outputs of 64 units take 8 MiB
@@ -87,10 +87,10 @@ class FunctionalModel:
         self._trained = [segment for segment in space.segments if segment.kind != "buffer"]
         self._buffers = [segment for segment in space.segments if segment.kind == "buffer"]
         pristine = copy.deepcopy(model).requires_grad_(requires_grad=False)  # keeps the tensors outside the space
-        let_single_samples_pass(pristine)
+        allow_single_samples(pristine)
         self._counters = [name for name, buffer in model.named_buffers() if name.endswith(COUNTER)]
         # A call swaps the module's tensors, so each thread needs a separate module.
-        self._modules = Loans(lambda: copy.deepcopy(pristine))
+        self._modules = ObjectPool(lambda: copy.deepcopy(pristine))
 
     def weighs(self, x: Tensor, inputs: Tensor, targets: Tensor) -> bool:  # noqa: ARG002  the interface
         """Return False, because an arbitrary loss cannot weigh samples."""
@@ -102,7 +102,7 @@ class FunctionalModel:
         assert share is None
         views = self.space.views(x)
         trained = {segment.name: views[segment.name] for segment in self._trained}
-        with self._modules.loan() as module, self._moving(x) as buffers:
+        with self._modules.borrow() as module, self._moving(x) as buffers:
             module.train()
 
             def loss(trained: Named, fixed: Named, inputs: Tensor, targets: Tensor) -> Tensor:
@@ -121,7 +121,7 @@ class FunctionalModel:
         self, x: Tensor, inputs: Tensor, targets: Tensor, *, training: bool = True, share: Tensor | None = None
     ) -> Tensor:
         assert share is None
-        with self._modules.loan() as module, self._moving(x) as buffers:
+        with self._modules.borrow() as module, self._moving(x) as buffers:
             module.train(training)
 
             def loss(named: Named, inputs: Tensor, targets: Tensor) -> Tensor:
@@ -141,7 +141,7 @@ class FunctionalModel:
 
     @torch.no_grad()
     def _outputs(self, x: Tensor, inputs: Tensor, rows_of_inputs: int | None) -> Tensor:
-        with self._modules.loan() as module:
+        with self._modules.borrow() as module:
             module.eval()
 
             def output(named: Named, inputs: Tensor) -> Tensor:

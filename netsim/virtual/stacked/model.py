@@ -91,7 +91,7 @@ class Descends(Protocol):
         """
 
 
-class Loans(Generic[T]):
+class ObjectPool(Generic[T]):
     """A pool of objects that only one thread may use at a time. `make` adds one when all are in use."""
 
     def __init__(self, make: Callable[[], T]) -> None:
@@ -99,7 +99,7 @@ class Loans(Generic[T]):
         self._idle: deque[T] = deque()  # its append and pop are atomic
 
     @contextlib.contextmanager
-    def loan(self) -> Iterator[T]:
+    def borrow(self) -> Iterator[T]:
         """Borrow an object for a `with` block."""
         try:
             thing = self._idle.pop()
@@ -111,7 +111,7 @@ class Loans(Generic[T]):
             self._idle.append(thing)
 
 
-class Scratch:
+class ScratchTensors:
     """Named temporary tensors. Each name keeps the memory of its largest shape."""
 
     def __init__(self) -> None:
@@ -134,7 +134,7 @@ class Scratch:
         return view
 
 
-class WantsMoreError(RuntimeError):
+class UnstackableLossError(RuntimeError):
     """A loss or a metric uses more than outputs and targets."""
 
 
@@ -142,7 +142,7 @@ class PairTask:
     """Adapts a `LocalTask` whose batches are pairs of tensors, so that loss and metric take outputs and targets.
 
     Most tasks only call the model on the batch's inputs. They get stand-ins that support just this call, and raise
-    `WantsMoreError` for any other use. `batch_size` is the size of the measured batches.
+    `UnstackableLossError` for any other use. `batch_size` is the size of the measured batches.
     """
 
     def __init__(self, task: LocalTask, batch_size: int) -> None:
@@ -176,12 +176,12 @@ def _stand_ins(output: Tensor) -> tuple[nn.Module, Any]:
     return cast(nn.Module, _Model(inputs, output)), inputs
 
 
-class _StandIn:
+class _Stub:
     def __getattr__(self, name: str) -> NoReturn:
-        raise WantsMoreError(name)
+        raise UnstackableLossError(name)
 
 
-class _Inputs(_StandIn):
+class _Inputs(_Stub):
     def __init__(self, count: int) -> None:
         self._count = count
 
@@ -189,14 +189,14 @@ class _Inputs(_StandIn):
         return self._count
 
 
-class _Model(_StandIn):
+class _Model(_Stub):
     def __init__(self, inputs: _Inputs, output: Tensor) -> None:
         self._inputs = inputs
         self._output = output
 
     def __call__(self, inputs: object) -> Tensor:
         if inputs is not self._inputs:
-            raise WantsMoreError("other inputs")
+            raise UnstackableLossError("other inputs")
         return self._output
 
 

@@ -18,11 +18,11 @@ from torch import Tensor
 
 from aggregation.seeding import Rng, torch_seeded
 from netsim.virtual.stacked.model import Descends, MiniBatches, StackedModel
-from peer.train.oracles.base import MAX_JUDGED_SAMPLES
+from peer.train.oracles.base import MAX_EVAL_SAMPLES
 from peer.train.task import Data
 
 BLOCK_BYTES = 4 << 20  # of inputs that `descend` gathers at once
-PIECE_SAMPLES = 32 * MAX_JUDGED_SAMPLES  # rows x samples in one evaluation call
+PIECE_SAMPLES = 32 * MAX_EVAL_SAMPLES  # rows x samples in one evaluation call
 
 _default_generator = threading.Lock()  # held while torch's default generator is seeded for one oracle
 
@@ -34,7 +34,7 @@ def num_steps(num_samples: int, batch_size: int, *, epochs: int, steps: int) -> 
     return steps or epochs * -(-num_samples // batch_size)
 
 
-class Piece(NamedTuple):
+class RowsChunk(NamedTuple):
     """Some rows, with the indices of their samples."""
 
     rows: Tensor | None  # int64 [b]; None for all rows
@@ -86,22 +86,22 @@ class RowBatches:
         """Return whether all rows that take step `h` have a full mini-batch."""
         return self._are_full[h]
 
-    def pieces(self, h: int) -> list[Piece]:
+    def pieces(self, h: int) -> list[RowsChunk]:
         """Return mini-batch `h` in pieces. The last piece that contains a row is the right one for it.
 
         The first piece has all rows, in the most common size. Rows that have finished get arbitrary samples.
         """
         index, counts = self._index[h], self._count[h]
         if self.is_full(h):
-            return [Piece(None, index)]
+            return [RowsChunk(None, index)]
         nums = counts.bincount()
         nums[0] = 0
         common = int(nums.argmax())
-        pieces = [Piece(None, index[:, :common].contiguous())]
+        pieces = [RowsChunk(None, index[:, :common].contiguous())]
         for size in nums.nonzero()[:, 0].tolist():
             if size != common:
                 rows = (counts == size).nonzero()[:, 0]
-                pieces.append(Piece(rows, index[rows, :size]))
+                pieces.append(RowsChunk(rows, index[rows, :size]))
         return pieces
 
 
@@ -298,7 +298,7 @@ def gather(whole: Tensor, index: Tensor) -> Tensor:
 
 
 class StackedEvaluator:
-    """The `aggregation.neighbourhood.Evaluator` of B rows, on up to `MAX_JUDGED_SAMPLES` local samples of each.
+    """The `aggregation.neighbourhood.Evaluator` of B rows, on up to `MAX_EVAL_SAMPLES` local samples of each.
 
     The samples are drawn on first use, and equal those of `peer.train.oracles.base.LocalEvaluator`.
     """
@@ -315,7 +315,7 @@ class StackedEvaluator:
         def score(x: Tensor, inputs: Tensor, targets: Tensor) -> Tensor:
             return self._model.loss(x, inputs, targets, training=False).double()
 
-        return self._judge(models, score)
+        return self._evaluate(models, score)
 
     def per_class_f1(self, models: Tensor) -> Tensor:
         """Return the F1 score of each model and class, [B, M, D] -> float64 [B, M, C]; 0 for absent classes.
@@ -331,11 +331,11 @@ class StackedEvaluator:
             hits_BC = (guessed_BPC & true_BPC).sum(dim=1).double()
             return 2 * hits_BC / (guessed_BPC.sum(dim=1) + true_BPC.sum(dim=1)).clamp_min(1)
 
-        return self._judge(models, score)
+        return self._evaluate(models, score)
 
-    def _judge(self, models: Tensor, score: Callable[[Tensor, Tensor, Tensor], Tensor]) -> Tensor:
+    def _evaluate(self, models: Tensor, score: Callable[[Tensor, Tensor, Tensor], Tensor]) -> Tensor:
         scores_BM: Tensor | None = None
-        for rows, index in self._pieces:
+        for rows, index in self._chunks:
             inputs, targets = gather(self._data.inputs, index), gather(self._data.targets, index)
             part = [score(models[rows, m], inputs, targets) for m in range(models.shape[1])]
             if not part:
@@ -349,14 +349,14 @@ class StackedEvaluator:
         return scores_BM
 
     @cached_property
-    def _pieces(self) -> list[tuple[Tensor, Tensor]]:
+    def _chunks(self) -> list[tuple[Tensor, Tensor]]:
         """Groups of rows [b] with the same number of samples, and their indices [b, P]. A group fits in the cache."""
         return list(self._drawn())
 
     def _drawn(self) -> Iterator[tuple[Tensor, Tensor]]:
         by_size: dict[int, list[int]] = {}
         for row, shard in enumerate(self._shards):
-            by_size.setdefault(min(len(shard), MAX_JUDGED_SAMPLES), []).append(row)
+            by_size.setdefault(min(len(shard), MAX_EVAL_SAMPLES), []).append(row)
         for size, rows in sorted(by_size.items()):
             if not size:
                 continue  # these rows get NaN
@@ -367,4 +367,4 @@ class StackedEvaluator:
 
     def _samples(self, row: int) -> Tensor:
         shard = self._shards[row]
-        return shard[torch.randperm(len(shard), generator=self._rng(row, "samples to judge by"))[:MAX_JUDGED_SAMPLES]]
+        return shard[torch.randperm(len(shard), generator=self._rng(row, "samples to judge by"))[:MAX_EVAL_SAMPLES]]

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from aggregation.param_space import ParamSpace, Segment
 from netsim.virtual.stacked.functional import FunctionalModel, is_accuracy, metric_of_rows
-from netsim.virtual.stacked.model import Loans, MiniBatches, PairTask, RowLoss, Scratch, StackedModel
+from netsim.virtual.stacked.model import MiniBatches, ObjectPool, PairTask, RowLoss, ScratchTensors, StackedModel
 from peer.train.task import Data, Task
 
 MAX_WIDTH = 1_000_000  # up to this many parameters, calling torch costs more than computing a step
@@ -64,7 +64,9 @@ class PerceptronDescent:
     the steps contains as few as possible.
     """
 
-    def __init__(self, weights: Weights, activations: Sequence[Activation], num_samples: int, scratch: Scratch) -> None:
+    def __init__(
+        self, weights: Weights, activations: Sequence[Activation], num_samples: int, scratch: ScratchTensors
+    ) -> None:
         self._activations = activations
         self._weights: Weights = []
         self._values: list[Tensor] = []
@@ -127,7 +129,7 @@ class PerceptronDescent:
                 b_B1O.baddbmm_(self._ones, d_BNO, alpha=-1.0)
 
 
-class Layer(NamedTuple):
+class StackedLayer(NamedTuple):
     """A linear layer and its activation."""
 
     weight: Segment
@@ -139,7 +141,7 @@ class Layer(NamedTuple):
         return num_rows, self.weight.shape[0], self.weight.shape[1]
 
 
-def layers_of(model: nn.Module, space: ParamSpace) -> tuple[Layer, ...] | None:
+def layers_of(model: nn.Module, space: ParamSpace) -> tuple[StackedLayer, ...] | None:
     """Return the layers of `model`, or None if this file does not support it.
 
     The model must be an `nn.Sequential` of Flatten, Identity, Dropout with p = 0, and Linear with at most one ReLU or
@@ -148,14 +150,14 @@ def layers_of(model: nn.Module, space: ParamSpace) -> tuple[Layer, ...] | None:
     if type(model) is not nn.Sequential or any(map(_has_hooks, model.modules())):
         return None
     segments = {segment.name: segment for segment in space.segments}
-    layers: list[Layer] = []
+    layers: list[StackedLayer] = []
     seen = 0
     for name, module in model.named_children():
         if type(module) is nn.Linear:
             weight, bias = segments.get(f"{name}.weight"), segments.get(f"{name}.bias")
             if weight is None or (module.bias is not None) != (bias is not None):
                 return None
-            layers.append(Layer(weight, bias, ""))
+            layers.append(StackedLayer(weight, bias, ""))
             seen += 1 + (bias is not None)
         elif type(module) in (nn.ReLU, nn.Tanh):
             if not layers or layers[-1].activation:
@@ -187,14 +189,16 @@ class StackedPerceptron:
     draws = False
     moves = False
 
-    def __init__(self, task: Task | PairTask, model: nn.Module, space: ParamSpace, layers: Sequence[Layer]) -> None:
+    def __init__(
+        self, task: Task | PairTask, model: nn.Module, space: ParamSpace, layers: Sequence[StackedLayer]
+    ) -> None:
         self.space = space
         self._task = task
         self.layers = tuple(layers)
         self._flattens = any(type(module) is nn.Flatten for module in model.children())
         self._loss = RowLoss(task)
         self._general = FunctionalModel(task, model, space)
-        self._scratch = Loans(Scratch)
+        self._scratch = ObjectPool(ScratchTensors)
 
     def weighs(self, x: Tensor, inputs: Tensor, targets: Tensor) -> bool:
         """Only cross-entropy supports `share`."""
@@ -208,7 +212,7 @@ class StackedPerceptron:
         if not self._takes(x, inputs):
             return self._general.gradient(x, inputs, targets, out, share=share)
         g_BD = torch.empty_like(x) if out is None else out
-        with torch.no_grad(), self._scratch.loan() as scratch:
+        with torch.no_grad(), self._scratch.borrow() as scratch:
             weights = self._weights(x)
             values = self._forward(weights, inputs, scratch)
             output = values[-1]
@@ -225,7 +229,7 @@ class StackedPerceptron:
     @torch.no_grad()
     def descend(self, x: Tensor, rate: Tensor, steps: Iterator[MiniBatches]) -> Tensor | None:
         loss_B = x.new_zeros(len(x))
-        with self._scratch.loan() as scratch:
+        with self._scratch.borrow() as scratch:
             descent: PerceptronDescent | None = None
             for block in steps:
                 if descent is None:
@@ -259,7 +263,7 @@ class StackedPerceptron:
     ) -> Tensor:
         if not self._takes(x, inputs):
             return self._general.loss(x, inputs, targets, training=training, share=share)
-        with self._scratch.loan() as scratch:
+        with self._scratch.borrow() as scratch:
             return self._loss.loss(self._forward(self._weights(x), inputs, scratch)[-1], targets, share)
 
     def outputs(self, x: Tensor, inputs: Tensor) -> Tensor:
@@ -269,7 +273,7 @@ class StackedPerceptron:
     def outputs_of_own(self, x: Tensor, inputs: Tensor) -> Tensor:
         if not self._takes(x, inputs):
             return self._general.outputs_of_own(x, inputs)
-        with self._scratch.loan() as scratch:
+        with self._scratch.borrow() as scratch:
             return self._forward(self._weights(x), inputs, scratch)[-1].clone()
 
     def metric(self, x: Tensor, data: Data) -> Tensor:
@@ -286,7 +290,7 @@ class StackedPerceptron:
             for layer in self.layers
         ]
 
-    def _forward(self, weights: Weights, inputs: Tensor, scratch: Scratch) -> list[Tensor]:
+    def _forward(self, weights: Weights, inputs: Tensor, scratch: ScratchTensors) -> list[Tensor]:
         """Return the inputs [B, N, I] and each layer's outputs [B, N, O]. The outputs are scratch tensors."""
         values = [inputs.flatten(2)]
         num_rows, num_samples = inputs.shape[:2]
@@ -297,8 +301,8 @@ class StackedPerceptron:
         return values
 
     def _backward(
-        self, weights: Weights, values: list[Tensor], d_BNO: Tensor, scratch: Scratch
-    ) -> Iterator[tuple[Layer, tuple[Tensor, Tensor]]]:
+        self, weights: Weights, values: list[Tensor], d_BNO: Tensor, scratch: ScratchTensors
+    ) -> Iterator[tuple[StackedLayer, tuple[Tensor, Tensor]]]:
         """Yield each layer from the last, with its δ [B, N, O] and its inputs [B, N, I].
 
         `d_BNO` is the gradient at the outputs, and is overwritten. The weights of a yielded layer are not read again.
@@ -346,7 +350,7 @@ def can_stack(task: Task | PairTask, stacked: StackedModel, model: nn.Module, da
     return True
 
 
-def pays_off(stacked: StackedModel, model: nn.Module) -> bool:
+def is_stacking_faster(stacked: StackedModel, model: nn.Module) -> bool:
     """Return whether stacking is faster than one-by-one training. It always takes more memory.
 
     It is faster if calling torch costs more than computing: not for images, sequences or large models.

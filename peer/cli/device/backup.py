@@ -18,7 +18,7 @@ import click
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from peer.cli.init import make_file, near
+from peer.cli.init import make_file, relative_path
 from peer.cli.passphrases import given_passphrase, new_passphrase
 from peer.cli.terminal import PEER_FILE, peer_file_in
 from peer.config.components import COUNT_FILE, run_command
@@ -48,7 +48,7 @@ DATABASE = "state.sqlite"
 SNAPSHOTS = "snapshots"
 
 
-def content_of(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model: bool) -> dict[str, bytes]:
+def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model: bool) -> dict[str, bytes]:
     """Return the files of a device's backup, by their names in the archive. The daemon may be running."""
     from peer.store.address_book import ADDRESS_BOOK_FILE
     from peer.store.backup_note import note_of
@@ -84,7 +84,7 @@ def _copy_of(database: Path) -> bytes:
         return path.read_bytes()
 
 
-def packed(content: Mapping[str, bytes], passphrase: str | None) -> bytes:
+def pack_backup(content: Mapping[str, bytes], passphrase: str | None) -> bytes:
     """Return the backup file. Raises `ConfigError` when it is too large for a passphrase."""
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
@@ -102,15 +102,15 @@ def packed(content: Mapping[str, bytes], passphrase: str | None) -> bytes:
         raise ConfigError("an encrypted backup holds 2 GiB at most; leave out --with-model, or --passphrase") from None
 
 
-def is_sealed(backup: bytes) -> bool:
+def is_encrypted(backup: bytes) -> bool:
     """Return whether a backup needs a passphrase."""
     return backup.startswith(SEALED)
 
 
-def unpacked(path: Path, backup: bytes, passphrase: str | None) -> dict[str, bytes]:
+def unpack_backup(path: Path, backup: bytes, passphrase: str | None) -> dict[str, bytes]:
     """Return the files in a backup. Raises `ConfigError`, or `IdentityError` for a wrong passphrase."""
     damaged = ConfigError(f"{path}: not a backup of Murmuration, or a damaged one")
-    if is_sealed(backup):
+    if is_encrypted(backup):
         sealed, _, rest = backup.partition(b"\n\n")
         sealed += b"\n"
         seed = unseal(path, parse_key_file(path, sealed), passphrase)
@@ -150,10 +150,10 @@ def backup(folder: Path, file: Path, passphrase: bool, with_model: bool) -> None
     from peer.store.backup_note import note_backup
 
     peer = peer_file_in(folder)
-    content = content_of(peer, folder / PEER_FILE, read_swarm_file(peer.swarm.file), with_model=with_model)
+    content = backup_files(peer, folder / PEER_FILE, read_swarm_file(peer.swarm.file), with_model=with_model)
     if "identity.key" not in content:
         raise ConfigError(f"{peer.identity.key}: no such file; without its key a device cannot be restored")
-    sealed = packed(content, new_passphrase() if passphrase else None)
+    sealed = pack_backup(content, new_passphrase() if passphrase else None)
     try:
         write_new(file, sealed, mode=0o600)
     except FileExistsError:
@@ -182,7 +182,7 @@ def restore(file: Path, folder: Path) -> None:
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder}: is not empty; name a new folder")
     content = file.read_bytes()
-    found = unpacked(file, content, given_passphrase(file) if is_sealed(content) else None)
+    found = unpack_backup(file, content, given_passphrase(file) if is_encrypted(content) else None)
     make_file(folder / PEER_FILE, found["peer.toml"])
     peer = peer_file_in(folder)
     try:
@@ -204,7 +204,9 @@ def restore(file: Path, folder: Path) -> None:
         note_backup(peer.store.folder, note_of(file.stat().st_mtime))
     change_setting(folder / PEER_FILE, "swarm", "start_from", "newest")
     if peer.data.path is not None and not peer.data.path.exists():
-        click.echo(f"{peer.data.path}: this device's data is not here; change data.path in {near(folder / PEER_FILE)}")
+        click.echo(
+            f"{peer.data.path}: this device's data is not here; change data.path in {relative_path(folder / PEER_FILE)}"
+        )
     click.echo(
         f"\nThe old device must never run again: both have one key.\nNext:\n  {run_command(folder, peer, swarm)}"
     )

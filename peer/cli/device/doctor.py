@@ -27,7 +27,7 @@ from peer.core.routing.addresses import Endpoint, endpoint_of
 from peer.errors import ConfigError, MurmurationError, StoreError, need
 from peer.identity import peer_id_of, public_key_in
 from peer.monitoring.diagnostics import Evidence, findings
-from peer.planning.checks import check_attacker, check_pieces
+from peer.planning.checks import check_attacker, check_components
 from peer.status.device import Finding, Level
 from peer.train.team.task_files import check_local_data, consent_needed
 
@@ -70,7 +70,7 @@ def _is_busy(endpoint: Endpoint) -> bool:
     return False
 
 
-def who_answers(addresses: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def probe_addresses(addresses: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Try the TCP addresses in parallel, and return those that accept a connection and those that do not.
 
     QUIC and relay addresses are skipped, because trying them needs the whole network stack.
@@ -115,7 +115,7 @@ def _check(peer: PeerFile, folder: Path) -> None:
     swarm = read_swarm_file(peer.swarm.file)
     if peer.train.enabled and not needs_script(peer, swarm):
         need("torch")
-    check_pieces(swarm, peer.swarm.file, trains=peer.train.enabled)
+    check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
     check_attacker(peer.attack, folder / PEER_FILE)
     if not consent_needed(peer, swarm):
         check_local_data(peer, swarm, folder / PEER_FILE)
@@ -180,7 +180,7 @@ def _findings_in(folder: Path) -> list[Finding]:
     except NoAnswerError as error:
         does_not_answer = str(error)
     is_stopped = status is None and not does_not_answer
-    answering, silent = who_answers(peer.swarm.bootstrap) if status is None or not status.num_links else ((), ())
+    answering, silent = probe_addresses(peer.swarm.bootstrap) if status is None or not status.num_links else ((), ())
     found = findings(
         Evidence(
             peer=peer,

@@ -15,7 +15,7 @@ import msgspec
 
 from peer.atomic import DAMAGED, is_temporary
 from peer.cli.device.service import warn_of_service
-from peer.cli.init import folder_named, make_file, near
+from peer.cli.init import folder_named, make_file, relative_path
 from peer.cli.passphrases import VARIABLE, passphrase_for
 from peer.cli.status_view import status_of
 from peer.cli.swarm.join import join, run_here
@@ -80,7 +80,7 @@ def leave(folder: Path, delete: bool, yes: bool) -> None:
     """
     peer = peer_file_in(folder)
     if delete and not yes:
-        click.confirm(f"Delete the key and the model of this device in {near(folder)}?", abort=True)
+        click.confirm(f"Delete the key and the model of this device in {relative_path(folder)}?", abort=True)
     status = status_of(peer)
     pid = process_at(peer.control.socket, status.pid)
     names = names_of(peer)
@@ -120,8 +120,8 @@ def _delete(peer: PeerFile, folder: Path) -> None:
             path.unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         state.rmdir()
-    what = f"this device's files in {near(state)}" if state.exists() else str(near(state))
-    click.echo(f"deleted {', '.join([what, *(str(near(path)) for path in settings)])}")
+    what = f"this device's files in {relative_path(state)}" if state.exists() else str(relative_path(state))
+    click.echo(f"deleted {', '.join([what, *(str(relative_path(path)) for path in settings)])}")
 
 
 def _state_files(peer: PeerFile) -> Iterator[Path]:

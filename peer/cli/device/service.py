@@ -56,7 +56,7 @@ done"""
 """Loads a launchd service after the old daemon has ended. It retries, because launchd fails for some seconds then."""
 
 
-class Service(NamedTuple):
+class SystemService(NamedTuple):
     """A device's service under systemd or launchd: its file, and the commands that control it."""
 
     file: Path
@@ -143,7 +143,7 @@ def _checked(script: Sequence[str], folder: Path) -> Sequence[str]:
     return (str(Path(program).absolute()), *script[1:])  # a service has another PATH
 
 
-def _service_for(folder: Path, script: Sequence[str] = ()) -> Service:
+def _service_for(folder: Path, script: Sequence[str] = ()) -> SystemService:
     folder = folder.resolve()
     working = Path.cwd() if script else folder
     name = f"murmuration-{re.sub(r'[^A-Za-z0-9_-]+', '-', folder.name).strip('-') or 'device'}"
@@ -159,7 +159,7 @@ def _service_for(folder: Path, script: Sequence[str] = ()) -> Service:
     return describe(name, folder, command, working)
 
 
-def _systemd(name: str, folder: Path, command: Sequence[str], working: Path) -> Service:
+def _systemd(name: str, folder: Path, command: Sequence[str], working: Path) -> SystemService:
     is_root = os.geteuid() == 0
     place = Path("/etc/systemd/system") if is_root else Path.home() / ".config" / "systemd" / "user"
     control = ("systemctl",) if is_root else ("systemctl", "--user")
@@ -171,7 +171,7 @@ def _systemd(name: str, folder: Path, command: Sequence[str], working: Path) -> 
         target="multi-user.target" if is_root else "default.target",
     )
     stays = () if is_root else (("loginctl", "enable-linger"),)  # otherwise it ends when the user logs out
-    return Service(
+    return SystemService(
         file=place / f"{name}.service",
         content=unit.encode(),
         folder=f'"run" {_quoted(str(folder))}',
@@ -194,7 +194,7 @@ def _quoted(word: str) -> str:
     return '"' + escaped.replace("\n", "\\n") + '"'
 
 
-def _launchd(name: str, folder: Path, command: Sequence[str], working: Path) -> Service:
+def _launchd(name: str, folder: Path, command: Sequence[str], working: Path) -> SystemService:
     import plistlib
     from html import escape
 
@@ -214,7 +214,7 @@ def _launchd(name: str, folder: Path, command: Sequence[str], working: Path) -> 
     }
     domain = "system" if is_root else f"gui/{os.getuid()}"
     unload = ("launchctl", "bootout", f"{domain}/{name}")
-    return Service(
+    return SystemService(
         file=file,
         content=plistlib.dumps(content),
         folder=f"<string>{escape(str(folder), quote=False)}</string>",

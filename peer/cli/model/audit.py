@@ -15,16 +15,16 @@ import click
 import msgspec
 
 from peer.cli.formatting import plain_table, print_wide, progress_display
-from peer.cli.model.commands import Device, device_in, teams_code
+from peer.cli.model.commands import ModelSource, device_in, running_user_code
 from peer.cli.terminal import echo_json, folder_argument
 from peer.errors import ConfigError, need
 from peer.identity import Identity
-from peer.quoting import visible
-from peer.results.audits import Audited
+from peer.quoting import escape_unprintable
+from peer.results.audits import AuditResult
 from peer.train.client.settings import TrainConfig
 
 if TYPE_CHECKING:
-    from peer.train.stored.audit import Pairs
+    from peer.train.stored.audit import Reconstructions
 
 PICTURE = "audit.png"
 SHOWN_IMAGES, SHOWN_ROWS = 16, 5
@@ -44,7 +44,7 @@ def progress(*, is_shown: bool) -> Iterator[Callable[[str, float], None]]:
         yield lambda stage, share: bar.update(task, description=NAMES.get(stage, stage), completed=share)
 
 
-def show(found: Audited, pairs: Pairs | None, params: Mapping[str, Any], picture: Path | None) -> None:
+def show(found: AuditResult, pairs: Reconstructions | None, params: Mapping[str, Any], picture: Path | None) -> None:
     """Print the results for people."""
     is_part = found.searched < found.samples and found.kind != "text"
     some = f"; {found.searched} of them are searched for" if is_part else ""
@@ -55,13 +55,13 @@ def show(found: Audited, pairs: Pairs | None, params: Mapping[str, Any], picture
     if pairs is not None and found.kind == "table":
         _print_rows(pairs, params)
     if found.words:
-        click.echo(f"  words: {visible(', '.join(found.words))}")
+        click.echo(f"  words: {escape_unprintable(', '.join(found.words))}")
     click.echo(meaning(found))
     if picture is not None:
         click.echo(f"{picture}: samples of this device beside their reconstructions; keep it to yourself")
 
 
-def meaning(found: Audited) -> str:
+def meaning(found: AuditResult) -> str:
     """Return one sentence that interprets the figures and names the defence."""
     if found.kind == "text":
         known = f"{found.error:.0%} of the guessed words are in the data ({found.by_chance:.1%} by chance)"
@@ -77,7 +77,7 @@ def meaning(found: Audited) -> str:
     return f"{known}: {verdict}; {harder} makes it harder ([privacy] in swarm.toml)."
 
 
-def _print_rows(pairs: Pairs, params: Mapping[str, Any]) -> None:
+def _print_rows(pairs: Reconstructions, params: Mapping[str, Any]) -> None:
     """Print the best reconstructed rows of a table, each below its original."""
     from peer.train.stored.audit import readable
 
@@ -88,7 +88,7 @@ def _print_rows(pairs: Pairs, params: Mapping[str, Any]) -> None:
     print_wide(plain_table(("", *names), rows))
 
 
-def write_picture(path: Path, pairs: Pairs) -> bool:
+def write_picture(path: Path, pairs: Reconstructions) -> bool:
     """Write a private PNG with each sample beside its reconstruction. Returns False if matplotlib is missing."""
 
     try:
@@ -144,16 +144,16 @@ def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> N
     device. The daemon need not be running.
     """
     device = device_in(folder, None, None)
-    with teams_code(), progress(is_shown=sys.stderr.isatty()) as on_step:
-        from peer.train.stored.audit import MOST_SAMPLES, DryRunTrainer, Subject
+    with running_user_code(), progress(is_shown=sys.stderr.isatty()) as on_step:
+        from peer.train.stored.audit import MAX_SAMPLES, AuditedModel, DryRunTrainer
         from peer.train.stored.audit import audit as attack
 
         with tempfile.TemporaryDirectory(prefix="murmuration-") as empty:
             rehearsal = DryRunTrainer(_config(device, Path(empty)), on_progress=lambda stage, *_: on_step(stage, 0.0))
             rehearsal.open()
             message = rehearsal.message()
-            samples = rehearsal.samples(message, MOST_SAMPLES)
-            subject = Subject(*rehearsal.model(), is_private=device.swarm.privacy.is_on)
+            samples = rehearsal.samples(message, MAX_SAMPLES)
+            subject = AuditedModel(*rehearsal.model(), is_private=device.swarm.privacy.is_on)
             found, pairs = attack(subject, message, samples, seconds=seconds, on_step=on_step)
     path = output or (None if as_json else folder / PICTURE)
     written = path is not None and pairs is not None and found.kind == "image" and write_picture(path, pairs)
@@ -163,10 +163,10 @@ def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> N
         show(found, pairs, device.swarm.task.params, path if written else None)
 
 
-def _config(device: Device, empty: Path) -> TrainConfig:
+def _config(device: ModelSource, empty: Path) -> TrainConfig:
     """Return the settings for a trainer that works in the folder `empty`, on a copy of the newest checkpoint."""
     from peer.learning.trainer_setup import train_config
-    from peer.train.data.splits import Split
+    from peer.train.data.splits import SavedSplit
     from peer.train.trainer.kinds import trainer_kind
     from peer.train.trainer.rounds import Trainer
 
@@ -176,7 +176,7 @@ def _config(device: Device, empty: Path) -> TrainConfig:
         by = f"protocol {config.protocol!r}" if config.protocol != "rounds" else f"algorithm {config.algorithm.name!r}"
         raise ConfigError(f"an audit needs a model that is sent after a round, but {by} sends something else")
     _copy_newest(config.folder, empty)
-    Split.read(config.folder).write(empty)
+    SavedSplit.read(config.folder).write(empty)
     return msgspec.structs.replace(
         config, folder=empty, train=msgspec.structs.replace(config.train, step_s=0.0), attacker=type(config.attacker)()
     )

@@ -27,29 +27,29 @@ from peer.cli.formatting import UNKNOWN, plain_table, print_wide, progress_displ
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.status_view import status_of
 from peer.cli.terminal import echo_json, folder_argument, peer_file_in
-from peer.config.components import SCRIPT_TASK, why_hidden
+from peer.config.components import SCRIPT_TASK, why_metrics_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import is_secret
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.control.calls import CHECKPOINT
-from peer.control.client import NoAnswerError, NoDaemonError, RefusedError
+from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
 from peer.errors import ConfigError, StoreError, need
-from peer.planning.checks import check_pieces
-from peer.quoting import visible
-from peer.results.exports import EXPORT_MARK, FACTS_FILE, FORMS, ONNX, SUFFIXES
-from peer.results.metrics import ClassRow, Measured
+from peer.planning.checks import check_components
+from peer.quoting import escape_unprintable
+from peer.results.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES
+from peer.results.metrics import ClassRow, EvaluationResult
 from peer.results.tables import Cells, write_table
 from peer.train.failures import as_trainer_error, describe_error
 from peer.train.readers.changes import split_part
 from peer.train.team.task_files import MIN_PREFIX, TaskFile, check_file, check_packages, task_files, untrusted_file
 
 if TYPE_CHECKING:
-    from peer.train.export.writing import Ready
-    from peer.train.stored.model import Given, StoredModel
+    from peer.train.export.writing import PreparedExport
+    from peer.train.stored.model import GivenSnapshot, StoredModel
 
 
-class Device(NamedTuple):
+class ModelSource(NamedTuple):
     """A device that may run its swarm's code. Its model is the newest one, unless `cid` or `snapshot` names another."""
 
     peer: PeerFile
@@ -79,7 +79,7 @@ class Device(NamedTuple):
                 CHECKPOINT.send(self.peer)  # waits for the current local steps
         except NoDaemonError:  # it saved when it stopped
             pass
-        except (NoAnswerError, RefusedError) as error:
+        except (NoAnswerError, RequestRefusedError) as error:
             click.echo(f"the newest saved model is used, which may be older: {error}", err=True)
 
     def usual_sets(self, stored: StoredModel) -> Iterator[tuple[str, Any]]:
@@ -94,7 +94,7 @@ class Device(NamedTuple):
         If the data cannot be read, the averages of all members are kept.
         """
         from peer.train.data.splits import split_data
-        from peer.train.oracles.batch_norm import NUM_SAMPLES, averaged_layers, fit_statistics, some_of
+        from peer.train.oracles.batch_norm import NUM_SAMPLES, averaged_layers, calibration_subset, fit_statistics
         from peer.train.stored.model import in_order
 
         stored = self.load()
@@ -102,12 +102,12 @@ class Device(NamedTuple):
         if not layers:
             return stored
         stored = stored._replace(statistics="shared")
-        choice = "shared" if why_hidden(self.swarm) else self.peer.train.statistics
+        choice = "shared" if why_metrics_hidden(self.swarm) else self.peer.train.statistics
         if self.peer.data.path is None or choice == "shared":
             return stored
         try:
             stored = stored.moved_to(self.peer.train.device)
-            samples = some_of(split_data(stored.task, self.peer.data).train)
+            samples = calibration_subset(split_data(stored.task, self.peer.data).train)
             batches = list(in_order(stored, samples, self.batch_size, lambda _: None, NUM_SAMPLES))
             if fit_statistics(stored.model, layers, batches, stored.task.loss, choice):
                 stored = stored._replace(statistics="local")
@@ -125,12 +125,12 @@ class Device(NamedTuple):
         """Samples that are computed at once, as in training."""
         return min(self.swarm.method.batch_size, self.peer.train.micro_batch or self.swarm.method.batch_size)
 
-    def _given(self) -> Given | None:
+    def _given(self) -> GivenSnapshot | None:
         from peer.store.content_index import EXCHANGE, newest_for
-        from peer.train.stored.model import Given
+        from peer.train.stored.model import GivenSnapshot
 
         if self.snapshot is not None:
-            return Given(self.snapshot)
+            return GivenSnapshot(self.snapshot)
         is_kept = self.swarm.protocol.name == "modest"  # it has no checkpoints; the newest model is in the store
         if not self.cid and not is_kept:
             return None
@@ -141,7 +141,7 @@ class Device(NamedTuple):
                     content.fetch(cid, show)  # this also verifies a local copy
             for row in content.models().models:
                 if row.cid == cid:
-                    return Given(Path(row.path), max(0, row.round - is_kept))
+                    return GivenSnapshot(Path(row.path), max(0, row.round - is_kept))
         raise StoreError(f"{self.peer.store.folder}: no model yet; `murmuration run` saves one after its first round")
 
 
@@ -164,14 +164,14 @@ def model_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
-def device_in(folder: Path, cid: str | None, snapshot: Path | None) -> Device:
+def device_in(folder: Path, cid: str | None, snapshot: Path | None) -> ModelSource:
     """Read the settings of the device in `folder`; `cid` and `snapshot` as in `model_options`.
 
     Raises `ConfigError` when the task's code may not run here.
     """
     if folder.is_file():
         raise ConfigError(f"{folder}: is a file; name the folder of the device first, `.` for this one")
-    if (folder / FACTS_FILE).is_file():
+    if (folder / PROVENANCE_FILE).is_file():
         raise ConfigError(f"{folder}: is an exported model, and its README shows how to use it; name a device's folder")
     if cid and snapshot:
         raise click.UsageError("--cid and --snapshot name two models; leave one out")
@@ -182,9 +182,9 @@ def device_in(folder: Path, cid: str | None, snapshot: Path | None) -> Device:
             f"{peer.swarm.file}: the members' scripts have the model; save it there: torch.save(model.state_dict(),"
             " 'model.pt')"
         )
-    check_pieces(swarm, peer.swarm.file)
+    check_components(swarm, peer.swarm.file)
     _check_code(peer, swarm, folder)
-    return Device(peer, swarm, cid, snapshot)
+    return ModelSource(peer, swarm, cid, snapshot)
 
 
 def _check_code(peer: PeerFile, swarm: SwarmFile, folder: Path) -> None:
@@ -205,7 +205,7 @@ def code_of(peer: PeerFile, swarm: SwarmFile) -> list[tuple[Path, TaskFile]]:
 
 
 @contextlib.contextmanager
-def teams_code() -> Iterator[None]:
+def running_user_code() -> Iterator[None]:
     """Run a team's code. Its output is redirected to standard error, and its exceptions become one line."""
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")  # otherwise it warns of weights that we load next
     try:
@@ -259,13 +259,13 @@ def evaluate(folder: Path, data: str | None, cid: str | None, snapshot: Path | N
     and on this device's held-out data. The daemon need not be running.
     """
     device = device_in(folder, cid, snapshot)
-    with teams_code():
-        from peer.train.stored.model import measured
+    with running_user_code():
+        from peer.train.stored.model import evaluate_set
 
         stored = device.load_fitted().moved_to(device.peer.train.device)
         sets = device.usual_sets(stored) if data is None else [(data, stored.task.data(data))]
         with counter("measured on", is_shown=sys.stderr.isatty()) as count:
-            found = [measured(stored, samples, name, device.batch_size, on_batch=count) for name, samples in sets]
+            found = [evaluate_set(stored, samples, name, device.batch_size, on_batch=count) for name, samples in sets]
     if not found:
         raise ConfigError(f"{folder}: there is no common test set and no held-out data; name a file to measure on")
     _show_origin(stored)
@@ -275,7 +275,7 @@ def evaluate(folder: Path, data: str | None, cid: str | None, snapshot: Path | N
             continue
         lines = [one.in_words(), *([] if one.ranked is None else [str(one.ranked)])]
         for line in reversed(lines) if sys.stdout.isatty() else lines:  # programs read the first line
-            click.echo(visible(line))
+            click.echo(escape_unprintable(line))
         if one.classes:
             numbers = ("samples", "precision", "recall", "F1")
             print_wide(plain_table(("class", *numbers), map(_class_cells, one.classes), right=numbers))
@@ -313,7 +313,7 @@ def predict(
     """
     device = device_in(folder, cid, snapshot)
     out = sys.stdout
-    with _given(data, device.peer.data.path) as path, teams_code():
+    with _given(data, device.peer.data.path) as path, running_user_code():
         from peer.train.stored.predictions import answers_to, with_ids
 
         stored = device.load_fitted().moved_to(device.peer.train.device)
@@ -370,7 +370,7 @@ def export(
         need("onnx", "onnxscript", "onnxruntime")
     _check_output(output, overwrite=overwrite)
     device = device_in(folder, cid, snapshot)
-    with teams_code():
+    with running_user_code():
         stored = device.load_fitted()
         with atomic_path(output, replaces=overwrite or _is_export(output)) as path:
             if output.suffix in SUFFIXES:
@@ -400,7 +400,7 @@ def _check_output(output: Path, *, overwrite: bool) -> None:
     """Reject an existing output before the slow work begins. A folder is replaced only if it is an earlier export."""
     if not is_taken(output) or _is_export(output):
         return
-    if output.is_dir() and not (output / FACTS_FILE).exists():
+    if output.is_dir() and not (output / PROVENANCE_FILE).exists():
         raise click.UsageError(f"{output}: exists already and is not an earlier export; name another folder")
     if not overwrite:
         what = "may contain other files than an export" if output.is_dir() else "is not marked as an export"
@@ -421,7 +421,7 @@ def _is_export(output: Path) -> bool:
     try:
         if not output.is_dir():
             return output.is_file() and EXPORT_MARK.encode() in _header_of(output)
-        listed = msgspec.json.decode((output / FACTS_FILE).read_bytes(), type=_Listing).files
+        listed = msgspec.json.decode((output / PROVENANCE_FILE).read_bytes(), type=_Listing).files
         found = (path.relative_to(output) for path in output.rglob("*") if path.is_symlink() or not path.is_dir())
         return all(path.as_posix() in listed or path.parent.name == "__pycache__" for path in found)
     except (OSError, ValueError, RuntimeError, msgspec.DecodeError, zipfile.BadZipFile, zlib.error):
@@ -445,31 +445,35 @@ def _header_of(file: Path) -> bytes:
     return b""
 
 
-def _write_file(device: Device, stored: StoredModel, path: Path, form: str | None, *, merge: bool) -> Ready:
+def _write_file(
+    device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
+) -> PreparedExport:
     from peer.train.export.onnx_file import is_large
-    from peer.train.export.writing import prepared, write_file
+    from peer.train.export.writing import prepare_export, write_file
 
     if form == ONNX and is_large(stored.model):
         raise click.UsageError(f"{path.name}: the model is too large for one ONNX file; name a folder, with --as onnx")
-    ready = prepared(stored, form, merge=merge, data=device.peer.data)
+    ready = prepare_export(stored, form, merge=merge, data=device.peer.data)
     write_file(ready, path, stored.task.classes)
     return ready
 
 
-def _write_folder(device: Device, stored: StoredModel, path: Path, form: str | None, *, merge: bool) -> Ready:
-    from peer.train.export.card import Facts, write_card
-    from peer.train.export.writing import prepared, write_folder
+def _write_folder(
+    device: ModelSource, stored: StoredModel, path: Path, form: str | None, *, merge: bool
+) -> PreparedExport:
+    from peer.train.export.card import Provenance, write_card
+    from peer.train.export.writing import prepare_export, write_folder
 
     task, swarm = stored.task, device.swarm
     measured = _measured(device, stored)  # first, because merging destroys the model
-    ready = prepared(stored, form, merge=merge, data=device.peer.data)
+    ready = prepare_export(stored, form, merge=merge, data=device.peer.data)
     write_folder(ready, path, task, each_class=device.gives_each_class)
     sources = [code for code, _ in code_of(device.peer, swarm)]
     for code in sources:
         copy = path / code.relative_to(sources[0].parent)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(code, copy)
-    facts = Facts(
+    provenance = Provenance(
         swarm=swarm.name,
         swarm_id=swarm_id(swarm).hex(),
         round=stored.round,
@@ -479,32 +483,32 @@ def _write_folder(device: Device, stored: StoredModel, path: Path, form: str | N
         statistics=stored.statistics,
         awaits_merge=stored.awaits_merge,
     )
-    write_card(path, facts, ready, swarm.task, task)
+    write_card(path, provenance, ready, swarm.task, task)
     return ready
 
 
-def _of_all_members(device: Device) -> Iterator[Measured]:
+def _of_all_members(device: ModelSource) -> Iterator[EvaluationResult]:
     """Yield the newest figure of all members, if the daemon runs and the export is of its model."""
     if device.cid or device.snapshot:
         return
-    with contextlib.suppress(NoAnswerError, RefusedError):
+    with contextlib.suppress(NoAnswerError, RequestRefusedError):
         status = status_of(device.peer)
         if (common := status.common) is not None and common.members > 1:
             data = f"the held-out data of {common.members} members, in a recent round"
-            yield Measured(
+            yield EvaluationResult(
                 data=data, samples=common.rows, metric=status.metric, value=common.value, ranked=common.ranked
             )
 
 
-def _measured(device: Device, stored: StoredModel) -> tuple[Measured, ...]:
+def _measured(device: ModelSource, stored: StoredModel) -> tuple[EvaluationResult, ...]:
     """Measure the model on the first available data set, as a round does. Returns nothing without data."""
-    from peer.train.stored.model import measured
+    from peer.train.stored.model import evaluate_set
 
     data = device.peer.data
     try:
         stored = stored.moved_to(device.peer.train.device)
         return tuple(
-            measured(stored, samples, name, device.batch_size, at_most=data.measured)
+            evaluate_set(stored, samples, name, device.batch_size, at_most=data.measured)
             for name, samples in islice(device.usual_sets(stored), 1)
         )
     except Exception as error:  # the export must work even if the data or their reader are gone

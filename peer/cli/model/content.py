@@ -20,16 +20,16 @@ from peer.control import client
 from peer.control.calls import FETCH, GC, MODELS, PIN, PROVIDE, UNPIN, VERIFY
 from peer.errors import IntegrityError, StoreError
 from peer.identity import Identity
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 from peer.status import content
 from peer.status.content import (
+    CallProgress,
     CidRequest,
-    Fetched,
+    FetchResult,
     GcRequest,
     ModelList,
     ModelRow,
     OnProgress,
-    Progress,
     ProvideRequest,
 )
 from peer.store.dag import parse_root_cid
@@ -59,19 +59,19 @@ def progress_bar(title: str, *, is_shown: bool) -> Iterator[OnProgress]:
     with progress_display(*columns, is_shown=is_shown) as bar:
         task = bar.add_task(title, total=None)
 
-        def show(progress: Progress) -> None:
+        def show(progress: CallProgress) -> None:
             sources = f" from {progress.providers}" if progress.providers else ""
-            description = visible(progress.what) or title + sources
+            description = escape_unprintable(progress.what) or title + sources
             bar.update(task, description=description, completed=progress.done_bytes, total=progress.total_bytes or None)
 
         yield show
 
 
 @contextlib.contextmanager
-def content_of(peer: PeerFile) -> Iterator[ThroughDaemon | InStore]:
+def content_of(peer: PeerFile) -> Iterator[DaemonContent | DirectContent]:
     """Open the content store of a device. Raises `ConfigError` while a daemon starts or stops."""
     if _is_running(peer):
-        yield ThroughDaemon(peer)
+        yield DaemonContent(peer)
         return
     from peer.store.content import ContentStore
     from peer.store.ownership import only_one_daemon
@@ -86,19 +86,19 @@ def content_of(peer: PeerFile) -> Iterator[ThroughDaemon | InStore]:
         for name, reason in damages:
             click.echo(f"damaged: {name}: {reason}", err=True)
         with contextlib.closing(store):
-            yield InStore(store, peer.identity.key)
+            yield DirectContent(store, peer.identity.key)
 
 
 def _is_running(peer: PeerFile) -> bool:
     """Return whether a daemon runs. Raises `NoAnswerError` if one runs but does not answer properly."""
     try:
-        client.ask(peer.control.socket, "/healthz")
+        client.http_get(peer.control.socket, "/healthz")
     except client.NoDaemonError:
         return False
     return True
 
 
-class ThroughDaemon:
+class DaemonContent:
     """The store of a device whose daemon runs."""
 
     def __init__(self, peer: PeerFile) -> None:
@@ -122,11 +122,11 @@ class ThroughDaemon:
     def provide(self, path: Path, name: str) -> ModelRow:
         return PROVIDE.send(self._peer, ProvideRequest(path=str(path.absolute()), name=name))
 
-    def fetch(self, cid: str, on_progress: OnProgress) -> Fetched:
+    def fetch(self, cid: str, on_progress: OnProgress) -> FetchResult:
         return FETCH.send(self._peer, CidRequest(cid=cid), on_progress)
 
 
-class InStore:
+class DirectContent:
     """The store of a device without a daemon. The caller holds the daemon's lock."""
 
     def __init__(self, store: ContentStore, key: Path) -> None:
@@ -140,7 +140,7 @@ class InStore:
         return self._store.gc(to_bytes)
 
     def verify(self, on_progress: OnProgress) -> VerifyReport:
-        return self._store.verify(lambda done, total: on_progress(Progress(done_bytes=done, total_bytes=total)))
+        return self._store.verify(lambda done, total: on_progress(CallProgress(done_bytes=done, total_bytes=total)))
 
     def pin(self, request: CidRequest) -> ModelRow:
         return content.pin(self._store, request)
@@ -156,7 +156,7 @@ class InStore:
         identity = Identity.load(self._key, passphrase_for(self._key))
         return content.row_of(add_provided(self._store, path, name, identity))
 
-    def fetch(self, cid: str, on_progress: OnProgress) -> Fetched:  # noqa: ARG002  # nothing is downloaded
+    def fetch(self, cid: str, on_progress: OnProgress) -> FetchResult:  # noqa: ARG002  # nothing is downloaded
         """Verify and return a stored file. Raises `StoreError` if it is missing or damaged."""
         digest = parse_root_cid(cid)
         stored = self._store.info(digest)
@@ -171,4 +171,6 @@ class InStore:
                 f"{error}, and no daemon runs that could fetch it again; start it with `murmuration run`"
             ) from error
         root = stored.root
-        return Fetched(cid=cid, path=str(stored.path), size_bytes=root.size_bytes, name=root.name, sha256=sha256.hex())
+        return FetchResult(
+            cid=cid, path=str(stored.path), size_bytes=root.size_bytes, name=root.name, sha256=sha256.hex()
+        )

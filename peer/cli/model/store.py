@@ -9,13 +9,13 @@ from pathlib import Path
 
 import click
 
-from peer.atomic import Sink, atomic_write
+from peer.atomic import HashingWriter, atomic_write
 from peer.cli.formatting import UNKNOWN, bytes_, plain_table, print_wide, seconds
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.terminal import command_for, echo_json, folder_argument, json_option, peer_file_in
 from peer.errors import IntegrityError
-from peer.quoting import short
-from peer.status.content import CidRequest, Fetched, ModelList, ModelRow
+from peer.quoting import short_id
+from peer.status.content import CidRequest, FetchResult, ModelList, ModelRow
 
 cid_argument = click.argument("cid", metavar="CID", callback=checked_cid)
 
@@ -40,7 +40,7 @@ def _model_cells(row: ModelRow) -> tuple[str, ...]:
         row.kind,
         row.name,
         str(row.round) if row.kind == "snapshot" else UNKNOWN,
-        short(row.author) or UNKNOWN,
+        short_id(row.author) or UNKNOWN,
         bytes_(row.size_bytes),
         str(row.num_tensors or UNKNOWN),
         UNKNOWN if row.providers is None else str(row.providers),
@@ -168,20 +168,20 @@ def fetch(cid: str, folder: Path, output: Path | None, as_json: bool) -> None:
         click.echo(f"to use this model in a program: {command_for('export', folder)} --cid {cid} -o model", err=True)
 
 
-def copy_out(fetched: Fetched, target: Path) -> None:
+def copy_out(fetched: FetchResult, target: Path) -> None:
     """Copy a file out of the store atomically, and verify its hash. Raises `StoreError`."""
-    from peer.store.content_folder import refusals
+    from peer.store.content_folder import as_store_errors
 
     source = Path(fetched.path)
 
-    def copy(sink: Sink) -> None:
+    def copy(sink: HashingWriter) -> None:
         with source.open("rb") as file:
             while data := file.read(1 << 20):
                 sink.write(data)
         if fetched.sha256 not in ("", sink.written().sha256.hex()):  # "": a daemon of an earlier version
             raise IntegrityError(f"{source} has changed since it was checked; fetch it again")
 
-    with refusals(source):
+    with as_store_errors(source):
         atomic_write(target, copy)
 
 

@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from peer.cli.model.commands import Device, teams_code
+from peer.cli.model.commands import ModelSource, running_user_code
 from peer.config.column_map import category_key, code_of, key, numbered
-from peer.config.components import why_hidden
+from peer.config.components import why_metrics_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.reading import settings_of
 from peer.config.swarm_file import SwarmFile, swarm_id, whole_numbers_as_int
 from peer.control.calls import SETTINGS
 from peer.control.client import NoDaemonError
 from peer.errors import ConfigError
-from peer.quoting import visible
+from peer.quoting import escape_unprintable
 from peer.train.failures import describe_error
 from peer.train.local_task import Ask, note
 from peer.train.task import tasks
@@ -39,7 +39,7 @@ from peer.train.team.task_files import (
     task_files,
 )
 from topology.nesting import TooDeepError, check_depth
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 INSTEAD = {
     "file": "install larger code on each device, as a package that registers a task",
@@ -70,16 +70,16 @@ class Source(NamedTuple):
 class ChosenTask(NamedTuple):
     """A task with its files."""
 
-    piece: Piece
+    piece: ComponentSpec
     files: Mapping[str, Source] = {}  # by parameter; they are copied beside the swarm file
     data: Path | None = None  # this device's data, if the task reads local data
     modules: Mapping[str, bytes] = {}  # that the Python file imports from its folder, by name
 
     @property
-    def in_place(self) -> Piece:
+    def in_place(self) -> ComponentSpec:
         """The task with the original paths of its files."""
         paths = {parameter: str(file.path.absolute()) for parameter, file in self.files.items()}
-        return Piece(self.piece.name, {**self.piece.params, **paths})
+        return ComponentSpec(self.piece.name, {**self.piece.params, **paths})
 
     @property
     def classes(self) -> list[str]:
@@ -97,7 +97,7 @@ def _names(value: object) -> list[str]:
     return list(map(str, value)) if isinstance(value, list | tuple) else []
 
 
-class Answers:
+class PresetAnswers:
     """An `Ask` that answers from the parameters `given`, and passes other questions on to `ask`.
 
     `suited` replaces a proposal, by its value or else by its parameter. `added` extends the proposed classes. `left`
@@ -142,26 +142,26 @@ def chosen_task(
         files["file"] = code = _read(Path(task), "file")
         modules = _modules_beside(code.path)
         optional = {key: value for key, value in ((MODULES, hashes_of(modules)), ("params", given)) if value}
-        piece = Piece("file", {"file": code.path.name, "sha256": code.sha256, **optional})
+        spec = ComponentSpec("file", {"file": code.path.name, "sha256": code.sha256, **optional})
     else:
-        piece = Piece(task, {**suited, **given})
-        if data is not None and ask is not None and reads_local_data(piece):
+        spec = ComponentSpec(task, {**suited, **given})
+        if data is not None and ask is not None and reads_local_data(spec):
             kind: Any = tasks.piece(task)
-            answers = Answers(given, ask, {**kind.suited_to(given), **suited}, added)
+            answers = PresetAnswers(given, ask, {**kind.suited_to(given), **suited}, added)
             try:
                 proposed = kind.propose(str(data), answers, test)
             except ModuleNotFoundError as error:
                 raise ConfigError(describe_error(error)) from error
-            piece = Piece(task, {**suited, **_without_given(proposed, answers.left), **answers.left})
-        if data is not None and reads_local_data(piece):
+            spec = ComponentSpec(task, {**suited, **_without_given(proposed, answers.left), **answers.left})
+        if data is not None and reads_local_data(spec):
             kind = tasks.piece(task)
-            piece = Piece(task, dict(kind.completed(piece.params, str(data))))
+            spec = ComponentSpec(task, dict(kind.completed(spec.params, str(data))))
     if added:
-        piece = _with_added(piece, added)
-    if not reads_local_data(piece):
+        spec = _with_added(spec, added)
+    if not reads_local_data(spec):
         if (test or public or data is not None) and task in tasks.names():
             raise ConfigError(f"task {task!r} brings its own data: leave out --data, --test and public")
-        return ChosenTask(piece)
+        return ChosenTask(spec)
     for parameter, name in (("test", test), ("public", public)):
         if not name:
             continue
@@ -169,8 +169,8 @@ def chosen_task(
         if is_file(task) and common.path.name == Path(task).name:
             raise ConfigError(f"{name}: has the same name as the task's file; rename one")
         named = {parameter: common.path.name, f"{parameter}_sha256": common.sha256}
-        piece = Piece(piece.name, {**piece.params, **named})
-    return ChosenTask(piece, files, data, modules)
+        spec = ComponentSpec(spec.name, {**spec.params, **named})
+    return ChosenTask(spec, files, data, modules)
 
 
 def _modules_beside(file: Path) -> dict[str, bytes]:
@@ -203,7 +203,7 @@ def _without_given(proposed: Mapping[str, Any], given: Mapping[str, Any]) -> dic
     return kept
 
 
-def _with_added(task: Piece, added: Sequence[str]) -> Piece:
+def _with_added(task: ComponentSpec, added: Sequence[str]) -> ComponentSpec:
     """Append the classes that the task does not have yet. Raises `ConfigError`."""
     classes = _names(task.params.get("classes"))
     if not classes:
@@ -214,7 +214,7 @@ def _with_added(task: Piece, added: Sequence[str]) -> Piece:
             raise ConfigError(f"--add-class {name!r}: this marks a missing value; choose another name")
         if code_of(name, numbered(classes)) < 0:
             classes.append(name.strip())
-    return Piece(task.name, {**task.params, "classes": classes})
+    return ComponentSpec(task.name, {**task.params, "classes": classes})
 
 
 def is_file(task: str) -> bool:
@@ -269,13 +269,13 @@ def show_data(chosen: ChosenTask, *, is_successor: bool) -> None:
     """
     from peer.train.tasks.pretrained.tasks import PretrainedTask
 
-    piece = chosen.in_place
-    if chosen.data is not None and issubclass(tasks.piece(piece.name), PretrainedTask):
-        task: Any = tasks.build(piece.name, piece.params)
+    spec = chosen.in_place
+    if chosen.data is not None and issubclass(tasks.piece(spec.name), PretrainedTask):
+        task: Any = tasks.build(spec.name, spec.params)
         for line in task.described(str(chosen.data), is_new=True):
             note(line)
-    elif chosen.data is not None and piece.name == "table" and not is_successor:
-        task = tasks.build(piece.name, piece.params)
+    elif chosen.data is not None and spec.name == "table" and not is_successor:
+        task = tasks.build(spec.name, spec.params)
         note(task.described(str(chosen.data)))
 
 
@@ -301,7 +301,7 @@ def _extent(source: Source) -> str:
         from peer.train.readers.profile import profiles
         from peer.train.readers.tables import read_table
 
-        pieces = [piece.rows for piece in read_table(str(source.path))]
+        pieces = [spec.rows for spec in read_table(str(source.path))]
         texts = [column.name for column in profiles(str(source.path)) if column.has_free_text]
     except (ConfigError, ImportError):  # the trial of the task reports the cause
         return size
@@ -313,11 +313,11 @@ def _extent(source: Source) -> str:
         lines.append(f"        {line[:SHOWN_CHARS]}{'…' if len(line) > SHOWN_CHARS else ''}")
     if texts:
         lines.append(f"warning All members can read the free text in: {listed(texts)}")
-    return "\n".join(map(visible, lines))
+    return "\n".join(map(escape_unprintable, lines))
 
 
-def succeeding_task(
-    devices: Sequence[Device],
+def successor_task(
+    devices: Sequence[ModelSource],
     task: str | None,
     data: Path | None,
     test: str,
@@ -337,7 +337,7 @@ def succeeding_task(
     for other in devices:
         if swarm_id(other.swarm) != swarm_id(old.swarm):
             raise ConfigError(f"--from: {other.peer.swarm.file.parent} is a device of another swarm than the first")
-    if keeps_optimizer and (why := "the model gets new classes" if added else why_hidden(old.swarm)):
+    if keeps_optimizer and (why := "the model gets new classes" if added else why_metrics_hidden(old.swarm)):
         raise ConfigError(f"--keep-optimizer: leave it out, because {why}")
     before, place = old.swarm.task, old.peer.swarm.file.parent
     files = {file.parameter: str(file.path_in(place)) for file in task_files(before)}
@@ -354,10 +354,10 @@ def succeeding_task(
     return _with_start(chosen, _learned(devices, chosen, folder, keeps_optimizer=keeps_optimizer))
 
 
-def _learned(devices: Sequence[Device], chosen: ChosenTask, folder: Path, *, keeps_optimizer: bool) -> Source:
+def _learned(devices: Sequence[ModelSource], chosen: ChosenTask, folder: Path, *, keeps_optimizer: bool) -> Source:
     """Write the mean of the devices' trained parameters to a file in `folder`."""
     old, *others = devices
-    with teams_code():
+    with running_user_code():
         from peer.train.stored.model import load_moments
         from peer.train.tensors import learned_values
         from peer.train.trainer.optimizer_state import mean_moments
@@ -391,7 +391,7 @@ def _with_start(chosen: ChosenTask, start: Source) -> ChosenTask:
     if len(start.content) > MAX_BYTES["start"]:
         click.echo(f"{start.path.name} is too large to be sent to newcomers: copy it to each device", err=True)
     params = {**chosen.piece.params, "start": start.path.name, "start_sha256": start.sha256}
-    return chosen._replace(piece=Piece(chosen.piece.name, params), files={**chosen.files, "start": start})
+    return chosen._replace(piece=ComponentSpec(chosen.piece.name, params), files={**chosen.files, "start": start})
 
 
 def settings_now(peer: PeerFile) -> SwarmFile | None:
@@ -406,7 +406,7 @@ def settings_now(peer: PeerFile) -> SwarmFile | None:
         return None
 
 
-def succeeding(old: SwarmFile, task: Piece, method: SwarmFile | None) -> SwarmFile:
+def successor_settings(old: SwarmFile, task: ComponentSpec, method: SwarmFile | None) -> SwarmFile:
     """Return the old settings with another task, and with the method of `method` if that is given."""
     if method is not None:
         patience = old.rounds.patience if method.protocol.name == "rounds" else 0  # other protocols have no pauses

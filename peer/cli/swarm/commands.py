@@ -26,7 +26,7 @@ from peer.cli.tickets import (
     ticket_in,
     warning_about,
 )
-from peer.config.declarations import knobs_of
+from peer.config.declarations import declared_settings
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
@@ -44,7 +44,7 @@ from peer.control.calls import (
 )
 from peer.core.admission.ticket import SHORT_ID, read_ticket, ticket_text
 from peer.errors import ConfigError
-from peer.quoting import short, visible
+from peer.quoting import escape_unprintable, short_id
 from peer.status.members import BanRow, FounderRow, MemberRow, TicketRow
 from topology.nesting import TooDeepError, parse_toml
 
@@ -76,18 +76,18 @@ def _add_list(name: str, summary: str, headings: tuple[str, ...], cells: Cells, 
 
 def _member(row: MemberRow, names: Mapping[str, str]) -> tuple[str, ...]:
     by, is_online = display_name(row.by, names) if row.by else UNKNOWN, "yes" if row.is_here else "no"
-    return display_name(row.peer, names), short(row.peer), row.role, by, _day(row.since_s), is_online
+    return display_name(row.peer, names), short_id(row.peer), row.role, by, _day(row.since_s), is_online
 
 
 def _founder(row: FounderRow, names: Mapping[str, str]) -> tuple[str, ...]:
     by = display_name(row.by, names) if row.by else "the swarm file" if row.since_s is None else "the members"
-    return display_name(row.peer, names), short(row.peer), by, _day(row.since_s)
+    return display_name(row.peer, names), short_id(row.peer), by, _day(row.since_s)
 
 
 def _ban(row: BanRow, names: Mapping[str, str]) -> tuple[str, ...]:
     by = ", ".join(display_name(one, names) for one in row.by) or "its key was used by two devices"
     is_banned = "yes" if row.is_banned else "not yet: more members must ban it"
-    return display_name(row.peer, names), short(row.peer), is_banned, by, _day(row.since_s), row.reason or UNKNOWN
+    return display_name(row.peer, names), short_id(row.peer), is_banned, by, _day(row.since_s), row.reason or UNKNOWN
 
 
 def _ticket(row: TicketRow, names: Mapping[str, str]) -> tuple[str, ...]:
@@ -184,7 +184,7 @@ def move(old: Path, new: Path) -> None:
     `murmuration swarm new NEW --from OLD` creates the new swarm with the old one's model. Each member then runs
     `murmuration move`, which keeps its settings and data.
     """
-    from peer.admission.tickets import MAX_VALID_S, Terms
+    from peer.admission.tickets import MAX_VALID_S, InvitationTerms
 
     before, after = peer_file_in(old), peer_file_in(new)
     if read_swarm_file(after.swarm.file).membership.admission == "allow-list":
@@ -196,7 +196,7 @@ def move(old: Path, new: Path) -> None:
     if not others:
         click.echo("the swarm has no other members")
         return
-    terms = Terms(uses=others, valid_s=MAX_VALID_S, label=f"members of {old.resolve().name}")
+    terms = InvitationTerms(uses=others, valid_s=MAX_VALID_S, label=f"members of {old.resolve().name}")
     calls.MOVE.send(before, TicketMade(ticket=new_ticket(after, terms)))
     click.echo(f"{others} member{'s' if others > 1 else ''} can follow with `murmuration move`, within 30 days")
 
@@ -246,10 +246,14 @@ def _value_in(text: str, key: str) -> Any:
     except ValueError:
         value = text
     section, _, name = key.rpartition(".")
-    table = knobs_of(SwarmFile).get(section) if section else None
-    knobs = knobs_of(table.section) if table is not None and table.section is not None else knobs_of(SwarmFile)
-    is_piece = name in knobs and knobs[name].is_piece and (not section or table is not None)
-    return {"name": value} if is_piece and isinstance(value, str) else value
+    table = declared_settings(SwarmFile).get(section) if section else None
+    knobs = (
+        declared_settings(table.section)
+        if table is not None and table.section is not None
+        else declared_settings(SwarmFile)
+    )
+    is_component = name in knobs and knobs[name].is_component and (not section or table is not None)
+    return {"name": value} if is_component and isinstance(value, str) else value
 
 
 def _report_change(peer: PeerFile, changed: Changed) -> None:
@@ -265,7 +269,7 @@ def _report_change(peer: PeerFile, changed: Changed) -> None:
 
 
 def _shown(path: str, value: Any) -> str:
-    return visible(f"{path} as in the beginning" if value is None else f"{path} = {toml_value(value)}")
+    return escape_unprintable(f"{path} as in the beginning" if value is None else f"{path} = {toml_value(value)}")
 
 
 def _history_line(row: ChangeRow, names: Mapping[str, str]) -> str:
@@ -282,9 +286,9 @@ def _as_toml(found: SettingsView) -> Iterator[str]:
         name = path.rpartition(".")[2]
         before = found.changed.get(path)
         comment = "" if before is None else f"    # {toml_value(before)} in swarm.toml"
-        return visible(f"{name} = {toml_value(value)}{comment}")
+        return escape_unprintable(f"{name} = {toml_value(value)}{comment}")
 
-    tables = {name for name, knob in knobs_of(SwarmFile).items() if knob.section is not None}
+    tables = {name for name, setting in declared_settings(SwarmFile).items() if setting.section is not None}
     yield from (line(name, value) for name, value in found.settings.items() if name not in tables and value != "")
     for name in found.settings:
         if name in tables:
@@ -318,13 +322,13 @@ def ticket(folder: Path, uses: int, expires: str, may_invite: bool, label: str, 
 
     Anyone with the ticket can join, so keep it as secret as a password.
     """
-    from peer.admission.tickets import MAX_VALID_S, Terms
+    from peer.admission.tickets import MAX_VALID_S, InvitationTerms
 
     valid_s = seconds_in(expires)
     if valid_s > MAX_VALID_S:
         raise click.BadParameter("a ticket can be valid for 30d at most")
     peer = peer_file_in(folder)
-    text = new_ticket(peer, Terms(uses=uses, valid_s=valid_s, may_invite=may_invite, label=label))
+    text = new_ticket(peer, InvitationTerms(uses=uses, valid_s=valid_s, may_invite=may_invite, label=label))
     if qr:
         show_code(text)
     click.echo("\n".join(invitation_lines(peer, text, label)) if sys.stdout.isatty() else text)

@@ -21,35 +21,35 @@ from peer.cli.init import (
     check_data,
     chosen_name,
     data_given,
-    everywhere,
     key_in,
+    listen_addresses,
     make_file,
     make_key,
-    near,
     proposed_name,
     quoted,
+    relative_path,
     store_for,
 )
 from peer.cli.passphrases import VARIABLE, passphrase_for
 from peer.cli.swarm.trial import device_option, prepare_trial, try_here
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in, trust_option
 from peer.cli.tickets import agrees_to_public_network, public_network_option, ticket_in
-from peer.config.column_map import Column, ColumnMap, command_to_add
+from peer.config.column_map import ColumnMap, SwarmColumn, command_to_add
 from peer.config.components import needs_script, run_command
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, LogSettings, PeerFile, SwarmSettings, TrainSettings
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.template import change_setting, peer_toml, swarm_toml
-from peer.core.admission.grants import fault_in_own_chain
-from peer.core.admission.messages import Welcome
+from peer.core.admission.grants import own_chain_rejection
+from peer.core.admission.messages import JoinAccepted
 from peer.core.admission.ticket import Ticket
 from peer.core.routing.addresses import is_circuit
 from peer.errors import ConfigError, MurmurationError, NetError
 from peer.identity import Identity, peer_id_of, verify
 from peer.imports import import_structlog
-from peer.quoting import excerpt, visible
-from peer.train.client.prewarming import Spare
+from peer.quoting import escape_unprintable, excerpt
+from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.failures import describe_error
 from peer.train.local_task import LocalTask, note
 from peer.train.task import tasks
@@ -66,7 +66,7 @@ from peer.train.team.task_files import (
     reads_local_data,
     task_files,
 )
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
     from peer.net.admission.joining import Admitted
@@ -102,7 +102,7 @@ def columns_given(before: ColumnMap, column: tuple[str, ...], value: tuple[str, 
     return found
 
 
-def fitted(task: Piece, data: Path, given: ColumnMap) -> ColumnMap:
+def map_columns(task: ComponentSpec, data: Path, given: ColumnMap) -> ColumnMap:
     """Map the swarm's columns and values to those of the table in `data`, starting from `given`.
 
     Obvious matches are added, and a terminal user is asked for the rest. Raises `ConfigError` with the option to add,
@@ -130,7 +130,7 @@ def fitted(task: Piece, data: Path, given: ColumnMap) -> ColumnMap:
     return built.own_columns
 
 
-def _matched(wanted: Mapping[str, Column], data: Path, given: ColumnMap) -> ColumnMap:
+def _matched(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMap) -> ColumnMap:
     """Complete the map for the table in `data`, and print the additions."""
     from peer.train.tasks.table.matching import match
 
@@ -164,19 +164,19 @@ def _own_classes(name: str, unknown: Sequence[str], classes: Sequence[str], data
     """Ask which of the swarm's `classes` each `unknown` class in column `name` means. With "", its rows are skipped."""
     if len(longest := max(unknown, key=len)) > MAX_CLASS:
         raise ConfigError(f"{data}: column {name!r} has {excerpt(longest)}, which is too long for a class; correct it")
-    named, known = unknown[:MAX_NAMED], visible(", ".join(classes))
+    named, known = unknown[:MAX_NAMED], escape_unprintable(", ".join(classes))
     lines = [
         f"Your data have classes that the swarm lacks: {', '.join(named)}.",
         "To train on them, ask the founder for a new swarm that keeps the model:",
         f"  {command_to_add(named)}",
         "You can also join now. This attempt has not used the ticket.",
     ]
-    click.echo("\n".join(map(visible, lines)), err=True)
+    click.echo("\n".join(map(escape_unprintable, lines)), err=True)
     if not is_terminal():
         skipped = shlex.join(part for word in named for part in ("--value", f"{name}:{word}="))
         same = shlex.quote(f"{name}:{named[0]}={classes[0]}")
         raise ConfigError(
-            visible(
+            escape_unprintable(
                 f"{data}: column {name!r} has {named[0]!r}, and the swarm has {known[:200]}; to skip such rows, add"
                 f" `{skipped}`; if it is another name for a class, add for example `--value {same}`"
             )
@@ -273,16 +273,18 @@ def join(
     present = peer_file_in(folder) if (folder / PEER_FILE).exists() else PeerFile()
     columns = columns_given(present.data.column_map, column, value)
     trains = present.train.enabled and not no_train
-    spare = prepare_trial(present.train.threads) if trains and not no_run else None  # the passphrase is hidden by now
+    prewarmed = (
+        prepare_trial(present.train.threads) if trains and not no_run else None
+    )  # the passphrase is hidden by now
     own, name = None, present.identity.name
-    listen = present.net.listen if (folder / PEER_FILE).exists() else listen or everywhere()
+    listen = present.net.listen if (folder / PEER_FILE).exists() else listen or listen_addresses()
     discovery = _discovery(ticket, present.discovery, public_network, takes_default=yes)
     is_new = new_key or not (folder / SWARM_FILE).exists()
     admitted = functools.partial(_admitted, identity, ticket, listen, discovery, is_new=is_new)
     try:
         if trains:
             offered = admitted(only_looks=True)[1]
-            click.echo(f"reached {visible(offered.name)}; checking this device's data", err=True)
+            click.echo(f"reached {escape_unprintable(offered.name)}; checking this device's data", err=True)
             own = _own_data(offered, folder, data, present.data.path, columns)
         if not (folder / PEER_FILE).exists() or (new_key and "@" in name):  # a copy has the original's FOLDER@HOST
             name = chosen_name(proposed_name(folder), takes_default=yes)
@@ -304,7 +306,7 @@ def join(
             if name != present.identity.name:
                 change_setting(folder / PEER_FILE, "identity", "name", name)
         make_file(folder / SWARM_FILE, swarm_toml(swarm))  # last, because it marks the folder as complete
-        click.echo(f"joined  {visible(swarm.name)}, as {identity.peer_id}")
+        click.echo(f"joined  {escape_unprintable(swarm.name)}, as {identity.peer_id}")
     _settle_discovery(folder, discovery)
     if torch_device is not None:
         change_setting(folder / PEER_FILE, "train", "device", torch_device)
@@ -317,7 +319,7 @@ def join(
         if advice := consent_needed(peer, swarm):
             click.echo(f"\nThis device only connects and relays. It waits for {advice}")
     else:
-        run_here(folder, secret, _try_data(peer, swarm, folder, spare))
+        run_here(folder, secret, _try_data(peer, swarm, folder, prewarmed))
 
 
 def _check_folder(folder: Path, ticket: Ticket) -> None:
@@ -353,7 +355,7 @@ def _replace_key(key: Path, new: Path) -> None:
     """Replace the key. The old one is kept, because it may be the only copy."""
     key.rename(_old(key))
     new.rename(key)
-    click.echo(f"kept    the old key as {near(_old(key))}; delete it when the other device runs with it")
+    click.echo(f"kept    the old key as {relative_path(_old(key))}; delete it when the other device runs with it")
 
 
 def _old(key: Path) -> Path:
@@ -372,7 +374,7 @@ def _discovery(
     try:
         return DiscoverySettings(public_network=True, public_nodes=present.public_nodes or offered)
     except ValueError as error:
-        raise ConfigError(visible(f"the ticket is unusable: {error}")) from None
+        raise ConfigError(escape_unprintable(f"the ticket is unusable: {error}")) from None
 
 
 def _settle_discovery(folder: Path, discovery: DiscoverySettings) -> None:
@@ -400,7 +402,7 @@ def _admitted(
     """
     import trio
 
-    from peer.admission.tickets import charter_of
+    from peer.admission.tickets import rules_of
     from peer.net.public.joining import request_admission
 
     is_public = discovery.public_network and ticket.public is not None
@@ -419,8 +421,8 @@ def _admitted(
         raise MurmurationError("a member sent settings that do not match the ticket; ask for a new ticket")
     if only_looks:
         return admitted, swarm
-    if fault := charter_of(swarm).is_private and fault_in_own_chain(
-        charter_of(swarm), identity.public_key, welcome.grants, verify
+    if fault := rules_of(swarm).is_private and own_chain_rejection(
+        rules_of(swarm), identity.public_key, welcome.grants, verify
     ):
         raise MurmurationError(f"a member sent an invalid admission ({fault}); ask for a new ticket")
     return admitted, swarm
@@ -435,7 +437,7 @@ def _print_once(line: str) -> None:
 def _make_settings(
     folder: Path,
     ticket: Ticket,
-    welcome: Welcome,
+    welcome: JoinAccepted,
     swarm: SwarmFile,
     listen: tuple[str, ...],
     *,
@@ -462,7 +464,7 @@ def _make_settings(
     if welcome.door_key:
         card = peer_file_in(folder).swarm.card
         write_card(card, card_of(welcome))
-        click.echo(f"made    {near(card)}")
+        click.echo(f"made    {relative_path(card)}")
 
 
 def _check_files(folder: Path, swarm: SwarmFile) -> None:
@@ -482,7 +484,9 @@ def _keep_files(folder: Path, swarm: SwarmFile, contents: tuple[bytes, ...]) -> 
         if is_content_of(file, content):
             make_file(folder / file.name, content)
         elif not (folder / file.name).exists():
-            click.echo(f"{file.name} was not received; copy it from another member to {near(folder)}", err=True)
+            click.echo(
+                f"{file.name} was not received; copy it from another member to {relative_path(folder)}", err=True
+            )
 
 
 def _own_data(
@@ -497,7 +501,7 @@ def _own_data(
     path = present
     if given or path is None:
         path = data_given(given, example=f"murmuration join TICKET {quoted(folder)} --data FILE")
-    return path, fitted(swarm.task, path, columns)
+    return path, map_columns(swarm.task, path, columns)
 
 
 def _settle_data(folder: Path, own: tuple[Path, ColumnMap]) -> None:
@@ -511,38 +515,40 @@ def _settle_data(folder: Path, own: tuple[Path, ColumnMap]) -> None:
             change_setting(folder / PEER_FILE, "data", name, value)
 
 
-def _try_data(peer: PeerFile, swarm: SwarmFile, folder: Path, spare: Spare | None) -> Spare | None:
+def _try_data(
+    peer: PeerFile, swarm: SwarmFile, folder: Path, prewarmed: PrewarmedTrainer | None
+) -> PrewarmedTrainer | None:
     """Test that the swarm's task can train on this device's data. Raises `ConfigError` with the cause.
 
-    `spare` runs the trial. Returns the process that becomes the trainer. That is a new one if the trial may leave
+    `prewarmed` runs the trial. Returns the process that becomes the trainer. That is a new one if the trial may leave
     traces, because the team's code may change anything.
     """
     from peer.train.client.trial import dismiss
 
     if not peer.train.enabled or consent_needed(peer, swarm):
-        if spare is not None:
-            spare.end()
+        if prewarmed is not None:
+            prewarmed.end()
         return None
     if not reads_local_data(swarm.task):
-        return spare
+        return prewarmed
     check_local_data(peer, swarm, folder / PEER_FILE)
     is_our_code = tasks.is_builtin(swarm.task.name) and not any(file.is_code for file in task_files(swarm.task))
-    if spare is None or is_our_code:
+    if prewarmed is None or is_our_code:
         try_here(swarm, peer)
-        return spare
-    fresh = click.get_current_context().with_resource(Spare.start(peer.train.threads))
+        return prewarmed
+    fresh = click.get_current_context().with_resource(PrewarmedTrainer.start(peer.train.threads))
     try_here(swarm, peer)
-    dismiss(spare)
+    dismiss(prewarmed)
     return fresh
 
 
-def run_here(folder: Path, passphrase: str | None, spare: Spare | None = None) -> NoReturn:
+def run_here(folder: Path, passphrase: str | None, prewarmed: PrewarmedTrainer | None = None) -> NoReturn:
     """Replace this process by `murmuration run`. This also removes the ticket from the public process list."""
     click.echo(f"running {folder}; Ctrl-C stops, `murmuration run {quoted(folder)}` starts again")
     sys.stdout.flush()
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # the daemon must not prompt again
     environment = dict(os.environ) if passphrase is None else {**os.environ, VARIABLE: passphrase}
-    environment |= spare.for_exec() if spare is not None else {}
+    environment |= prewarmed.for_exec() if prewarmed is not None else {}
     # -P keeps the current folder off the import path, because it contains files from the swarm
     command = [sys.executable, "-P", "-m", "peer.cli.main", "run", str(folder)]
     os.execve(sys.executable, command, environment)  # noqa: S606  # our own command, without a shell

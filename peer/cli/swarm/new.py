@@ -20,13 +20,13 @@ from peer.cli.init import (
     SWARM_FILE,
     chosen_name,
     data_given,
-    everywhere,
     key_in,
+    listen_addresses,
     make_file,
     make_key,
-    near,
     proposed_name,
     quoted,
+    relative_path,
     store_for,
 )
 from peer.cli.model.commands import device_in
@@ -40,8 +40,8 @@ from peer.cli.swarm.chosen_task import (
     settings_now,
     show_data,
     starting_from,
-    succeeding,
-    succeeding_task,
+    successor_settings,
+    successor_task,
 )
 from peer.cli.swarm.trial import after_trial, device_option, prepare_trial, wants_trial
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in
@@ -55,13 +55,13 @@ from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.core.admission.messages import MAX_SWARM_FILE_BYTES
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.planning.checks import check_pieces, least_members
-from peer.planning.fitting import drafted, fitted, with_classes_of, with_method
+from peer.planning.checks import check_components, min_members
+from peer.planning.fitting import draft_settings, fit_settings, with_classes_of, with_method
 from peer.planning.recipe_fits import limits_of, needed_of_task
 from peer.planning.site_fits import with_choice
 from peer.train.task import tasks
 from peer.train.team.task_files import reads_local_data
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 DEFAULT_METHOD = "d-psgd"
 TEMPLATES = ["table", "images", "text", "language"]
@@ -176,9 +176,9 @@ def new(
         if method is None:
             method = _asked("Method (if unsure, press Enter; see `murmuration methods recipes`)", DEFAULT_METHOD, yes)
             params = {**_suited_parameters(task, method), **chosen.piece.params}
-            chosen = chosen._replace(piece=Piece(chosen.piece.name, params))
+            chosen = chosen._replace(piece=ComponentSpec(chosen.piece.name, params))
         chosen = _fit_for(method, chosen, given)
-        follows = drafted(method, chosen.piece)
+        follows = draft_settings(method, chosen.piece)
     else:
         chosen, follows = _successor(
             origins, task, data, test, given, added, method, takes_default=yes, keeps_optimizer=keep_optimizer
@@ -190,7 +190,7 @@ def new(
         click.echo("\n".join(f"  {word:<11} {meaning}" for word, meaning in ADMISSIONS.items()))
     admission = admission or _asked("Who may join", "invite", yes, list(ADMISSIONS))
     _check_size(follows)
-    check_pieces(follows, folder / SWARM_FILE)
+    check_components(follows, folder / SWARM_FILE)
     show_data(chosen, is_successor=origin is not None)
     agree_to_copies(chosen, asks=is_terminal() and not yes)
     identity = _identity(folder, origin, takes_default=yes)
@@ -200,13 +200,13 @@ def new(
     if wants_trial(chosen) and not no_train:
         follows = after_trial(follows, chosen, is_settled=origin is not None, device=train.device)
     elif origin is None:
-        follows = fitted(follows, None)
+        follows = fit_settings(follows, None)
 
-    with one_line_for_files(near(folder)):
+    with one_line_for_files(relative_path(folder)):
         key = key_in(folder)
         founder = Identity.load(key, make_key(key, passphrase=passphrase) or passphrase_for(key))
         swarm = _swarm(name, follows, admission, members_invite, founder)
-        net = NetSettings(listen=listen or everywhere())
+        net = NetSettings(listen=listen or listen_addresses())
         device = PeerFile(identity=identity, net=net, discovery=discovery, train=train, store=store_for(swarm))
         make_file(folder / PEER_FILE, peer_toml(device))
         if peer_file_in(folder).discovery.public_network != discovery.public_network:
@@ -216,7 +216,7 @@ def new(
         _settle(folder, chosen)
         _make_card(folder, swarm)
         make_file(folder / SWARM_FILE, swarm_toml(swarm))
-    if (least := least_members(swarm.method)) > 1:
+    if (least := min_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
     for limit in limits_of(swarm.recipe, swarm.task):
         click.echo(f"note    {limit}")
@@ -230,7 +230,7 @@ def new(
 
 
 def _warn_of_other_classes(folder: Path, classes: list[str]) -> None:
-    successor = near(folder.resolve().parent / f"{folder.resolve().name}-2")
+    successor = relative_path(folder.resolve().parent / f"{folder.resolve().name}-2")
     click.echo(
         f"warning The swarm has only the {len(classes)} classes in your data. To add others:\n"
         f"        {command_to_add(['CLASS'], str(successor), str(folder))}",
@@ -262,7 +262,8 @@ def _write_template(path: Path) -> None:
         raise ConfigError(f"{path}: exists already; name another folder for the template")
     make_file(path, (Path(__file__).parent / "templates" / path.name).read_bytes())
     click.echo(
-        f"\nNext: edit {near(path)}, then\n  murmuration swarm new NAME --task {quoted(near(path))} --data YOUR_DATA"
+        f"\nNext: edit {relative_path(path)}, then\n"
+        f"  murmuration swarm new NAME --task {quoted(relative_path(path))} --data YOUR_DATA"
     )
 
 
@@ -313,9 +314,11 @@ def _successor(
     path = data_given(data, example="") if data else None
     folder = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))
     ask = partial(_asked_of_data, takes_default=takes_default)
-    chosen = succeeding_task(devices, task, path, test, given, added, ask, folder, keeps_optimizer=keeps_optimizer)
-    named = None if method is None else drafted(method, chosen.piece)
-    return chosen, with_classes_of(succeeding(settings_now(old.peer) or old.swarm, chosen.piece, named), chosen.piece)
+    chosen = successor_task(devices, task, path, test, given, added, ask, folder, keeps_optimizer=keeps_optimizer)
+    named = None if method is None else draft_settings(method, chosen.piece)
+    return chosen, with_classes_of(
+        successor_settings(settings_now(old.peer) or old.swarm, chosen.piece, named), chosen.piece
+    )
 
 
 def _suited_parameters(task: str, method: str | None) -> Mapping[str, str]:
@@ -327,7 +330,7 @@ def _suited_parameters(task: str, method: str | None) -> Mapping[str, str]:
     kind = tasks.piece(task)
     if not issubclass(kind, PretrainedTask):
         return {}
-    algorithm = with_method(method, Piece(task)).method.algorithm
+    algorithm = with_method(method, ComponentSpec(task)).method.algorithm
     return kind.embedding if algorithms.build(algorithm.name, algorithm.params).embeds else {}
 
 
@@ -338,7 +341,7 @@ def _fit_for(method: str, chosen: ChosenTask, given: Mapping[str, Any]) -> Chose
     if chosen.data is None or not needed:
         return chosen
     kind: Any = tasks.piece(name)
-    return chosen._replace(piece=Piece(name, dict(kind.completed({**params, **needed}, str(chosen.data)))))
+    return chosen._replace(piece=ComponentSpec(name, dict(kind.completed({**params, **needed}, str(chosen.data)))))
 
 
 def _chosen(
@@ -353,7 +356,7 @@ def _chosen(
     trains: bool,
 ) -> ChosenTask:
     """Return the task, and ask for this device's data if the task reads local data. Raises `ConfigError`."""
-    needs_data = is_file(task) or reads_local_data(Piece(task))
+    needs_data = is_file(task) or reads_local_data(ComponentSpec(task))
     path = None
     if data or (needs_data and trains):
         path = data_given(data, example=f"murmuration swarm new DIR --task {shlex.quote(task)} --data FILE")
@@ -391,4 +394,4 @@ def _make_card(folder: Path, swarm: SwarmFile) -> None:
     if swarm.membership.admission != "open":
         path = peer_file_in(folder).swarm.card
         write_card(path, MembershipCard(door_key=os.urandom(32)))
-        note_made(near(path))
+        note_made(relative_path(path))

@@ -13,17 +13,17 @@ import msgspec
 
 from peer.cli.brief import is_brief
 from peer.cli.formatting import bytes_, seconds
-from peer.cli.init import near
+from peer.cli.init import relative_path
 from peer.cli.swarm.chosen_task import ChosenTask
 from peer.config.peer_file import DEVICES, DataSettings, PeerFile, TrainSettings
 from peer.config.swarm_file import SwarmFile
-from peer.imports import lasting_objects
-from peer.planning.fitting import ONE_NEIGHBOUR, fitted, may_fit_batches, only_looks, steps_in, with_room
-from peer.train.client.prewarming import Spare, is_worth_starting
+from peer.imports import long_lived_objects
+from peer.planning.fitting import ONE_NEIGHBOUR, fit_settings, may_fit_batches, only_embeds, steps_in, with_size_limit
+from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
 from peer.train.client.settings import TrainConfig
 from peer.train.task import tasks
-from peer.train.team.task_files import check_packages, located
-from topology.registry import Piece
+from peer.train.team.task_files import check_packages, with_absolute_paths
+from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
     from peer.train.client.trial import Trial
@@ -59,31 +59,31 @@ def after_trial(swarm: SwarmFile, chosen: ChosenTask, *, is_settled: bool = Fals
     trial = _tried(
         swarm, chosen.in_place, DataSettings(path=chosen.data), TrainSettings(device=device), fits_batches=fits_batches
     )
-    found = swarm if is_settled else fitted(swarm, trial)
+    found = swarm if is_settled else fit_settings(swarm, trial)
     if trial.model_bytes > found.limits.model_max_bytes:  # further classes have enlarged an old swarm's model
-        found = with_room(found, trial)
+        found = with_size_limit(found, trial)
     if found.method.codec != swarm.method.codec:
         trial = msgspec.structs.replace(trial, model_bytes=trial.model_bytes // 2)  # it was tried in float32
     click.echo("\n".join(_facts(found, trial)))
     return found
 
 
-def prepare_trial(threads: int = 1) -> Spare | None:
+def prepare_trial(threads: int = 1) -> PrewarmedTrainer | None:
     """Start the process of this command's trial, so that it imports torch while the command reads the data."""
     if not is_worth_starting():
         return None
-    from peer.train.client.trial import prepared
+    from peer.train.client.trial import prewarm_trial
 
     context = click.get_current_context()
-    context.with_resource(lasting_objects())
-    return context.with_resource(prepared(threads))
+    context.with_resource(long_lived_objects())
+    return context.with_resource(prewarm_trial(threads))
 
 
 def try_here(swarm: SwarmFile, peer: PeerFile) -> None:
     """Try the swarm's task on the data of a device that has joined. Raises `ConfigError` with the cause."""
     assert peer.data.path is not None, "it was asked for"
     train = TrainSettings(device=peer.train.device, precision=peer.train.precision, micro_batch=peer.train.micro_batch)
-    trial = _tried(swarm, located(swarm.task, peer.swarm.file.parent), peer.data, train)
+    trial = _tried(swarm, with_absolute_paths(swarm.task, peer.swarm.file.parent), peer.data, train)
     click.echo("\n".join(_facts(swarm, trial)))
 
 
@@ -93,11 +93,11 @@ def wants_trial(chosen: ChosenTask) -> bool:
 
 
 def _tried(
-    swarm: SwarmFile, task: Piece, data: DataSettings, train: TrainSettings, *, fits_batches: bool = False
+    swarm: SwarmFile, task: ComponentSpec, data: DataSettings, train: TrainSettings, *, fits_batches: bool = False
 ) -> Trial:
-    from peer.train.client.trial import STEPS, tried
+    from peer.train.client.trial import STEPS, run_trial
 
-    path = near(data.path) if data.path and is_brief() else data.path
+    path = relative_path(data.path) if data.path and is_brief() else data.path
     click.echo(f"trying  {Path(task.params.get('file', task.name)).name}{f' on {path}' if path else ''}", err=True)
     with tempfile.TemporaryDirectory(prefix="murmuration-") as folder:
         config = TrainConfig(
@@ -117,7 +117,7 @@ def _tried(
             folder=Path(folder),
             max_bytes=2**60,
         )
-        trial = tried(config, fits_batches=fits_batches)
+        trial = run_trial(config, fits_batches=fits_batches)
     for reason in trial.skipped_gpus:
         click.echo(f"note    training uses {trial.device}, because {reason}", err=True)
     return trial
@@ -133,7 +133,7 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
     samples = "a stream" if trial.is_stream else f"{trial.samples} to train on"
     trained = "all" if trial.trained == trial.parameters else f"{trial.trained:,}"
     deadline = f"  deadline    {_time(swarm.rounds.deadline_s)} for slower devices (rounds.deadline_s)"
-    if only_looks(swarm.method):
+    if only_embeds(swarm.method):
         return [
             f"  samples     {trial.samples}, each looked at once; nothing is trained",
             f"  parameters  {trial.parameters:,}",

@@ -14,12 +14,14 @@ from peer.core.messages import (
     Digest,
 )
 
-MARK_BYTES = 12
+FINGERPRINT_BYTES = 12
 MAX_KEYS = 8
-FOUND_S = 30 * 86_400  # founders and relays stay findable under a replaced key this long, for offline members
+OLD_KEY_ANNOUNCE_S = (
+    30 * 86_400
+)  # founders and relays stay findable under a replaced key this long, for offline members
 
 
-class DoorEntry(NamedTuple):
+class KeyAnnouncement(NamedTuple):
     """A founder's announcement of a new door key.
 
     Two founders may ban different members during a partition. Each then gives its new key to the member that the other
@@ -30,7 +32,7 @@ class DoorEntry(NamedTuple):
     known: bytes = b""  # `digest_of` the other founders' newest keys, as this founder knew them
 
 
-class DoorKey(msgspec.Struct, frozen=True, array_like=True):
+class DiscoveryKey(msgspec.Struct, frozen=True, array_like=True):
     """A shared secret by which members of a private swarm find and recognise each other. Only grants give access.
 
     A banned member knows the key, so every ban replaces it. The founder writes the ban and the *mark* of the new key in
@@ -45,40 +47,40 @@ class DoorKey(msgspec.Struct, frozen=True, array_like=True):
     since_s: Count = 0
 
 
-DoorKeys = tuple[DoorKey, ...]
+DoorKeys = tuple[DiscoveryKey, ...]
 """The current key first, the swarm's original key last."""
 
 
-def mark_of_key(key: bytes) -> bytes:
+def key_fingerprint(key: bytes) -> bytes:
     """Return the hash that names a key in documents without revealing it."""
-    return hashlib.sha256(b"murmuration/door/1\0" + key).digest()[:MARK_BYTES]
+    return hashlib.sha256(b"murmuration/door/1\0" + key).digest()[:FINGERPRINT_BYTES]
 
 
-def replaced(keys: DoorKeys, key: bytes, now_s: int) -> DoorKeys:
+def with_current_key(keys: DoorKeys, key: bytes, now_s: int) -> DoorKeys:
     """Return `keys` with `key` as the current one. The original key is always kept."""
     older = tuple(one for one in keys if one.key != key)
-    newest = DoorKey(key, now_s)
+    newest = DiscoveryKey(key, now_s)
     return (newest, *older) if len(older) < MAX_KEYS else (newest, *older[: MAX_KEYS - 2], older[-1])
 
 
-def found_by(keys: DoorKeys, now_s: float, *, by_sleepers: bool) -> tuple[bytes, ...]:
+def announced_keys(keys: DoorKeys, now_s: float, *, by_sleepers: bool) -> tuple[bytes, ...]:
     """Return the keys under which a member announces itself. `by_sleepers` adds older keys, for offline members."""
-    older = [old.key for new, old in pairwise(keys) if old == keys[-1] or now_s < new.since_s + FOUND_S]
+    older = [old.key for new, old in pairwise(keys) if old == keys[-1] or now_s < new.since_s + OLD_KEY_ANNOUNCE_S]
     return (keys[0].key, *(older if by_sleepers else ()))
 
 
-def digest_of(entries: Iterable[DoorEntry]) -> bytes:
+def digest_of(entries: Iterable[KeyAnnouncement]) -> bytes:
     """Return a hash of the marks of these keys."""
     marks = b"".join(sorted(entry.mark for entry in entries))
-    return hashlib.sha256(b"murmuration/doors/1\0" + marks).digest()[:MARK_BYTES]
+    return hashlib.sha256(b"murmuration/doors/1\0" + marks).digest()[:FINGERPRINT_BYTES]
 
 
-def knew_all(entries: Mapping[int, DoorEntry]) -> bool:
+def newest_key_knew_all(entries: Mapping[int, KeyAnnouncement]) -> bool:
     """Return whether the newest key's creator knew the other keys, and thus the bans that came with them."""
     others = dict(entries)
     return not others or others.pop(max(others)).known == digest_of(others.values())
 
 
-def key_with(mark: bytes, keys: Iterable[DoorKey]) -> bytes | None:
+def key_by_fingerprint(mark: bytes, keys: Iterable[DiscoveryKey]) -> bytes | None:
     """Return the key that has this mark."""
-    return next((one.key for one in keys if mark_of_key(one.key) == mark), None)
+    return next((one.key for one in keys if key_fingerprint(one.key) == mark), None)

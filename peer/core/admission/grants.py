@@ -4,7 +4,7 @@ A member has a chain of at most `MAX_GRANTS` grants, each signed by the member b
 
     founder ──grant──▶ member ──grant──▶ member ──grant──▶ ...
 
-The swarm file names the founder, so every device can verify a chain. `judge.py` adds bans and limits on invitations.
+The swarm file names the founder, so every device can verify a chain. `policy.py` adds bans and limits on invitations.
 
 A newcomer gets its chain with a `Ticket`, in one request on `/murmuration/join/1`:
 
@@ -26,7 +26,7 @@ from typing import Literal
 
 import msgspec
 
-from peer.core.admission.discovery_keys import MARK_BYTES
+from peer.core.admission.discovery_keys import FINGERPRINT_BYTES
 from peer.core.messages import (
     MAX_GRANTS,
     Count,
@@ -56,8 +56,8 @@ class AdmissionRules:
         return self.policy != "open"
 
 
-def fault_in_chain(
-    charter: AdmissionRules,
+def chain_rejection(
+    rules: AdmissionRules,
     member: bytes,
     grants: Grants,
     verify: Verify,
@@ -67,49 +67,49 @@ def fault_in_chain(
 
     `is_founder` recognises members that became founders later. They may invite regardless of their grant.
     """
-    if member == charter.founder:
+    if member == rules.founder:
         return ""
     if not grants:
         return "not_invited"
     if len(grants) > MAX_GRANTS:
         return "chain_too_long"
-    issuer, issuer_invites = charter.founder, True
+    issuer, issuer_invites = rules.founder, True
     for grant in grants:
         if grant.issuer != issuer or len(grant.inviter) not in (0, KEY_BYTES):
             return "broken_chain"
         if not issuer_invites:
             return "issuer_may_not_invite"
-        if not verify(grant.issuer, grant.signed_part(charter.swarm), grant.signature):
+        if not verify(grant.issuer, grant.signed_part(rules.swarm), grant.signature):
             return "bad_signature"
         issuer = grant.member
-        issuer_invites = grant.may_invite or charter.members_invite or is_founder(issuer)
+        issuer_invites = grant.may_invite or rules.members_invite or is_founder(issuer)
     return "" if issuer == member else "broken_chain"
 
 
-def fault_in_own_chain(charter: AdmissionRules, member: bytes, grants: Grants, verify: Verify) -> str:
-    """Like `fault_in_chain`, for a device that checks its grants before it has read the shared state.
+def own_chain_rejection(rules: AdmissionRules, member: bytes, grants: Grants, verify: Verify) -> str:
+    """Like `chain_rejection`, for a device that checks its grants before it has read the shared state.
 
     It cannot know the later founders yet, so it assumes that every issuer may invite.
     """
-    return fault_in_chain(charter, member, grants, verify, lambda key: True)  # noqa: ARG005
+    return chain_rejection(rules, member, grants, verify, lambda key: True)  # noqa: ARG005
 
 
-def may_invite(charter: AdmissionRules, member: bytes, grants: Grants, *, is_founder: bool = False) -> bool:
+def may_invite(rules: AdmissionRules, member: bytes, grants: Grants, *, is_founder: bool = False) -> bool:
     """Return whether a member with this valid chain may admit others."""
-    if member == charter.founder:
+    if member == rules.founder:
         return True
-    return len(grants) < MAX_GRANTS and (is_founder or charter.members_invite or grants[-1].may_invite)
+    return len(grants) < MAX_GRANTS and (is_founder or rules.members_invite or grants[-1].may_invite)
 
 
-def mark_of(grant: Grant) -> bytes:
+def grant_fingerprint(grant: Grant) -> bytes:
     """Return a short hash that identifies a grant.
 
     It has twelve bytes. With eight, an attacker could find two colliding grants and pass one off as the other.
     """
-    return hashlib.sha256(grant.signature).digest()[:MARK_BYTES]
+    return hashlib.sha256(grant.signature).digest()[:FINGERPRINT_BYTES]
 
 
-def passes_through(grants: Grants) -> set[bytes]:
+def intermediate_keys(grants: Grants) -> set[bytes]:
     """Return the keys of the intermediate members and inviters that a chain depends on."""
     return {grant.member for grant in grants[:-1]} | {grant.inviter for grant in grants if grant.inviter}
 
@@ -144,7 +144,7 @@ def proof_text(swarm: bytes, newcomer: bytes, member: bytes) -> bytes:
     return b"murmuration/join/1\0" + swarm + newcomer + member
 
 
-def fault_in_proof(
+def proof_rejection(
     invitation: Invitation, proof: bytes, *, swarm: bytes, newcomer: bytes, member: bytes, now_s: float, verify: Verify
 ) -> str:
     """Return the fault in an invitation or its proof, or "". This does not check that the inviter may invite."""

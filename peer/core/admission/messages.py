@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from peer.core.admission.discovery_keys import MAX_KEYS, DoorKey
+from peer.core.admission.discovery_keys import MAX_KEYS, DiscoveryKey
 from peer.core.admission.grants import Invitation
 from peer.core.messages import (
     MAX_ADDRESSES,
@@ -26,17 +26,17 @@ MAX_ANSWER_BYTES = MAX_SWARM_FILE_BYTES + 64 * 1024
 MAX_TASK_FILES = 68  # four kinds of files, and the modules of the code
 
 
-class Place(msgspec.Struct, frozen=True, array_like=True):
+class MemberAddress(msgspec.Struct, frozen=True, array_like=True):
     """A member and its addresses."""
 
     member: PublicKey
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=MAX_ADDRESSES)]  # without `/p2p/<id>`
 
 
-Places = Annotated[tuple[Place, ...], msgspec.Meta(max_length=MAX_PLACES)]
+Places = Annotated[tuple[MemberAddress, ...], msgspec.Meta(max_length=MAX_PLACES)]
 
 
-class Knock(Message, frozen=True):
+class JoinRequest(Message, frozen=True, tag="Knock"):
     """A request to join. `proof` is the signature of `proof_text` by the invitation's key.
 
     Members send it without invitation and proof to get newer door keys.
@@ -50,7 +50,7 @@ class Knock(Message, frozen=True):
     knows_limit: bool = False  # the sender follows a changed `limits.max_members`
 
 
-class Welcome(Message, frozen=True):
+class JoinAccepted(Message, frozen=True, tag="Welcome"):
     """Admits the newcomer. `swarm_file` is in canonical form, so its hash is the swarm id.
 
     The task's files follow this frame, in the order of `peer.train.team.task_files`. `file_bytes` has their lengths,
@@ -62,16 +62,16 @@ class Welcome(Message, frozen=True):
     door_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""  # the original key of a private swarm
     places: Places = ()
     file_bytes: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_TASK_FILES)] = ()
-    newer_keys: Annotated[tuple[DoorKey, ...], msgspec.Meta(max_length=MAX_KEYS)] = ()  # the current one first
+    newer_keys: Annotated[tuple[DiscoveryKey, ...], msgspec.Meta(max_length=MAX_KEYS)] = ()  # the current one first
 
 
-class Elsewhere(Message, frozen=True):
+class JoinRedirect(Message, frozen=True, tag="Elsewhere"):
     """Refers the newcomer to members that may admit it."""
 
     places: Places
 
 
-class Refused(Message, frozen=True):
+class JoinRejected(Message, frozen=True, tag="Refused"):
     """Rejects the newcomer. `reason` is a key of `FAULTS`, or `busy`.
 
     A full swarm sends `no_room` and its limit, because older versions ignore a reason that they do not know.
@@ -81,8 +81,8 @@ class Refused(Message, frozen=True):
     max_members: Count = 0  # 0: the swarm is not full
 
 
-class TooOld(Message, frozen=True):
-    """Rejects a newcomer without `Knock.knows_limit`. It cannot decode this, so it asks its user to update."""
+class ClientTooOld(Message, frozen=True, tag="TooOld"):
+    """Rejects a newcomer without `JoinRequest.knows_limit`. It cannot decode this, so it asks its user to update."""
 
 
-JoinAnswer = Welcome | Elsewhere | Refused | TooOld
+JoinAnswer = JoinAccepted | JoinRedirect | JoinRejected | ClientTooOld

@@ -3,8 +3,8 @@
 Each member writes `Statements` into its document of the shared state. The verdict depends on nothing else. Members may
 disagree during a partition, but agree again once they have read the same documents.
 
-- `founders_of` computes the founders, `effective_bans` the bans, and `Uses` the invitations that are used up.
-- `Judge` combines them into a verdict on a peer. `Gatekeeper` uses it to answer join requests.
+- `founders_of` computes the founders, `effective_bans` the bans, and `InvitationUses` the invitations that are used up.
+- `AdmissionPolicy` combines them into a verdict on a peer. `JoinHandler` uses it to answer join requests.
 
 A chain through a banned member is invalid, because that member could keep issuing grants. To keep the devices that it
 invited, the author of the ban lists their grants as `guests`. For a founder's ban, only founders' lists count.
@@ -25,24 +25,24 @@ from typing import NamedTuple
 
 import msgspec
 
-from peer.core.admission.discovery_keys import DoorEntry
+from peer.core.admission.discovery_keys import KeyAnnouncement
 from peer.core.admission.grants import (
     AdmissionRules,
     Invitation,
     Verify,
-    fault_in_chain,
-    fault_in_proof,
-    mark_of,
+    chain_rejection,
+    grant_fingerprint,
+    intermediate_keys,
     may_invite,
-    passes_through,
+    proof_rejection,
 )
-from peer.core.admission.messages import Knock
+from peer.core.admission.messages import JoinRequest
 from peer.core.admission.revisions import Revision
 from peer.core.messages import Grant, Grants, PeerId
 
 
 @dataclass(frozen=True, slots=True)
-class Offices:
+class FounderVotes:
     """One member's statements about founders."""
 
     named: Mapping[PeerId, int] = field(default_factory=dict)  # proposed founder -> time of the proposal
@@ -55,7 +55,7 @@ class Elector(NamedTuple):
     by: frozenset[PeerId] = frozenset()  # the members that its chain depends on
 
 
-class Ballot(NamedTuple):
+class VoteTally(NamedTuple):
     """The votes for one candidate."""
 
     votes: int
@@ -64,7 +64,7 @@ class Ballot(NamedTuple):
 
 def founders_of(
     first: PeerId | None,
-    stated: Mapping[PeerId, Offices],
+    stated: Mapping[PeerId, FounderVotes],
     electors: Mapping[PeerId, Elector] | None = None,
     liars: Collection[PeerId] = (),
 ) -> tuple[PeerId, ...]:
@@ -89,31 +89,31 @@ def founders_of(
         if founder in founders or founder in dismissed:
             continue
         founders[founder] = None
-        offices = stated.get(founder, Offices())
+        offices = stated.get(founder, FounderVotes())
         dismissed.update(peer for peer in offices.dismissed if peer not in founders)
         for peer, at in offices.named.items():
             heappush(waiting, (max(at, since + 1), peer))
     return tuple(founders)
 
 
-def _elected(stated: Mapping[PeerId, Offices], electors: Mapping[PeerId, Elector]) -> dict[PeerId, int]:
+def _elected(stated: Mapping[PeerId, FounderVotes], electors: Mapping[PeerId, Elector]) -> dict[PeerId, int]:
     """Return the candidates that have a majority, each with the time of its last vote."""
     ballots: dict[PeerId, dict[PeerId, int]] = {}
     for voter in electors:
-        for peer, at in stated.get(voter, Offices()).named.items():
+        for peer, at in stated.get(voter, FounderVotes()).named.items():
             ballots.setdefault(peer, {})[voter] = at
     elected = {}
     for peer, ballot in ballots.items():
-        count = ballot_for(peer, stated, electors)
+        count = tally_for(peer, stated, electors)
         if count.votes >= count.needed:
             elected[peer] = max(ballot.values())
     return elected
 
 
-def ballot_for(peer: PeerId, stated: Mapping[PeerId, Offices], electors: Mapping[PeerId, Elector]) -> Ballot:
+def tally_for(peer: PeerId, stated: Mapping[PeerId, FounderVotes], electors: Mapping[PeerId, Elector]) -> VoteTally:
     """Count the votes for `peer`. It needs more than half of the electors that do not depend on it."""
     electorate = [one for one, elector in electors.items() if peer not in elector.by]
-    return Ballot(sum(peer in stated.get(one, Offices()).named for one in electorate), len(electorate) // 2 + 1)
+    return VoteTally(sum(peer in stated.get(one, FounderVotes()).named for one in electorate), len(electorate) // 2 + 1)
 
 
 Votes = Mapping[PeerId, Collection[PeerId]]
@@ -143,7 +143,7 @@ Listed = Mapping[tuple[bytes, PeerId], int]
 
 
 @dataclass(slots=True)
-class Uses:
+class InvitationUses:
     """The uses of invitations, as recorded by the members that may invite.
 
     During a partition, an invitation may be used too often. Its places then go first to the devices that its creator
@@ -198,109 +198,115 @@ class Statements:
     allowed: Mapping[PeerId, Grants] = field(default_factory=dict)  # chains of itself and of peers admitted by name
     settled: Mapping[bytes, int] = field(default_factory=dict)  # short id of an invitation -> uses besides `admitted`
     closed: frozenset[bytes] = frozenset()  # withdrawn invitations
-    guests: Mapping[PeerId, frozenset[bytes]] = field(default_factory=dict)  # banned -> `mark_of` grants that stay
+    guests: Mapping[PeerId, frozenset[bytes]] = field(
+        default_factory=dict
+    )  # banned -> `grant_fingerprint` grants that stay
     named: Mapping[PeerId, int] = field(default_factory=dict)  # proposed founder -> time
     dismissed: frozenset[PeerId] = frozenset()  # founders to depose
     revisions: Mapping[int, Revision] = field(default_factory=dict)  # of the swarm's settings, by time
-    doors: Mapping[int, DoorEntry] = field(default_factory=dict)  # door keys, by the time of their introduction
+    key_fingerprints: Mapping[int, KeyAnnouncement] = field(
+        default_factory=dict
+    )  # door keys, by the time of their introduction
 
 
-class Judge:
+class AdmissionPolicy:
     """Judges peers for the member `own`. It assumes empty documents until `read` is called."""
 
     def __init__(
         self,
-        charter: AdmissionRules,
+        rules: AdmissionRules,
         *,
         verify: Verify,
         peer_id_of: Callable[[bytes], PeerId],
         own: PeerId | None = None,
     ) -> None:
-        self.charter = charter
+        self.rules = rules
         self._own = own
         self.banned: frozenset[PeerId] = frozenset()
         self._peer_id_of = peer_id_of
-        self._first = peer_id_of(charter.founder) if charter.founder else None
+        self._first = peer_id_of(rules.founder) if rules.founder else None
         self.founders: tuple[PeerId, ...] = founders_of(self._first, {})  # by rank
-        self.ballot: Callable[[PeerId], Ballot] = lambda peer: ballot_for(peer, {}, {})  # votes to make it a founder
+        self.ballot: Callable[[PeerId], VoteTally] = lambda peer: tally_for(peer, {}, {})  # votes to make it a founder
         self._allowed: dict[PeerId, list[Grants]] = {}
-        self._uses = Uses()
-        self._guests: dict[PeerId, frozenset[bytes]] = {}
+        self._uses = InvitationUses()
+        self._invitees: dict[PeerId, frozenset[bytes]] = {}
         verified = lru_cache(MAX_REMEMBERED)(verify)
-        self._fault_in_chain = lru_cache(MAX_REMEMBERED)(
-            lambda member, grants: fault_in_chain(charter, member, grants, verified, self._is_founder)
+        self._chain_rejection = lru_cache(MAX_REMEMBERED)(
+            lambda member, grants: chain_rejection(rules, member, grants, verified, self._is_founder)
         )
 
     def read(
         self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId] = ()
     ) -> bool:
         """Read the current documents of all members. Return whether any verdict may have changed."""
-        before = self.founders, self.banned, self._allowed, self._uses, self._guests
+        before = self.founders, self.banned, self._allowed, self._uses, self._invitees
         self._settle_founders(statements, members, liars)
-        self._guests = self._guests_of(statements, ())
+        self._invitees = self._invitees_of(statements, ())
         self.banned = self._bans(statements, members, liars)
-        self._guests = self._guests_of(statements, {a for a, stated in statements.items() if self._admits(a, stated)})
-        self._allowed, self._uses = {}, Uses()
+        self._invitees = self._invitees_of(
+            statements, {a for a, stated in statements.items() if self._admits(a, stated)}
+        )
+        self._allowed, self._uses = {}, InvitationUses()
         for author, stated in sorted(statements.items()):
             for peer, grants in stated.allowed.items():
                 self._allowed.setdefault(peer, []).append(grants)
             if (stated.admitted or stated.settled or stated.closed) and self._admits(author, stated):
                 self._uses.add(author, stated.admitted, stated.settled, stated.closed)
-        return before != (self.founders, self.banned, self._allowed, self._uses, self._guests)
+        return before != (self.founders, self.banned, self._allowed, self._uses, self._invitees)
 
     def _settle_founders(
         self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId]
     ) -> None:
-        stated = {author: Offices(one.named, one.dismissed | one.bans) for author, one in statements.items()}
+        stated = {author: FounderVotes(one.named, one.dismissed | one.bans) for author, one in statements.items()}
         electors = {}
-        if self.charter.is_private and any(one.named for author, one in statements.items() if author != self._first):
+        if self.rules.is_private and any(one.named for author, one in statements.items() if author != self._first):
             self._set_founders(founders_of(self._first, stated, liars=liars))  # ignore the previous result
-            self._guests = self._guests_of(statements, ())
+            self._invitees = self._invitees_of(statements, ())
             certain = effective_bans(self.founders, _votes(statements), (), liars)
             voters = [member for member in members if self._has_a_vote(member, statements, certain)]
             electors = {
                 voter: self._elector(statements.get(voter, Statements()).allowed.get(voter, ())) for voter in voters
             }
         self._set_founders(founders_of(self._first, stated, electors, liars))
-        self.ballot = lambda peer: ballot_for(peer, stated, electors)
+        self.ballot = lambda peer: tally_for(peer, stated, electors)
 
     def _set_founders(self, founders: tuple[PeerId, ...]) -> None:
         if founders != self.founders:
             self.founders = founders
-            self._fault_in_chain.cache_clear()  # founders may invite regardless of their grants
+            self._chain_rejection.cache_clear()  # founders may invite regardless of their grants
 
     def _elector(self, grants: Grants) -> Elector:
-        keys = passes_through(grants) | {grant.issuer for grant in grants}
+        keys = intermediate_keys(grants) | {grant.issuer for grant in grants}
         return Elector(frozenset(map(self._peer_id_of, keys)))
 
     def _is_founder(self, member: bytes) -> bool:
         return self._peer_id_of(member) in self.founders
 
-    def fault_of(self, member: bytes, grants: Grants = ()) -> str:
+    def rejection_reason(self, member: bytes, grants: Grants = ()) -> str:
         """Return why the public key `member` with these grants does not belong to the swarm, or "" if it does."""
         peer = self._peer_id_of(member)
         if peer in self.banned:
             return "banned"
-        if not self.charter.is_private:
+        if not self.rules.is_private:
             return ""
-        fault = self._fault_in(member, grants)
+        fault = self._rejection_for(member, grants)
         return "" if fault and self._granted(member) else fault
 
-    def sound_chain(self, member: bytes, grants: Grants = ()) -> Grants:
+    def valid_chain(self, member: bytes, grants: Grants = ()) -> Grants:
         """Return `grants` if they are valid, or else a valid chain for this key from the documents."""
-        return grants if grants and not self._fault_in(member, grants) else self._granted(member)
+        return grants if grants and not self._rejection_for(member, grants) else self._granted(member)
 
     def inviting_chain(self, member: bytes) -> Grants:
         """Return a chain from the documents that allows this key to invite, or an empty one."""
         chains = self._allowed.get(self._peer_id_of(member), ())
         inviting = (grants for grants in chains if grants and grants[-1].may_invite)
-        return next((grants for grants in inviting if not self._fault_in(member, grants)), ())
+        return next((grants for grants in inviting if not self._rejection_for(member, grants)), ())
 
     def may_invite(self, member: bytes, grants: Grants = ()) -> bool:
-        if not self.charter.is_private or self.fault_of(member, grants):
+        if not self.rules.is_private or self.rejection_reason(member, grants):
             return False
-        chain = self.sound_chain(member, grants)
-        return may_invite(self.charter, member, chain, is_founder=self._is_founder(member))
+        chain = self.valid_chain(member, grants)
+        return may_invite(self.rules, member, chain, is_founder=self._is_founder(member))
 
     def is_closed(self, invitation: bytes) -> bool:
         return invitation in self._uses.closed
@@ -310,17 +316,17 @@ class Judge:
 
     def _granted(self, member: bytes) -> Grants:
         chains = self._allowed.get(self._peer_id_of(member), ())
-        return next((grants for grants in chains if grants and not self._fault_in(member, grants)), ())
+        return next((grants for grants in chains if grants and not self._rejection_for(member, grants)), ())
 
-    def _fault_in(self, member: bytes, grants: Grants) -> str:
-        fault = str(self._fault_in_chain(member, grants))
+    def _rejection_for(self, member: bytes, grants: Grants) -> str:
+        fault = str(self._chain_rejection(member, grants))
         if fault or not grants:
             return fault
-        if self._rests_on(grants, self.banned):
+        if self._depends_on(grants, self.banned):
             return "invited_by_banned"
-        return "used_up" if any(self._came_too_late(grant) for grant in grants) else ""
+        return "used_up" if any(self._is_late_use(grant) for grant in grants) else ""
 
-    def _came_too_late(self, grant: Grant) -> bool:
+    def _is_late_use(self, grant: Grant) -> bool:
         issuer = self._peer_id_of(grant.issuer)
         maker = self._peer_id_of(grant.inviter) if grant.inviter else issuer
         return self._uses.is_late(grant, self._peer_id_of(grant.member), issuer, maker)
@@ -329,7 +335,7 @@ class Judge:
         self, statements: Mapping[PeerId, Statements], members: Collection[PeerId], liars: Collection[PeerId]
     ) -> frozenset[PeerId]:
         votes = _votes(statements)
-        if not self.charter.is_private:  # an attacker could create a key per vote
+        if not self.rules.is_private:  # an attacker could create a key per vote
             mine = votes.get(self._own, frozenset()) if self._own is not None else frozenset()
             return effective_bans(self.founders, votes, (), {*liars, *mine})
         certain = effective_bans(self.founders, votes, (), liars)
@@ -348,22 +354,22 @@ class Judge:
         return (
             self._is_chain_of(author, grants)
             and all(grant.uses or not grant.invitation for grant in grants)
-            and not self._rests_on(grants, banned)
+            and not self._depends_on(grants, banned)
         )
 
-    def _rests_on(self, grants: Grants, banned: Collection[PeerId]) -> bool:
+    def _depends_on(self, grants: Grants, banned: Collection[PeerId]) -> bool:
         """Return whether a valid chain depends on a banned member without being listed as its guest."""
         for place, grant in enumerate(grants):
             for key in (grant.issuer, grant.inviter):
                 peer = self._peer_id_of(key) if key else None
                 if peer is None or peer not in banned:
                     continue
-                guests = self._guests.get(peer, frozenset())
-                if not any(mark_of(later) in guests for later in grants[place:]):
+                guests = self._invitees.get(peer, frozenset())
+                if not any(grant_fingerprint(later) in guests for later in grants[place:]):
                     return True
         return False
 
-    def _guests_of(
+    def _invitees_of(
         self, statements: Mapping[PeerId, Statements], inviters: Collection[PeerId]
     ) -> dict[PeerId, frozenset[bytes]]:
         """Return the grants that stay valid for each banned member. `inviters` have no effect on a founder's ban."""
@@ -378,22 +384,22 @@ class Judge:
 
     def _admits(self, author: PeerId, stated: Statements) -> bool:
         """Return whether the author's document proves that it may invite."""
-        if author in self.banned or not self.charter.is_private:
+        if author in self.banned or not self.rules.is_private:
             return False
         if author in self.founders:
             return True
         grants = stated.allowed.get(author, ())
         return (
             self._is_chain_of(author, grants)
-            and not self._rests_on(grants, self.banned)
-            and may_invite(self.charter, grants[-1].member, grants)
+            and not self._depends_on(grants, self.banned)
+            and may_invite(self.rules, grants[-1].member, grants)
         )
 
     def _is_chain_of(self, author: PeerId, grants: Grants) -> bool:
         return (
             bool(grants)
             and self._peer_id_of(grants[-1].member) == author
-            and not self._fault_in_chain(grants[-1].member, grants)
+            and not self._chain_rejection(grants[-1].member, grants)
         )
 
 
@@ -402,7 +408,7 @@ def _votes(statements: Mapping[PeerId, Statements]) -> dict[PeerId, frozenset[Pe
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class JoinDecision:
     """The answer to a join request. An empty `fault` admits. `use` is a new grant that the caller must record."""
 
     fault: str = ""
@@ -410,12 +416,12 @@ class Decision:
     use: Grant | None = None
 
 
-class Gatekeeper:
+class JoinHandler:
     """Answers join requests for the member with the key `own`. It sends and stores nothing."""
 
     def __init__(
         self,
-        judge: Judge,
+        policy: AdmissionPolicy,
         own: bytes,
         *,
         sign: Callable[[bytes], bytes],
@@ -423,8 +429,8 @@ class Gatekeeper:
         verify: Verify,
         peer_id_of: Callable[[bytes], PeerId],
     ) -> None:
-        self._judge = judge
-        self._charter = judge.charter
+        self._policy = policy
+        self._rules = policy.rules
         self._own = own
         self._sign = sign
         self._own_grants = own_grants
@@ -433,47 +439,47 @@ class Gatekeeper:
 
     @property
     def may_invite(self) -> bool:
-        return self._judge.may_invite(self._own, self._own_grants())
+        return self._policy.may_invite(self._own, self._own_grants())
 
-    def decide(self, knock: Knock, newcomer: bytes, known: Grants, *, now_s: float, at: int) -> Decision:
+    def decide(self, request: JoinRequest, newcomer: bytes, known: Grants, *, now_s: float, at: int) -> JoinDecision:
         """Decide on the request of the key `newcomer`. `known` are the grants in its record, if it has one.
 
         A repeated request gets the same grants. `now_s` is Unix time, and `at` is a timestamp of the hybrid clock.
         """
-        if knock.swarm != self._charter.swarm:
-            return Decision("not_invited")
-        fault = self._judge.fault_of(newcomer, known)
+        if request.swarm != self._rules.swarm:
+            return JoinDecision("not_invited")
+        fault = self._policy.rejection_reason(newcomer, known)
         if not fault:
-            return Decision(grants=self._judge.sound_chain(newcomer, known))
+            return JoinDecision(grants=self._policy.valid_chain(newcomer, known))
         if fault == "banned":
-            return Decision(fault)
-        if knock.invitation is None or self._charter.policy == "allow-list":
-            return Decision("not_invited")
-        return self._decide_invitation(knock.invitation, knock.proof, newcomer, now_s, at)
+            return JoinDecision(fault)
+        if request.invitation is None or self._rules.policy == "allow-list":
+            return JoinDecision("not_invited")
+        return self._decide_invitation(request.invitation, request.proof, newcomer, now_s, at)
 
     def _decide_invitation(
         self, invitation: Invitation, proof: bytes, newcomer: bytes, now_s: float, at: int
-    ) -> Decision:
-        fault = fault_in_proof(
+    ) -> JoinDecision:
+        fault = proof_rejection(
             invitation,
             proof,
-            swarm=self._charter.swarm,
+            swarm=self._rules.swarm,
             newcomer=newcomer,
             member=self._own,
             now_s=now_s,
             verify=self._verify,
         )
         if fault:
-            return Decision(fault)
+            return JoinDecision(fault)
         peer = self._peer_id_of(newcomer)
-        if not self._judge.may_invite(invitation.inviter, invitation.grants):
-            return Decision("inviter_may_not_invite")
-        if self._judge.is_closed(invitation.id):
-            return Decision("closed")
-        if invitation.uses and self._judge.num_used(invitation.id, by_others_than=peer) >= invitation.uses:
-            return Decision("used_up")
+        if not self._policy.may_invite(invitation.inviter, invitation.grants):
+            return JoinDecision("inviter_may_not_invite")
+        if self._policy.is_closed(invitation.id):
+            return JoinDecision("closed")
+        if invitation.uses and self._policy.num_used(invitation.id, by_others_than=peer) >= invitation.uses:
+            return JoinDecision("used_up")
         if not self.may_invite:
-            return Decision("not_here")
+            return JoinDecision("not_here")
         grants = self.grant(
             newcomer,
             at,
@@ -482,11 +488,11 @@ class Gatekeeper:
             uses=invitation.uses,
             inviter=b"" if invitation.inviter == self._own else invitation.inviter,
         )
-        return Decision(grants=grants, use=grants[-1])
+        return JoinDecision(grants=grants, use=grants[-1])
 
     def grant(self, member: bytes, at: int, *, may_invite: bool, **invitation: object) -> Grants:
         """Return a chain that admits `member`. The local member must be allowed to invite."""
         plain = Grant(self._own, member, may_invite, at, **invitation)  # type: ignore[arg-type]  # Grant's own fields
-        signature = self._sign(plain.signed_part(self._charter.swarm))
-        above = self._judge.sound_chain(self._own, self._own_grants())
+        signature = self._sign(plain.signed_part(self._rules.swarm))
+        above = self._policy.valid_chain(self._own, self._own_grants())
         return (*above, msgspec.structs.replace(plain, signature=signature))

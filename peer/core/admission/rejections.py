@@ -10,13 +10,13 @@ from peer.core.messages import (
     PeerId,
 )
 
-BROKE_A_RULE: Final = "broke_a_rule"
-TOLD_TWO_STORIES: Final = "told_two_stories"
+PROTOCOL_VIOLATION: Final = "broke_a_rule"
+EQUIVOCATED: Final = "told_two_stories"
 WRONG_VERSION: Final = "wrong_version"
 SWARM_FULL: Final = "swarm_full"
 RAISE_LIMIT: Final = "`murmuration swarm set limits.max_members NUMBER FOUNDER_DIR`"
 
-FAULTS: Final[Mapping[str, str]] = {
+REJECTION_REASONS: Final[Mapping[str, str]] = {
     # faults in a peer's grants
     "not_a_member": "they do not know this device as a member",
     "not_invited": "the swarm admits only devices that a member has invited or allowed",
@@ -38,8 +38,8 @@ FAULTS: Final[Mapping[str, str]] = {
 }
 
 OTHER_CAUSES: Final[Mapping[str, str]] = {
-    BROKE_A_RULE: "it has broken a rule of the protocol, so it is rejected for a minute",
-    TOLD_TWO_STORIES: "its key was used by two devices, so the key is banned permanently",
+    PROTOCOL_VIOLATION: "it has broken a rule of the protocol, so it is rejected for a minute",
+    EQUIVOCATED: "its key was used by two devices, so the key is banned permanently",
     WRONG_VERSION: "they run another version of Murmuration",
     SWARM_FULL: "the swarm is full",
 }
@@ -51,12 +51,12 @@ def explain_rejection(fault: str, peer: PeerId, folder: str) -> tuple[str, str]:
     join = f"`murmuration join TICKET {shlex.quote(folder)}`"
     helps = {
         "banned": f"The member that banned it can run `murmuration swarm unban {peer} DIR`.",
-        BROKE_A_RULE: "Install the same version of Murmuration on all devices; the log has details.",
-        TOLD_TWO_STORIES: f"{join[:-1]} --new-key` makes this device a member again, with another key.",
+        PROTOCOL_VIOLATION: "Install the same version of Murmuration on all devices; the log has details.",
+        EQUIVOCATED: f"{join[:-1]} --new-key` makes this device a member again, with another key.",
         WRONG_VERSION: "Install the same version of Murmuration on all devices.",
         SWARM_FULL: f"This device keeps trying. A founder can raise the limit with {RAISE_LIMIT}.",
     }
-    why = FAULTS.get(fault) or OTHER_CAUSES[fault]
+    why = REJECTION_REASONS.get(fault) or OTHER_CAUSES[fault]
     return (
         f"Members reject this device: {why}.",
         helps.get(fault, f"{join} makes it a member again, with a new ticket."),

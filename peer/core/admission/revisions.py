@@ -75,7 +75,7 @@ def with_settings(settings: Table, changes: Mapping[str, Any]) -> Table:
     return changed
 
 
-def overtaken(own: Iterable[DatedRevision], others: Iterable[DatedRevision], before: int) -> list[DatedRevision]:
+def superseded(own: Iterable[DatedRevision], others: Iterable[DatedRevision], before: int) -> list[DatedRevision]:
     """Return the revisions in `own` that are older than `before` and can be deleted.
 
     These are cancelled revisions, cancellations whose target is deleted, and revisions that later ones overwrite

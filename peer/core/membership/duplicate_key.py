@@ -26,7 +26,7 @@ class OtherDevice:
     told_by: PeerId
 
 
-class KeyUse:
+class DuplicateKeyDetector:
     """Detects two running devices with one key, such as a copied folder.
 
     Each start of a daemon has a random 8-byte `instance`, which is in its `Hello`. If a member is linked to a key and
@@ -72,7 +72,7 @@ class KeyUse:
         return OtherDevice(goodbye.address, goodbye.since_ms / 1000, by)
 
 
-def is_another(one: Hello, other: Hello) -> bool:
+def is_other_instance(one: Hello, other: Hello) -> bool:
     """Return whether two greetings are from different instances. Older versions send no instance."""
     return bool(one.instance and other.instance) and one.instance != other.instance
 

@@ -30,7 +30,7 @@ import msgspec
 from peer.core.membership.live_members import LiveMembers
 from peer.core.membership.swim import MAX_SUSPICIONS, Suspicion, Suspicions
 from peer.core.messages import MAX_RECORDS, Message, PeerId, PeerRecord, Records
-from peer.core.reconciliation import RECORDS, Versions, key_of, version_of
+from peer.core.reconciliation import RECORDS, VersionSet, key_of, version_of
 from peer.core.routing.rate_limits import PeerTokenBuckets
 from peer.core.timers import Timers
 
@@ -54,7 +54,7 @@ Subject = tuple[PeerId, PeerId | None]  # the member concerned, and the accuser 
 
 
 @dataclass(slots=True, eq=False)
-class Member:
+class RosterEntry:
     """The table entry of another member."""
 
     record: PeerRecord
@@ -63,14 +63,14 @@ class Member:
     accusations: tuple[Suspicion, ...] = ()  # why it was declared dead
 
 
-def age_of(record: PeerRecord) -> Age:
+def record_order(record: PeerRecord) -> Age:
     """Return the pair that orders the records of one author."""
     return (record.incarnation, record.revision)
 
 
 def is_newer(one: PeerRecord, other: PeerRecord) -> bool:
     """Compare records of one author. If a dishonest author signed two of one age, the signature breaks the tie."""
-    return (age_of(one), one.signature) > (age_of(other), other.signature)
+    return (record_order(one), one.signature) > (record_order(other), other.signature)
 
 
 class Roster:
@@ -81,11 +81,11 @@ class Roster:
     """
 
     def __init__(self, own_id: PeerId, rng: Random) -> None:
-        self.entries: dict[PeerId, Member] = {}
+        self.entries: dict[PeerId, RosterEntry] = {}
         self.live: set[PeerId] = set()
-        self.versions = Versions(RECORDS, rng)
+        self.versions = VersionSet(RECORDS, rng)
         self.members = LiveMembers(own_id)
-        self._gone: dict[PeerId, Member] = {}  # the entries that are not alive
+        self._gone: dict[PeerId, RosterEntry] = {}  # the entries that are not alive
 
     def lost(self) -> dict[PeerId, PeerRecord]:
         """Return the members that vanished without a goodbye, most recent first."""
@@ -97,7 +97,7 @@ class Roster:
         known = self.entries.get(peer)
         is_alive = not record.has_left
         if known is None:
-            self.entries[peer] = Member(record, now, is_alive)
+            self.entries[peer] = RosterEntry(record, now, is_alive)
         else:
             known.since = known.since if known.is_alive == is_alive else now
             known.record, known.is_alive, known.accusations = record, is_alive, ()
@@ -115,7 +115,7 @@ class Roster:
         number = min(record.incarnation, MAX_PART) << 24 | min(record.revision, MAX_PART)
         self.versions.put(key_of(record.author), version_of(number, bytes([level]) + record.signature))
 
-    def bury(self, peer: PeerId, accusations: tuple[Suspicion, ...], now: float) -> None:
+    def mark_dead(self, peer: PeerId, accusations: tuple[Suspicion, ...], now: float) -> None:
         """Declare a member dead."""
         member = self.entries[peer]
         member.is_alive, member.since, member.accusations = False, now, accusations
@@ -229,7 +229,7 @@ class Suspect:
     timer: float | None = None
 
 
-class Verdict(Enum):
+class SuspicionOutcome(Enum):
     """The meaning of a received suspicion."""
 
     NOTHING = "nothing"
@@ -267,7 +267,7 @@ class Suspects:
         self._timers: Timers[Suspect] = Timers()
         self._accusers = PeerTokenBuckets(ACCUSATIONS_BURST, 1 / interval_s, max_members)
 
-    def set_pace(self, interval_s: float, mult: float, max_members: int) -> None:
+    def set_timing(self, interval_s: float, mult: float, max_members: int) -> None:
         self._interval_s, self._mult = interval_s, mult
         self._accusers = PeerTokenBuckets(ACCUSATIONS_BURST, 1 / interval_s, max_members)
 
@@ -286,17 +286,17 @@ class Suspects:
 
     def receive(
         self, suspicion: Suspicion, own: PeerRecord, sender: PeerId, now: float, links: Container[PeerId]
-    ) -> Verdict:
+    ) -> SuspicionOutcome:
         peer, accuser = self._peer_id_of(suspicion.suspect), self._peer_id_of(suspicion.author)
         known = self._roster.entries.get(peer)
         if known is None and peer != self._own_id:
-            return Verdict.NOTHING
-        age, newest = (suspicion.incarnation, suspicion.revision), age_of(own if known is None else known.record)
+            return SuspicionOutcome.NOTHING
+        age, newest = (suspicion.incarnation, suspicion.revision), record_order(own if known is None else known.record)
         if age != newest:  # if it names a newer record, reconciliation brings both
-            return Verdict.OUTDATED if age < newest else Verdict.NOTHING
+            return SuspicionOutcome.OUTDATED if age < newest else SuspicionOutcome.NOTHING
         if known is None:
             # The accuser may be unknown after a partition, so the sender's allowance pays.
-            return self._weigh(suspicion, own.swarm, sender, now) or Verdict.OURS
+            return self._weigh(suspicion, own.swarm, sender, now) or SuspicionOutcome.OURS
         suspect = self._suspects.get(peer)
         if suspect is not None and (accuser in suspect.accusers or len(suspect.accusers) >= MAX_ACCUSERS):
             self._rumors.add_holder((peer, accuser), suspicion, sender)
@@ -304,18 +304,18 @@ class Suspects:
             verdict = self._weigh(suspicion, own.swarm, accuser, now)
             if verdict is None:
                 self._accuse(peer, accuser, suspicion, now, links, sender)
-            return verdict or Verdict.NEWS
-        return Verdict.NOTHING
+            return verdict or SuspicionOutcome.NEWS
+        return SuspicionOutcome.NOTHING
 
-    def _weigh(self, suspicion: Suspicion, swarm: bytes, payer: PeerId, now: float) -> Verdict | None:
+    def _weigh(self, suspicion: Suspicion, swarm: bytes, payer: PeerId, now: float) -> SuspicionOutcome | None:
         """Return why a suspicion does not count, or None if it does. A forged one uses up no allowance."""
         is_signed = self._verify(suspicion.author, suspicion.signed_part(), suspicion.signature)
         if suspicion.swarm != swarm or not is_signed:
-            return Verdict.FORGED
+            return SuspicionOutcome.FORGED
         if self._accusers.take(payer, now):
             return None
         self._counters["suspicions_ignored"] += 1
-        return Verdict.NOTHING
+        return SuspicionOutcome.NOTHING
 
     def suspect_locally(
         self, peer: PeerId, own: PeerRecord, sign: Callable[[bytes], bytes], now: float, links: Container[PeerId]
@@ -346,7 +346,7 @@ class Suspects:
             periods = 0.0 if peer in links else self._rng.uniform(0.0, self._num_live / VOLUNTEERS)
             suspect.check_at = now + periods * self._interval_s
         suspect.accusers[accuser] = suspicion
-        if self._is_convicted(suspect):
+        if self._is_confirmed_dead(suspect):
             suspect.check_at = None
         self._rumors.add((peer, accuser), suspicion, sender)
         self._roster.note_version(self._roster.entries[peer].record, len(suspect.accusers))
@@ -355,12 +355,12 @@ class Suspects:
     def refuted(self, peer: PeerId, record: PeerRecord, now: float) -> bool:
         """Clear the suspicion if `record` is newer than it. Return whether there was one to clear."""
         suspect = self._suspects.get(peer)
-        if suspect is None or age_of(record) <= suspect.age:
+        if suspect is None or record_order(record) <= suspect.age:
             return False
         self.clear(peer)
         if not record.has_left:
             for accuser in suspect.accusers:
-                self._accusers.fine(accuser, FALSE_ALARM_COST, now)
+                self._accusers.penalize(accuser, FALSE_ALARM_COST, now)
         return True
 
     def clear(self, peer: PeerId) -> None:
@@ -373,14 +373,14 @@ class Suspects:
     def get_timer(self) -> float | None:
         return self._timers.heap[0][0] if self._timers.heap else None
 
-    def judge(self, now: float) -> tuple[list[PeerId], list[PeerId]]:
+    def due_verdicts(self, now: float) -> tuple[list[PeerId], list[PeerId]]:
         """Return the suspects to ping now, and those that were just declared dead."""
         to_ping, dead = [], []
         for suspect in self._timers.due(now):
             is_over = self._ends_at(suspect) <= now
-            if is_over and self._is_convicted(suspect):
+            if is_over and self._is_confirmed_dead(suspect):
                 self.clear(suspect.peer)
-                self._roster.bury(suspect.peer, tuple(suspect.accusers.values()), now)
+                self._roster.mark_dead(suspect.peer, tuple(suspect.accusers.values()), now)
                 self._counters["members_lost"] += 1
                 dead.append(suspect.peer)
                 continue
@@ -395,7 +395,7 @@ class Suspects:
                 self._plan(suspect)
         return to_ping, dead
 
-    def excuse(self, slept_s: float) -> None:
+    def extend_timeouts(self, slept_s: float) -> None:
         """Extend all timeouts after the process was stalled, because refutations may be waiting unread."""
         for suspect in self._suspects.values():
             suspect.since += slept_s
@@ -410,7 +410,7 @@ class Suspects:
         """K, limited to the other members that are not suspects themselves."""
         return min(EXPECTED_CONFIRMATIONS, self._num_live - len(self._suspects) - 1)
 
-    def _is_convicted(self, suspect: Suspect) -> bool:
+    def _is_confirmed_dead(self, suspect: Suspect) -> bool:
         """Return whether the evidence is more than one remote accusation."""
         return self._own_id in suspect.accusers or len(suspect.accusers) >= NEEDED_ACCUSERS
 

@@ -106,7 +106,7 @@ class RecordsWanted(Message, frozen=True):
 ProbeMessage = Ping | PingFor | Ack | Nack
 
 
-class Awareness:
+class LocalHealth:
     """Lifeguard's Local Health Multiplier [Dadgar, Phillips, Currey 2018, section IV-A]. A score of 0 is healthy.
 
     A member that lacks CPU or bandwidth reads answers late, and would suspect healthy members. Failed pings, helpers
@@ -128,7 +128,7 @@ class Awareness:
         return duration_s * (self.score + 1)
 
 
-class Stage(Enum):
+class PingStage(Enum):
     """The progress of a ping."""
 
     DIRECT = "direct"
@@ -139,12 +139,12 @@ class Stage(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Probe:
+class PendingPing:
     """An unanswered ping. It has an `asker` if it is on behalf of another member."""
 
     number: int
     target: PeerId
-    stage: Stage
+    stage: PingStage
     helpers: set[PeerId] = field(default_factory=set)
     nacks: set[PeerId] = field(default_factory=set)
     is_cut_off: bool = False  # the target cannot be dialed from here
@@ -153,7 +153,7 @@ class Probe:
     timer: float | None = None
 
 
-class Turns:
+class ShuffledRoundRobin:
     """A round-robin order that is shuffled for each pass."""
 
     def __init__(self, rng: Random) -> None:
@@ -173,7 +173,7 @@ class Turns:
 
 
 class MemberTable(Protocol):
-    """The queries that `Probing` makes to `MembershipCore`."""
+    """The queries that `FailureDetector` makes to `MembershipCore`."""
 
     def live(self) -> Collection[PeerId]:
         """Return the other live members, including suspects."""
@@ -194,29 +194,29 @@ class MemberTable(Protocol):
         """Return the public key of a live member."""
 
 
-class Probing:
+class FailureDetector:
     """The pings of one member. `MembershipCore` empties `outbox` and `failed`."""
 
     def __init__(
         self, table: MemberTable, *, interval_s: float, timeout_s: float, num_helpers: int, rng: Random, now: float
     ) -> None:
-        self.health = Awareness()
+        self.health = LocalHealth()
         self.outbox: list[tuple[PeerId, Message]] = []
         self.failed: list[PeerId] = []  # answered neither directly nor through a helper
         self._table = table
         self._interval_s, self._timeout_s, self._num_helpers = interval_s, timeout_s, num_helpers
         self._rng = rng
-        self._linked, self._strangers = Turns(rng), Turns(rng)
+        self._linked, self._strangers = ShuffledRoundRobin(rng), ShuffledRoundRobin(rng)
         self._num_periods = rng.randrange(STRANGER_EVERY)  # members that start together dial at different times
         self._alert_until = 0
         self._next_period = now + rng.uniform(0.0, interval_s)
         self._count = 0
-        self._probes: dict[int, Probe] = {}
-        self._targets: dict[PeerId, Probe] = {}  # probes without an asker
-        self._errands: Counter[PeerId] = Counter()
-        self._timers: Timers[Probe] = Timers()
+        self._probes: dict[int, PendingPing] = {}
+        self._targets: dict[PeerId, PendingPing] = {}  # probes without an asker
+        self._relayed_pings: Counter[PeerId] = Counter()
+        self._timers: Timers[PendingPing] = Timers()
 
-    def set_pace(self, interval_s: float, timeout_s: float, num_helpers: int) -> None:
+    def set_timing(self, interval_s: float, timeout_s: float, num_helpers: int) -> None:
         """Apply new settings from the next period on."""
         self._interval_s, self._timeout_s, self._num_helpers = interval_s, timeout_s, num_helpers
 
@@ -229,15 +229,15 @@ class Probing:
     def handle_timer(self, now: float) -> None:
         for probe in self._timers.due(now):
             match probe.stage:
-                case Stage.DIRECT if probe.target in self._table.linked():
+                case PingStage.DIRECT if probe.target in self._table.linked():
                     self._repeat(probe, now)
-                case Stage.DIRECT | Stage.REPEATED:
+                case PingStage.DIRECT | PingStage.REPEATED:
                     self._ask_helpers(probe, now)
-                case Stage.INDIRECT:
+                case PingStage.INDIRECT:
                     self._fail(probe)
-                case Stage.ERRAND:
+                case PingStage.ERRAND:
                     self._send_nack(probe, now)
-                case Stage.LATE_ERRAND:
+                case PingStage.LATE_ERRAND:
                     self._end(probe)
         if now >= self._next_period:
             self._next_period = now + self.health.scale(self._interval_s)
@@ -246,7 +246,7 @@ class Probing:
             if peer is not None:
                 self.ping(peer, now)
 
-    def excuse(self, now: float) -> None:
+    def extend_timeouts(self, now: float) -> None:
         """Extend due probes after the process was stalled, because their answers may be waiting unread."""
         self.health.add(1)
         for probe in self._timers.due(now):
@@ -272,7 +272,7 @@ class Probing:
         """Ping a live member now, unless a ping to it is open."""
         if peer in self._targets:
             return
-        probe = self._targets[peer] = self._begin(peer, Stage.DIRECT)
+        probe = self._targets[peer] = self._begin(peer, PingStage.DIRECT)
         self.outbox.append((peer, Ping(probe.number)))
         self._timers.set(probe, now + self._timeout_for(peer, self._timeout_s))
 
@@ -285,22 +285,22 @@ class Probing:
                 probe.nacks.add(peer)  # its silence is no evidence of local ill health
             self._hurry(probe, now)
 
-    def _hurry(self, probe: Probe, now: float) -> None:
+    def _hurry(self, probe: PendingPing, now: float) -> None:
         """End the stage now if no answer can arrive."""
-        if probe.is_cut_off and (probe.stage is not Stage.INDIRECT or probe.nacks >= probe.helpers):
+        if probe.is_cut_off and (probe.stage is not PingStage.INDIRECT or probe.nacks >= probe.helpers):
             self._timers.set(probe, now)
 
-    def _repeat(self, probe: Probe, now: float) -> None:
-        probe.stage = Stage.REPEATED
+    def _repeat(self, probe: PendingPing, now: float) -> None:
+        probe.stage = PingStage.REPEATED
         self.outbox.append((probe.target, Ping(probe.number)))
         self._timers.set(probe, now + self._timeout_for(probe.target, self._timeout_s))
 
-    def _ask_helpers(self, probe: Probe, now: float) -> None:
+    def _ask_helpers(self, probe: PendingPing, now: float) -> None:
         target, table = probe.target, self._table
         if not table.is_alive(target):
             self._end(probe)
             return
-        probe.stage = Stage.INDIRECT
+        probe.stage = PingStage.INDIRECT
         is_linked = target in table.linked()
         probe.helpers.update(self._draw_helpers(target, is_linked))
         self.outbox += [(peer, PingFor(probe.number, table.key_of(target))) for peer in sorted(probe.helpers)]
@@ -319,7 +319,7 @@ class Probing:
             found += self._rng.sample(left, min(len(left), self._num_helpers - len(found)))
         return found
 
-    def _fail(self, probe: Probe) -> None:
+    def _fail(self, probe: PendingPing) -> None:
         self._end(probe)
         self._alert_until = self._num_periods + ALERT_PERIODS
         self.health.add(len(probe.helpers - probe.nacks) if probe.helpers else 1)
@@ -353,34 +353,34 @@ class Probing:
     # For others ------------------------------------------------------------------------------------------------
 
     def ping_for(self, asker: PeerId, number: int, target: PeerId, now: float) -> None:
-        if self._errands[asker] >= MAX_ERRANDS_EACH or self._errands.total() >= MAX_ERRANDS:
+        if self._relayed_pings[asker] >= MAX_ERRANDS_EACH or self._relayed_pings.total() >= MAX_ERRANDS:
             return
-        errand = self._begin(target, Stage.ERRAND)
+        errand = self._begin(target, PingStage.ERRAND)
         errand.asker, errand.their_number = asker, number
-        self._errands[asker] += 1
+        self._relayed_pings[asker] += 1
         self.outbox.append((target, Ping(errand.number)))
         self._timers.set(errand, now + NACK_SHARE * INDIRECT_FACTOR * self._timeout_s)
 
-    def _send_nack(self, errand: Probe, now: float) -> None:
+    def _send_nack(self, errand: PendingPing, now: float) -> None:
         assert errand.asker is not None
         self.outbox.append((errand.asker, Nack(errand.their_number)))
-        errand.stage = Stage.LATE_ERRAND
+        errand.stage = PingStage.LATE_ERRAND
         self._timers.set(errand, now + self._timeout_for(errand.target, self._timeout_s))
 
     def _timeout_for(self, peer: PeerId, duration_s: float) -> float:
         return self.health.scale(duration_s) * (1.0 if peer in self._table.linked() else DIAL_FACTOR)
 
-    def _begin(self, target: PeerId, stage: Stage) -> Probe:
+    def _begin(self, target: PeerId, stage: PingStage) -> PendingPing:
         self._count += 1
-        probe = self._probes[self._count] = Probe(self._count, target, stage)
+        probe = self._probes[self._count] = PendingPing(self._count, target, stage)
         return probe
 
-    def _end(self, probe: Probe) -> None:
+    def _end(self, probe: PendingPing) -> None:
         del self._probes[probe.number]
         probe.timer = None
         if probe.asker is None:
             del self._targets[probe.target]
-        elif self._errands[probe.asker] > 1:
-            self._errands[probe.asker] -= 1
+        elif self._relayed_pings[probe.asker] > 1:
+            self._relayed_pings[probe.asker] -= 1
         else:
-            del self._errands[probe.asker]
+            del self._relayed_pings[probe.asker]

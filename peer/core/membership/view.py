@@ -30,28 +30,28 @@ from peer.core.interface import QueuedCore
 from peer.core.membership.live_members import LiveMembers
 from peer.core.membership.suspicion import (
     MAX_PUSHED,
-    Member,
     Roster,
+    RosterEntry,
     Rumors,
     Suspects,
-    Verdict,
-    age_of,
+    SuspicionOutcome,
     in_messages,
     is_newer,
+    record_order,
 )
 from peer.core.membership.swim import (
     MAX_WANTED,
     Ack,
+    FailureDetector,
     Nack,
     Ping,
     PingFor,
-    Probing,
     RecordsWanted,
     Suspicion,
     Suspicions,
 )
 from peer.core.messages import Digest, Message, PeerId, PeerRecord, PublicKey, Records
-from peer.core.reconciliation import KEY_BYTES, RECORDS, Buckets, Compare, Heads, ReconciliationMessage, key_of
+from peer.core.reconciliation import KEY_BYTES, RECORDS, Buckets, Heads, ReconciliationMessage, RootDigest, key_of
 from peer.core.routing.rate_limits import PeerTokenBuckets
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ class MembershipCore(QueuedCore[MembershipEvent]):
         self.own_id = own_id
         self.watchers_of: Callable[[PeerId], Iterable[PeerId]] = lambda peer: ()  # noqa: ARG005
         """Returns the peers that probably have a link to a member: its neighbours in the graph. Set by the shell."""
-        self.fault_of: Callable[[PeerRecord], str] = lambda record: ""  # noqa: ARG005
+        self.rejection_reason: Callable[[PeerRecord], str] = lambda record: ""  # noqa: ARG005
         """Returns why the author of an authentic record does not belong to the swarm, or "". Set by the shell."""
         self._sign, self._author_of = sign, author_of
         self._peer_id_of = peer_id_of
@@ -154,7 +154,7 @@ class MembershipCore(QueuedCore[MembershipEvent]):
             rng=rng,
             counters=self.counters,
         )
-        self._probing = Probing(
+        self._detector = FailureDetector(
             self,
             interval_s=config.probe_interval_s,
             timeout_s=config.probe_timeout_s,
@@ -182,11 +182,11 @@ class MembershipCore(QueuedCore[MembershipEvent]):
         """Record the end of a link. If it broke, `peer` is pinged at once."""
         self._links.discard(peer)
         if has_broken and self.is_alive(peer):
-            self._probing.ping(peer, now)
+            self._detector.ping(peer, now)
 
     def unreachable(self, peer: PeerId, now: float) -> None:
         """Report that a message to an unlinked peer could not be delivered."""
-        self._probing.unreachable(peer, now)
+        self._detector.unreachable(peer, now)
 
     def update_own(self, **changes: object) -> None:
         """Change fields of the local record and spread it, unless they already have these values.
@@ -198,21 +198,21 @@ class MembershipCore(QueuedCore[MembershipEvent]):
         self._set_own(msgspec.structs.replace(self.own_record, **changes, revision=self.own_record.revision + 1))
         self._rumors.add((self.own_id, None), self.own_record)
 
-    def set_pace(self, config: MembershipConfig) -> None:
+    def set_timing(self, config: MembershipConfig) -> None:
         """Apply new settings for pings, suspicions and the number of members."""
         self.config = config
         self._news = PeerTokenBuckets(NEWS_BURST, 1 / config.probe_interval_s, config.max_members)
         self._checks = PeerTokenBuckets(CHECKS_AT_ONCE, CHECKS_PER_S, config.max_members)
-        self._suspects.set_pace(config.probe_interval_s, config.suspicion_mult, config.max_members)
-        self._probing.set_pace(config.probe_interval_s, config.probe_timeout_s, config.indirect_probes)
+        self._suspects.set_timing(config.probe_interval_s, config.suspicion_mult, config.max_members)
+        self._detector.set_timing(config.probe_interval_s, config.probe_timeout_s, config.indirect_probes)
 
     def leave(self) -> None:
         """Announce that this device leaves the swarm."""
         self.update_own(has_left=True)
 
-    def reconsider(self) -> list[PeerId]:
-        """Remove and return the members that `fault_of` now rejects."""
-        expelled = [peer for peer, member in self._roster.entries.items() if self.fault_of(member.record)]
+    def evict_rejected(self) -> list[PeerId]:
+        """Remove and return the members that `rejection_reason` now rejects."""
+        expelled = [peer for peer, member in self._roster.entries.items() if self.rejection_reason(member.record)]
         for peer in expelled:
             self._suspects.clear(peer)
             self._roster.remove(peer)
@@ -224,7 +224,7 @@ class MembershipCore(QueuedCore[MembershipEvent]):
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         if sender in self._links:
-            self._probing.receive_any(sender)
+            self._detector.receive_any(sender)
         match message:
             case Records(records=records):
                 for record in records:
@@ -235,10 +235,10 @@ class MembershipCore(QueuedCore[MembershipEvent]):
             case Ping() | PingFor():
                 self._answer(message, sender, now)
             case Ack(number=number):
-                self._probing.receive_ack(number, sender)
+                self._detector.receive_ack(number, sender)
             case Nack(number=number):
-                self._probing.receive_nack(number, sender, now)
-            case Compare() | Buckets() | Heads() if sender in self._links:
+                self._detector.receive_nack(number, sender, now)
+            case RootDigest() | Buckets() | Heads() if sender in self._links:
                 self._reconcile(message, sender, now)
             case RecordsWanted(keys=keys) if sender in self._links:
                 self._send_records(keys, sender)
@@ -246,7 +246,7 @@ class MembershipCore(QueuedCore[MembershipEvent]):
     @staticmethod
     def handles(message: Message) -> bool:
         """Return whether a message belongs to this core."""
-        if isinstance(message, Compare | Buckets | Heads):
+        if isinstance(message, RootDigest | Buckets | Heads):
             return message.topic == RECORDS
         return isinstance(message, Records | Suspicions | Ping | PingFor | Ack | Nack | RecordsWanted)
 
@@ -256,26 +256,26 @@ class MembershipCore(QueuedCore[MembershipEvent]):
                 self._queue.append((peer, self._roster.versions.compare()))
                 records = []
             self._send_news(peer, records, suspicions)
-        probes, self._probing.outbox = self._probing.outbox, []
+        probes, self._detector.outbox = self._detector.outbox, []
         self._queue.extend((peer, self._introduced(peer, message)) for peer, message in probes)
         return super().messages_to_send(now)
 
     def get_timer(self) -> float:
         others = (self._rumors.get_timer(), self._suspects.get_timer())
-        return min(self._next_sync, self._probing.get_timer(), *(timer for timer in others if timer is not None))
+        return min(self._next_sync, self._detector.get_timer(), *(timer for timer in others if timer is not None))
 
     def handle_timer(self, now: float) -> None:
-        slept_s = now - self._probing.get_timer()
+        slept_s = now - self._detector.get_timer()
         if slept_s > self.config.probe_timeout_s:
-            self._probing.excuse(now)
-            self._suspects.excuse(slept_s)
-        self._probing.handle_timer(now)
-        failed, self._probing.failed = self._probing.failed, []
+            self._detector.extend_timeouts(now)
+            self._suspects.extend_timeouts(slept_s)
+        self._detector.handle_timer(now)
+        failed, self._detector.failed = self._detector.failed, []
         for peer in failed:
             self._suspects.suspect_locally(peer, self.own_record, self._sign, now, self._links)
-        to_ping, dead = self._suspects.judge(now)
+        to_ping, dead = self._suspects.due_verdicts(now)
         for peer in to_ping:
-            self._probing.ping(peer, now)
+            self._detector.ping(peer, now)
         if dead:
             self._events.append(ViewChanged())
         if now >= self._next_sync:
@@ -312,16 +312,17 @@ class MembershipCore(QueuedCore[MembershipEvent]):
         """Return the members that vanished without a goodbye, most recent first."""
         return self._roster.lost()
 
-    def known(self) -> Mapping[PeerId, Member]:
+    def known(self) -> Mapping[PeerId, RosterEntry]:
         """Return all other known members, alive or not."""
         return self._roster.entries
 
     @property
     def health(self) -> int:
         """The local health score, from 0 (healthy) to `peer.core.membership.swim.MAX_SCORE`."""
-        return self._probing.health.score
+        return self._detector.health.score
 
-    # The `MemberTable` interface, for `Probing` ----------------------------------------------------------------------
+    # The `MemberTable` interface, for `FailureDetector`
+    # ----------------------------------------------------------------------
 
     def live(self) -> Collection[PeerId]:
         return self._roster.live
@@ -355,27 +356,27 @@ class MembershipCore(QueuedCore[MembershipEvent]):
             self._accept(record, peer, known, sender, now)
 
     def _receive_own_record(self, record: PeerRecord, sender: PeerId) -> None:
-        if age_of(record) > age_of(self.own_record):
+        if record_order(record) > record_order(self.own_record):
             if self._author_of(record) == self.own_id:
                 self._events.append(IncarnationBehind(record.incarnation))
-        elif age_of(record) < age_of(self.own_record):
+        elif record_order(record) < record_order(self.own_record):
             self._send_news(sender, [self.own_record], ())
 
-    def _correct(self, sender: PeerId, record: PeerRecord, known: Member) -> None:
+    def _correct(self, sender: PeerId, record: PeerRecord, known: RosterEntry) -> None:
         """Send `sender` a newer record than its `record`, or the accusations against the member."""
         if is_newer(known.record, record):
             self._send_news(sender, [known.record], known.accusations)
         elif known.accusations:
             self._send_news(sender, [], known.accusations)
 
-    def _is_admitted(self, record: PeerRecord, peer: PeerId, known: Member | None, sender: PeerId) -> bool:
+    def _is_admitted(self, record: PeerRecord, peer: PeerId, known: RosterEntry | None, sender: PeerId) -> bool:
         if record.swarm != self.config.swarm:
             self._events.append(BadRecord(sender, "wrong_swarm"))
             return False
         if self._author_of(record) != peer:
             self._events.append(BadRecord(sender, "bad_record"))
             return False
-        if self.fault_of(record):  # not the fault of `sender`, which may not know yet
+        if self.rejection_reason(record):  # not the fault of `sender`, which may not know yet
             self.counters["records_not_admitted"] += 1
             return False
         if known is not None:
@@ -387,7 +388,7 @@ class MembershipCore(QueuedCore[MembershipEvent]):
             return False
         return True
 
-    def _accept(self, record: PeerRecord, peer: PeerId, known: Member | None, sender: PeerId, now: float) -> None:
+    def _accept(self, record: PeerRecord, peer: PeerId, known: RosterEntry | None, sender: PeerId, now: float) -> None:
         is_refutation = self._suspects.refuted(peer, record, now)
         if known is None or not known.is_alive or _facts(record) != _facts(known.record):
             self._events.append(ViewChanged())
@@ -409,19 +410,19 @@ class MembershipCore(QueuedCore[MembershipEvent]):
         if not self._may_check(sender, now):
             return
         match self._suspects.receive(suspicion, self.own_record, sender, now, self._links):
-            case Verdict.OUTDATED:
+            case SuspicionOutcome.OUTDATED:
                 known = self._roster.entries.get(self._peer_id_of(suspicion.suspect))
                 self._send_news(sender, [self.own_record if known is None else known.record], ())
-            case Verdict.FORGED:
+            case SuspicionOutcome.FORGED:
                 self._events.append(BadRecord(sender, "bad_suspicion"))
-            case Verdict.OURS:
+            case SuspicionOutcome.OURS:
                 self._refute(sender)
-            case Verdict.NEWS | Verdict.NOTHING:
+            case SuspicionOutcome.NEWS | SuspicionOutcome.NOTHING:
                 pass
 
     def _refute(self, sender: PeerId) -> None:
         self.counters["suspicions_refuted"] += 1
-        self._probing.health.add(1)
+        self._detector.health.add(1)
         self.update_own()
         if sender not in self._links:
             self._send_news(sender, [self.own_record], ())
@@ -438,7 +439,7 @@ class MembershipCore(QueuedCore[MembershipEvent]):
                 self._receive_suspicion(message.suspicion, sender, now)
             self._queue.append((sender, Ack(message.number)))
         elif self.is_alive(target := self._peer_id_of(message.target)):
-            self._probing.ping_for(sender, message.number, target, now)
+            self._detector.ping_for(sender, message.number, target, now)
 
     def _introduced(self, peer: PeerId, message: Message) -> Message:
         """Add the local record to a ping for an unlinked peer, and a suspicion that the target can refute."""

@@ -49,7 +49,7 @@ import msgspec
 from peer.core.interface import QueuedCore
 from peer.core.messages import Count, Digest, Message, PeerId, decoded_in_threads
 from peer.core.pairs.messages import VectorName
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 
 MAX_GROUP = 256  # members of one group
 HIGHEST_BALLOT = 2**39  # half of the wire's range, so that a liar cannot make the next ballots overflow
@@ -60,7 +60,7 @@ Member = Annotated[PeerId, msgspec.Meta(min_length=1, max_length=64)]
 Members = Annotated[tuple[Member, ...], msgspec.Meta(max_length=MAX_GROUP)]
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True):
+class MergePart(msgspec.Struct, frozen=True, array_like=True):
     """One member's contribution, by name."""
 
     peer: Member
@@ -68,11 +68,11 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     rows: Count = 0  # its weight in the mean; 0: all parts have the same weight
 
 
-Parts = Annotated[tuple[Part, ...], msgspec.Meta(max_length=MAX_GROUP)]
+Parts = Annotated[tuple[MergePart, ...], msgspec.Meta(max_length=MAX_GROUP)]
 
 
-class Gather(Message, frozen=True):
-    """Starts a ballot and ends all lower ones. Members that are ready answer with `Joined`."""
+class MergePrepare(Message, frozen=True, tag="Gather"):
+    """Starts a ballot and ends all lower ones. Members that are ready answer with `MergePromise`."""
 
     group: Digest
     ballot: Ballot
@@ -80,11 +80,11 @@ class Gather(Message, frozen=True):
     members: Members
 
 
-class Joined(Message, frozen=True):
+class MergePromise(Message, frozen=True, tag="Joined"):
     """Names the sender's part, and promises to ignore ballots below `ballot`.
 
     `parts` is its last vote, cast in ballot `voted` − 1. A `voted` of 0 means no vote. If `ballot` is higher than the
-    one in `Gather`, that one is over.
+    one in `MergePrepare`, that one is over.
     """
 
     group: Digest
@@ -92,10 +92,10 @@ class Joined(Message, frozen=True):
     vectors: VectorName
     voted: Ballot = 0
     parts: Parts = ()
-    rows: Count = 0  # as in `Part`
+    rows: Count = 0  # as in `MergePart`
 
 
-class Together(Message, frozen=True):
+class MergeProposal(Message, frozen=True, tag="Together"):
     """Proposes a list of parts. A member votes for it once it has fetched them all."""
 
     group: Digest
@@ -103,14 +103,14 @@ class Together(Message, frozen=True):
     parts: Parts
 
 
-class Holds(Message, frozen=True):
+class MergeVote(Message, frozen=True, tag="Holds"):
     """Votes for the list. The sender has all parts and can serve them."""
 
     group: Digest
     ballot: Ballot
 
 
-class Lacks(Message, frozen=True):
+class PartsMissing(Message, frozen=True, tag="Lacks"):
     """Rejects the list, because the parts of `peers` cannot be fetched."""
 
     group: Digest
@@ -118,14 +118,14 @@ class Lacks(Message, frozen=True):
     peers: Members
 
 
-class Settled(Message, frozen=True):
+class MergeDecided(Message, frozen=True, tag="Settled"):
     """Announces the final list, which a majority voted for."""
 
     group: Digest
     parts: Parts
 
 
-GroupMessage = Gather | Joined | Together | Holds | Lacks | Settled
+GroupMessage = MergePrepare | MergePromise | MergeProposal | MergeVote | PartsMissing | MergeDecided
 
 
 @dataclass(frozen=True)
@@ -140,8 +140,8 @@ class GroupConfig:
     forget_s: float = 3600.0  # until a too small remainder of the group merges alone
 
 
-class FreezeCopy(msgspec.Struct, frozen=True):
-    """Event: copy the local part and keep it until `GroupSettled`, then call `frozen`."""
+class FreezePart(msgspec.Struct, frozen=True):
+    """Event: copy the local part and keep it until `GroupDecided`, then call `frozen`."""
 
     epoch: int
 
@@ -150,17 +150,17 @@ class FetchParts(msgspec.Struct, frozen=True):
     """Event: fetch these parts from any member, check and keep them, then call `fetched`."""
 
     ballot: int
-    parts: tuple[Part, ...]
+    parts: tuple[MergePart, ...]
 
 
-class GroupSettled(msgspec.Struct, frozen=True):
+class GroupDecided(msgspec.Struct, frozen=True):
     """Event: replace the local model with the result of these parts, once, even if it is not among them.
 
     A majority of the members can serve any part that is still missing.
     """
 
     epoch: int
-    parts: tuple[Part, ...]
+    parts: tuple[MergePart, ...]
 
 
 class GroupMisbehaved(msgspec.Struct, frozen=True):
@@ -170,7 +170,7 @@ class GroupMisbehaved(msgspec.Struct, frozen=True):
     kind: str
 
 
-GroupEvent = FreezeCopy | FetchParts | GroupSettled | GroupMisbehaved
+GroupEvent = FreezePart | FetchParts | GroupDecided | GroupMisbehaved
 
 
 @decoded_in_threads
@@ -182,7 +182,7 @@ class GroupJournal(msgspec.Struct, frozen=True, array_like=True):
     vectors: VectorName = b""
     joined: int = 0
     voted: int = 0
-    parts: tuple[Part, ...] = ()  # the vote in ballot `voted` − 1, or the settled list
+    parts: tuple[MergePart, ...] = ()  # the vote in ballot `voted` − 1, or the settled list
     is_settled: bool = False
     is_again: bool = False  # the device has left an earlier group of this epoch
 
@@ -198,9 +198,9 @@ class HeldBallot:
 
     ballot: int
     ends_at: float
-    joined: dict[PeerId, Part] = field(default_factory=dict)
+    joined: dict[PeerId, MergePart] = field(default_factory=dict)
     voted: int = 0  # the newest ballot in which a joined member voted, plus 1
-    parts: tuple[Part, ...] = ()  # the list of that vote, or the proposal once `is_proposed`
+    parts: tuple[MergePart, ...] = ()  # the list of that vote, or the proposal once `is_proposed`
     is_proposed: bool = False
     answered: set[PeerId] = field(default_factory=set)
     num_holds: int = 0
@@ -210,18 +210,18 @@ def _fits_wire(message: GroupMessage) -> bool:
     """Return whether messages that repeat this one's ballot and names would fit the wire format."""
     names: Iterable[PeerId] = ()
     match message:
-        case Gather(members=members):
+        case MergePrepare(members=members):
             names = members
-        case Joined(parts=parts) | Together(parts=parts) | Settled(parts=parts):
+        case MergePromise(parts=parts) | MergeProposal(parts=parts) | MergeDecided(parts=parts):
             names = (part.peer for part in parts)
-    is_in_reach = isinstance(message, Settled) or message.ballot <= HIGHEST_BALLOT
+    is_in_reach = isinstance(message, MergeDecided) or message.ballot <= HIGHEST_BALLOT
     return is_in_reach and "".join(names).isascii()  # peer ids are ASCII, and other text takes up to 4 times the room
 
 
 class GroupCore(QueuedCore[GroupEvent]):
     """The merges of one device, one at a time. `journal` is from the previous start, and `rng` spreads ballots.
 
-    `rows` is the weight of this device's part, as in `Part`.
+    `rows` is the weight of this device's part, as in `MergePart`.
     """
 
     def __init__(
@@ -229,7 +229,7 @@ class GroupCore(QueuedCore[GroupEvent]):
         config: GroupConfig,
         own_id: PeerId,
         *,
-        rng: Uniform,
+        rng: UniformSource,
         now: float,
         journal: GroupJournal | None = None,
         rows: int = 0,
@@ -243,7 +243,7 @@ class GroupCore(QueuedCore[GroupEvent]):
         self._group = group_of(self._state.epoch, self._state.members)
         self._holding: HeldBallot | None = None
         self._fetching = -1  # the ballot whose parts are being fetched
-        self._wanted: tuple[Part, ...] = ()  # those parts
+        self._wanted: tuple[MergePart, ...] = ()  # those parts
         self._lacked: set[PeerId] = set()
         self._attempts = 0
         self._alone_since = math.inf  # since when too few members are online
@@ -251,7 +251,7 @@ class GroupCore(QueuedCore[GroupEvent]):
         self._met: tuple[PeerId, ...] = ()  # the same, if they outnumber the group that settled
         self._timer: float | None = None
         if self._state.epoch >= 0 and not self._state.is_settled:
-            self._events += [] if self._state.vectors else [FreezeCopy(self._state.epoch)]
+            self._events += [] if self._state.vectors else [FreezePart(self._state.epoch)]
             self._timer = now + config.retry.delay(0, rng)
 
     @property
@@ -286,11 +286,11 @@ class GroupCore(QueuedCore[GroupEvent]):
         self._holding, self._fetching, self._attempts = None, -1, 0
         self._lacked.clear()
         if not state.vectors:
-            self._events.append(FreezeCopy(state.epoch))
+            self._events.append(FreezePart(state.epoch))
         self._timer = now + self._turn_s()
 
     def frozen(self, vectors: VectorName, now: float) -> None:
-        """Answer a `FreezeCopy` event. The first member on the list then holds the first ballot."""
+        """Answer a `FreezePart` event. The first member on the list then holds the first ballot."""
         if self._state.vectors or self._state.epoch < 0 or self._state.is_settled:
             return
         self._change(vectors=vectors)
@@ -305,14 +305,14 @@ class GroupCore(QueuedCore[GroupEvent]):
         self._fetching = -1
         if not missing:
             self._change(voted=ballot + 1, parts=self._wanted)
-        answer = Lacks(self._group, ballot, missing) if missing else Holds(self._group, ballot)
+        answer = PartsMissing(self._group, ballot, missing) if missing else MergeVote(self._group, ballot)
         self._send(self._state.members[ballot % len(self._state.members)], answer, now)
 
     def ask(self, peer: PeerId) -> None:
         """Ask a member for the result of this merge."""
         state = self._state
         if not state.is_settled:
-            self._queue.append((peer, Gather(self._group, max(0, state.joined - 1), state.epoch, state.members)))
+            self._queue.append((peer, MergePrepare(self._group, max(0, state.joined - 1), state.epoch, state.members)))
 
     def meet(self, members: Iterable[PeerId], now: float) -> None:
         """Set the online members, including this device.
@@ -333,7 +333,7 @@ class GroupCore(QueuedCore[GroupEvent]):
     def _ask_met(self, now: float) -> None:
         """Ask a few members of the larger group for their result, and repeat that later in case they are not ready."""
         listed, place = self._met, self._met.index(self.own_id)
-        gather = Gather(group_of(self._state.epoch, listed), 0, self._state.epoch, listed)
+        gather = MergePrepare(group_of(self._state.epoch, listed), 0, self._state.epoch, listed)
         self._queue += [(peer, gather) for peer in (*listed[place + 1 :], *listed[:place])[:NUM_ASKED]]
         self._timer = now + self.config.retry.delay(self._attempts, self._rng)
         self._attempts += 1
@@ -341,12 +341,14 @@ class GroupCore(QueuedCore[GroupEvent]):
     # The `Core` interface -------------------------------------------------------------------------------------------
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
-        if not isinstance(message, Gather | Joined | Together | Holds | Lacks | Settled):
+        if not isinstance(
+            message, MergePrepare | MergePromise | MergeProposal | MergeVote | PartsMissing | MergeDecided
+        ):
             self._events.append(GroupMisbehaved(sender, "unexpected_message"))
             return
         if not _fits_wire(message):
             return  # not reported, because the sender may only be repeating another member's values
-        if isinstance(message, Gather) and not self._consider(message, sender, now):
+        if isinstance(message, MergePrepare) and not self._consider(message, sender, now):
             return
         if sender in self._met and message.group == group_of(self._state.epoch, self._met):
             self._merge_again(self._met, now)
@@ -354,8 +356,8 @@ class GroupCore(QueuedCore[GroupEvent]):
             self.counters["group_messages_foreign"] += 1
             return
         if self._state.is_settled:
-            if isinstance(message, Gather | Together):  # only a holder that missed the end needs an answer
-                self._send(sender, Settled(self._group, self._state.parts), now)
+            if isinstance(message, MergePrepare | MergeProposal):  # only a holder that missed the end needs an answer
+                self._send(sender, MergeDecided(self._group, self._state.parts), now)
             return
         self._handle(message, sender, now)
 
@@ -383,7 +385,7 @@ class GroupCore(QueuedCore[GroupEvent]):
     def _change(self, **fields: object) -> None:
         self._state = msgspec.structs.replace(self._state, **fields)
 
-    def _consider(self, gather: Gather, sender: PeerId, now: float) -> bool:
+    def _consider(self, gather: MergePrepare, sender: PeerId, now: float) -> bool:
         """Adopt the sender's member list for the same epoch, unless this device has joined a ballot.
 
         Return False if the list is invalid, or if its group is too late and was sent the local result.
@@ -398,7 +400,7 @@ class GroupCore(QueuedCore[GroupEvent]):
         if are_in and self._is_outgrown_by(listed):
             self._merge_again(listed, now)
         elif state.is_settled:
-            self._send(sender, Settled(gather.group, state.parts), now)
+            self._send(sender, MergeDecided(gather.group, state.parts), now)
             return False
         elif are_in and not state.joined and not (state.is_again and self._are_too_few(listed)):
             self._change(members=listed)
@@ -426,18 +428,20 @@ class GroupCore(QueuedCore[GroupEvent]):
     def _handle(self, message: Message, sender: PeerId, now: float) -> None:
         holding = self._holding
         match message:
-            case Gather(ballot=ballot):
+            case MergePrepare(ballot=ballot):
                 self._join(ballot, sender, now)
-            case Together():
+            case MergeProposal():
                 self._receive_proposal(message, sender, now)
-            case Settled(parts=parts):
+            case MergeDecided(parts=parts):
                 self._settle(parts)
-            case Joined(ballot=ballot) if holding is not None and ballot > holding.ballot:
+            case MergePromise(ballot=ballot) if holding is not None and ballot > holding.ballot:
                 self._change(joined=max(self._state.joined, ballot + 1))
                 self._fail(now)
-            case Joined(ballot=ballot) if holding is not None and ballot == holding.ballot:
+            case MergePromise(ballot=ballot) if holding is not None and ballot == holding.ballot:
                 self._receive_joined(holding, message, sender, now)
-            case Holds(ballot=ballot) | Lacks(ballot=ballot) if holding is not None and ballot == holding.ballot:
+            case MergeVote(ballot=ballot) | PartsMissing(ballot=ballot) if (
+                holding is not None and ballot == holding.ballot
+            ):
                 self._count_vote(holding, message, sender, now)
 
     def _join(self, ballot: int, holder: PeerId, now: float) -> None:
@@ -451,10 +455,12 @@ class GroupCore(QueuedCore[GroupEvent]):
                 self._holding = None
                 self._timer = now + self.config.patience_s + self._turn_s()
         self._send(
-            holder, Joined(self._group, state.joined - 1, state.vectors, state.voted, state.parts, self._rows), now
+            holder,
+            MergePromise(self._group, state.joined - 1, state.vectors, state.voted, state.parts, self._rows),
+            now,
         )
 
-    def _receive_proposal(self, message: Together, holder: PeerId, now: float) -> None:
+    def _receive_proposal(self, message: MergeProposal, holder: PeerId, now: float) -> None:
         ballot = message.ballot
         if ballot + 1 < self._state.joined or not self._state.vectors or ballot == self._fetching:
             return
@@ -462,7 +468,7 @@ class GroupCore(QueuedCore[GroupEvent]):
             self._events.append(GroupMisbehaved(holder, "ballot_of_another"))
             return
         if ballot + 1 == self._state.voted:
-            self._send(holder, Holds(self._group, ballot), now)
+            self._send(holder, MergeVote(self._group, ballot), now)
             return
         self._change(joined=ballot + 1)
         self._fetching, self._wanted = ballot, message.parts
@@ -470,11 +476,11 @@ class GroupCore(QueuedCore[GroupEvent]):
             self._timer = now + self.config.transfer_s + self._turn_s()
         self._events.append(FetchParts(ballot, message.parts))
 
-    def _settle(self, parts: tuple[Part, ...]) -> None:
+    def _settle(self, parts: tuple[MergePart, ...]) -> None:
         self._change(parts=parts, is_settled=True)
         self._holding, self._timer, self._fetching = None, None, -1
         self.counters["groups_settled"] += 1
-        self._events.append(GroupSettled(self._state.epoch, parts))
+        self._events.append(GroupDecided(self._state.epoch, parts))
 
     # The holder of a ballot -----------------------------------------------------------------------------------------
 
@@ -506,19 +512,19 @@ class GroupCore(QueuedCore[GroupEvent]):
     def _ask_again(self, holding: HeldBallot, now: float) -> None:
         """Send the ballot's current message to the members that have not answered it."""
         state = self._state
-        message: Message = Gather(self._group, holding.ballot, state.epoch, state.members)
+        message: Message = MergePrepare(self._group, holding.ballot, state.epoch, state.members)
         silent = [peer for peer in state.members if peer not in holding.joined]
         if holding.is_proposed:
-            message = Together(self._group, holding.ballot, holding.parts)
+            message = MergeProposal(self._group, holding.ballot, holding.parts)
             silent = [peer for peer in holding.joined if peer not in holding.answered]
         self._timer = min(holding.ends_at, now + self.config.repeat_s)
         for peer in silent:
             self._send(peer, message, now)
 
-    def _receive_joined(self, holding: HeldBallot, message: Joined, sender: PeerId, now: float) -> None:
+    def _receive_joined(self, holding: HeldBallot, message: MergePromise, sender: PeerId, now: float) -> None:
         if holding.is_proposed:
             return
-        holding.joined[sender] = Part(sender, message.vectors, message.rows)
+        holding.joined[sender] = MergePart(sender, message.vectors, message.rows)
         if message.voted > holding.voted:
             holding.voted, holding.parts = message.voted, message.parts
         self._skip_offline(now)
@@ -537,18 +543,18 @@ class GroupCore(QueuedCore[GroupEvent]):
         self._ask_again(holding, now)
         return True
 
-    def _count_vote(self, holding: HeldBallot, message: Holds | Lacks, sender: PeerId, now: float) -> None:
+    def _count_vote(self, holding: HeldBallot, message: MergeVote | PartsMissing, sender: PeerId, now: float) -> None:
         if not holding.is_proposed or sender in holding.answered or sender not in holding.joined:
             return
         holding.answered.add(sender)
-        if isinstance(message, Lacks):
+        if isinstance(message, PartsMissing):
             self._lacked |= set(message.peers) & holding.joined.keys() - {self.own_id}
         else:
             holding.num_holds += 1
         if holding.num_holds >= self._majority:
             for peer in self._state.members:
                 if peer != self.own_id:
-                    self._send(peer, Settled(self._group, holding.parts), now)
+                    self._send(peer, MergeDecided(self._group, holding.parts), now)
             self._settle(holding.parts)
         else:
             self._skip_offline(now)

@@ -44,32 +44,32 @@ from typing import Final
 
 from peer.core.merge.group import MAX_GROUP
 from peer.core.merge.secret_member import (
-    Also,
-    Answer,
-    Attempt,
-    Boxes,
-    Given,
+    ForwardedShares,
     Group,
-    Joined,
+    MaskedDigest,
     Masking,
+    MergeAttempt,
     MergeMember,
-    Open,
-    Opened,
-    Question,
-    Result,
-    Sealed,
+    MergeReply,
+    MergeRequest,
+    MergeResult,
+    MissingMembers,
+    ModelSet,
+    ResultAck,
+    SealedShares,
     SecretConfig,
     SecretJournal,
-    Seen,
     Share,
-    Start,
-    Value,
+    StartAttempt,
+    StartReply,
+    StillWorking,
+    UnmaskRequest,
+    UnmaskShares,
     Vote,
-    Working,
     digest_of,
 )
 from peer.core.messages import Message, PeerId
-from peer.core.timers import Uniform
+from peer.core.timers import UniformSource
 
 REPEAT_S: Final = 1.0  # between questions to a member that has not answered
 REMIND_S: Final = 5.0  # between questions to a member that has, so that it does not start to lead
@@ -79,7 +79,7 @@ PLACE_S: Final = 3.0  # added to that wait for each online member earlier on the
 ANNOUNCE_S, ANNOUNCE_MAX_S = 5.0, 300.0  # first and longest pause between announcements of the result
 MAX_SAMPLES: Final = 256  # sets of shares that are tried for a secret, because some shares may be wrong
 
-Asked = Start | Group | Boxes | Value | Open | Result
+Asked = StartAttempt | Group | ForwardedShares | ModelSet | UnmaskRequest | MergeResult
 
 
 class SecretMergeCore(MergeMember):
@@ -95,15 +95,15 @@ class SecretMergeCore(MergeMember):
         masking: Masking,
         *,
         merge: int,
-        rng: Uniform,
+        rng: UniformSource,
         now: float,
         journal: SecretJournal | None = None,
     ) -> None:
         super().__init__(config, own_id, masking, merge=merge, journal=journal)
         self._rng = rng
-        self._to_self: list[Question | Answer] = []
+        self._to_self: list[MergeRequest | MergeReply] = []
         self._ready_at = self._wakes_at = now
-        self._mine = Attempt(0, own_id)  # the attempt that this member leads or led last
+        self._mine = MergeAttempt(0, own_id)  # the attempt that this member leads or led last
         self._group: Group | None = None  # of that attempt, or an older one with votes
         self._questions: dict[PeerId, Asked] = {}  # empty unless this member leads
         self._answers: dict[PeerId, object] = {}
@@ -129,14 +129,14 @@ class SecretMergeCore(MergeMember):
         self._retry(now)
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
-        if isinstance(message, Question):
+        if isinstance(message, MergeRequest):
             self._receive_question(message, sender, now)
-        elif isinstance(message, Answer):
+        elif isinstance(message, MergeReply):
             self._receive_answer(message, sender, now)
         self._receive_local(now)
 
     def given(self, group: bytes, model: bytes, now: float) -> None:
-        """Answer `GiveModel` with the name of the masked model, or with b"" if the model cannot be summed."""
+        """Answer `MaskModel` with the name of the masked model, or with b"" if the model cannot be summed."""
         self._keep_given(group, model)
         self._receive_local(now)
 
@@ -175,12 +175,12 @@ class SecretMergeCore(MergeMember):
         """Handle the messages that this member sent to itself."""
         while self._to_self:
             message = self._to_self.pop(0)
-            if isinstance(message, Question):
+            if isinstance(message, MergeRequest):
                 self._receive_question(message, self.own_id, now)
             else:
                 self._receive_answer(message, self.own_id, now)
 
-    def _send(self, to: PeerId, message: Question | Answer) -> None:
+    def _send(self, to: PeerId, message: MergeRequest | MergeReply) -> None:
         if to == self.own_id:
             self._to_self.append(message)
         else:
@@ -188,19 +188,19 @@ class SecretMergeCore(MergeMember):
 
     # Questions from other members -----------------------------------------------------------------------------------
 
-    def _receive_question(self, question: Question, sender: PeerId, now: float) -> None:
+    def _receive_question(self, question: MergeRequest, sender: PeerId, now: float) -> None:
         asked, attempt = question.body, question.attempt
         if question.merge != self._disk.merge:
             return
-        if isinstance(asked, Result):
+        if isinstance(asked, MergeResult):
             has_one = self._take(asked, sender)
-            self._send(sender, Answer(attempt, Seen() if has_one else Working()))
+            self._send(sender, MergeReply(attempt, ResultAck() if has_one else StillWorking()))
         elif self._disk.result is not None:
-            self._send(sender, Answer(attempt, self._disk.result))
+            self._send(sender, MergeReply(attempt, self._disk.result))
         elif (reply := self._reply(attempt, asked, sender)) is not None:
             if attempt.leader != self.own_id and self._disk.attempt == attempt:
                 self._questions = {}
-            self._send(sender, Answer(attempt, reply))
+            self._send(sender, MergeReply(attempt, reply))
             self._wait(now)
 
     def _wait(self, now: float) -> None:
@@ -223,11 +223,11 @@ class SecretMergeCore(MergeMember):
     def _uninformed(self) -> set[PeerId]:
         return {*self._online} - self._informed - {self.own_id}
 
-    def _announce(self, result: Result, now: float) -> None:
+    def _announce(self, result: MergeResult, now: float) -> None:
         """Send the result to the online members that have not confirmed one."""
         self._asked_at, self._announce_s = now, min(2 * self._announce_s, ANNOUNCE_MAX_S)
         for peer in sorted(self._uninformed()):
-            self._send(peer, Question(self._disk.merge, self._mine, result))
+            self._send(peer, MergeRequest(self._disk.merge, self._mine, result))
 
     # Leading --------------------------------------------------------------------------------------------------------
 
@@ -235,9 +235,9 @@ class SecretMergeCore(MergeMember):
         if len(listed) > MAX_GROUP:
             self._wait(now)
             return
-        self._mine = Attempt(max(self._disk.attempt.number, self._mine.number) + 1, self.own_id)
+        self._mine = MergeAttempt(max(self._disk.attempt.number, self._mine.number) + 1, self.own_id)
         self.counters["group_ballots"] += 1
-        self._start_phase(dict.fromkeys(listed, Start(listed)), now)
+        self._start_phase(dict.fromkeys(listed, StartAttempt(listed)), now)
         self._ends_at = max(self._ends_at, self._ready_at + self.config.deadline_s)
 
     def _start_phase(self, questions: Mapping[PeerId, Asked], now: float) -> bool:
@@ -254,25 +254,25 @@ class SecretMergeCore(MergeMember):
             self._reminded_at = now
         for peer, asked in self._questions.items():
             if peer in self._online and (is_reminder or peer not in self._answers):
-                self._send(peer, Question(self._disk.merge, self._mine, asked))
+                self._send(peer, MergeRequest(self._disk.merge, self._mine, asked))
 
-    def _receive_answer(self, answer: Answer, sender: PeerId, now: float) -> None:
+    def _receive_answer(self, answer: MergeReply, sender: PeerId, now: float) -> None:
         reply = answer.body
-        if isinstance(reply, Result):
+        if isinstance(reply, MergeResult):
             self._take(reply, sender)
-        elif isinstance(reply, Seen):
+        elif isinstance(reply, ResultAck):
             self._informed.add(sender)
         elif answer.attempt != self._mine or sender not in self._questions:
             return
-        elif isinstance(reply, Also):
-            if isinstance(self._questions[sender], Start) and (more := {*reply.peers} & {*self._known}):
+        elif isinstance(reply, MissingMembers):
+            if isinstance(self._questions[sender], StartAttempt) and (more := {*reply.peers} & {*self._known}):
                 self._lead(tuple(sorted({*self._questions, *more})), now)
-        elif isinstance(reply, Working):
-            if not isinstance(self._questions[sender], Start):
+        elif isinstance(reply, StillWorking):
+            if not isinstance(self._questions[sender], StartAttempt):
                 self._ends_at = max(self._ends_at, self._began_at + self.config.work_s)
         elif sender not in self._answers and self._is_answer(self._questions[sender], reply, sender):
             self._answers[sender] = reply
-            if isinstance(reply, Given):
+            if isinstance(reply, MaskedDigest):
                 self._lacks_given(now)
             if self._is_complete():
                 self._advance(now, is_late=False)
@@ -280,15 +280,15 @@ class SecretMergeCore(MergeMember):
     def _is_answer(self, asked: Asked, reply: object, sender: PeerId) -> bool:
         """Return whether `reply` answers the question and is validly signed. If not, the member counts as silent."""
         match asked, reply:
-            case Start(), Joined():
+            case StartAttempt(), StartReply():
                 return reply.join.who == sender and self._is_join(self._mine, asked.listed, reply.join)
-            case Group(), Sealed():
+            case Group(), SealedShares():
                 return len(reply.boxes) == len(asked.joins) and self._has_signed(sender, asked, reply.signature)
-            case Boxes(), Given() if self._group is not None:
+            case ForwardedShares(), MaskedDigest() if self._group is not None:
                 return reply.who == sender and self._is_given(digest_of(self._group), reply)
-            case Value(), Vote():
+            case ModelSet(), Vote():
                 return self._masking.is_signed(sender, "vote", digest_of(asked), reply.signature)
-            case Open(), Opened() if self._group is not None:
+            case UnmaskRequest(), UnmaskShares() if self._group is not None:
                 return len(reply.shares) == len(self._group.joins)
         return False
 
@@ -299,15 +299,15 @@ class SecretMergeCore(MergeMember):
     def _advance(self, now: float, *, is_late: bool) -> None:
         """Ask the next question if there are enough answers. Otherwise stop leading if `is_late`."""
         match next(iter(self._questions.values())):
-            case Start(listed=listed):
+            case StartAttempt(listed=listed):
                 has_advanced = self._choose(listed, now)
             case Group() as group:
                 has_advanced = len(self._answers) == len(self._questions) and self._hand_out(group, now)
-            case Boxes():
+            case ForwardedShares():
                 has_advanced = self._propose(now)
-            case Value() as value:
+            case ModelSet() as value:
                 has_advanced = self._have_opened(value, now)
-            case Open() as asked:
+            case UnmaskRequest() as asked:
                 has_advanced = self._compute(asked)
             case _:
                 has_advanced = False
@@ -319,9 +319,9 @@ class SecretMergeCore(MergeMember):
 
     def _choose(self, listed: tuple[PeerId, ...], now: float) -> bool:
         """Propose a voted list again if it can still win. Otherwise form a group of members that opened nothing."""
-        joined = [reply for reply in self._answers.values() if isinstance(reply, Joined)]
+        joined = [reply for reply in self._answers.values() if isinstance(reply, StartReply)]
         groups = {digest_of(reply.group): reply.group for reply in joined if reply.group is not None}
-        support: Counter[Value] = Counter()
+        support: Counter[ModelSet] = Counter()
         for reply in joined:
             if reply.vote is not None and reply.vote.group in groups:
                 support[reply.vote] += 100 if reply.has_opened else 1
@@ -343,13 +343,15 @@ class SecretMergeCore(MergeMember):
     def _hand_out(self, group: Group, now: float) -> bool:
         """Send each member the shares that were sealed for it."""
         members = group.members()
-        sealed = [reply for who in members if isinstance(reply := self._answers[who], Sealed)]
+        sealed = [reply for who in members if isinstance(reply := self._answers[who], SealedShares)]
         signatures = tuple(reply.signature for reply in sealed)
         boxes = {who: tuple(reply.boxes[place] for reply in sealed) for place, who in enumerate(members)}
-        return self._start_phase({who: Boxes(boxes[who], signatures) for who in members}, now)
+        return self._start_phase({who: ForwardedShares(boxes[who], signatures) for who in members}, now)
 
-    def _given(self) -> tuple[Given, ...]:
-        return tuple(reply for _, reply in sorted(self._answers.items()) if isinstance(reply, Given) and reply.model)
+    def _given(self) -> tuple[MaskedDigest, ...]:
+        return tuple(
+            reply for _, reply in sorted(self._answers.items()) if isinstance(reply, MaskedDigest) and reply.model
+        )
 
     def _lacks_given(self, now: float) -> bool:
         """Request the missing masked models, and return whether to wait for them."""
@@ -367,18 +369,18 @@ class SecretMergeCore(MergeMember):
         here = tuple(given for given in self._given() if given.model in self._here)
         if len(here) < self._least(self._group):
             return False
-        value = Value(digest_of(self._group), here)
+        value = ModelSet(digest_of(self._group), here)
         return self._start_phase(dict.fromkeys(self._group.members(), value), now)
 
-    def _have_opened(self, value: Value, now: float) -> bool:
+    def _have_opened(self, value: ModelSet, now: float) -> bool:
         assert self._group is not None
         reply = [self._answers.get(who) for who in self._group.members()]
         votes = tuple(vote.signature if isinstance(vote, Vote) else b"" for vote in reply)
         if len(self._answers) < self._least(self._group):
             return False
-        return self._start_phase(dict.fromkeys(self._questions, Open(value, votes)), now)
+        return self._start_phase(dict.fromkeys(self._questions, UnmaskRequest(value, votes)), now)
 
-    def _compute(self, asked: Open) -> bool:
+    def _compute(self, asked: UnmaskRequest) -> bool:
         """Recover the secrets from `threshold` shares each.
 
         If a secret is wrong, a member lied, so try other shares.
@@ -388,7 +390,7 @@ class SecretMergeCore(MergeMember):
         opened = {
             place: reply.shares
             for place, who in enumerate(members)
-            if isinstance(reply := self._answers.get(who), Opened)
+            if isinstance(reply := self._answers.get(who), UnmaskShares)
         }
         if len(opened) < least:
             return False
@@ -405,4 +407,4 @@ class SecretMergeCore(MergeMember):
                 chosen = sorted(sorted(draws, key=draws.__getitem__)[:least])
             else:
                 return False
-        return self._take(Result(self._group, asked.value, asked.votes, tuple(secrets)), self.own_id)
+        return self._take(MergeResult(self._group, asked.value, asked.votes, tuple(secrets)), self.own_id)

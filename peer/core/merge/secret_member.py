@@ -30,7 +30,7 @@ from peer.core.messages import Count, Digest, Message, PeerId, PeerRecord, Signa
 SHARE_BYTES: Final = 16
 MAX_MODELS: Final = 20  # masked models per member and merge, so that liars cannot demand them endlessly
 MAX_RECORDS: Final = 32  # member records per question
-LEAST_MEMBERS: Final = 3  # with two, each could compute the other's model from the mean
+MIN_MEMBERS: Final = 3  # with two, each could compute the other's model from the mean
 
 Share = Annotated[bytes, msgspec.Meta(min_length=SHARE_BYTES, max_length=SHARE_BYTES)]
 Box = Annotated[bytes, msgspec.Meta(max_length=128)]
@@ -46,7 +46,7 @@ class Masks(msgspec.Struct, frozen=True, array_like=True):
     subtracted: tuple[Digest, ...] = ()
 
 
-class Attempt(msgspec.Struct, frozen=True, array_like=True, order=True):
+class MergeAttempt(msgspec.Struct, frozen=True, array_like=True, order=True):
     """One attempt to merge. Members answer only the newest."""
 
     number: Count = 0
@@ -61,7 +61,7 @@ class Keys(msgspec.Struct, frozen=True, array_like=True):
     commitment: Digest  # to the seed of the author's self mask
 
 
-class Join(msgspec.Struct, frozen=True, array_like=True):
+class SignedKeys(msgspec.Struct, frozen=True, array_like=True):
     """A participant and its keys. The signature also covers the attempt and its list."""
 
     who: Member
@@ -70,8 +70,8 @@ class Join(msgspec.Struct, frozen=True, array_like=True):
     signature: Signature = b""
 
 
-class Start(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Starts an attempt with all members that the leader knows. `records` answers an earlier `Unknown`."""
+class StartAttempt(msgspec.Struct, frozen=True, array_like=True, tag="Start"):
+    """Starts an attempt with all members that the leader knows. `records` answers an earlier `UnknownMembers`."""
 
     listed: Members
     records: Annotated[tuple[PeerRecord, ...], msgspec.Meta(max_length=MAX_RECORDS)] = ()
@@ -80,23 +80,23 @@ class Start(msgspec.Struct, frozen=True, array_like=True, tag=True):
 class Group(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The members of one attempt, with their keys."""
 
-    attempt: Attempt
+    attempt: MergeAttempt
     listed: Members
-    joins: Annotated[tuple[Join, ...], msgspec.Meta(max_length=MAX_GROUP)]
+    joins: Annotated[tuple[SignedKeys, ...], msgspec.Meta(max_length=MAX_GROUP)]
 
     def members(self) -> list[PeerId]:
         """Return the members in order of place."""
         return [join.who for join in self.joins]
 
 
-class Boxes(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class ForwardedShares(msgspec.Struct, frozen=True, array_like=True, tag="Boxes"):
     """The shares that all members sealed for the receiver, and their signatures on the group."""
 
     boxes: Boxed
     signatures: Signatures
 
 
-class Given(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class MaskedDigest(msgspec.Struct, frozen=True, array_like=True, tag="Given"):
     """The digest of a masked model, or b"" if the member has no model that can be summed."""
 
     who: Member
@@ -104,56 +104,59 @@ class Given(msgspec.Struct, frozen=True, array_like=True, tag=True):
     signature: Signature
 
 
-class Value(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class ModelSet(msgspec.Struct, frozen=True, array_like=True, tag="Value"):
     """The subject of the vote: the models of a group that go into the sum."""
 
     group: Digest
-    models: Annotated[tuple[Given, ...], msgspec.Meta(max_length=MAX_GROUP)]
+    models: Annotated[tuple[MaskedDigest, ...], msgspec.Meta(max_length=MAX_GROUP)]
 
     def names(self) -> set[PeerId]:
         """Return the owners of the models."""
         return {given.who for given in self.models}
 
 
-class Open(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class UnmaskRequest(msgspec.Struct, frozen=True, array_like=True, tag="Open"):
     """Requests shares, and proves that the list has enough votes. `votes` is by place, with b"" for no vote."""
 
-    value: Value
+    value: ModelSet
     votes: Signatures
 
 
-class Result(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class MergeResult(msgspec.Struct, frozen=True, array_like=True, tag="Result"):
     """Determines the mean. `secrets` has, by place, the seed of a summed model or else the member's key."""
 
     group: Group
-    value: Value
+    value: ModelSet
     votes: Signatures
     secrets: Shares
 
 
-class Joined(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Answers `Start`. `held` is the newest group whose shares the member has, and `group` that of its `vote`."""
+class StartReply(msgspec.Struct, frozen=True, array_like=True, tag="Joined"):
+    """Answers `StartAttempt`.
 
-    join: Join
+    `held` is the newest group whose shares the member has, and `group` that of its `vote`.
+    """
+
+    join: SignedKeys
     has_opened: bool
     held: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    vote: Value | None = None
+    vote: ModelSet | None = None
     group: Group | None = None
 
 
-class Also(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class MissingMembers(msgspec.Struct, frozen=True, array_like=True, tag="Also"):
     """Names online members that are missing from the list."""
 
     peers: Members
 
 
-class Unknown(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class UnknownMembers(msgspec.Struct, frozen=True, array_like=True, tag="Unknown"):
     """Names listed members whose records the sender needs."""
 
     peers: Members
 
 
-class Sealed(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class SealedShares(msgspec.Struct, frozen=True, array_like=True, tag="Sealed"):
     """Shares for all members, by place, and a signature on the group."""
 
     boxes: Boxed
@@ -161,47 +164,58 @@ class Sealed(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A signature on a `Value`."""
+    """A signature on a `ModelSet`."""
 
     signature: Signature
 
 
-class Opened(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class UnmaskShares(msgspec.Struct, frozen=True, array_like=True, tag="Opened"):
     """By place: the share of the seed if the model is in the sum, else that of the key."""
 
     shares: Shares
 
 
-class Seen(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class ResultAck(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
     """The member has a result."""
 
 
-class Working(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class StillWorking(msgspec.Struct, frozen=True, array_like=True, tag="Working"):
     """The member is still training, masking its model, or fetching models."""
 
 
-class Question(Message, frozen=True):
+class MergeRequest(Message, frozen=True, tag="Question"):
     """A request from the leader or from a member with the result. `merge` is the number of rounds before the merge."""
 
     merge: Count
-    attempt: Attempt
-    body: Start | Group | Boxes | Value | Open | Result
+    attempt: MergeAttempt
+    body: StartAttempt | Group | ForwardedShares | ModelSet | UnmaskRequest | MergeResult
 
 
-class Answer(Message, frozen=True):
+class MergeReply(Message, frozen=True, tag="Answer"):
     """The reply to a question of this attempt."""
 
-    attempt: Attempt
-    body: Joined | Also | Unknown | Sealed | Given | Vote | Opened | Result | Seen | Working
+    attempt: MergeAttempt
+    body: (
+        StartReply
+        | MissingMembers
+        | UnknownMembers
+        | SealedShares
+        | MaskedDigest
+        | Vote
+        | UnmaskShares
+        | MergeResult
+        | ResultAck
+        | StillWorking
+    )
 
 
 @lru_cache(maxsize=64)
-def digest_of(content: Group | Value) -> bytes:
+def digest_of(content: Group | ModelSet) -> bytes:
     """Return the SHA-256 that identifies a group or a list of models."""
     return hashlib.sha256(msgspec.msgpack.encode(content)).digest()
 
 
-class Older(msgspec.Struct, frozen=True, array_like=True):
+class EarlierGroup(msgspec.Struct, frozen=True, array_like=True):
     """An earlier group to which this member sent its model."""
 
     group: Digest
@@ -216,20 +230,20 @@ class SecretJournal(msgspec.Struct, frozen=True, array_like=True):
 
     merge: int = -1  # the number of rounds before the merge
     seed: bytes = b""  # source of all keys, deleted once there is a result
-    attempt: Attempt = Attempt()
+    attempt: MergeAttempt = MergeAttempt()
     group: Group | None = None  # the newest that the member has signed
     sealed: tuple[bytes, ...] = ()  # the shares that it dealt there, by place
     dealt: tuple[tuple[Share, Share], ...] = ()  # the shares that it received, by place: of the key, of the seed
-    given: Given | None = None  # its masked model for that group
+    given: MaskedDigest | None = None  # its masked model for that group
     num_given: int = 0  # in all groups
-    vote: Value | None = None
+    vote: ModelSet | None = None
     voted: tuple[Digest, ...] = ()  # all groups in which it has ever voted
     has_opened: bool = False  # after opening shares, it signs no other group
-    older: tuple[Older, ...] = ()
-    result: Result | None = None
+    older: tuple[EarlierGroup, ...] = ()
+    result: MergeResult | None = None
 
 
-class GiveModel(msgspec.Struct, frozen=True):
+class MaskModel(msgspec.Struct, frozen=True):
     """Event: mask and store the local model for this group, then call `given`."""
 
     group: Digest
@@ -242,43 +256,43 @@ class FetchModels(msgspec.Struct, frozen=True):
     Models of an earlier event that are missing here are no longer needed.
     """
 
-    models: tuple[Given, ...]
+    models: tuple[MaskedDigest, ...]
     members: tuple[PeerId, ...]
 
 
 class Merged(msgspec.Struct, frozen=True):
     """Event: adopt the mean of these fetched models, after removing `masks`. A later event replaces this one."""
 
-    models: tuple[Given, ...]
+    models: tuple[MaskedDigest, ...]
     masks: Masks
 
 
-SecretMergeEvent = GiveModel | FetchModels | Merged
+SecretMergeEvent = MaskModel | FetchModels | Merged
 
 
-Reply = Joined | Also | Unknown | Sealed | Given | Vote | Opened | Working
+Reply = StartReply | MissingMembers | UnknownMembers | SealedShares | MaskedDigest | Vote | UnmaskShares | StillWorking
 
 
 @dataclass(frozen=True)
 class SecretConfig:
     """Settings and thresholds of a secret merge."""
 
-    start_members: int = LEAST_MEMBERS  # a list counts as at least this long
+    start_members: int = MIN_MEMBERS  # a list counts as at least this long
     deadline_s: float = 10.0  # how long to wait for members that are still training
     work_s: float = 30.0  # for a member to mask its model, or to fetch all models
 
     def threshold(self, num_listed: int) -> int:
         """Return the required number of votes, shares and models: more than two thirds of the list."""
-        return 2 * max(num_listed, self.start_members, LEAST_MEMBERS) // 3 + 1
+        return 2 * max(num_listed, self.start_members, MIN_MEMBERS) // 3 + 1
 
-    def most_liars(self, num_listed: int) -> int:
+    def max_byzantine(self, num_listed: int) -> int:
         """Return how many members of a list may break every rule."""
-        return max(1, (max(num_listed, self.start_members, LEAST_MEMBERS) - 1) // 3)
+        return max(1, (max(num_listed, self.start_members, MIN_MEMBERS) - 1) // 3)
 
     def fit(self, one: Collection[PeerId], other: Collection[PeerId]) -> bool:
         """Return whether any `threshold` members of the two lists have an honest member in common."""
         union = len({*one, *other})
-        return self.threshold(len(one)) + self.threshold(len(other)) > union + self.most_liars(union)
+        return self.threshold(len(one)) + self.threshold(len(other)) > union + self.max_byzantine(union)
 
 
 class Masking(Protocol):
@@ -292,7 +306,7 @@ class Masking(Protocol):
     def is_signed(self, who: PeerId, kind: str, content: bytes, signature: bytes) -> bool:
         """Return whether the signature is by this member."""
 
-    def keys(self, attempt: Attempt) -> Keys:
+    def keys(self, attempt: MergeAttempt) -> Keys:
         """Return the member's public keys."""
 
     def is_usable(self, keys: Keys) -> bool:
@@ -310,13 +324,13 @@ class Masking(Protocol):
     def secret(self, shares: Mapping[int, Share]) -> Share:
         """Recover a secret from shares, which are indexed by the place of their holder."""
 
-    def is_secret(self, join: Join, secret: Share, *, is_seed: bool) -> bool:
+    def is_secret(self, join: SignedKeys, secret: Share, *, is_seed: bool) -> bool:
         """Return whether this is the seed of the member's self mask, or else the secret of its key for masks."""
 
     def left(self, group: Group, summed: Collection[PeerId], secrets: Sequence[Share]) -> Masks | None:
         """Return the masks that unmask the sum of the `summed` models, or None if a secret is wrong.
 
-        `secrets` is as in `Result`.
+        `secrets` is as in `MergeResult`.
         """
 
 
@@ -335,9 +349,9 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
         self._offline: frozenset[PeerId] = frozenset()
         self._known: Collection[PeerId] = frozenset({own_id})
         self._here: set[bytes] = set()  # masked models on the local disk
-        self._wanted: tuple[Given, ...] = ()
+        self._wanted: tuple[MaskedDigest, ...] = ()
         self._senders: dict[PeerId, bytes] = {}  # the result that each member has sent last
-        self._coming: tuple[Result, Masks] | None = None  # a checked result whose models are being fetched
+        self._coming: tuple[MergeResult, Masks] | None = None  # a checked result whose models are being fetched
         if self._disk.result is not None:
             self._accept(self._disk.result)
         elif self._disk.group is not None and self._disk.dealt and self._disk.given is None:
@@ -369,29 +383,34 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
 
     # Answers --------------------------------------------------------------------------------------------------------
 
-    def _reply(self, attempt: Attempt, asked: Start | Group | Boxes | Value | Open, leader: PeerId) -> Reply | None:
+    def _reply(
+        self,
+        attempt: MergeAttempt,
+        asked: StartAttempt | Group | ForwardedShares | ModelSet | UnmaskRequest,
+        leader: PeerId,
+    ) -> Reply | None:
         """Answer the leader. Return None if the attempt is outdated or a rule forbids an answer."""
         newest = self._disk.attempt
-        if attempt.leader != leader or attempt < newest or (attempt > newest and not isinstance(asked, Start)):
+        if attempt.leader != leader or attempt < newest or (attempt > newest and not isinstance(asked, StartAttempt)):
             return None
         match asked:
-            case Start():
+            case StartAttempt():
                 return self._join(attempt, asked.listed)
             case Group():
                 return self._seal(asked)
-            case Boxes():
+            case ForwardedShares():
                 return self._give(asked)
-            case Value():
+            case ModelSet():
                 return self._vote_for(asked)
-            case Open():
+            case UnmaskRequest():
                 return self._open(asked)
 
-    def _join(self, attempt: Attempt, listed: tuple[PeerId, ...]) -> Reply | None:
+    def _join(self, attempt: MergeAttempt, listed: tuple[PeerId, ...]) -> Reply | None:
         """Join the attempt if the leader's list fits the local one (`SecretConfig.fit`)."""
         if unmet := self._online.difference(listed):
-            return Also(tuple(sorted(unmet)[:MAX_GROUP]))
+            return MissingMembers(tuple(sorted(unmet)[:MAX_GROUP]))
         if unknown := [peer for peer in listed if peer not in self._known]:
-            return Unknown(tuple(unknown))
+            return UnknownMembers(tuple(unknown))
         if self.own_id not in listed or not self.config.fit(set(listed), self._list()):
             self.counters["secret_lists_mistrusted"] += 1
             return None
@@ -399,10 +418,10 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
         self._change(attempt=attempt)
         held = digest_of(disk.group) if disk.group is not None and disk.dealt else b""
         group = disk.group if disk.vote is not None else None
-        return Joined(self._own_join(attempt, listed), disk.has_opened, held, disk.vote, group)
+        return StartReply(self._own_join(attempt, listed), disk.has_opened, held, disk.vote, group)
 
-    def _own_join(self, attempt: Attempt, listed: tuple[PeerId, ...]) -> Join:
-        join = Join(self.own_id, self._masking.keys(attempt), self._disk.voted)
+    def _own_join(self, attempt: MergeAttempt, listed: tuple[PeerId, ...]) -> SignedKeys:
+        join = SignedKeys(self.own_id, self._masking.keys(attempt), self._disk.voted)
         return msgspec.structs.replace(join, signature=self._masking.sign("join", _signed_part(attempt, listed, join)))
 
     def _seal(self, group: Group) -> Reply | None:
@@ -418,27 +437,27 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
             older = disk.older
             if disk.group is not None and disk.given is not None:
                 members = tuple(disk.group.members())
-                older = (*older, Older(digest_of(disk.group), self._least(disk.group), members, members))
+                older = (*older, EarlierGroup(digest_of(disk.group), self._least(disk.group), members, members))
             if self._closed(older, group) is None:
                 return None
             sealed = self._masking.boxes(group, self._least(group))
             self._change(group=group, sealed=sealed, dealt=(), given=None, vote=None, older=older)
-        return Sealed(self._disk.sealed, self._masking.sign("group", digest_of(group)))
+        return SealedShares(self._disk.sealed, self._masking.sign("group", digest_of(group)))
 
-    def _closed(self, groups: Iterable[Older], newer: Group) -> tuple[Older, ...] | None:
+    def _closed(self, groups: Iterable[EarlierGroup], newer: Group) -> tuple[EarlierGroup, ...] | None:
         """Return the older groups that stay open after all have signed `newer`, or None if one could leak a model."""
         left = []
         joins = {join.who: join for join in newer.joins}
         for older in groups:
             able = tuple(peer for peer in older.able if peer not in joins)
             voters = tuple(peer for peer in older.voters if peer not in joins or older.group in joins[peer].voted)
-            if len(able) > 1 and len(voters) + self.config.most_liars(len(self._list())) >= older.least:
+            if len(able) > 1 and len(voters) + self.config.max_byzantine(len(self._list())) >= older.least:
                 return None
             if able:
-                left.append(Older(older.group, older.least, able, voters))
+                left.append(EarlierGroup(older.group, older.least, able, voters))
         return tuple(left)
 
-    def _give(self, boxes: Boxes) -> Reply | None:
+    def _give(self, boxes: ForwardedShares) -> Reply | None:
         """Release the masked model, but only after all members have signed this group."""
         disk, group = self._disk, self._disk.group
         if group is None or group.attempt != disk.attempt:
@@ -456,19 +475,19 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
                 return None
             self._change(dealt=dealt, older=older)
             self._ask_for_model(group)
-        return Working()
+        return StillWorking()
 
     def _ask_for_model(self, group: Group) -> None:
-        self._events.append(GiveModel(digest_of(group), self._masking.masks(group)))
+        self._events.append(MaskModel(digest_of(group), self._masking.masks(group)))
 
     def _keep_given(self, group: bytes, model: bytes) -> None:
         disk = self._disk
         if disk.group is not None and disk.dealt and disk.given is None and digest_of(disk.group) == group:
-            given = Given(self.own_id, model, self._masking.sign("model", group + model))
+            given = MaskedDigest(self.own_id, model, self._masking.sign("model", group + model))
             self._here.add(model)
             self._change(given=given, num_given=disk.num_given + 1)
 
-    def _vote_for(self, value: Value) -> Reply | None:
+    def _vote_for(self, value: ModelSet) -> Reply | None:
         """Vote once per group, and only for models that are all on the local disk."""
         disk, group = self._disk, self._disk.group
         if value != disk.vote:
@@ -477,11 +496,11 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
             if not self._is_value(group, value):
                 return None
             if self._lacks(value.models, group):
-                return Working()
+                return StillWorking()
             self._change(vote=value, voted=tuple(sorted({*disk.voted, value.group})))
         return Vote(self._masking.sign("vote", digest_of(value)))
 
-    def _open(self, asked: Open) -> Reply | None:
+    def _open(self, asked: UnmaskRequest) -> Reply | None:
         """Open one share per member, never both, for a list that has `threshold` votes."""
         group = self._disk.group
         if group is None or len(self._voters(group, asked.value, asked.votes)) < self._least(group):
@@ -492,11 +511,11 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
         self._change(has_opened=True)
         summed = asked.value.names()
         both = zip(group.members(), self._disk.dealt, strict=True)
-        return Opened(tuple(seed if who in summed else key for who, (key, seed) in both))
+        return UnmaskShares(tuple(seed if who in summed else key for who, (key, seed) in both))
 
     # Results --------------------------------------------------------------------------------------------------------
 
-    def _take(self, result: Result, sender: PeerId) -> bool:
+    def _take(self, result: MergeResult, sender: PeerId) -> bool:
         """Check a result, and accept it once its models are fetched. Return whether this member has a result.
 
         Members that never met can have two results. All then choose the one with the best `_rank`.
@@ -513,7 +532,7 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
             return False
         voters = self._voters(group, value, result.votes)
         support = {*voters, *(who for who, sent in self._senders.items() if sent == name)}
-        is_lone = len(support.intersection(self._list())) <= self.config.most_liars(len(self._list()))
+        is_lone = len(support.intersection(self._list())) <= self.config.max_byzantine(len(self._list()))
         if len(voters) < self._least(group) or is_lone or len(result.secrets) != len(group.joins):
             return False
         masks = self._masking.left(group, value.names(), result.secrets)
@@ -532,7 +551,7 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
         self._events.append(Merged(result.value.models, masks))
         return True
 
-    def _accept(self, result: Result) -> None:
+    def _accept(self, result: MergeResult) -> None:
         """Emit the result that the journal has."""
         masks = self._masking.left(result.group, result.value.names(), result.secrets)
         if masks is not None:
@@ -543,7 +562,7 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
     def _least(self, group: Group) -> int:
         return self.config.threshold(len(group.listed))
 
-    def _is_join(self, attempt: Attempt, listed: tuple[PeerId, ...], join: Join) -> bool:
+    def _is_join(self, attempt: MergeAttempt, listed: tuple[PeerId, ...], join: SignedKeys) -> bool:
         content = _signed_part(attempt, listed, join)
         is_signed = self._masking.is_signed(join.who, "join", content, join.signature)
         return is_signed and join.who in listed and self._masking.is_usable(join.keys)
@@ -558,21 +577,21 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
     def _has_signed(self, who: PeerId, group: Group, signature: bytes) -> bool:
         return self._masking.is_signed(who, "group", digest_of(group), signature)
 
-    def _is_value(self, group: Group, value: Value) -> bool:
+    def _is_value(self, group: Group, value: ModelSet) -> bool:
         names = value.names()
         has_enough = len(names) == len(value.models) >= self._least(group) and names <= {*group.members()}
         return has_enough and all(given.model and self._is_given(value.group, given) for given in value.models)
 
-    def _is_given(self, group: bytes, given: Given) -> bool:
+    def _is_given(self, group: bytes, given: MaskedDigest) -> bool:
         return self._masking.is_signed(given.who, "model", group + given.model, given.signature)
 
-    def _voters(self, group: Group, value: Value, votes: Sequence[bytes]) -> set[PeerId]:
+    def _voters(self, group: Group, value: ModelSet, votes: Sequence[bytes]) -> set[PeerId]:
         """Return the members that have validly signed the list. `votes` is by place."""
         name = digest_of(value)
         given = zip(group.members(), votes, strict=False)
         return {who for who, vote in given if vote and self._masking.is_signed(who, "vote", name, vote)}
 
-    def _lacks(self, models: tuple[Given, ...], group: Group) -> bool:
+    def _lacks(self, models: tuple[MaskedDigest, ...], group: Group) -> bool:
         """Return whether any model is missing, and have the shell fetch the missing ones."""
         if all(given.model in self._here for given in models):
             return False
@@ -583,11 +602,11 @@ class MergeMember(QueuedCore[SecretMergeEvent]):
         return True
 
 
-def _signed_part(attempt: Attempt, listed: tuple[PeerId, ...], join: Join) -> bytes:
+def _signed_part(attempt: MergeAttempt, listed: tuple[PeerId, ...], join: SignedKeys) -> bytes:
     unsigned = msgspec.structs.replace(join, signature=b"")
     return hashlib.sha256(msgspec.msgpack.encode((attempt, listed, unsigned))).digest()
 
 
-def _rank(value: Value) -> tuple[int, bytes]:
+def _rank(value: ModelSet) -> tuple[int, bytes]:
     """Order results: more models first, then the smaller hash."""
     return -len(value.models), digest_of(value)

@@ -32,7 +32,7 @@ Nonce = Count
 ContentName = Annotated[bytes, msgspec.Meta(max_length=64)]
 
 
-class Status(enum.IntEnum):
+class ViewStatus(enum.IntEnum):
     """Whether a peer takes part. At an equal index, LEAVE wins regardless of the order of arrival."""
 
     JOIN = 0
@@ -67,22 +67,25 @@ class ViewEntry(msgspec.Struct, frozen=True, array_like=True):
     peer: PeerName
     last_round: Annotated[int, msgspec.Meta(ge=NO_ACTIVITY, le=MAX_ROUND)] = NO_ACTIVITY
     idx: Count = 0
-    status: Status = Status.JOIN
+    status: ViewStatus = ViewStatus.JOIN
 
 
 Entries = Annotated[tuple[ViewEntry, ...], msgspec.Meta(max_length=MAX_ENTRIES)]
 
 
-class Ping(Message, frozen=True, tag="SamplePing"):
-    """Asks for a `Pong`. `round` is the sender's estimate of the swarm's round, and `idx` its membership index."""
+class ModestPing(Message, frozen=True, tag="SamplePing"):
+    """Asks for a `ModestPong`.
+
+    `round` is the sender's estimate of the swarm's round, and `idx` its membership index.
+    """
 
     round: Round
     idx: Count
     nonce: Nonce
 
 
-class Pong(Message, frozen=True):
-    """Answers `Ping` with the same nonce. Older versions do not report their work."""
+class ModestPong(Message, frozen=True, tag="Pong"):
+    """Answers `ModestPing` with the same nonce. Older versions do not report their work."""
 
     round: Round
     idx: Count
@@ -96,7 +99,7 @@ class Advertise(Message, frozen=True):
 
     round: Round
     idx: Count
-    change: Status
+    change: ViewStatus
 
 
 class AggAck(Message, frozen=True):
@@ -106,7 +109,7 @@ class AggAck(Message, frozen=True):
     success: bool
 
 
-class Doubts(Message, frozen=True):
+class SuspectedMembers(Message, frozen=True, tag="Doubts"):
     """Members that recently did not answer the sender. The receiver waits less for them, but still asks them."""
 
     peers: Annotated[tuple[PeerName, ...], msgspec.Meta(max_length=MAX_DOUBTS)]
@@ -131,7 +134,7 @@ class ModelHeader(Message, frozen=True):
     view: Entries = ()
 
 
-class HeaderSeen(Message, frozen=True):
+class HeaderAck(Message, frozen=True, tag="HeaderSeen"):
     """Acknowledges a `ModelHeader`. The sender fetches the model if it needs it."""
 
     digest: ContentName
@@ -142,18 +145,27 @@ class ResultWanted(Message, frozen=True):
 
 
 ModestMessage = (
-    Ping | Pong | Advertise | AggAck | Doubts | ViewRequest | ViewDelta | ModelHeader | HeaderSeen | ResultWanted
+    ModestPing
+    | ModestPong
+    | Advertise
+    | AggAck
+    | SuspectedMembers
+    | ViewRequest
+    | ViewDelta
+    | ModelHeader
+    | HeaderAck
+    | ResultWanted
 )
 """The messages of MoDeST, which members exchange with or without a link."""
 
 
-def _knob(description: str, **bounds: Any) -> msgspec.Meta:
+def _setting(description: str, **bounds: Any) -> msgspec.Meta:
     return msgspec.Meta(description=description, **bounds)
 
 
 SampleSize = Annotated[
     int,
-    _knob(
+    _setting(
         "s: peers that train in a round. Larger: less noise per round, more traffic, and the slowest of more peers"
         " is waited for. Smaller: cheaper and quicker rounds, each on fewer peers' data.",
         ge=1,
@@ -162,7 +174,7 @@ SampleSize = Annotated[
 ]
 Aggregators = Annotated[
     int,
-    _knob(
+    _setting(
         "a: peers that each average the models of a round. Larger: a round survives the loss of a-1 of them, but"
         " transfers grow a-fold. Smaller: cheaper, but only the watchdog recovers from a dead aggregator.",
         ge=1,
@@ -171,7 +183,7 @@ Aggregators = Annotated[
 ]
 SuccessFraction = Annotated[
     float,
-    _knob(
+    _setting(
         "sf: an aggregator continues with max(1, ⌊s·sf⌋) models. Larger: less work is lost, but stragglers and losses"
         " delay the round. Smaller: quicker, but slow peers are left out repeatedly.",
         gt=0,
@@ -180,7 +192,7 @@ SuccessFraction = Annotated[
 ]
 PingTimeout = Annotated[
     float,
-    _knob(
+    _setting(
         "Δt: a candidate that has not answered for this long is skipped. Keep it above twice the largest RTT. Larger:"
         " tolerates slow links, but each dead candidate costs that much. Smaller: the reverse.",
         gt=0,
@@ -188,7 +200,7 @@ PingTimeout = Annotated[
 ]
 ActivityWindow = Annotated[
     int,
-    _knob(
+    _setting(
         "Δk: rounds for which a peer counts as active after its last activity. With n active peers it is at least"
         " 5·n/s, because each is sampled only every n/s rounds. Larger: dead peers stay candidates for longer."
         " Smaller: a small swarm forgets them sooner.",
@@ -198,7 +210,7 @@ ActivityWindow = Annotated[
 ]
 AggregationTimeout = Annotated[
     float,
-    _knob(
+    _setting(
         "T_agg: this long after its first model, and every T_agg from then on, an aggregator asks whether others"
         " still train. If not, three models will do, and fewer are dropped. Peers that take four times as long as"
         " the others are left out. Larger: a lost model costs more time. Smaller: more pings. 0: no timeout.",
@@ -207,7 +219,7 @@ AggregationTimeout = Annotated[
 ]
 WatchdogPeriod = Annotated[
     float,
-    _knob(
+    _setting(
         "A peer that sees no progress for 1 to 1.5 times this long asks which peers are working. If too few are, it"
         " starts the next round with its newest model. Training may take longer than this. Larger: a lost round"
         " costs more time. Smaller: idle peers ask more often. 0: off, so a lost round ends the training.",
@@ -216,7 +228,7 @@ WatchdogPeriod = Annotated[
 ]
 SuspicionLength = Annotated[
     float,
-    _knob(
+    _setting(
         "A candidate that did not answer comes last in this peer's orders for this long, or until it sends a message."
         " Larger: dead peers cause fewer delays. Smaller: the orders of peers agree again sooner. 0: no suspicion.",
         ge=0,
@@ -224,7 +236,7 @@ SuspicionLength = Annotated[
 ]
 Hedge = Annotated[
     int,
-    _knob(
+    _setting(
         "Candidates that are pinged beyond those needed. Larger: more dead candidates share one Δt, but each search"
         " sends more pings. The sample is still the first live peers in hash order.",
         ge=0,
@@ -252,11 +264,11 @@ class ModestConfig:
     hedge: Hedge = 2
     reping_s: Annotated[
         float,
-        _knob("A ping without answer is repeated once after this long. Larger: slower over lossy links.", gt=0),
+        _setting("A ping without answer is repeated once after this long. Larger: slower over lossy links.", gt=0),
     ] = 1.0
     advertise_fanout: Annotated[
         int,
-        _knob(
+        _setting(
             "Joins and leaves are sent to this many times s random peers. Larger: faster spread, but more messages.",
             ge=1,
             le=100,
@@ -264,14 +276,15 @@ class ModestConfig:
     ] = 10
     delta_entries: Annotated[
         int,
-        _knob("View entries that travel with a model, at most. Larger: views agree sooner.", ge=1, le=MAX_ENTRIES),
+        _setting("View entries that travel with a model, at most. Larger: views agree sooner.", ge=1, le=MAX_ENTRIES),
     ] = MAX_ENTRIES
     max_members: Annotated[
         int,
-        _knob("Peers that are remembered, gone ones included. Costs memory; beyond it newcomers are refused.", ge=2),
+        _setting("Peers that are remembered, gone ones included. Costs memory; beyond it newcomers are refused.", ge=2),
     ] = 4096
     total_rounds: Annotated[
-        int, _knob("Rounds to train; the aggregated model after the last is the result. 0: no limit.", ge=0, le=2**40)
+        int,
+        _setting("Rounds to train; the aggregated model after the last is the result. 0: no limit.", ge=0, le=2**40),
     ] = 0
 
     def __post_init__(self) -> None:

@@ -52,36 +52,36 @@ from peer.core.modest.messages import (
     AggAck,
     AggregateModels,
     CancelTraining,
-    Doubts,
     ModelRef,
     ModestConfig,
     ModestEvent,
-    Ping,
-    Pong,
+    ModestPing,
+    ModestPong,
     ResultWanted,
     RoundProgress,
     SampleServed,
     SendModel,
-    Status,
+    SuspectedMembers,
     TrainModel,
     ViewDelta,
     ViewEntry,
     ViewRequest,
+    ViewStatus,
 )
-from peer.core.modest.view import ModestView, Suspicion, anybody, utf8
+from peer.core.modest.view import ModestSuspects, ModestView, admit_all, utf8
 from peer.core.modest.work import (
-    Act,
-    Joining,
+    ActiveRounds,
+    AggregationPools,
+    JoinProtocol,
     ModelInput,
     Participant,
-    Pools,
-    Purpose,
-    Search,
-    Searches,
+    ParticipantAction,
+    SampleSearch,
+    SampleSearches,
+    SearchPurpose,
     Watchdog,
-    Work,
 )
-from peer.core.timers import Uniform
+from peer.core.timers import UniformSource
 from topology.samplers import hash_position
 
 ROUNDS_AHEAD = 4  # trained models further ahead of the estimated round are rejected
@@ -101,11 +101,11 @@ class ModestCore(QueuedCore[ModestEvent]):
         config: ModestConfig,
         own_id: PeerId,
         *,
-        rng: Uniform,
+        rng: UniformSource,
         now: float,
         first_idx: int = 0,
         id_bytes: Callable[[PeerId], bytes] = utf8,
-        admits: Callable[[PeerId], bool] = anybody,
+        admits: Callable[[PeerId], bool] = admit_all,
     ) -> None:
         super().__init__()
         self.config = config
@@ -122,16 +122,16 @@ class ModestCore(QueuedCore[ModestEvent]):
             id_bytes=id_bytes,
             admits=admits,
         )
-        self._pools = Pools(config.aggregation_timeout_s)
-        self._work = Work(self.participant, self._pools)
+        self._pools = AggregationPools(config.aggregation_timeout_s)
+        self._work = ActiveRounds(self.participant, self._pools)
         self._watchdog = Watchdog(
             config.watchdog_s,
             total_rounds=config.total_rounds,
             place=lambda round: int.from_bytes(hash_position(id_bytes(own_id), round)[:4], "big") / 2**32,
         )
-        self._suspicion = Suspicion(config.suspicion_s, self.view)
-        self._searches = Searches(config, self.view, self._suspicion, rng)
-        self._joining = Joining(config, self.view, self._queue, self.counters, rng, now)
+        self._suspicion = ModestSuspects(config.suspicion_s, self.view)
+        self._searches = SampleSearches(config, self.view, self._suspicion, rng)
+        self._joining = JoinProtocol(config, self.view, self._queue, self.counters, rng, now)
         self._results_wanted = 0  # requests for the result so far
         self._may_want_result_at = now  # time of the next one
 
@@ -155,11 +155,11 @@ class ModestCore(QueuedCore[ModestEvent]):
         which the watchdog uses if all others are lost.
         """
         self._enter(members, first_model, now)
-        self.view.change_own(Status.JOIN)
+        self.view.change_own(ViewStatus.JOIN)
         self._joining.advertise(self.round_estimate, now)
         self._settle(now)
 
-    def go_on(self, members: Iterable[PeerId], result: ModelRef, now: float) -> None:
+    def continue_rounds(self, members: Iterable[PeerId], result: ModelRef, now: float) -> None:
         """Resume after `total_rounds` was raised. The next sample starts from `result`, which all members have."""
         self.view.merge(ViewEntry(peer, result.round) for peer in members)
         self.join((), result, now)
@@ -167,16 +167,16 @@ class ModestCore(QueuedCore[ModestEvent]):
             self._participate(result)
         self._settle(now)
 
-    def came(self, members: Iterable[PeerId]) -> None:
+    def add_members(self, members: Iterable[PeerId]) -> None:
         """Add members. They can be sampled from now on, except by a search that is already running."""
         for peer in members:
             self._suspicion.clear(peer)
-            self._joining.came(peer)
+            self._joining.add_members(peer)
         if not self._searches.open:
-            self._joining.let_in(self.round_estimate)
-            self._joining.ask_around()
+            self._joining.admit_pending(self.round_estimate)
+            self._joining.request_views()
 
-    def went(self, members: Iterable[PeerId], now: float) -> None:
+    def suspect_members(self, members: Iterable[PeerId], now: float) -> None:
         """Suspect members that the swarm has lost, until they send a message."""
         self._suspicion.suspect(members, now)
 
@@ -189,7 +189,7 @@ class ModestCore(QueuedCore[ModestEvent]):
             for peer in sorted({*expected, *self._pools.senders(round)} - {self.own_id}):
                 self._queue.append((peer, AggAck(round, success=False)))
         self._move(ModelInput.LEAVE)
-        self.view.change_own(Status.LEAVE)
+        self.view.change_own(ViewStatus.LEAVE)
         self._joining.advertise(self.round_estimate, now)
         self.is_member = False
         self._searches.open.clear()
@@ -201,11 +201,11 @@ class ModestCore(QueuedCore[ModestEvent]):
         """Answer a `TrainModel` event. The result of a cancelled training is ignored."""
         self._work.has_failed = False
         is_asked_for = self.is_member and round == self.participant.round and round < self._last_label()
-        if not is_asked_for or self._move(ModelInput.TRAINED) is not Act.HAND_OVER:
+        if not is_asked_for or self._move(ModelInput.TRAINED) is not ParticipantAction.HAND_OVER:
             self.counters["trained_in_vain"] += 1
             return
         labelled = msgspec.structs.replace(ref, round=round + 1, kind="trained")
-        self._searches.begin(Purpose.HAND_OVER, labelled, self.config.aggregators)
+        self._searches.begin(SearchPurpose.HAND_OVER, labelled, self.config.aggregators)
         self._settle(now)
 
     def aggregated(self, round: int, ref: ModelRef, now: float) -> None:
@@ -218,7 +218,7 @@ class ModestCore(QueuedCore[ModestEvent]):
         labelled = msgspec.structs.replace(ref, round=round, kind="aggregated")
         self._take_newest(labelled)
         self._queue.extend((peer, AggAck(round, success=True)) for peer in senders if peer != self.own_id)
-        self._searches.begin(Purpose.HAND_OUT, labelled, self.config.sample_size, num_models=len(senders))
+        self._searches.begin(SearchPurpose.HAND_OUT, labelled, self.config.sample_size, num_models=len(senders))
         self._settle(now)
 
     def trainer_failed(self) -> None:
@@ -274,9 +274,9 @@ class ModestCore(QueuedCore[ModestEvent]):
             return
         self._suspicion.clear(sender)
         match message:
-            case Ping():
+            case ModestPing():
                 self._receive_ping(message, sender, now)
-            case Pong():
+            case ModestPong():
                 self._receive_pong(message, sender, now)
             case Advertise():
                 self._joining.receive_advertise(message, sender)
@@ -286,7 +286,7 @@ class ModestCore(QueuedCore[ModestEvent]):
                 self._joining.receive_view_request(message, sender, now)
             case ViewDelta(entries=entries):
                 self.view.merge(entries, sender)
-            case Doubts(peers=peers):
+            case SuspectedMembers(peers=peers):
                 self._suspicion.doubt((peer for peer in peers if peer != self.own_id), now)
             case ResultWanted():
                 if self.newest is not None and 0 < self.config.total_rounds < self.newest.round:
@@ -300,7 +300,7 @@ class ModestCore(QueuedCore[ModestEvent]):
             return None
         timers = [self._watchdog.timer, self._pools.next_deadline(), self._joining.timer]
         timers += [search.scan.next_timer() for search in self._searches.open.values()]
-        if self._lacks_result() and Purpose.RESULT not in self._searches.open:
+        if self._lacks_result() and SearchPurpose.RESULT not in self._searches.open:
             timers.append(self._may_want_result_at)
         return min((timer for timer in timers if timer is not None), default=None)
 
@@ -335,12 +335,12 @@ class ModestCore(QueuedCore[ModestEvent]):
 
     # Messages ------------------------------------------------------------------------------------------------------
 
-    def _receive_ping(self, ping: Ping, sender: PeerId, now: float) -> None:
+    def _receive_ping(self, ping: ModestPing, sender: PeerId, now: float) -> None:
         self._note_alive(sender, ping.round, ping.idx)
         work = (self._trains(now), self._gathers(now))
-        self._queue.append((sender, Pong(self.round_estimate, self.view.own.idx, ping.nonce, *work)))
+        self._queue.append((sender, ModestPong(self.round_estimate, self.view.own.idx, ping.nonce, *work)))
 
-    def _receive_pong(self, pong: Pong, sender: PeerId, now: float) -> None:
+    def _receive_pong(self, pong: ModestPong, sender: PeerId, now: float) -> None:
         self._note_alive(sender, pong.round, pong.idx)
         self._searches.pong(pong, sender)
         if pong.gathers > self._newest_round() and self._watchdog.is_patient(now):
@@ -349,14 +349,14 @@ class ModestCore(QueuedCore[ModestEvent]):
     def _receive_ack(self, ack: AggAck, sender: PeerId) -> None:
         entry = self.view.get(sender)
         if not ack.success and entry is not None:
-            self.view.note_membership(sender, entry.last_round, entry.idx, Status.LEAVE)
-        search = self._searches.open.get(Purpose.HAND_OVER)
+            self.view.note_membership(sender, entry.last_round, entry.idx, ViewStatus.LEAVE)
+        search = self._searches.open.get(SearchPurpose.HAND_OVER)
         if search is None or search.ref.round != ack.round:
             return
         if not ack.success:
             search.scan.lost(sender)
         elif sender in search.sent:
-            self._searches.end(Purpose.HAND_OVER)
+            self._searches.end(SearchPurpose.HAND_OVER)
 
     def _note_alive(self, sender: PeerId, round: int, idx: int) -> None:
         """Update the view with the round and membership index in a ping or pong."""
@@ -367,9 +367,9 @@ class ModestCore(QueuedCore[ModestEvent]):
         if is_outdated and estimate > FIRST_ROUND:
             # The local view is too old for choosing aggregators, or lacks more than one delta can carry.
             self._queue.append((sender, ViewRequest(self.view.digest())))
-        self.view.note_membership(sender, max(estimate, round), idx, Status.JOIN)
+        self.view.note_membership(sender, max(estimate, round), idx, ViewStatus.JOIN)
         entry = self.view.get(sender)
-        if entry is not None and (entry.idx, entry.status) == (idx, Status.LEAVE):
+        if entry is not None and (entry.idx, entry.status) == (idx, ViewStatus.LEAVE):
             self._queue.append((sender, ViewDelta((entry,))))  # it was given up, and can refute that
 
     # Models --------------------------------------------------------------------------------------------------------
@@ -400,16 +400,16 @@ class ModestCore(QueuedCore[ModestEvent]):
         if move in (ModelInput.AHEAD, ModelInput.FINAL):
             self.participant.round = ref.round
             self._drop_overtaken(ref.round)
-        if act in (Act.START, Act.CANCEL_AND_START):
+        if act in (ParticipantAction.START, ParticipantAction.CANCEL_AND_START):
             self._work.has_failed = False
             self.participant.started_from = ref
             self.view.touch(self.own_id, ref.round)
             self._events.append(TrainModel(ref.round, ref))
 
-    def _move(self, happened: ModelInput) -> Act:
+    def _move(self, happened: ModelInput) -> ParticipantAction:
         """Make a transition of the participant, and first cancel the training that this ends."""
         act = self.participant.apply(happened)
-        if act in (Act.CANCEL, Act.CANCEL_AND_START):
+        if act in (ParticipantAction.CANCEL, ParticipantAction.CANCEL_AND_START):
             self.counters["trainings_cancelled"] += 1
             self._events.append(CancelTraining(self.participant.round))
         return act
@@ -461,8 +461,8 @@ class ModestCore(QueuedCore[ModestEvent]):
         self._pools.extend(round, now)
         num_coming = self._work.num_coming(round) + (self._trains(now) == round - 1)
         num_others = max(1, num_missing) - num_coming
-        if num_others > 0 and Purpose.OTHERS not in self._searches.open:
-            self._searches.begin(Purpose.OTHERS, self._pools.first(round), num_others, at_work_for=round - 1)
+        if num_others > 0 and SearchPurpose.OTHERS not in self._searches.open:
+            self._searches.begin(SearchPurpose.OTHERS, self._pools.first(round), num_others, at_work_for=round - 1)
 
     def _close_late(self, round: int) -> None:
         """Close a round that no participant works on: average its models, or drop them if they are too few."""
@@ -478,7 +478,7 @@ class ModestCore(QueuedCore[ModestEvent]):
 
     # Searching -----------------------------------------------------------------------------------------------------
 
-    def _advance(self, purpose: Purpose, now: float) -> None:
+    def _advance(self, purpose: SearchPurpose, now: float) -> None:
         search = self._searches.open.get(purpose)
         if search is None:
             return
@@ -486,44 +486,44 @@ class ModestCore(QueuedCore[ModestEvent]):
         found = search.scan.result()
         if found is None:
             return
-        if purpose is Purpose.HAND_OVER or (purpose is Purpose.HAND_OUT and not self._is_alone(found)):
+        if purpose is SearchPurpose.HAND_OVER or (purpose is SearchPurpose.HAND_OUT and not self._is_alone(found)):
             self._deliver(purpose, search, found, now)
         else:
             self._searches.end(purpose)
             self._conclude(purpose, search, found, now)
 
-    def _conclude(self, purpose: Purpose, search: Search, found: tuple[PeerId, ...], now: float) -> None:
+    def _conclude(self, purpose: SearchPurpose, search: SampleSearch, found: tuple[PeerId, ...], now: float) -> None:
         """Act on a finished search that sends no model."""
         has_enough = len(found) == search.scan.wanted
         match purpose:
-            case Purpose.OTHERS if not has_enough:
+            case SearchPurpose.OTHERS if not has_enough:
                 self._close_late(search.ref.round)
-            case Purpose.PROBE if found:
+            case SearchPurpose.PROBE if found:
                 self._searches.begin(
-                    Purpose.WORKERS, search.ref, self._num_few(search.ref.round), at_work_for=self.round_estimate
+                    SearchPurpose.WORKERS, search.ref, self._num_few(search.ref.round), at_work_for=self.round_estimate
                 )
-            case Purpose.WORKERS if has_enough and self._watchdog.is_patient(now):
+            case SearchPurpose.WORKERS if has_enough and self._watchdog.is_patient(now):
                 self._note_work(now)
-            case Purpose.WORKERS:
-                self._searches.begin(Purpose.HAND_OUT, search.ref, self.config.sample_size, is_restart=True)
-            case Purpose.RESULT:
+            case SearchPurpose.WORKERS:
+                self._searches.begin(SearchPurpose.HAND_OUT, search.ref, self.config.sample_size, is_restart=True)
+            case SearchPurpose.RESULT:
                 self._queue.extend((peer, ResultWanted()) for peer in found[-1:])
-            case Purpose.HAND_OUT:
+            case SearchPurpose.HAND_OUT:
                 self.counters["rounds_alone"] += 1
 
     def _is_alone(self, found: tuple[PeerId, ...]) -> bool:
         return not set(found) - {self.own_id} and self.view.num_active(None) > 1
 
-    def _deliver(self, purpose: Purpose, search: Search, found: tuple[PeerId, ...], now: float) -> None:
+    def _deliver(self, purpose: SearchPurpose, search: SampleSearch, found: tuple[PeerId, ...], now: float) -> None:
         """Send the model to the found members that lack it. This device comes last, because that starts new work."""
         receivers = [peer for peer in found if peer not in search.sent]
         if not receivers:
             return
-        if purpose is Purpose.HAND_OUT and not search.sent:
+        if purpose is SearchPurpose.HAND_OUT and not search.sent:
             self.counters["rounds_restarted"] += search.is_restart
             self._events.append(SampleServed(search.ref.round, found, search.num_models, search.is_restart))
-        self._joining.let_in(self.round_estimate)
-        if purpose is Purpose.HAND_OUT:  # other members answer, so this device is not the one that is cut off
+        self._joining.admit_pending(self.round_estimate)
+        if purpose is SearchPurpose.HAND_OUT:  # other members answer, so this device is not the one that is cut off
             self.view.give_up(self._suspicion.suspects)
         search.sent.update(receivers)
         search.sent_at = now
@@ -540,7 +540,7 @@ class ModestCore(QueuedCore[ModestEvent]):
     def _ping(self, peers: Iterable[PeerId], nonce: int) -> None:
         for peer in peers:
             self.counters["pings_sent"] += 1
-            self._queue.append((peer, Ping(self.round_estimate, self.view.own.idx, nonce)))
+            self._queue.append((peer, ModestPing(self.round_estimate, self.view.own.idx, nonce)))
 
     # Membership ----------------------------------------------------------------------------------------------------
 
@@ -559,9 +559,9 @@ class ModestCore(QueuedCore[ModestEvent]):
         """Run after every input: expire suspicions, record progress, and advance the searches."""
         self._suspicion.expire(now)
         self._note_progress(now)
-        if now >= self._may_want_result_at and self._lacks_result() and Purpose.RESULT not in self._searches.open:
+        if now >= self._may_want_result_at and self._lacks_result() and SearchPurpose.RESULT not in self._searches.open:
             self._want_result(now)
-        for purpose in Purpose:
+        for purpose in SearchPurpose:
             self._advance(purpose, now)
         self._note_progress(now)
         if (advertise_at := self._joining.timer) is not None and now >= advertise_at:
@@ -579,19 +579,19 @@ class ModestCore(QueuedCore[ModestEvent]):
         self._results_wanted += 1
         self._may_want_result_at = now + RESULT_PATIENCE * self.config.ping_timeout_s
         last = msgspec.structs.replace(self.newest, round=self.config.total_rounds + 1)
-        self._searches.begin(Purpose.RESULT, last, (self._results_wanted - 1) % self.config.sample_size + 1)
+        self._searches.begin(SearchPurpose.RESULT, last, (self._results_wanted - 1) % self.config.sample_size + 1)
 
     def _note_progress(self, now: float) -> None:
         if not self._watchdog.note(self.round_estimate, now):
             return
         self._may_want_result_at = now + RESULT_PATIENCE * self.config.ping_timeout_s
         self._stop_asking()
-        hand_out = self._searches.open.get(Purpose.HAND_OUT)
+        hand_out = self._searches.open.get(SearchPurpose.HAND_OUT)
         if hand_out is not None and hand_out.is_restart and not hand_out.sent:
-            self._searches.end(Purpose.HAND_OUT)
+            self._searches.end(SearchPurpose.HAND_OUT)
 
     def _stop_asking(self) -> None:
-        self._searches.end(Purpose.PROBE, Purpose.WORKERS)
+        self._searches.end(SearchPurpose.PROBE, SearchPurpose.WORKERS)
 
     def _note_work(self, now: float) -> None:
         """Reset the watchdog, because the round is only slow."""
@@ -600,15 +600,15 @@ class ModestCore(QueuedCore[ModestEvent]):
 
     def _trains(self, now: float) -> int:
         """Return the round that this device works on as a participant, or 0."""
-        return max(self._work.trains(), self._searches.hands_on(Purpose.HAND_OVER, now) - 1, 0)
+        return max(self._work.trains(), self._searches.forwarding_round(SearchPurpose.HAND_OVER, now) - 1, 0)
 
     def _gathers(self, now: float) -> int:
         """Return the round that this device works on as an aggregator, or 0."""
-        return max(self._work.gathers(), self._searches.hands_on(Purpose.HAND_OUT, now))
+        return max(self._work.gathers(), self._searches.forwarding_round(SearchPurpose.HAND_OUT, now))
 
     def _is_busy(self, now: float) -> bool:
-        is_asking = Purpose.PROBE in self._searches.open or Purpose.WORKERS in self._searches.open
-        is_sending = self._searches.hands_on(Purpose.HAND_OUT, now) > 0
+        is_asking = SearchPurpose.PROBE in self._searches.open or SearchPurpose.WORKERS in self._searches.open
+        is_sending = self._searches.forwarding_round(SearchPurpose.HAND_OUT, now) > 0
         newest = self._newest_round()
         return is_asking or is_sending or self._trains(now) >= newest or self._work.gathers() > newest
 
@@ -621,4 +621,6 @@ class ModestCore(QueuedCore[ModestEvent]):
         if round is not None and round <= self._last_label():
             self.counters["watchdog_probes"] += 1
             next_round = self.round_estimate + 1
-            self._searches.begin(Purpose.PROBE, msgspec.structs.replace(self.newest, round=round), 1, round=next_round)
+            self._searches.begin(
+                SearchPurpose.PROBE, msgspec.structs.replace(self.newest, round=round), 1, round=next_round
+            )

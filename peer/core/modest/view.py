@@ -45,7 +45,7 @@ from dataclasses import dataclass
 import msgspec
 
 from peer.core.messages import PeerId
-from peer.core.modest.messages import MAX_DOUBTS, MAX_ENTRIES, NO_ACTIVITY, Doubts, Status, ViewEntry
+from peer.core.modest.messages import MAX_DOUBTS, MAX_ENTRIES, NO_ACTIVITY, SuspectedMembers, ViewEntry, ViewStatus
 from topology.samplers import hash_order
 
 _MAX_IDX = 2**53
@@ -58,7 +58,7 @@ def utf8(peer: PeerId) -> bytes:
     return peer.encode()
 
 
-def anybody(_peer: PeerId) -> bool:
+def admit_all(_peer: PeerId) -> bool:
     """Admit every name."""
     return True
 
@@ -86,7 +86,7 @@ class ModestView:
         max_members: int,
         first_idx: int = 0,
         id_bytes: Callable[[PeerId], bytes] = utf8,
-        admits: Callable[[PeerId], bool] = anybody,
+        admits: Callable[[PeerId], bool] = admit_all,
     ) -> None:
         self.own_id = own_id
         self.num_refused = 0
@@ -133,7 +133,7 @@ class ModestView:
             entry = known.entry if known else ViewEntry(peer)
             self._join(msgspec.structs.replace(entry, last_round=round), None)
 
-    def note_membership(self, peer: PeerId, round: int, idx: int, status: Status) -> None:
+    def note_membership(self, peer: PeerId, round: int, idx: int, status: ViewStatus) -> None:
         """Record the peer's status, and that it was active in `round`."""
         self._join(ViewEntry(peer, round, idx, status), None)
 
@@ -142,9 +142,9 @@ class ModestView:
         since = self.highest_round - self._least_window
         entries = [entry for peer in silent if (entry := self.get(peer)) is not None and entry.last_round < since]
         for entry in entries if self.window > self._least_window else ():
-            self._join(msgspec.structs.replace(entry, status=Status.LEAVE), None)
+            self._join(msgspec.structs.replace(entry, status=ViewStatus.LEAVE), None)
 
-    def change_own(self, status: Status) -> None:
+    def change_own(self, status: ViewStatus) -> None:
         """Join or leave, which raises the local index."""
         self._put(msgspec.structs.replace(self.own, idx=min(self.own.idx + 1, _MAX_IDX), status=status), None)
 
@@ -159,8 +159,8 @@ class ModestView:
         claimed = (entry.idx, entry.status)
         if entry.last_round <= old.last_round and claimed <= (old.idx, old.status):
             return  # the common case
-        if entry.peer == self.own_id and claimed > (old.idx, old.status) and old.status is Status.JOIN:
-            claimed = (min(entry.idx + 1, _MAX_IDX), Status.JOIN)
+        if entry.peer == self.own_id and claimed > (old.idx, old.status) and old.status is ViewStatus.JOIN:
+            claimed = (min(entry.idx + 1, _MAX_IDX), ViewStatus.JOIN)
             source = None  # the source does not have the refutation
         idx, status = max(claimed, (old.idx, old.status))
         joined = ViewEntry(entry.peer, max(old.last_round, entry.last_round), idx, status)
@@ -178,7 +178,7 @@ class ModestView:
         return True
 
     def _is_unused(self, entry: ViewEntry) -> bool:
-        return entry.status is Status.LEAVE or entry.last_round < self.highest_round - self.window
+        return entry.status is ViewStatus.LEAVE or entry.last_round < self.highest_round - self.window
 
     def _put(self, entry: ViewEntry, source: PeerId | None) -> None:
         self._version += 1
@@ -208,11 +208,11 @@ class ModestView:
             since = round - self.window
         for peer, known in self._known.items():
             entry = known.entry
-            if peer == self.own_id or (entry.status is Status.JOIN and entry.last_round >= since):
+            if peer == self.own_id or (entry.status is ViewStatus.JOIN and entry.last_round >= since):
                 yield peer
 
     def _window_of(self, round: int) -> int:
-        joined = (known.entry for known in self._known.values() if known.entry.status is Status.JOIN)
+        joined = (known.entry for known in self._known.values() if known.entry.status is ViewStatus.JOIN)
         last_rounds = sorted(entry.last_round for entry in joined)
         for num_older, last_round in enumerate(last_rounds):
             window = max(self._least_window, _TURNS * (len(last_rounds) - num_older) // self._sample_size)
@@ -245,13 +245,13 @@ class ModestView:
         return hashlib.blake2b(msgspec.msgpack.encode(self.entries()), digest_size=16).digest()
 
 
-class Suspicion:
+class ModestSuspects:
     """The members in `view` that may be dead. Each entry lasts `lasts_s`, and 0 turns suspicion off.
 
     *Suspects* did not answer this device. They come last in its orders, and only one batch of them is tried.
 
-    *Doubted* members are the suspects of other devices (`Doubts`). They keep their place in the order, or a liar could
-    exclude them. They only get a shorter timeout, and the next candidates are pinged at the same time.
+    *Doubted* members are the suspects of other devices (`SuspectedMembers`). They keep their place in the order, or a
+    liar could exclude them. They only get a shorter timeout, and the next candidates are pinged at the same time.
     """
 
     def __init__(self, lasts_s: float, view: ModestView) -> None:
@@ -282,9 +282,9 @@ class Suspicion:
             while kind and next(iter(kind.values())) <= now:
                 del kind[next(iter(kind))]
 
-    def doubts_to_send(self) -> Doubts:
+    def doubts_to_send(self) -> SuspectedMembers:
         """Return the newest suspects as a message."""
-        return Doubts(tuple(itertools.islice(reversed(self.suspects), MAX_DOUBTS)))
+        return SuspectedMembers(tuple(itertools.islice(reversed(self.suspects), MAX_DOUBTS)))
 
 
 MAX_UNDER_WAY = 64  # open pings per search, unless it needs more members than that
@@ -335,7 +335,7 @@ class _Probe:
 
 
 @dataclass(frozen=True)
-class ScanPace:
+class ScanTiming:
     """The timing of pings, from `ModestConfig`."""
 
     hedge: int
@@ -343,7 +343,7 @@ class ScanPace:
     timeout_s: float
 
 
-class Scan:
+class LivenessScan:
     """find(k, c): pings `candidates` in order until `wanted` of them are live. `nonce` marks its pings.
 
         WAITING ──PONG──▶ LIVE ──LOST──▶ DEAD          WAITING ──EXPIRE──▶ DEAD
@@ -368,7 +368,7 @@ class Scan:
         *,
         own_id: PeerId,
         nonce: int,
-        pace: ScanPace,
+        pace: ScanTiming,
         doubted: Collection[PeerId] = (),
         among: int | None = None,
     ) -> None:

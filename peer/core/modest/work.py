@@ -1,8 +1,9 @@
 """The parts of a MoDeST device's work, which `modest.py` combines.
 
-- `Pools` gathers trained models at an aggregator, and `Participant` is the state machine of training.
-- `Work` reports both roles in pongs, and `Watchdog` restarts a lost round.
-- `Searches` finds live members, `Deliveries` tracks the models sent to them, and `Joining` handles joins and leaves.
+- `AggregationPools` gathers trained models at an aggregator, and `Participant` is the state machine of training.
+- `ActiveRounds` reports both roles in pongs, and `Watchdog` restarts a lost round.
+- `SampleSearches` finds live members, `Deliveries` tracks the models sent to them, and `JoinProtocol` handles joins and
+  leaves.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ from peer.core.messages import Message, PeerId
 from peer.core.modest.messages import (
     MAX_ENTRIES,
     Advertise,
-    HeaderSeen,
+    HeaderAck,
     ModelHeader,
     ModelKind,
     ModelRef,
     ModestConfig,
-    Pong,
+    ModestPong,
     SendModel,
-    Status,
     ViewDelta,
     ViewRequest,
+    ViewStatus,
 )
-from peer.core.modest.view import ModestView, Scan, ScanPace, Suspicion
-from peer.core.timers import Uniform
+from peer.core.modest.view import LivenessScan, ModestSuspects, ModestView, ScanTiming
+from peer.core.timers import UniformSource
 
 MAX_POOLS = 4
 PATIENCE = 3.0
@@ -44,7 +45,7 @@ class _Pool:
     is_averaging: bool = False
 
 
-class Pools:
+class AggregationPools:
     """The trained models at an aggregator, by round and sender. `patience_s` is T_agg, or 0 for no timeout.
 
         gathering ──enough, or late and not too few──▶ averaging ──the mean is ready──▶ removed
@@ -154,7 +155,7 @@ class Pools:
         return pool.deadline is not None and pool.deadline <= now
 
 
-class Training(enum.Enum):
+class TrainingState(enum.Enum):
     """The participant's progress in its current round."""
 
     IDLE = "idle"  # it has not started any round
@@ -173,7 +174,7 @@ class ModelInput(enum.Enum):
     LEAVE = enum.auto()  # this device leaves the swarm
 
 
-class Act(enum.Enum):
+class ParticipantAction(enum.Enum):
     """The participant's action on a transition."""
 
     NOTHING = enum.auto()
@@ -183,27 +184,27 @@ class Act(enum.Enum):
     HAND_OVER = enum.auto()
 
 
-_T, _M = Training, ModelInput
+_T, _M = TrainingState, ModelInput
 
-TRANSITIONS: dict[tuple[Training, ModelInput], tuple[Training, Act]] = {
-    (_T.IDLE, _M.BEHIND): (_T.IDLE, Act.NOTHING),
-    (_T.UNDER_WAY, _M.BEHIND): (_T.UNDER_WAY, Act.NOTHING),
-    (_T.DONE, _M.BEHIND): (_T.DONE, Act.NOTHING),
-    (_T.IDLE, _M.SAME): (_T.UNDER_WAY, Act.START),
-    (_T.UNDER_WAY, _M.SAME): (_T.UNDER_WAY, Act.NOTHING),
-    (_T.DONE, _M.SAME): (_T.DONE, Act.NOTHING),
-    (_T.IDLE, _M.AHEAD): (_T.UNDER_WAY, Act.START),
-    (_T.UNDER_WAY, _M.AHEAD): (_T.UNDER_WAY, Act.CANCEL_AND_START),
-    (_T.DONE, _M.AHEAD): (_T.UNDER_WAY, Act.START),
-    (_T.IDLE, _M.FINAL): (_T.DONE, Act.NOTHING),
-    (_T.UNDER_WAY, _M.FINAL): (_T.DONE, Act.CANCEL),
-    (_T.DONE, _M.FINAL): (_T.DONE, Act.NOTHING),
-    (_T.IDLE, _M.TRAINED): (_T.IDLE, Act.NOTHING),
-    (_T.UNDER_WAY, _M.TRAINED): (_T.DONE, Act.HAND_OVER),
-    (_T.DONE, _M.TRAINED): (_T.DONE, Act.NOTHING),  # an answer that crossed with `CancelTraining`
-    (_T.IDLE, _M.LEAVE): (_T.IDLE, Act.NOTHING),
-    (_T.UNDER_WAY, _M.LEAVE): (_T.DONE, Act.CANCEL),  # not IDLE, or a return could train a round twice
-    (_T.DONE, _M.LEAVE): (_T.DONE, Act.NOTHING),
+TRANSITIONS: dict[tuple[TrainingState, ModelInput], tuple[TrainingState, ParticipantAction]] = {
+    (_T.IDLE, _M.BEHIND): (_T.IDLE, ParticipantAction.NOTHING),
+    (_T.UNDER_WAY, _M.BEHIND): (_T.UNDER_WAY, ParticipantAction.NOTHING),
+    (_T.DONE, _M.BEHIND): (_T.DONE, ParticipantAction.NOTHING),
+    (_T.IDLE, _M.SAME): (_T.UNDER_WAY, ParticipantAction.START),
+    (_T.UNDER_WAY, _M.SAME): (_T.UNDER_WAY, ParticipantAction.NOTHING),
+    (_T.DONE, _M.SAME): (_T.DONE, ParticipantAction.NOTHING),
+    (_T.IDLE, _M.AHEAD): (_T.UNDER_WAY, ParticipantAction.START),
+    (_T.UNDER_WAY, _M.AHEAD): (_T.UNDER_WAY, ParticipantAction.CANCEL_AND_START),
+    (_T.DONE, _M.AHEAD): (_T.UNDER_WAY, ParticipantAction.START),
+    (_T.IDLE, _M.FINAL): (_T.DONE, ParticipantAction.NOTHING),
+    (_T.UNDER_WAY, _M.FINAL): (_T.DONE, ParticipantAction.CANCEL),
+    (_T.DONE, _M.FINAL): (_T.DONE, ParticipantAction.NOTHING),
+    (_T.IDLE, _M.TRAINED): (_T.IDLE, ParticipantAction.NOTHING),
+    (_T.UNDER_WAY, _M.TRAINED): (_T.DONE, ParticipantAction.HAND_OVER),
+    (_T.DONE, _M.TRAINED): (_T.DONE, ParticipantAction.NOTHING),  # an answer that crossed with `CancelTraining`
+    (_T.IDLE, _M.LEAVE): (_T.IDLE, ParticipantAction.NOTHING),
+    (_T.UNDER_WAY, _M.LEAVE): (_T.DONE, ParticipantAction.CANCEL),  # not IDLE, or a return could train a round twice
+    (_T.DONE, _M.LEAVE): (_T.DONE, ParticipantAction.NOTHING),
 }
 
 
@@ -217,7 +218,7 @@ class Participant:
     """
 
     round: int = 0
-    state: Training = Training.IDLE
+    state: TrainingState = TrainingState.IDLE
     started_from: ModelRef | None = None
 
     def classify(self, round: int, newest_round: int, total_rounds: int) -> ModelInput:
@@ -228,22 +229,22 @@ class Participant:
             return ModelInput.SAME
         return ModelInput.FINAL if total_rounds and round > total_rounds else ModelInput.AHEAD
 
-    def apply(self, happened: ModelInput) -> Act:
+    def apply(self, happened: ModelInput) -> ParticipantAction:
         """Make a transition and return its action."""
         self.state, act = TRANSITIONS[self.state, happened]
-        if self.state is not Training.UNDER_WAY:
+        if self.state is not TrainingState.UNDER_WAY:
             self.started_from = None
         return act
 
 
-class Work:
+class ActiveRounds:
     """The rounds that this device works on. Pongs report them, so that a slow round does not look lost.
 
     Fetching counts as work, because a large model on a slow line can take longer than its training. A failing trainer
     does not count, so that no member waits for it. The shell bounds the number of fetches.
     """
 
-    def __init__(self, participant: Participant, pools: Pools) -> None:
+    def __init__(self, participant: Participant, pools: AggregationPools) -> None:
         self.has_failed = False  # the trainer failed at its last task, and is retrying
         self._participant = participant
         self._pools = pools
@@ -268,7 +269,7 @@ class Work:
         """Return the round that this device trains in or fetches the model for, or 0."""
         if self.has_failed:
             return 0
-        is_training = self._participant.state is Training.UNDER_WAY
+        is_training = self._participant.state is TrainingState.UNDER_WAY
         return self._participant.round if is_training else self._newest_fetched("aggregated")
 
     def gathers(self) -> int:
@@ -362,7 +363,7 @@ class Deliveries:
                           seen ◀── HeaderSeen ────┤
                                  ◀── Want ────────┘ if `ModestCore.wants` it, followed by `receive_model`
 
-    The shell reports a late receiver with `ModestCore.send_failed`. The watchdog handles failures after `HeaderSeen`.
+    The shell reports a late receiver with `ModestCore.send_failed`. The watchdog handles failures after `HeaderAck`.
     """
 
     def __init__(self, patience_s: float) -> None:
@@ -376,7 +377,7 @@ class Deliveries:
         self._unseen[key] = (now + self._patience_s, event.ref)
         return ModelHeader(event.ref, event.view_delta)
 
-    def seen(self, message: HeaderSeen, sender: PeerId) -> None:
+    def seen(self, message: HeaderAck, sender: PeerId) -> None:
         self._unseen.pop((sender, message.digest), None)
 
     def lost(self, peer: PeerId) -> list[ModelRef]:
@@ -399,7 +400,7 @@ class Deliveries:
         return late
 
 
-class Purpose(enum.Enum):
+class SearchPurpose(enum.Enum):
     """The purpose of a search. Searches advance in this order, because an earlier one may start a later one."""
 
     OTHERS = enum.auto()  # after T_agg, an aggregator looks for participants that are still working
@@ -411,10 +412,10 @@ class Purpose(enum.Enum):
 
 
 @dataclass
-class Search:
+class SampleSearch:
     """One search on behalf of the model `ref`."""
 
-    scan: Scan
+    scan: LivenessScan
     ref: ModelRef
     num_models: int = 0
     is_restart: bool = False
@@ -423,20 +424,20 @@ class Search:
     sent_at: float = 0.0  # time of the last send
 
 
-class Searches:
-    """The open searches, at most one per `Purpose`. `rng` draws the nonces of their pings."""
+class SampleSearches:
+    """The open searches, at most one per `SearchPurpose`. `rng` draws the nonces of their pings."""
 
-    def __init__(self, config: ModestConfig, view: ModestView, suspicion: Suspicion, rng: Uniform) -> None:
-        self.open: dict[Purpose, Search] = {}
+    def __init__(self, config: ModestConfig, view: ModestView, suspicion: ModestSuspects, rng: UniformSource) -> None:
+        self.open: dict[SearchPurpose, SampleSearch] = {}
         self._config = config
-        self._pace = ScanPace(config.hedge, config.reping_s, config.ping_timeout_s)
+        self._pace = ScanTiming(config.hedge, config.reping_s, config.ping_timeout_s)
         self._view = view
         self._suspicion = suspicion
         self._rng = rng
 
     def begin(
         self,
-        purpose: Purpose,
+        purpose: SearchPurpose,
         ref: ModelRef,
         wanted: int,
         *,
@@ -448,9 +449,9 @@ class Searches:
         """Start find(k, wanted), replacing any search with this purpose. k is `round`, `at_work_for` or `ref.round`."""
         own_id = self._view.own_id
         candidates = self._candidates(round or at_work_for or ref.round, wanted)
-        if purpose not in (Purpose.HAND_OVER, Purpose.HAND_OUT):
+        if purpose not in (SearchPurpose.HAND_OVER, SearchPurpose.HAND_OUT):
             candidates = [peer for peer in candidates if peer != own_id]
-        scan = Scan(
+        scan = LivenessScan(
             wanted,
             candidates,
             own_id=own_id,
@@ -459,7 +460,7 @@ class Searches:
             pace=self._pace,
             among=self._config.sample_size if at_work_for else None,
         )
-        self.open[purpose] = Search(scan, ref, num_models, is_restart, at_work_for)
+        self.open[purpose] = SampleSearch(scan, ref, num_models, is_restart, at_work_for)
 
     def _candidates(self, round: int, wanted: int) -> list[PeerId]:
         """Return the round's order with suspects last. Only one batch of them is included, unless all are suspects."""
@@ -470,7 +471,7 @@ class Searches:
             suspects = suspects[: wanted + self._config.hedge]
         return fresh + suspects
 
-    def end(self, *purposes: Purpose) -> None:
+    def end(self, *purposes: SearchPurpose) -> None:
         for purpose in purposes:
             self.open.pop(purpose, None)
 
@@ -478,7 +479,7 @@ class Searches:
         """End the searches for models of earlier rounds."""
         self.open = {purpose: search for purpose, search in self.open.items() if search.ref.round >= round}
 
-    def pong(self, pong: Pong, sender: PeerId) -> None:
+    def pong(self, pong: ModestPong, sender: PeerId) -> None:
         for search in self.open.values():
             if search.scan.nonce == pong.nonce:
                 search.scan.pong(sender)
@@ -491,7 +492,7 @@ class Searches:
             if search.ref == ref and to in search.sent:
                 search.scan.lost(to)
 
-    def hands_on(self, purpose: Purpose, now: float) -> int:
+    def forwarding_round(self, purpose: SearchPurpose, now: float) -> int:
         """Return the round of the model being sent, or 0 once its receivers have had time to request it."""
         search = self.open.get(purpose)
         if search is None or (search.sent and now >= search.sent_at + self._config.ping_timeout_s):
@@ -503,7 +504,7 @@ MAX_ASKERS = 256  # peers whose last request for the whole view is remembered
 NUM_ASKED = 3  # peers that a newcomer asks for their view
 
 
-class Joining:
+class JoinProtocol:
     """The joins and leaves of this device and of others. Outgoing messages go to `queue`.
 
         newcomer    ViewRequest ─▶ some members ─▶ ViewDelta*        once any member is known
@@ -518,7 +519,7 @@ class Joining:
         view: ModestView,
         queue: list[tuple[PeerId, Message]],
         counters: Counter[str],
-        rng: Uniform,
+        rng: UniformSource,
         now: float,
     ) -> None:
         self._config = config
@@ -537,9 +538,9 @@ class Joining:
     def enter(self) -> None:
         """Request the view of other members as soon as any is known."""
         self._is_to_ask = True
-        self.ask_around()
+        self.request_views()
 
-    def ask_around(self) -> None:
+    def request_views(self) -> None:
         """Send the view requests of `enter`, if they are still outstanding."""
         others = self._draw_others(NUM_ASKED) if self._is_to_ask else []
         for peer in others:
@@ -565,21 +566,21 @@ class Joining:
 
     # Others ---------------------------------------------------------------------------------------------------------
 
-    def came(self, peer: PeerId) -> None:
+    def add_members(self, peer: PeerId) -> None:
         if peer not in self._view:
             self._pending.setdefault(peer, 0)
 
     def receive_advertise(self, advertise: Advertise, sender: PeerId) -> None:
-        if advertise.change is Status.LEAVE:
+        if advertise.change is ViewStatus.LEAVE:
             self._pending.pop(sender, None)
-            self._view.note_membership(sender, advertise.round, advertise.idx, Status.LEAVE)
+            self._view.note_membership(sender, advertise.round, advertise.idx, ViewStatus.LEAVE)
         elif len(self._pending) < self._config.max_members:
             self._pending[sender] = max(advertise.idx, self._pending.get(sender, 0))
 
-    def let_in(self, round: int) -> None:
+    def admit_pending(self, round: int) -> None:
         """Admit the pending newcomers, now that the sample is chosen."""
         for peer, idx in sorted(self._pending.items()):
-            self._view.note_membership(peer, round, idx, Status.JOIN)
+            self._view.note_membership(peer, round, idx, ViewStatus.JOIN)
         self._pending.clear()
 
     def forget_all(self) -> None:

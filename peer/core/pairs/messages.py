@@ -52,19 +52,19 @@ class Abort(Message, frozen=True):
     nonce: Count
 
 
-class Query(Message, frozen=True):
+class OutcomeQuery(Message, frozen=True, tag="Query"):
     """Asks for the outcome of an accepted exchange."""
 
     nonce: Count
 
 
-class Done(Message, frozen=True):
+class CommitAck(Message, frozen=True, tag="Done"):
     """The responder has applied the exchange and will not ask about it again."""
 
     nonce: Count
 
 
-PairMessage = Propose | Accept | Busy | Commit | Abort | Query | Done
+PairMessage = Propose | Accept | Busy | Commit | Abort | OutcomeQuery | CommitAck
 
 
 class ExchangeId(NamedTuple):
@@ -91,7 +91,7 @@ class PairConfig:
     query_retry: Backoff = Backoff(base_s=2.0, cap_s=600.0)
 
 
-class FreezeCopy(msgspec.Struct, frozen=True):
+class FreezeVectors(msgspec.Struct, frozen=True):
     """Event: copy the vectors to send, then call `frozen` or `abandon`. `theirs` is empty at the initiator."""
 
     id: ExchangeId
@@ -129,7 +129,7 @@ class PairMisbehaved(msgspec.Struct, frozen=True):
     kind: str
 
 
-PairEvent = FreezeCopy | Committed | Aborted | PairMisbehaved
+PairEvent = FreezeVectors | Committed | Aborted | PairMisbehaved
 
 
 class Prepared(msgspec.Struct, frozen=True, array_like=True):
@@ -149,7 +149,7 @@ class PairJournal(msgspec.Struct, frozen=True, array_like=True):
     newest: tuple[tuple[PeerId, int], ...] = ()
 
 
-class Stage(enum.Enum):
+class PairState(enum.Enum):
     """The state of an exchange at one end."""
 
     __hash__ = object.__hash__  # Enum hashes in Python, which is slow
@@ -161,10 +161,10 @@ class Stage(enum.Enum):
     OVER = enum.auto()
 
 
-class Step(enum.Enum):
+class PairInput(enum.Enum):
     """An input of an exchange's state machine."""
 
-    __hash__ = object.__hash__  # see `Stage`
+    __hash__ = object.__hash__  # see `PairState`
 
     FROZEN = enum.auto()  # the copy is ready
     ACCEPTED = enum.auto()
@@ -173,16 +173,16 @@ class Step(enum.Enum):
     OFF = enum.auto()  # Busy, Query, Abort, a timeout or `abandon`
 
 
-_S, _I = Stage, Step
+_S, _I = PairState, PairInput
 
-INITIATOR: dict[tuple[Stage, Step], Stage] = {
+INITIATOR: dict[tuple[PairState, PairInput], PairState] = {
     (_S.FREEZING, _I.FROZEN): _S.PROPOSED,
     (_S.FREEZING, _I.OFF): _S.OVER,
     (_S.PROPOSED, _I.ACCEPTED): _S.COMMITTED,
     (_S.PROPOSED, _I.OFF): _S.OVER,
     (_S.COMMITTED, _I.CONFIRMED): _S.OVER,
 }
-RESPONDER: dict[tuple[Stage, Step], Stage] = {
+RESPONDER: dict[tuple[PairState, PairInput], PairState] = {
     (_S.FREEZING, _I.FROZEN): _S.PREPARED,
     (_S.FREEZING, _I.OFF): _S.OVER,
     (_S.PREPARED, _I.COMMIT): _S.OVER,
@@ -191,15 +191,15 @@ RESPONDER: dict[tuple[Stage, Step], Stage] = {
 
 
 @dataclass(eq=False, slots=True)
-class Exchange:
+class ExchangeEnd:
     """One end of one exchange. `timer` is the time of its timeout or of its next repetition."""
 
     id: ExchangeId
     partner: PeerId
-    table: dict[tuple[Stage, Step], Stage]
+    table: dict[tuple[PairState, PairInput], PairState]
     own: VectorName = b""
     theirs: VectorName = b""
-    stage: Stage = Stage.FREEZING
+    stage: PairState = PairState.FREEZING
     began_at: float = 0.0
     num_before: int = 0  # exchanges committed when the copy was made
     attempts: int = 0
@@ -208,32 +208,32 @@ class Exchange:
     ends_at: float = 0.0  # when an initiator without an answer gives up
     timer: float | None = None
 
-    def take(self, step: Step) -> bool:
+    def take(self, step: PairInput) -> bool:
         """Make a transition. Return False and change nothing if the table has none."""
         after = self.table.get((self.stage, step))
         if after is None:
             return False
         self.stage = after
-        if after is Stage.OVER:
+        if after is PairState.OVER:
             self.timer = None
         return True
 
 
-MOST_PATIENCE = 64.0
+MAX_PATIENCE = 64.0
 
 
-class Patience:
+class PartnerTimeouts:
     """The initiator's timeout for each partner, learned from exchanges that timed out too early.
 
     The timeout applies once to the answer and once to its vectors. If a partner turns out to have been merely slow, it
-    gets twice the time that it took, up to `MOST_PATIENCE` times `timeout_s`. Otherwise a large model could never be
+    gets twice the time that it took, up to `MAX_PATIENCE` times `timeout_s`. Otherwise a large model could never be
     exchanged. An unknown partner gets the shortest known timeout.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._given_s: dict[PeerId, float] = {}  # timeout per partner
-        self._given_up: dict[PeerId, Exchange] = {}  # the last timed-out exchange per partner
+        self._given_up: dict[PeerId, ExchangeEnd] = {}  # the last timed-out exchange per partner
 
     def with_partner(self, partner: PeerId) -> float:
         """Return the timeout for `partner` in seconds."""
@@ -242,7 +242,7 @@ class Patience:
     def answered_in_time(self, partner: PeerId) -> None:
         self._given_s.setdefault(partner, self._timeout_s)
 
-    def give_up(self, one: Exchange, now: float) -> None:
+    def give_up(self, one: ExchangeEnd, now: float) -> None:
         self._given_up[one.partner] = one
         if one.is_answered:
             self.answered_late(one.id.nonce, one.partner, now)
@@ -253,7 +253,7 @@ class Patience:
         if given_up is not None and given_up.id.nonce == nonce:
             del self._given_up[partner]
             took_s = max(now - given_up.began_at, self.with_partner(partner))
-            self._given_s[partner] = min(2 * took_s, MOST_PATIENCE * self._timeout_s)
+            self._given_s[partner] = min(2 * took_s, MAX_PATIENCE * self._timeout_s)
 
     def forget(self, partner: PeerId) -> None:
         """Reset the partner's timeout, because its next link may have another speed."""

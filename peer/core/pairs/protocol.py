@@ -19,8 +19,8 @@ from m = 3. So by default a device runs one exchange as initiator and one as res
 
 *Decision.* The initiator commits when it receives Accept, and repeats Commit until it receives Done. An exchange
 without a commit record is aborted (presumed abort [Mohan, Lindsay & Obermarck 1986]), so earlier failures need no
-record. A PREPARED responder never decides alone, but repeats `Query`. Such a *doubt* keeps two copies but blocks no
-other exchange. A device with `max_doubts` accepts nothing new.
+record. A PREPARED responder never decides alone, but repeats `OutcomeQuery`. Such a *doubt* keeps two copies but blocks
+no other exchange. A device with `max_doubts` accepts nothing new.
 
 *Duplicates.* A responder forgets an accepted exchange only on Commit or Abort. So a Commit for an unknown exchange is a
 duplicate, and is just answered with Done. The responder remembers each initiator's newest nonce, so that it accepts no
@@ -55,38 +55,38 @@ from peer.core.pairs.messages import (
     Accept,
     Busy,
     Commit,
+    CommitAck,
     Committed,
-    Done,
-    Exchange,
+    ExchangeEnd,
     ExchangeId,
-    FreezeCopy,
+    FreezeVectors,
+    OutcomeQuery,
     PairConfig,
     PairEvent,
+    PairInput,
     PairJournal,
     PairMisbehaved,
-    Patience,
+    PairState,
+    PartnerTimeouts,
     Prepared,
     Propose,
-    Query,
-    Stage,
-    Step,
     VectorName,
 )
-from peer.core.timers import Backoff, Timers, Uniform
+from peer.core.timers import Backoff, Timers, UniformSource
 
 MAX_OWED = 16  # postponed exchanges
 NONCES_PER_LIFE = 2**32
 MAX_LIVES = 2**21  # so that nonces fit `Count`
 
 
-class Postponed:
+class PostponedExchanges:
     """A queue of exchanges that are due but must wait, because one end is busy.
 
     This lets devices meet as often as their clocks demand, if there is time. A short random `pause` follows each
     exchange, so that other peers can propose. It grows with consecutive `Busy` answers.
     """
 
-    def __init__(self, pause: Backoff, rng: Uniform) -> None:
+    def __init__(self, pause: Backoff, rng: UniformSource) -> None:
         self._pause_ends: float | None = None
         self._peers: deque[PeerId] = deque()
         self._pause = pause
@@ -144,7 +144,7 @@ class PairCore(QueuedCore[PairEvent]):
         own_id: PeerId,
         *,
         life: int,
-        rng: Uniform,
+        rng: UniformSource,
         now: float,
         journal: PairJournal | None = None,
     ) -> None:
@@ -153,16 +153,16 @@ class PairCore(QueuedCore[PairEvent]):
         super().__init__()
         self.config = config
         self.own_id = own_id
-        self.patience = Patience(config.timeout_s)
+        self.patience = PartnerTimeouts(config.timeout_s)
         self._rng = rng
         self._num_committed = 0  # since this start
         self._next_nonce = life * NONCES_PER_LIFE
-        self._own: Exchange | None = None  # FREEZING or PROPOSED
-        self._unconfirmed: dict[PeerId, Exchange] = {}  # COMMITTED, by responder
-        self._answers: dict[PeerId, Exchange] = {}  # FREEZING or PREPARED, by initiator
+        self._own: ExchangeEnd | None = None  # FREEZING or PROPOSED
+        self._unconfirmed: dict[PeerId, ExchangeEnd] = {}  # COMMITTED, by responder
+        self._answers: dict[PeerId, ExchangeEnd] = {}  # FREEZING or PREPARED, by initiator
         self._newest: OrderedDict[PeerId, int] = OrderedDict()  # newest accepted nonce per initiator
-        self._postponed = Postponed(config.pause, rng)
-        self._timers: Timers[Exchange] = Timers()
+        self._postponed = PostponedExchanges(config.pause, rng)
+        self._timers: Timers[ExchangeEnd] = Timers()
         if journal is not None:
             self._restore(journal, now)
 
@@ -170,12 +170,14 @@ class PairCore(QueuedCore[PairEvent]):
         for peer, nonce in journal.newest:
             self._newest[peer] = nonce
         for peer, nonce in journal.unconfirmed:
-            one = Exchange(ExchangeId(self.own_id, nonce), peer, INITIATOR, stage=Stage.COMMITTED)
+            one = ExchangeEnd(ExchangeId(self.own_id, nonce), peer, INITIATOR, stage=PairState.COMMITTED)
             self._unconfirmed[peer] = one
             self._timers.set(one, now)
         for prepared in journal.prepared:
             key = ExchangeId(prepared.initiator, prepared.nonce)
-            one = Exchange(key, key.initiator, RESPONDER, prepared.own, prepared.theirs, Stage.PREPARED, is_doubt=True)
+            one = ExchangeEnd(
+                key, key.initiator, RESPONDER, prepared.own, prepared.theirs, PairState.PREPARED, is_doubt=True
+            )
             self._answers[key.initiator] = one
             self._timers.set(one, now)
 
@@ -185,7 +187,7 @@ class PairCore(QueuedCore[PairEvent]):
             prepared=tuple(
                 Prepared(one.id.initiator, one.id.nonce, one.own, one.theirs)
                 for _, one in sorted(self._answers.items())
-                if one.stage is Stage.PREPARED
+                if one.stage is PairState.PREPARED
             ),
             unconfirmed=tuple((peer, one.id.nonce) for peer, one in sorted(self._unconfirmed.items())),
             newest=tuple(self._newest.items()),
@@ -219,18 +221,18 @@ class PairCore(QueuedCore[PairEvent]):
             return None
         key = ExchangeId(self.own_id, self._next_nonce)
         self._next_nonce += 1
-        self._own = Exchange(key, peer, INITIATOR, began_at=now)
-        self._events.append(FreezeCopy(key, peer))
+        self._own = ExchangeEnd(key, peer, INITIATOR, began_at=now)
+        self._events.append(FreezeVectors(key, peer))
         self.counters["pairs_proposed"] += 1
         return key
 
     def frozen(self, key: ExchangeId, vectors: VectorName, now: float) -> bool:
-        """Answer a `FreezeCopy` event. Return False if the copy is no longer needed."""
+        """Answer a `FreezeVectors` event. Return False if the copy is no longer needed."""
         one = self._own if key.initiator == self.own_id else self._answers.get(key.initiator)
-        if one is None or one.id != key or not one.take(Step.FROZEN):
+        if one is None or one.id != key or not one.take(PairInput.FROZEN):
             return False
         one.own, one.num_before = vectors, self._num_committed
-        if one.stage is Stage.PROPOSED:
+        if one.stage is PairState.PROPOSED:
             one.ends_at = now + self.patience.with_partner(one.partner)
             self._repeat(one, now)
         else:
@@ -253,13 +255,13 @@ class PairCore(QueuedCore[PairEvent]):
         if key.initiator == self.own_id:
             own = self._own
             if own is not None and own.id == key:
-                if own.stage is Stage.PROPOSED:
+                if own.stage is PairState.PROPOSED:
                     self._send(own.partner, Abort(key.nonce))
                 self._abort_proposal(own)
                 self._start_postponed(now)
             return
         one = self._answers.get(key.initiator)
-        if one is not None and one.id == key and one.stage is Stage.FREEZING:
+        if one is not None and one.id == key and one.stage is PairState.FREEZING:
             self._drop(one)
             self._send(one.partner, Busy(key.nonce))
             self._start_postponed(now)
@@ -270,7 +272,7 @@ class PairCore(QueuedCore[PairEvent]):
             before = self._answers.get(sender)
             return message.nonce > self._newest.get(sender, -1) and sender != self.own_id and self._is_free(before)
         own = self._own
-        return own is not None and own.stage is Stage.PROPOSED and self._is_own(message.nonce, sender)
+        return own is not None and own.stage is PairState.PROPOSED and self._is_own(message.nonce, sender)
 
     def decline(self, propose: Propose, sender: PeerId) -> None:
         """Reject a Propose whose vectors were lost or invalid, so that its initiator stops waiting."""
@@ -280,7 +282,7 @@ class PairCore(QueuedCore[PairEvent]):
     def link_up(self, peer: PeerId, now: float) -> None:
         """Repeat the open Commit or Query to `peer` at once."""
         for one in (self._unconfirmed.get(peer), self._answers.get(peer)):
-            if one is not None and one.stage is not Stage.FREEZING:
+            if one is not None and one.stage is not PairState.FREEZING:
                 one.attempts = 0
                 self._repeat(one, now)
 
@@ -291,7 +293,7 @@ class PairCore(QueuedCore[PairEvent]):
         if self._own is not None and self._own.partner == peer:
             self._abort_proposal(self._own)
         one = self._answers.get(peer)
-        if one is not None and one.stage is Stage.PREPARED:
+        if one is not None and one.stage is PairState.PREPARED:
             self._doubt(one)
         self._start_postponed(now)
 
@@ -315,12 +317,12 @@ class PairCore(QueuedCore[PairEvent]):
                 one = self._answers.get(sender)
                 if one is not None and one.id.nonce == message.nonce:
                     self._drop(one)
-            case Query():
+            case OutcomeQuery():
                 self._receive_query(message, sender)
-            case Done():
+            case CommitAck():
                 one = self._unconfirmed.get(sender)
                 if one is not None and one.id.nonce == message.nonce:
-                    one.take(Step.CONFIRMED)
+                    one.take(PairInput.CONFIRMED)
                     del self._unconfirmed[sender]
             case _:
                 self._events.append(PairMisbehaved(sender, "unexpected_message"))
@@ -335,7 +337,7 @@ class PairCore(QueuedCore[PairEvent]):
 
     def handle_timer(self, now: float) -> None:
         for one in self._timers.due(now):
-            if one.stage is Stage.PROPOSED and now >= one.ends_at:
+            if one.stage is PairState.PROPOSED and now >= one.ends_at:
                 self.counters["pairs_timed_out"] += 1
                 self.patience.give_up(one, now)
                 self._abort_proposal(one)
@@ -350,7 +352,7 @@ class PairCore(QueuedCore[PairEvent]):
         newest, nonce = self._newest.get(sender, -1), propose.nonce
         before = self._answers.get(sender)
         if nonce <= newest:
-            if before is not None and before.id.nonce == nonce and before.stage is Stage.PREPARED:
+            if before is not None and before.id.nonce == nonce and before.stage is PairState.PREPARED:
                 if before.theirs != propose.vectors:
                     self._events.append(PairMisbehaved(sender, "equivocation"))
                 else:
@@ -366,15 +368,15 @@ class PairCore(QueuedCore[PairEvent]):
         self._newest.move_to_end(sender)
         self._forget_initiators()
         key = ExchangeId(sender, nonce)
-        self._answers[sender] = Exchange(key, sender, RESPONDER, theirs=propose.vectors, began_at=now)
-        self._events.append(FreezeCopy(key, sender, propose.vectors))
+        self._answers[sender] = ExchangeEnd(key, sender, RESPONDER, theirs=propose.vectors, began_at=now)
+        self._events.append(FreezeVectors(key, sender, propose.vectors))
 
     def _receive_accept(self, accept: Accept, sender: PeerId, now: float) -> None:
         nonce, own = accept.nonce, self._own
         committed = self._unconfirmed.get(sender)
         if own is not None and own.id.nonce == nonce and own.partner != sender:
             self._events.append(PairMisbehaved(sender, "forged_accept"))
-        elif own is not None and own.id.nonce == nonce and own.take(Step.ACCEPTED):
+        elif own is not None and own.id.nonce == nonce and own.take(PairInput.ACCEPTED):
             self._own = None
             own.theirs, own.attempts = accept.vectors, 0
             self._unconfirmed[sender] = own
@@ -392,7 +394,7 @@ class PairCore(QueuedCore[PairEvent]):
     def _receive_commit(self, commit: Commit, sender: PeerId) -> None:
         one = self._answers.get(sender)
         if one is not None and one.id.nonce == commit.nonce:
-            if not one.take(Step.COMMIT):
+            if not one.take(PairInput.COMMIT):
                 self._events.append(PairMisbehaved(sender, "commit_unasked"))
                 return
             del self._answers[sender]
@@ -402,9 +404,9 @@ class PairCore(QueuedCore[PairEvent]):
         elif commit.nonce > self._newest.get(sender, commit.nonce):
             self._events.append(PairMisbehaved(sender, "commit_unasked"))
             return
-        self._send(sender, Done(commit.nonce))
+        self._send(sender, CommitAck(commit.nonce))
 
-    def _receive_query(self, query: Query, sender: PeerId) -> None:
+    def _receive_query(self, query: OutcomeQuery, sender: PeerId) -> None:
         committed = self._unconfirmed.get(sender)
         if committed is not None and committed.id.nonce == query.nonce:
             self._send(sender, Commit(query.nonce))
@@ -433,7 +435,7 @@ class PairCore(QueuedCore[PairEvent]):
         if (peer := self._postponed.take(now, self._may_propose)) is not None:
             self.propose(peer, now)
 
-    def _note_committed(self, one: Exchange) -> None:
+    def _note_committed(self, one: ExchangeEnd) -> None:
         is_fresh = one.num_before == self._num_committed
         self._num_committed += 1
         self._events.append(Committed(one.id, one.partner, one.own, one.theirs, is_fresh))
@@ -441,7 +443,7 @@ class PairCore(QueuedCore[PairEvent]):
     def _num_active_answers(self) -> int:
         return len(self._answers) - self.num_doubts
 
-    def _is_free(self, without: Exchange | None = None) -> bool:
+    def _is_free(self, without: ExchangeEnd | None = None) -> bool:
         """Return whether another proposal can be accepted, not counting the exchange `without`."""
         config = self.config
         if config.is_exclusive and self._own is not None:
@@ -451,34 +453,34 @@ class PairCore(QueuedCore[PairEvent]):
             num_active, num_all = num_active - (not without.is_doubt), num_all - 1
         return num_active < config.max_answers and num_all < config.max_doubts
 
-    def _abort_proposal(self, own: Exchange) -> None:
-        own.take(Step.OFF)
+    def _abort_proposal(self, own: ExchangeEnd) -> None:
+        own.take(PairInput.OFF)
         self._own = None
         self.counters["pairs_called_off"] += 1
         self._events.append(Aborted(own.id, own.partner, own.own, own.theirs))
 
-    def _drop(self, answer: Exchange) -> None:
-        answer.take(Step.OFF)
+    def _drop(self, answer: ExchangeEnd) -> None:
+        answer.take(PairInput.OFF)
         del self._answers[answer.partner]
         self._events.append(Aborted(answer.id, answer.partner, answer.own, answer.theirs))
 
-    def _doubt(self, answer: Exchange) -> None:
+    def _doubt(self, answer: ExchangeEnd) -> None:
         if not answer.is_doubt:
             answer.is_doubt = True
             self.counters["doubts"] += 1
 
-    def _repeat(self, one: Exchange, now: float) -> None:
+    def _repeat(self, one: ExchangeEnd, now: float) -> None:
         """Send the message of the current stage, and schedule its repetition."""
-        if one.stage is Stage.PROPOSED:
+        if one.stage is PairState.PROPOSED:
             self._send(one.partner, Propose(one.id.nonce, one.own))
             next_at = now + self.config.propose_retry.delay(one.attempts, self._rng)
             self._timers.set(one, min(next_at, one.ends_at))
-        elif one.stage is Stage.COMMITTED:
+        elif one.stage is PairState.COMMITTED:
             self._send(one.partner, Commit(one.id.nonce))
             self._timers.set(one, now + self.config.commit_retry.delay(one.attempts, self._rng))
-        elif one.stage is Stage.PREPARED:
+        elif one.stage is PairState.PREPARED:
             self._doubt(one)
-            self._send(one.partner, Query(one.id.nonce))
+            self._send(one.partner, OutcomeQuery(one.id.nonce))
             self._timers.set(one, now + self.config.query_retry.delay(one.attempts, self._rng))
         one.attempts += 1
 

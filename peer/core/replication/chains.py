@@ -33,9 +33,9 @@ from peer.core.reconciliation import (
     NUMBER_BYTES,
     VERSION_BYTES,
     Buckets,
-    Compare,
     Heads,
-    Versions,
+    RootDigest,
+    VersionSet,
     heads_in,
     key_of,
     number_of,
@@ -63,7 +63,7 @@ FORKED = b"\xff" * VERSION_BYTES  # the version of a forked chain: the newest po
 
 
 @decoded_in_threads
-class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class EntryHeader(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An entry without its body. The signature and the digest cover this."""
 
     swarm: Digest
@@ -100,9 +100,9 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False):
     body: Annotated[bytes, msgspec.Meta(max_length=MAX_BODY_BYTES)]  # a Yjs update, version 1
     signature: Signature = b""
 
-    def header(self) -> Header:
+    def header(self) -> EntryHeader:
         body_sha256 = hashlib.sha256(self.body).digest()
-        return Header(
+        return EntryHeader(
             self.swarm,
             self.author,
             self.seq,
@@ -140,15 +140,15 @@ class Pull(Message, frozen=True):
 class Fork(Message, frozen=True):
     """Proves a fork with the headers of two entries that cannot belong to one chain."""
 
-    first: Header
-    second: Header
+    first: EntryHeader
+    second: EntryHeader
 
 
-ReplicationMessage = Compare | Buckets | Heads | Entries | Pull | Fork
+ReplicationMessage = RootDigest | Buckets | Heads | Entries | Pull | Fork
 """The messages of `ReplicaCore`."""
 
 
-class Place(Enum):
+class ChainPosition(Enum):
     """The position of an entry relative to a chain."""
 
     NEXT = auto()  # follows the newest entry, or is a later checkpoint
@@ -192,18 +192,18 @@ class Chain:
         tail_bytes = self.tail_bytes + num_tail * OVERHEAD_BYTES
         return num_tail >= DUE_ENTRIES or tail_bytes >= min(DUE_FACTOR * checkpoint_bytes, DUE_BYTES)
 
-    def place(self, entry: Envelope) -> Place:
+    def place(self, entry: Envelope) -> ChainPosition:
         if not self.entries:
             is_start = entry.seq == 1 and entry.previous == START
-            return Place.NEXT if entry.is_checkpoint or is_start else Place.AFTER_GAP
+            return ChainPosition.NEXT if entry.is_checkpoint or is_start else ChainPosition.AFTER_GAP
         offset = entry.seq - self.entries[0].seq
         if offset < 0:
-            return Place.OLD
+            return ChainPosition.OLD
         if offset < len(self.entries):
-            return Place.KNOWN if self.entries[offset] == entry else Place.FORK
+            return ChainPosition.KNOWN if self.entries[offset] == entry else ChainPosition.FORK
         if offset == len(self.entries):
-            return Place.NEXT if entry.previous == self.digest else Place.FORK
-        return Place.NEXT if entry.is_checkpoint else Place.AFTER_GAP
+            return ChainPosition.NEXT if entry.previous == self.digest else ChainPosition.FORK
+        return ChainPosition.NEXT if entry.is_checkpoint else ChainPosition.AFTER_GAP
 
     def beside(self, fork: Envelope) -> Envelope:
         """Return the entry of this chain that `fork` contradicts."""
@@ -248,7 +248,7 @@ def wire_bytes(entries: Sequence[Envelope]) -> int:
     return sum(len(entry.body) + OVERHEAD_BYTES for entry in entries)
 
 
-def is_proof(first: Header, second: Header) -> bool:
+def proves_fork(first: EntryHeader, second: EntryHeader) -> bool:
     """Return whether two authentic headers prove a fork: one `seq` twice, or a wrong `previous`."""
     if first.author != second.author or first.swarm != second.swarm:
         return False
@@ -271,7 +271,7 @@ class ReplicaConfig:
     max_forks: int = 4096  # proofs kept
 
 
-class Documents(Protocol):
+class DocumentSink(Protocol):
     """The documents built from the entries. Verdicts may depend only on the author's entries since its checkpoint."""
 
     def apply(self, envelope: Envelope) -> str:
@@ -297,11 +297,11 @@ class Superseded(msgspec.Struct, frozen=True):
 class Forked(msgspec.Struct, frozen=True):
     """Event: persist this proof and ban its author. The author's chain and document are already deleted."""
 
-    first: Header
-    second: Header
+    first: EntryHeader
+    second: EntryHeader
 
 
-class BehindOurselves(msgspec.Struct, frozen=True):
+class OwnChainStale(msgspec.Struct, frozen=True):
     """Event: another replica has the unknown local entry `seq`, so the local state is an old copy.
 
     The missing entries arrive as `Accepted`. Write nothing until `num_confirmed` shows that no peer has more.
@@ -310,10 +310,10 @@ class BehindOurselves(msgspec.Struct, frozen=True):
     seq: int
 
 
-ReplicaEvent = Accepted | Superseded | Forked | Misbehaved | BehindOurselves
+ReplicaEvent = Accepted | Superseded | Forked | Misbehaved | OwnChainStale
 
 
-class Holdings:
+class ChainStore:
     """A replica's chains and its newest `max_forks` proofs. It keeps `versions` and `documents` consistent with them.
 
     Chains are indexed by the first 12 bytes of the public key. If two keys collide, each replica keeps the first it
@@ -321,7 +321,7 @@ class Holdings:
     cost a day.
     """
 
-    def __init__(self, versions: Versions, documents: Documents, max_forks: int) -> None:
+    def __init__(self, versions: VersionSet, documents: DocumentSink, max_forks: int) -> None:
         self.chains: dict[bytes, Chain] = {}
         self.forks: OrderedDict[bytes, Fork] = OrderedDict()
         self._versions = versions

@@ -7,16 +7,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from peer.core.messages import Message, PeerId
-from peer.core.reconciliation import Versions
+from peer.core.reconciliation import VersionSet
 from peer.core.replication.chains import (
     MAX_BODY_BYTES,
     MAX_PULLED,
     MAX_TAIL_BYTES,
     MAX_TAIL_ENTRIES,
     OVERHEAD_BYTES,
+    ChainStore,
     Entries,
     Envelope,
-    Holdings,
     wire_bytes,
     within_batch,
 )
@@ -30,7 +30,7 @@ BURST_BYTES = MAX_BODY_BYTES + MAX_TAIL_BYTES + MAX_TAIL_ENTRIES * OVERHEAD_BYTE
 """At least the longest possible chain, so that a device that was offline can fetch it at once."""
 
 
-class AuthorRates:
+class AuthorRateLimits:
     """Limits the rate at which each author's entries are accepted (generic cell rate algorithm).
 
     An excess entry is postponed, never rejected. A replica that joined later has not seen the entries that a checkpoint
@@ -69,8 +69,8 @@ RESERVE_BYTES = int(QUEUE_FACTOR * MAX_BODY_BYTES)
 OWN = b""
 
 
-class OwnPace:
-    """Decides when to publish local entries, so that they stay within the other replicas' `AuthorRates`.
+class PublishThrottle:
+    """Decides when to publish local entries, so that they stay within the other replicas' `AuthorRateLimits`.
 
     Entries are published at once while the budget allows. The last `RESERVE_BYTES` are saved for the final state, so
     further entries wait until the author pauses or the budget recovers. A checkpoint may replace waiting entries
@@ -78,7 +78,7 @@ class OwnPace:
     """
 
     def __init__(self) -> None:
-        self._rates = AuthorRates()
+        self._rates = AuthorRateLimits()
         self._written_at = 0.0
 
     def wrote(self, now: float) -> None:
@@ -106,7 +106,7 @@ class _Stranger:
     until: float
 
 
-class Strangers:
+class UnknownAuthors:
     """Authors that are not known as members, whose chains are not requested for a while.
 
     A new member's first entry may overtake its record, so the first pause (`pause_s`) is short. Later pauses double,
@@ -148,7 +148,7 @@ class _Request:
     deadline: float
 
 
-class Pulling:
+class PullScheduler:
     """Decides which chains to request from which peer. `held` returns the local version of a chain, or b"".
 
     Each peer has at most one open request, and each chain is requested from one peer at a time. So a replica catches up
@@ -245,17 +245,19 @@ class _News:
     holders: set[PeerId]  # peers that already have the new version
 
 
-class Gossip:
+class EntryGossip:
     """Pushes new local entries to `fanout` links, and announces all other changes to every link.
 
     Changes are batched per link. The first after a pause is sent at once, and later ones wait for the end of
     `gossip_s`.
     """
 
-    def __init__(self, holdings: Holdings, versions: Versions, pulling: Pulling, rng: Random, fanout: int) -> None:
+    def __init__(
+        self, holdings: ChainStore, versions: VersionSet, pulling: PullScheduler, rng: Random, fanout: int
+    ) -> None:
         self._holdings = holdings
         self._versions = versions
-        self._pulling = pulling
+        self._pull_scheduler = pulling
         self._rng = rng
         self._fanout = fanout
         self._news: dict[bytes, _News] = {}
@@ -285,7 +287,7 @@ class Gossip:
             if key in left:
                 continue
             version = self._versions.get(key)
-            lacking = [p for p in links if p not in news.holders and not self._pulling.has(p, key, version)]
+            lacking = [p for p in links if p not in news.holders and not self._pull_scheduler.has(p, key, version)]
             chain = self._holdings.chains.get(key) if news.is_own else None
             if chain is not None:
                 self._rng.shuffle(lacking)

@@ -38,10 +38,10 @@ from peer.core.messages import Message, PeerId, PublicKey
 from peer.core.reconciliation import (
     CHAINS,
     Buckets,
-    Compare,
-    Difference,
     Heads,
-    Versions,
+    RootDigest,
+    VersionDiff,
+    VersionSet,
     bucket_of,
     key_of,
     number_of,
@@ -50,24 +50,24 @@ from peer.core.reconciliation import (
 from peer.core.replication.chains import (
     START,
     Accepted,
-    BehindOurselves,
     Chain,
-    Documents,
+    ChainPosition,
+    ChainStore,
+    DocumentSink,
     Entries,
+    EntryHeader,
     Envelope,
     Fork,
     Forked,
-    Header,
-    Holdings,
-    Place,
+    OwnChainStale,
     Pull,
     ReplicaConfig,
     ReplicaEvent,
     Superseded,
-    is_proof,
+    proves_fork,
     wire_bytes,
 )
-from peer.core.replication.gossip import AuthorRates, Gossip, OwnPace, Pulling, Strangers
+from peer.core.replication.gossip import AuthorRateLimits, EntryGossip, PublishThrottle, PullScheduler, UnknownAuthors
 from peer.core.uploads import TokenBucket
 
 if TYPE_CHECKING:
@@ -105,8 +105,8 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
         config: ReplicaConfig,
         own: PublicKey,
         *,
-        is_authentic: Callable[[Envelope | Header], bool],
-        documents: Documents,
+        is_authentic: Callable[[Envelope | EntryHeader], bool],
+        documents: DocumentSink,
         is_member: Callable[[PublicKey], bool],
         peer_id_of: Callable[[PublicKey], PeerId],
         clock: HybridClock,
@@ -123,13 +123,13 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
         self._clock = clock
         self._rng = rng
         self._now = now
-        self._versions = Versions(CHAINS, rng)
-        self._held = Holdings(self._versions, documents, config.max_forks)
-        self._pulling = Pulling(self._versions.get, config.answer_s)
-        self._gossip = Gossip(self._held, self._versions, self._pulling, rng, config.fanout)
-        self._rates = AuthorRates()
-        self._own_pace = OwnPace()
-        self._strangers = Strangers(config.gossip_s)
+        self._versions = VersionSet(CHAINS, rng)
+        self._held = ChainStore(self._versions, documents, config.max_forks)
+        self._pull_scheduler = PullScheduler(self._versions.get, config.answer_s)
+        self._gossip = EntryGossip(self._held, self._versions, self._pull_scheduler, rng, config.fanout)
+        self._rates = AuthorRateLimits()
+        self._throttle = PublishThrottle()
+        self._strangers = UnknownAuthors(config.gossip_s)
         self._links: dict[PeerId, _Link] = {}
         self._pulls: dict[PeerId, Pull] = {}  # requests that are not answered yet
         self._inbox: deque[_Work] = deque()
@@ -139,7 +139,7 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
 
     # Calls from the shell --------------------------------------------------------------------------------------------
 
-    def load(self, envelopes: Iterable[Envelope], forks: Iterable[tuple[Header, Header]] = ()) -> None:
+    def load(self, envelopes: Iterable[Envelope], forks: Iterable[tuple[EntryHeader, EntryHeader]] = ()) -> None:
         """Load the journal at startup, with each author's entries in order. Signatures are not checked.
 
         Entries that do not follow their predecessor are skipped, and fetched again later.
@@ -148,9 +148,11 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
             self._held.ban(Fork(first, second))
         for entry in envelopes:
             chain = self._held.chain_of(entry.author)
-            is_next = chain is not None and not self._has_forked(entry.author) and chain.place(entry) is Place.NEXT
+            is_next = (
+                chain is not None and not self._has_forked(entry.author) and chain.place(entry) is ChainPosition.NEXT
+            )
             if chain is not None and is_next and not (chain.refuses(entry) or self._documents.apply(entry)):
-                self._clock.hear(entry.at)
+                self._clock.observe(entry.at)
                 self._held.append(chain, entry)
             else:
                 self.counters["entries_not_loaded"] += 1
@@ -163,11 +165,11 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
         self._now = now
         chain = self._held.chain_of(self.own) or Chain()
         problem = "forked" if self._has_forked(self.own) else chain.refuses(envelope)
-        if envelope.author != self.own or chain.place(envelope) is not Place.NEXT or problem:
+        if envelope.author != self.own or chain.place(envelope) is not ChainPosition.NEXT or problem:
             raise ValueError(f"entry {envelope.seq} does not follow our entry {chain.seq}: {problem or 'wrong place'}")
         self._gossip.add(key_of(self.own), chain.version, None)
         self._held.append(chain, envelope, is_public=False)
-        self._own_pace.wrote(now)
+        self._throttle.wrote(now)
 
     def link_up(self, peer: PeerId, now: float) -> None:
         self._now = now
@@ -177,7 +179,7 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
     def link_down(self, peer: PeerId) -> None:
         self._links.pop(peer, None)
         self._pulls.pop(peer, None)
-        self._pulling.gone(peer)
+        self._pull_scheduler.gone(peer)
         self._clock.forget(peer)
         self._inbox = deque(work for work in self._inbox if work.sender != peer)
 
@@ -197,13 +199,13 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
         return chain is not None and chain.is_checkpoint_due
 
     @property
-    def untold_bytes(self) -> int:
+    def unpublished_bytes(self) -> int:
         """The size of the local entries that are not published yet."""
         return wire_bytes(self._unpublished())
 
     def told_in_s(self, now: float) -> float:
         """Return the seconds until the newest local entry is published, if no other follows."""
-        return max(0.0, self._own_pace.publish_at(self._unpublished(), now) - now)
+        return max(0.0, self._throttle.publish_at(self._unpublished(), now) - now)
 
     @property
     def num_confirmed(self) -> int:
@@ -230,7 +232,7 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
         if link is None:
             return
         match message:
-            case Compare() | Buckets() | Heads():
+            case RootDigest() | Buckets() | Heads():
                 self._reconcile(message, sender, link)
             case Pull():
                 self._pulls[sender] = message  # replaces an unanswered request
@@ -259,7 +261,7 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
             if not is_held:
                 self._publish_own()
             self._queue += self._gossip.flush(self._links, later=[key_of(self.own)] if is_held else [])
-        for peer, keys in self._pulling.requests(now):
+        for peer, keys in self._pull_scheduler.requests(now):
             heads = b"".join(key + self._versions.get(key).ljust(16, b"\0") for key in keys)
             self._queue.append((peer, Pull(heads)))
         return super().messages_to_send(now)
@@ -275,14 +277,14 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
             due = min(due, self._gossip_at)
         for peer in self._pulls:
             due = min(due, self._now + self._links[peer].uplink.wait_s(self._now))
-        overdue = self._pulling.get_timer()
+        overdue = self._pull_scheduler.get_timer()
         return due if overdue is None else min(due, overdue)
 
     def handle_timer(self, now: float) -> None:
         """Check more entries, give up overdue requests, and compare with a random link when that is due."""
         self._now = now
         self._check_entries()
-        self.counters["pulls_unanswered"] += len(self._pulling.handle_timer(now))
+        self.counters["pulls_unanswered"] += len(self._pull_scheduler.handle_timer(now))
         if now < self._reconcile_at:
             return
         self._reconcile_at = now + self._jitter(self.config.reconcile_s)
@@ -297,17 +299,17 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
 
     def _publish_own(self) -> None:
         if unpublished := self._unpublished():
-            self._own_pace.published(unpublished, self._now)
+            self._throttle.published(unpublished, self._now)
             self._versions.put(key_of(self.own), self._held.chains[key_of(self.own)].version)
 
     # Comparing ---------------------------------------------------------------------------------------------------
 
     def _compare_with(self, peer: PeerId) -> None:
-        question = msgspec.structs.replace(self._versions.compare(), **self._clock.told()._asdict())
+        question = msgspec.structs.replace(self._versions.compare(), **self._clock.own_report()._asdict())
         self._queue.append((peer, question))
 
-    def _reconcile(self, message: Compare | Buckets | Heads, sender: PeerId, link: _Link) -> None:
-        if isinstance(message, Compare) and message.wall_ms:
+    def _reconcile(self, message: RootDigest | Buckets | Heads, sender: PeerId, link: _Link) -> None:
+        if isinstance(message, RootDigest) and message.wall_ms:
             report = ClockReport(message.wall_ms, message.is_set, message.time_ms, message.num_clocks, message.num_hops)
             self._clock.compare(sender, report)
         found = self._versions.receive(message)
@@ -315,7 +317,7 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
             if key in self._held.forks:
                 self._held.show_proof(key)  # the remote still has this author, so announce the proof again
             elif not self._strangers.has(key, self._now) and not self._rates.is_used_up(key, self._now):
-                self._pulling.offered(sender, key, version)
+                self._pull_scheduler.offered(sender, key, version)
         self._gossip.add_holder(sender, found.equal)
         if not link.has_confirmed:
             self._confirm(message, found, link)
@@ -328,7 +330,7 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
                 link.asked = int.from_bytes(found.reply.whole, "little")
             self._queue.append((sender, found.reply))
 
-    def _confirm(self, message: Compare | Buckets | Heads, found: Difference, link: _Link) -> None:
+    def _confirm(self, message: RootDigest | Buckets | Heads, found: VersionDiff, link: _Link) -> None:
         """Record whether the message shows that the remote has no newer version of the local chain."""
         compared = found.same
         if isinstance(message, Heads):
@@ -372,7 +374,7 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
                 self._inbox.popleft()
                 self._links[work.sender].num_waiting -= 1
                 if work.message.is_answer:
-                    self._pulling.answered(work.sender, work.message.num_served)
+                    self._pull_scheduler.answered(work.sender, work.message.num_served)
 
     def _check(self, entry: Envelope, work: _Work) -> str:
         """Process one entry. Return the sender's fault, or ""."""
@@ -382,16 +384,16 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
         if chain is None or self._has_forked(entry.author) or not self._is_known(entry.author):
             return ""
         place = chain.place(entry)
-        if place is Place.KNOWN or place is Place.OLD:
+        if place is ChainPosition.KNOWN or place is ChainPosition.OLD:
             self.counters["entries_repeated"] += 1
-        elif place is Place.AFTER_GAP:
+        elif place is ChainPosition.AFTER_GAP:
             if not work.message.is_answer:
-                self._pulling.offered(work.sender, key_of(entry.author), version_of(entry.seq, entry.digest()))
+                self._pull_scheduler.offered(work.sender, key_of(entry.author), version_of(entry.seq, entry.digest()))
         elif entry.signature == chain.refused:
             return self._blame(entry, work.sender)
         elif not self._is_authentic(entry):
             return "forged_entry"
-        elif place is Place.FORK:
+        elif place is ChainPosition.FORK:
             self._keep_proof(Fork(chain.beside(entry).header(), entry.header()), work.sender)
         elif self._may_be_taken(entry):
             return self._take(entry, chain, work.sender)
@@ -422,10 +424,10 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
             self.counters[f"refused_{reason}"] += 1
             return self._blame(entry, sender)
         self.counters["entries_accepted"] += 1
-        self._clock.hear(entry.at)
+        self._clock.observe(entry.at)
         self._gossip.add(key_of(entry.author), chain.version, sender)
         if entry.author == self.own:
-            self._events.append(BehindOurselves(entry.seq))
+            self._events.append(OwnChainStale(entry.seq))
         self._events.append(Accepted(entry))
         if entry.is_checkpoint and chain.entries:
             self._events.append(Superseded(entry.author, entry.seq))
@@ -450,7 +452,7 @@ class ReplicaCore(QueuedCore[ReplicaEvent]):
             return
         if (
             proof.first.swarm != self.config.swarm
-            or not is_proof(proof.first, proof.second)
+            or not proves_fork(proof.first, proof.second)
             or not self._is_authentic(proof.first)
             or not self._is_authentic(proof.second)
         ):

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 ABSENCE_S = 600.0  # enough for a reboot or an upgrade
 
 
-class Solitude:
+class IsolationDetector:
     """Decides whether a device is alone, so that its rounds need not wait for the deadline.
 
     A device is alone if it has never known another member that trains, or if none has trained for `ABSENCE_S`. A
@@ -43,15 +43,15 @@ class EarlyStopping:
         self._best = -math.inf
         self._num_without = 0
 
-    def round_ended(self, figure: float | None, rounds_without: int | None = None) -> None:
+    def round_ended(self, value: float | None, rounds_without: int | None = None) -> None:
         """Record the metric after a round. None or NaN counts as no progress.
 
         `rounds_without` progress are known if the trainer keeps the best model. Its rounds are short.
         """
         if rounds_without is not None:
             self._num_without = 0 if rounds_without < PATIENCE_SHORT else self._num_without + 1
-        elif figure is not None and figure > self._best + LEAST_RISE:
-            self._best, self._num_without = figure, 0
+        elif value is not None and value > self._best + MIN_RISE:
+            self._best, self._num_without = value, 0
         else:
             self._num_without += 1
 
@@ -61,13 +61,13 @@ class EarlyStopping:
 
 
 USUAL_PATIENCE = 200  # rounds without progress, if the settings give no number
-SURELY = 3.0  # standard errors by which a trend must rise
-LEAST_RISE = 0.0005  # 0.05 percentage points
-EARLY = 5  # for this multiple of the patience, a falling loss counts as progress
-LEAST_FIGURES = 15  # needed for a trend (members share a figure once a minute, which may be many rounds)
+TREND_SIGMAS = 3.0  # standard errors by which a trend must rise
+MIN_RISE = 0.0005  # 0.05 percentage points
+EARLY_PHASE_FACTOR = 5  # for this multiple of the patience, a falling loss counts as progress
+MIN_FIGURES = 15  # needed for a trend (members share a figure once a minute, which may be many rounds)
 
 
-class CommonProgress:
+class PlateauDetector:
     """Detects whether the swarm's shared metric still improves.
 
     Progress means that a line fitted to the last `patience` rounds rises clearly above the noise. So one lucky value
@@ -76,70 +76,70 @@ class CommonProgress:
 
     def __init__(self, patience: int) -> None:
         self._patience = patience or USUAL_PATIENCE
-        self._figures: deque[tuple[int, float]] = deque()
+        self._values: deque[tuple[int, float]] = deque()
         self._flat_since: int | None = None
         self._began: int | None = None
 
-    def note(self, round: int, figure: float, jump: float = 0.0) -> None:
+    def note(self, round: int, value: float, jump: float = 0.0) -> None:
         """Record a value that was measured after `round`. It replaces values of that round and later ones.
 
         `jump` is the part of the change that is due to a different set of members, and so is not progress.
         """
         if jump:
-            self._figures = deque((earlier, value + jump) for earlier, value in self._figures)
-        figures = self._figures
-        while figures and figures[-1][0] >= round:
-            figures.pop()
-        figures.append((round, figure))
+            self._values = deque((earlier, value + jump) for earlier, value in self._values)
+        values = self._values
+        while values and values[-1][0] >= round:
+            values.pop()
+        values.append((round, value))
         self._began = round if self._began is None else min(self._began, round)
-        while len(figures) > LEAST_FIGURES and figures[1][0] <= round - self._patience:
-            figures.popleft()
-        is_known = len(figures) >= LEAST_FIGURES and figures[0][0] <= round - self._patience
-        if not is_known or rises([value for _, value in figures], LEAST_RISE):
+        while len(values) > MIN_FIGURES and values[1][0] <= round - self._patience:
+            values.popleft()
+        is_known = len(values) >= MIN_FIGURES and values[0][0] <= round - self._patience
+        if not is_known or rises([value for _, value in values], MIN_RISE):
             self._flat_since = None
         elif self._flat_since is None:
-            self._flat_since = figures[0][0]
+            self._flat_since = values[0][0]
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         """Discard all values, after a change of members, data or settings."""
-        self._figures.clear()
+        self._values.clear()
         self._flat_since = self._began = None
 
     @property
     def is_measured(self) -> bool:
-        return bool(self._figures)
+        return bool(self._values)
 
     @property
     def is_early(self) -> bool:
         """Whether few rounds have passed since the last change of members, data or settings."""
-        return self._began is None or self._figures[-1][0] - self._began < EARLY * self._patience
+        return self._began is None or self._values[-1][0] - self._began < EARLY_PHASE_FACTOR * self._patience
 
     @property
     def rounds_without(self) -> int:
         """The number of rounds without progress. It is 0 while the metric rises or has too few values."""
-        return 0 if self._flat_since is None else self._figures[-1][0] - self._flat_since
+        return 0 if self._flat_since is None else self._values[-1][0] - self._flat_since
 
 
-def rises(figures: Sequence[float], least: float) -> bool:
+def rises(values: Sequence[float], least: float) -> bool:
     """Return whether the least-squares line rises significantly, and by more than `least` in total."""
-    number = len(figures)
+    number = len(values)
     if number < 3:
         return False
-    mean, middle = math.fsum(figures) / number, (number - 1) / 2
+    mean, middle = math.fsum(values) / number, (number - 1) / 2
     times = range(number)
     spread = number * (number * number - 1) / 12  # sum of squared deviations of the times
-    slope = sum((time - middle) * figure for time, figure in zip(times, figures, strict=True)) / spread
-    rest = sum((figure - mean - slope * (time - middle)) ** 2 for time, figure in zip(times, figures, strict=True))
+    slope = sum((time - middle) * value for time, value in zip(times, values, strict=True)) / spread
+    rest = sum((value - mean - slope * (time - middle)) ** 2 for time, value in zip(times, values, strict=True))
     noise = math.sqrt(rest / (number - 2) / spread)
-    return slope * number > least and slope > SURELY * noise
+    return slope * number > least and slope > TREND_SIGMAS * noise
 
 
 GROWTH = 1.5
-LEAST_LOSS = 0.001  # share of the highest loss, because smaller gains continue for days while the model overfits
-LEAST_PAUSE_S = 1.0  # the first pause if rounds have no interval
+MIN_LOSS = 0.001  # share of the highest loss, because smaller gains continue for days while the model overfits
+MIN_PAUSE_S = 1.0  # the first pause if rounds have no interval
 
 
-class Resting:
+class PlateauBackoff:
     """Spaces out the rounds once the model stops improving, to save power, traffic and disk.
 
     After `patience` rounds without progress, each pause is `GROWTH` times the last, up to `max_s`. Progress or a change
@@ -160,7 +160,7 @@ class Resting:
         patience: int,
         interval_s: float,
         max_s: float,
-        common: CommonProgress | None = None,
+        common: PlateauDetector | None = None,
         is_private: bool = False,
     ) -> None:
         self.is_private = is_private
@@ -186,27 +186,27 @@ class Resting:
         if self._is_better() if rounds_without is None else min(rounds_without, self._num_rounds) < self._patience:
             self.rest_s = 0.0
         else:
-            longer_s = GROWTH * max(self.rest_s, self._interval_s, LEAST_PAUSE_S)
+            longer_s = GROWTH * max(self.rest_s, self._interval_s, MIN_PAUSE_S)
             self.rest_s = min(self._max_s, longer_s)
 
     def _is_better(self) -> bool:
         """Return whether the model improves, or there are too few values to know."""
-        loss_falls = rises(self._losses, LEAST_LOSS * self._scale)
+        loss_falls = rises(self._losses, MIN_LOSS * self._scale)
         if self._common is not None and self._common.is_measured:
             return not self._common.rounds_without or (loss_falls and self._common.is_early)
         is_known = self._patience in (len(self._accuracies), len(self._losses))
-        return not is_known or rises(self._accuracies, LEAST_RISE) or loss_falls
+        return not is_known or rises(self._accuracies, MIN_RISE) or loss_falls
 
-    def stir(self) -> None:
+    def reset(self) -> None:
         """End the pauses and start measuring again, because something has changed."""
         if self._common is not None:
-            self._common.begin_anew()
+            self._common.restart()
         self._accuracies.clear()
         self._losses.clear()
         self._num_rounds = 0
         self.rest_s = 0.0
 
 
-def _note(figures: deque[float], figure: float | None) -> None:
-    if figure is not None and math.isfinite(figure):
-        figures.append(figure)
+def _note(values: deque[float], value: float | None) -> None:
+    if value is not None and math.isfinite(value):
+        values.append(value)

@@ -5,8 +5,8 @@ A snapshot is the model file of one round. Each device counts its rounds separat
     TRAINING ──publish──▶ GATHERING ──quorum or deadline──▶ MIXING ──mixed──▶ TRAINING (next round) ... DONE
 
     author  ──Offer──▶  receiver      repeated until acknowledged (`snapshots.Offers`)
-            ◀──Want───                or `Seen`, if the receiver does not request it at once (`feeds.Feeds`)
-            ──Model──▶                checked by the caller, then stored in the `snapshots.Inbox`
+            ◀──Want───                or `OfferAck`, if the receiver does not request it at once (`feeds.SnapshotFeeds`)
+            ──Model──▶                checked by the caller, then stored in the `snapshots.SnapshotInbox`
 
 The core does no I/O. Its caller, the daemon or the simulator, drives it through the methods of `messages.Core`.
 
@@ -19,7 +19,8 @@ when a quorum of the linked neighbours is fresh, or at the deadline. Snapshots u
 (delivery LATEST). The weight of a missing snapshot goes to the local model. Special cases:
 
 - A device without a linked neighbour waits for the deadline, so that it does not run ahead while isolated.
-- A device that is *alone* (`pacing.Solitude`) does not wait, except to save rounds for later members (`may_hurry`).
+- A device that is *alone* (`pacing.IsolationDetector`) does not wait, except to save rounds for later members
+  (`may_skip_deadline`).
 - A device does not wait if it has links but this round's graph gives it no sender.
 - A device with nothing to mix at the deadline waits for the first running download. Otherwise a large model on a slow
   line would always be late.
@@ -54,23 +55,23 @@ from heapq import heappop
 from operator import attrgetter
 
 from peer.core.interface import Misbehaved
-from peer.core.messages import Manifest, Message, Model, Offer, PeerId, Refuse, Seen, Want, Working
-from peer.core.rounds.feeds import Feed, Feeds
+from peer.core.messages import FileHeader, FileRefused, FileRequest, Manifest, Message, Offer, OfferAck, PeerId, Working
+from peer.core.rounds.feeds import SnapshotFeed, SnapshotFeeds
 from peer.core.rounds.snapshots import (
-    Entry,
     ExchangeConfig,
     ExchangeCounts,
     ExchangeEvent,
     ExchangeSchedule,
-    Inbox,
+    InboxEntry,
     MixSlot,
     ModelDropped,
     Offers,
-    Receiver,
+    OfferState,
     RoundReady,
+    SnapshotInbox,
 )
 from peer.core.rounds.stragglers import Stragglers
-from peer.core.timers import Timers, Uniform
+from peer.core.timers import Timers, UniformSource
 
 
 class Phase(enum.Enum):
@@ -86,7 +87,7 @@ class Phase(enum.Enum):
 _TRAINING, _GATHERING, _MIXING, _DONE = Phase
 _peer = attrgetter("peer")
 
-APART = 8  # rounds by which devices may drift apart if they exchange only occasionally
+DRIFT_ROUNDS = 8  # rounds by which devices may drift apart if they exchange only occasionally
 MAX_LOST = 4096  # peers whose lost link is remembered
 
 
@@ -94,7 +95,7 @@ class OwedOffers:
     """Offers to peers that are not receivers of this round, but may be waiting for this device in an earlier one.
 
     A former receiver is owed an offer until it acknowledges one. So is a peer that reconnects, because it has lost its
-    offer and its download with the link. Both are offered the newest snapshot, with backoff, for `APART` rounds.
+    offer and its download with the link. Both are offered the newest snapshot, with backoff, for `DRIFT_ROUNDS` rounds.
 
     Publishing offers them nothing. An acknowledgement is usually just under way, and that peer would fetch two models.
     """
@@ -102,21 +103,24 @@ class OwedOffers:
     __slots__ = ("_lost", "_since", "of")
 
     def __init__(self) -> None:
-        self.of: dict[PeerId, Receiver] = {}
+        self.of: dict[PeerId, OfferState] = {}
         self._since: dict[PeerId, int] = {}
         self._lost: dict[PeerId, None] = {}  # oldest first
 
-    def add(self, receiver: Receiver, round: int) -> Receiver:
+    def add(self, receiver: OfferState, round: int) -> OfferState:
         self._forget(receiver.peer)
         self.of[receiver.peer], self._since[receiver.peer] = receiver, round
         return receiver
 
     def expire(self, round: int) -> None:
-        for peer in [peer for peer, since in self._since.items() if round - since >= APART]:
+        for peer in [peer for peer, since in self._since.items() if round - since >= DRIFT_ROUNDS]:
             self._forget(peer)
 
     def acknowledged(self, peer: PeerId, seq: int, *, by_want: bool = False) -> None:
-        """Stop offering to `peer` if `seq` is the owed snapshot or a later one. `snapshots.Offers` explains `Want`."""
+        """Stop offering to `peer` if `seq` is the owed snapshot or a later one.
+
+        `snapshots.Offers` explains `FileRequest`.
+        """
         receiver = self.of.get(peer)
         if receiver is not None and seq > receiver.after_seq and (receiver.want_counts or not by_want):
             self._forget(peer)
@@ -178,7 +182,7 @@ class ExchangeCore:
         *,
         first_round: int,
         is_authentic: Callable[[Manifest, PeerId], bool],
-        rng: Uniform,
+        rng: UniformSource,
     ) -> None:
         self.config = config
         self.round = first_round
@@ -187,8 +191,8 @@ class ExchangeCore:
         self.neighbours: tuple[PeerId, ...] = ()
         self._counts = ExchangeCounts()
         self._linked: set[PeerId] = set()
-        self._timers: Timers[Feed | Receiver] = Timers()
-        self._feeds = Feeds(
+        self._timers: Timers[SnapshotFeed | OfferState] = Timers()
+        self._feeds = SnapshotFeeds(
             config,
             is_authentic=is_authentic,
             rng=rng,
@@ -201,7 +205,7 @@ class ExchangeCore:
         self._num_fresh = 0  # linked neighbours that are fresh
         self._is_left_out = False  # this round's graph gives the device no sender
         self._num_needed = 1  # fresh neighbours that make a quorum
-        self._inbox = Inbox()
+        self._inbox = SnapshotInbox()
         has_stragglers = config.max_wait_s or config.counts_rows
         self._stragglers = Stragglers(config, self._feeds.of, self._inbox, self._linked) if has_stragglers else None
         self._offers = Offers(config.offer_retry, rng, self._timers, kept=config.kept_snapshots)
@@ -239,12 +243,12 @@ class ExchangeCore:
         return self._schedule.has_local_steps(self.round + 1)
 
     @property
-    def is_resting(self) -> bool:
-        return self._schedule.is_resting(self.round)
+    def skips_exchange(self) -> bool:
+        return self._schedule.skips_exchange(self.round)
 
-    def rests_in(self, round: int) -> bool:
+    def skips_exchange_in(self, round: int) -> bool:
         """Return whether the schedule has no exchange in `round`."""
-        return self._schedule.is_resting(round)
+        return self._schedule.skips_exchange(round)
 
     # Calls from the daemon or simulator ------------------------------------------------------------------------------
 
@@ -257,8 +261,9 @@ class ExchangeCore:
         valid for one round, and the caller sets it before `publish`. The current snapshot belongs to the previous round
         during TRAINING, so a new receiver gets only the next one.
 
-        The snapshot of a removed neighbour is not mixed. Its newest offer is kept (`feeds.Outsiders`), and is requested
-        again if the peer becomes a neighbour again. With `receivers`, an offer that is too old to mix is not requested.
+        The snapshot of a removed neighbour is not mixed. Its newest offer is kept (`feeds.NonNeighbours`), and is
+        requested again if the peer becomes a neighbour again. With `receivers`, an offer that is too old to mix is not
+        requested.
         """
         wanted = tuple(sorted(set(neighbours)))
         if wanted != self.neighbours:
@@ -285,7 +290,7 @@ class ExchangeCore:
         for peer in self._offers.receivers():
             if peer not in targets and not self._offers.has_seen_offer(peer):
                 is_linked = peer in self._linked
-                receiver = Receiver(peer, self._seq - 1, is_linked, want_counts=is_linked, attempts=1)
+                receiver = OfferState(peer, self._seq - 1, is_linked, want_counts=is_linked, attempts=1)
                 owed.add(receiver, self.round)
                 if is_linked:
                     self._timers.set(receiver, now + self.config.offer_retry.base_s)
@@ -321,7 +326,7 @@ class ExchangeCore:
         if self._owed is not None:
             is_owed = self._owed.link_up(peer) or was_linked
             if is_owed and self._seq is not None and peer not in self.receivers:
-                receiver = self._owed.add(Receiver(peer, self._seq - 1, is_linked=True), self.round)
+                receiver = self._owed.add(OfferState(peer, self._seq - 1, is_linked=True), self.round)
                 self._send_offers([self._offers.send_offer(receiver, now)])
 
     def link_down(self, peer: PeerId, now: float) -> None:
@@ -358,7 +363,7 @@ class ExchangeCore:
         self._deadline = self.closes_at = now + self.config.deadline_s / self.config.gossip_steps
         if self._stragglers is not None:
             self._stragglers.begin(manifest.samples, now)
-        if is_alone and not self.neighbours and self._schedule.may_hurry(self.round):
+        if is_alone and not self.neighbours and self._schedule.may_skip_deadline(self.round):
             self._close_round((), met_quorum=True)
         else:
             self._close_round_if_ready(now)
@@ -405,11 +410,11 @@ class ExchangeCore:
         self._drop(peer, manifest)
         self._close_round_if_ready(now)
 
-    def _admit(self, feed: Feed, manifest: Manifest) -> None:
+    def _admit(self, feed: SnapshotFeed, manifest: Manifest) -> None:
         peer = feed.peer
         self._counts.models_admitted += 1
         before = self._inbox.get(peer)
-        old = self._inbox.put(peer, Entry(manifest, feed.current_at))
+        old = self._inbox.put(peer, InboxEntry(manifest, feed.current_at))
         if peer in self._linked:
             self._num_fresh += manifest.round >= self.round
             if old is not None:
@@ -441,17 +446,17 @@ class ExchangeCore:
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Handle a message from an authenticated sender. No content makes this raise."""
         kind = type(message)
-        if kind is Model:
+        if kind is FileHeader:
             self._feeds.receive_model(message, sender, now)  # type: ignore[arg-type]  # mypy does not narrow by `kind`
-        elif kind is Want:
+        elif kind is FileRequest:
             self._receive_want(message, sender)  # type: ignore[arg-type]  # ditto
         elif kind is Offer:
             self._feeds.receive_offer(message.manifest, sender, now)  # type: ignore[attr-defined]  # ditto
-        elif kind is Seen:
+        elif kind is OfferAck:
             self._offers.seen(sender, message.seq)  # type: ignore[attr-defined]  # ditto
             if self._owed is not None:
                 self._owed.acknowledged(sender, message.seq)  # type: ignore[attr-defined]  # ditto
-        elif kind is Refuse:
+        elif kind is FileRefused:
             self._counts.requests_refused += 1
             self._feeds.fetch_failed(sender, message.request_id, now)  # type: ignore[attr-defined]  # ditto
         elif kind is Working:
@@ -479,8 +484,8 @@ class ExchangeCore:
     def handle_timer(self, now: float) -> None:
         due = self._timers.due(now)
         if due:
-            self._send_offers([self._offers.send_offer(timed, now) for timed in due if isinstance(timed, Receiver)])
-            for feed in sorted((timed for timed in due if isinstance(timed, Feed)), key=_peer):
+            self._send_offers([self._offers.send_offer(timed, now) for timed in due if isinstance(timed, OfferState)])
+            for feed in sorted((timed for timed in due if isinstance(timed, SnapshotFeed)), key=_peer):
                 self._feeds.handle_timer(feed, now)
             self._feeds.grant_requests(now)
         self._close_round_if_ready(now)
@@ -497,7 +502,7 @@ class ExchangeCore:
         """Return all linked peers, including those that are not neighbours."""
         return frozenset(self._linked)
 
-    def wanted_size(self, peer: PeerId, want: Want) -> int | None:
+    def wanted_size(self, peer: PeerId, want: FileRequest) -> int | None:
         """Return the size in bytes of the snapshot that `want` requests, or None if the request is obsolete."""
         feed = self._feeds.of.get(peer)
         if feed is None or feed.current is None or feed.last_id != want.request_id:
@@ -526,7 +531,7 @@ class ExchangeCore:
         """Return the size of the training set of each neighbour that has offered a snapshot."""
         return {peer: feed.newest.samples for peer, feed in self._feeds.of.items() if feed.newest is not None}
 
-    def newest_of(self, peer: PeerId) -> Entry | None:
+    def newest_of(self, peer: PeerId) -> InboxEntry | None:
         return self._inbox.get(peer)
 
     # Sending -----------------------------------------------------------------------------------------------------
@@ -535,16 +540,16 @@ class ExchangeCore:
         self._counts.offers_sent += len(offers)
         self._queue += offers
 
-    def _receive_want(self, want: Want, sender: PeerId) -> None:
+    def _receive_want(self, want: FileRequest, sender: PeerId) -> None:
         manifest = self._offers.wanted(sender, want.sha256)
         if manifest is not None:
             if self._owed is not None:
                 self._owed.acknowledged(sender, manifest.seq, by_want=True)
             self._counts.models_served += 1
-            self._queue.append((sender, Model(want.request_id, want.sha256, manifest.size_bytes)))
+            self._queue.append((sender, FileHeader(want.request_id, want.sha256, manifest.size_bytes)))
             return
         self._counts.requests_unknown += 1
-        self._queue.append((sender, Refuse(want.request_id, "unknown")))
+        self._queue.append((sender, FileRefused(want.request_id, "unknown")))
 
     # Rounds --------------------------------------------------------------------------------------------------------
 

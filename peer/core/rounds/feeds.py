@@ -1,19 +1,19 @@
 """The receiving side of the exchange: turns the neighbours' offers into requests, and has each answer checked once.
 
-Each neighbour has one `Feed`, which moves through these states (`TRANSITIONS`):
+Each neighbour has one `SnapshotFeed`, which moves through these states (`TRANSITIONS`):
 
     IDLE ──OFFER──▶ QUEUED ──GRANT──▶ WANTED ──MODEL──▶ CHECKING ──PASS / REJECT──▶ IDLE
                       ▲                 │ FAIL
                       └──EXPIRE── WAITING (backoff)      WANTED ──GIVE_UP──▶ IDLE
 
-A feed fetches one snapshot at a time. A later offer only replaces `Feed.newest`, so a fast author costs no extra memory
-and a slow receiver skips to the newest snapshot. At most `max_requests` feeds are WANTED at once.
+A feed fetches one snapshot at a time. A later offer only replaces `SnapshotFeed.newest`, so a fast author costs no
+extra memory and a slow receiver skips to the newest snapshot. At most `max_requests` feeds are WANTED at once.
 
 An author's `seq` only increases. A lower one is a replay and is ignored. Two snapshots with one `seq` are an
 equivocation and are reported.
 
-If an offer is requested at once, the `Want` also acknowledges it. Every other valid offer is answered with `Seen`. If
-the `Want` is lost, the author repeats the offer and gets `Seen`.
+If an offer is requested at once, the `FileRequest` also acknowledges it. Every other valid offer is answered with
+`OfferAck`. If the `FileRequest` is lost, the author repeats the offer and gets `OfferAck`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from peer.core.interface import Misbehaved
-from peer.core.messages import Manifest, Message, Model, PeerId, Seen, Want
-from peer.core.rounds.snapshots import CheckModel, ExchangeConfig, ExchangeCounts, ExchangeEvent, Receiver
-from peer.core.timers import Timers, Uniform
+from peer.core.messages import FileHeader, FileRequest, Manifest, Message, OfferAck, PeerId
+from peer.core.rounds.snapshots import CheckModel, ExchangeConfig, ExchangeCounts, ExchangeEvent, OfferState
+from peer.core.timers import Timers, UniformSource
 
 MAX_OUTSIDERS = 256  # linked peers that are not neighbours, and whose newest offer is kept
 MAX_AUTHORS = 4096  # outsiders whose history is kept
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class FeedState(enum.Enum):
-    """The progress of `Feed.current`."""
+    """The progress of `SnapshotFeed.current`."""
 
     __hash__ = object.__hash__  # Enum hashes in Python, which is slow for a lookup per message
 
@@ -94,7 +94,7 @@ def _transitions_for(happened: FeedInput) -> dict[FeedState, FeedState]:
 
 
 @dataclass(slots=True, eq=False)
-class Feed:
+class SnapshotFeed:
     """The state of fetching one author's snapshots.
 
     Request ids count up from a random start for each author. A late or repeated answer has an id from `first_id` to
@@ -124,7 +124,7 @@ class Feed:
         return state
 
 
-class History(NamedTuple):
+class AuthorHistory(NamedTuple):
     """Enough of an author's history to recognise replayed offers and late answers."""
 
     seq: int = -1  # of its newest offer
@@ -133,10 +133,10 @@ class History(NamedTuple):
     last_id: int = -1
 
 
-_NO_HISTORY = History()
+_NO_HISTORY = AuthorHistory()
 
 
-class Outsiders:
+class NonNeighbours:
     """Remembers authors that are not neighbours at present.
 
     Such an author may send offers because its member list differs briefly, or because it is in a later round of a
@@ -147,13 +147,13 @@ class Outsiders:
     __slots__ = ("_histories", "_offers")
 
     def __init__(self) -> None:
-        self._histories: dict[PeerId, History] = {}
+        self._histories: dict[PeerId, AuthorHistory] = {}
         self._offers: dict[PeerId, Manifest] = {}
 
-    def history(self, author: PeerId) -> History:
+    def history(self, author: PeerId) -> AuthorHistory:
         return self._histories.get(author, _NO_HISTORY)
 
-    def remember(self, author: PeerId, history: History) -> None:
+    def remember(self, author: PeerId, history: AuthorHistory) -> None:
         _put_last(self._histories, author, history, MAX_AUTHORS)
 
     def keep_offer(self, author: PeerId, manifest: Manifest) -> None:
@@ -162,7 +162,7 @@ class Outsiders:
     def drop_offer(self, author: PeerId) -> None:
         self._offers.pop(author, None)
 
-    def pop(self, author: PeerId) -> tuple[History, Manifest | None]:
+    def pop(self, author: PeerId) -> tuple[AuthorHistory, Manifest | None]:
         """Forget an author that became a neighbour. Return its history and its newest offer."""
         return self._histories.pop(author, _NO_HISTORY), self._offers.pop(author, None)
 
@@ -183,7 +183,7 @@ _AFTER_OFFER, _AFTER_GRANT = _transitions_for(FeedInput.OFFER), _transitions_for
 _AFTER_MODEL, _AFTER_PASS = _transitions_for(FeedInput.MODEL), _transitions_for(FeedInput.PASS)
 
 
-class Feeds:
+class SnapshotFeeds:
     """The feeds of all neighbours. `of` maps each author to its feed.
 
     The exchange core drains `queue` (outgoing messages) and `events`, and keeps `linked` current. It calls
@@ -211,12 +211,12 @@ class Feeds:
         config: ExchangeConfig,
         *,
         is_authentic: Callable[[Manifest, PeerId], bool],
-        rng: Uniform,
+        rng: UniformSource,
         linked: Set[PeerId],
-        timers: Timers[Feed | Receiver],
+        timers: Timers[SnapshotFeed | OfferState],
         counts: ExchangeCounts,
     ) -> None:
-        self.of: dict[PeerId, Feed] = {}
+        self.of: dict[PeerId, SnapshotFeed] = {}
         self.is_closed = False  # stops new requests
         self.queue: list[tuple[PeerId, Message]] = []
         self.events: list[ExchangeEvent] = []
@@ -226,8 +226,8 @@ class Feeds:
         self._linked = linked
         self._timers = timers
         self._counts = counts
-        self._outsiders = Outsiders()
-        self._queued: OrderedDict[PeerId, Feed] | None = None  # first in, first out, and created on first use
+        self._outsiders = NonNeighbours()
+        self._queued: OrderedDict[PeerId, SnapshotFeed] | None = None  # first in, first out, and created on first use
         self._num_wanted = 0  # feeds that are WANTED
 
     # Neighbours ----------------------------------------------------------------------------------------------------
@@ -235,7 +235,7 @@ class Feeds:
     def open(self, peer: PeerId, now: float, oldest_round: int = 0) -> None:
         """Start fetching from `peer`. Its offer as an outsider is requested if it is from `oldest_round` or later."""
         history, offered = self._outsiders.pop(peer)
-        feed = Feed(peer, history.first_id or int(self._rng.uniform(1, 2**52)), history.seq, history.sha256)
+        feed = SnapshotFeed(peer, history.first_id or int(self._rng.uniform(1, 2**52)), history.seq, history.sha256)
         if history.first_id:
             feed.last_id = history.last_id  # continue the ids, because earlier requests may still be answered
         self.of[peer] = feed
@@ -251,7 +251,9 @@ class Feeds:
         self._leave(feed)
         feed.timer = None
         if feed.offered_seq >= 0:
-            self._outsiders.remember(peer, History(feed.offered_seq, feed.offered_sha256, feed.first_id, feed.last_id))
+            self._outsiders.remember(
+                peer, AuthorHistory(feed.offered_seq, feed.offered_sha256, feed.first_id, feed.last_id)
+            )
         newest = feed.newest
         if newest is not None and newest.round >= round and peer in self._linked:
             was_admitted = admitted is not None and admitted.seq == newest.seq
@@ -271,7 +273,7 @@ class Feeds:
     # Offers --------------------------------------------------------------------------------------------------------
 
     def receive_offer(self, manifest: Manifest, sender: PeerId, now: float) -> None:
-        if fault := self._fault_of(manifest, sender):
+        if fault := self._rejection_reason(manifest, sender):
             self.events.append(Misbehaved(sender, fault))
             return
         feed = self.of.get(sender)
@@ -286,14 +288,16 @@ class Feeds:
         elif self._is_repeated(manifest, sender, feed.offered_seq, feed.offered_sha256):
             self._take_offer(feed, manifest, now)
         if feed.last_id == last_id:
-            self.queue.append((sender, Seen(manifest.seq)))
+            self.queue.append((sender, OfferAck(manifest.seq)))
 
     def _receive_outside_offer(self, manifest: Manifest, sender: PeerId) -> None:
         history = self._outsiders.history(sender)
-        self.queue.append((sender, Seen(manifest.seq)))
+        self.queue.append((sender, OfferAck(manifest.seq)))
         if manifest.seq > history.seq:
             self._counts.offers_received += 1
-            self._outsiders.remember(sender, History(manifest.seq, manifest.sha256, history.first_id, history.last_id))
+            self._outsiders.remember(
+                sender, AuthorHistory(manifest.seq, manifest.sha256, history.first_id, history.last_id)
+            )
         elif not self._is_repeated(manifest, sender, history.seq, history.sha256):
             return
         if sender in self._linked:
@@ -310,7 +314,7 @@ class Feeds:
         self._counts.offers_repeated += 1
         return True
 
-    def _fault_of(self, manifest: Manifest, sender: PeerId) -> str:
+    def _rejection_reason(self, manifest: Manifest, sender: PeerId) -> str:
         config = self._config
         if manifest.swarm != config.swarm:
             return "wrong_swarm"
@@ -322,13 +326,13 @@ class Feeds:
             return "unknown_channel"
         return "" if self._is_authentic(manifest, sender) else "not_authentic"
 
-    def _take_offer(self, feed: Feed, manifest: Manifest, now: float) -> None:
+    def _take_offer(self, feed: SnapshotFeed, manifest: Manifest, now: float) -> None:
         if feed.newest is not manifest and feed.newest != manifest:
             feed.newest, feed.newest_at = manifest, now
         if manifest.seq > feed.taken_seq:
             self._fetch_newest(feed, now)
 
-    def _fetch_newest(self, feed: Feed, now: float) -> None:
+    def _fetch_newest(self, feed: SnapshotFeed, now: float) -> None:
         was = feed.state
         feed.state = state = _AFTER_OFFER[was]
         if state is not was:
@@ -336,7 +340,7 @@ class Feeds:
 
     # Requests ------------------------------------------------------------------------------------------------------
 
-    def _request_or_queue(self, feed: Feed, now: float) -> None:
+    def _request_or_queue(self, feed: SnapshotFeed, now: float) -> None:
         """Send the request of a QUEUED feed, or queue it if no slot is free."""
         if self._num_wanted < self._config.max_requests and not self._queued and not self.is_closed:
             self._grant(feed, now)
@@ -350,7 +354,7 @@ class Feeds:
             _, feed = self._queued.popitem(last=False)
             self._grant(feed, now)
 
-    def _grant(self, feed: Feed, now: float) -> None:
+    def _grant(self, feed: SnapshotFeed, now: float) -> None:
         feed.state = _AFTER_GRANT[feed.state]
         self._num_wanted += 1
         config, wanted = self._config, feed.newest
@@ -361,14 +365,14 @@ class Feeds:
         timeout_s = config.request_timeout_s + wanted.size_bytes / config.min_rate_bytes_s
         self._timers.set(feed, now + timeout_s)
         self._counts.requests_sent += 1
-        self.queue.append((feed.peer, Want(feed.last_id, wanted.sha256)))
+        self.queue.append((feed.peer, FileRequest(feed.last_id, wanted.sha256)))
 
     def awaited_until(self) -> float | None:
         """Return when the last open request times out, or None if no request is open."""
         timers = (feed.timer for feed in self.of.values() if feed.state is _WANTED)
         return max((timer for timer in timers if timer is not None), default=None)
 
-    def _leave(self, feed: Feed) -> None:
+    def _leave(self, feed: SnapshotFeed) -> None:
         """Release the request slot or queue position of a feed that is about to change state."""
         if feed.state is _WANTED:
             self._num_wanted -= 1
@@ -380,7 +384,7 @@ class Feeds:
         if feed is not None and feed.state is _WANTED and feed.last_id == request_id:
             self._fail(feed, now)
 
-    def handle_timer(self, feed: Feed, now: float) -> None:
+    def handle_timer(self, feed: SnapshotFeed, now: float) -> None:
         """Handle the end of the feed's timeout or backoff."""
         if feed.state is _WANTED:
             self._counts.requests_timed_out += 1
@@ -389,7 +393,7 @@ class Feeds:
             feed.apply(_EXPIRE)
             self._request_or_queue(feed, now)
 
-    def _fail(self, feed: Feed, now: float) -> None:
+    def _fail(self, feed: SnapshotFeed, now: float) -> None:
         self._num_wanted -= 1
         feed.attempts += 1
         self._counts.requests_failed += 1
@@ -404,7 +408,7 @@ class Feeds:
 
     # Answers -------------------------------------------------------------------------------------------------------
 
-    def receive_model(self, model: Model, sender: PeerId, now: float) -> None:
+    def receive_model(self, model: FileHeader, sender: PeerId, now: float) -> None:
         """Emit `CheckModel` if the answer matches the latest request."""
         feed = self.of.get(sender)
         if feed is None:
@@ -436,22 +440,22 @@ class Feeds:
         if self._queued:
             self.grant_requests(now)
 
-    def checking(self, peer: PeerId, manifest: Manifest) -> Feed | None:
+    def checking(self, peer: PeerId, manifest: Manifest) -> SnapshotFeed | None:
         """Return the feed that awaits this check, or None if the author has since been removed as a neighbour."""
         feed = self.of.get(peer)
         if feed is None or feed.state is not _CHECKING:
             return None
         return feed if feed.current is manifest or feed.current == manifest else None
 
-    def passed(self, feed: Feed, seq: int, now: float) -> None:
+    def passed(self, feed: SnapshotFeed, seq: int, now: float) -> None:
         feed.state = _AFTER_PASS[feed.state]
         self._finish(feed, seq, now)
 
-    def rejected(self, feed: Feed, seq: int, now: float) -> None:
+    def rejected(self, feed: SnapshotFeed, seq: int, now: float) -> None:
         feed.apply(_REJECT)
         self._finish(feed, seq, now)
 
-    def _finish(self, feed: Feed, seq: int, now: float) -> None:
+    def _finish(self, feed: SnapshotFeed, seq: int, now: float) -> None:
         feed.timer, feed.current, feed.attempts = None, None, 0
         if seq > feed.taken_seq:
             feed.taken_seq = seq

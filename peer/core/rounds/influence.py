@@ -1,7 +1,7 @@
 """Shows who is in the model: the weight that was due to each member in recent mixes, and the weight that it got.
 
 The *due* weight is the one that a member would get if all models arrived in time and were accepted. A member is *left
-out* if it has got less than half of that, in at least `LEAST_ROUNDS` mixes. The device itself is recorded too, because
+out* if it has got less than half of that, in at least `MIN_ROUNDS` mixes. The device itself is recorded too, because
 it gives up its own model whenever it catches up.
 """
 
@@ -15,14 +15,14 @@ from typing import NamedTuple
 from peer.core.messages import PeerId
 from peer.core.rounds.snapshots import RoundReady
 
-LEAST_PART = 0.5  # of its due weight
-LEAST_ROUNDS = 10
+MIN_PART = 0.5  # of its due weight
+MIN_ROUNDS = 10
 RECENT_ROUNDS = 20
 NEWCOMER_S = 60.0  # a new neighbour may load its data and catch up for this long, before its absence counts
 MAX_MEMBERS = 4096  # that are remembered
 
 
-class Cause(enum.Enum):
+class WeightLossCause(enum.Enum):
     """Why a model got less than its due weight."""
 
     UNLINKED = "unlinked"  # there is no link to its author
@@ -33,44 +33,44 @@ class Cause(enum.Enum):
     ENDED = "ended"  # it is the local model, and has no local steps, because the training script has ended
 
 
-class Weighed(NamedTuple):
+class ModelWeight(NamedTuple):
     """The weight of a received model in a mix: by the mixing weights, and after the mixing rule."""
 
     planned: float
     got: float
 
 
-class Turn(NamedTuple):
+class MixShare(NamedTuple):
     """One member in one mix. `cause` explains any missing weight."""
 
     due: float
     got: float
-    cause: Cause
+    cause: WeightLossCause
 
 
-class Recent(NamedTuple):
+class RecentWeights(NamedTuple):
     """A member's mean weights in its recent mixes. `cause` is the one that has cost the most weight."""
 
     due: float
     got: float
-    cause: Cause
+    cause: WeightLossCause
     is_left_out: bool
 
 
 class Influence:
     """The recent turns of each member. A member is judged after `least` of them, and `kept` are remembered."""
 
-    def __init__(self, own_id: PeerId, *, least: int = LEAST_ROUNDS, kept: int = RECENT_ROUNDS) -> None:
+    def __init__(self, own_id: PeerId, *, least: int = MIN_ROUNDS, kept: int = RECENT_ROUNDS) -> None:
         self.rounds_without_mix = 0  # in a row, although there are neighbours
         self._own_id = own_id
         self._least, self._kept = least, kept
-        self._turns: dict[PeerId, deque[Turn]] = {}  # least recently seen first
+        self._turns: dict[PeerId, deque[MixShare]] = {}  # least recently seen first
         self._met_at: dict[PeerId, float] = {}
 
-    def note_mix(self, turns: Mapping[PeerId, Turn], now: float) -> None:
+    def note_mix(self, turns: Mapping[PeerId, MixShare], now: float) -> None:
         """Record the members of one mix."""
         for peer, turn in turns.items():
-            is_absent = not turn.got and turn.cause in (Cause.UNLINKED, Cause.LATE)
+            is_absent = not turn.got and turn.cause in (WeightLossCause.UNLINKED, WeightLossCause.LATE)
             if not (self._meet(peer, now) and is_absent):
                 self._turns[peer].append(turn)
 
@@ -91,7 +91,7 @@ class Influence:
             del self._turns[oldest], self._met_at[oldest]
         return not self._turns[peer] and now - met_at < NEWCOMER_S
 
-    def of(self, peer: PeerId) -> Recent | None:
+    def of(self, peer: PeerId) -> RecentWeights | None:
         """Return a member's recent weights, or None if it has had no turn."""
         turns = self._turns.get(peer)
         if not turns:
@@ -101,47 +101,52 @@ class Influence:
             lost[turn.cause] += max(0.0, turn.due - turn.got)
         due = sum(turn.due for turn in turns) / len(turns)
         got = sum(turn.got for turn in turns) / len(turns)
-        is_left_out = len(turns) >= self._least and got < LEAST_PART * due
-        return Recent(due, got, max(lost, key=lost.__getitem__), is_left_out)
+        is_left_out = len(turns) >= self._least and got < MIN_PART * due
+        return RecentWeights(due, got, max(lost, key=lost.__getitem__), is_left_out)
 
-    def among(self, members: Collection[PeerId]) -> dict[PeerId, Recent]:
+    def among(self, members: Collection[PeerId]) -> dict[PeerId, RecentWeights]:
         """Return the recent weights of those `members` that have had a turn."""
         found = {peer: self.of(peer) for peer in self._turns if peer in members}
         return {peer: recent for peer, recent in found.items() if recent is not None}
 
     def is_apart(self, members: Collection[PeerId]) -> bool:
         """Return whether the local model differs from those of the `members`, because it gets too little of them."""
-        if self.rounds_without_mix >= LEAST_ROUNDS:
+        if self.rounds_without_mix >= MIN_ROUNDS:
             return True
         others = [recent for peer, recent in self.among(members).items() if peer != self._own_id]
         got, due = sum(one.got for one in others), sum(one.due for one in others)
-        return got < LEAST_PART * due and any(one.is_left_out for one in others)
+        return got < MIN_PART * due and any(one.is_left_out for one in others)
 
 
-def turns_in(
+def mix_shares(
     ready: RoundReady,
-    weighed: Mapping[PeerId, Weighed],
+    weighed: Mapping[PeerId, ModelWeight],
     *,
     own_id: PeerId,
     due: Mapping[PeerId, float],
     linked: Collection[PeerId],
-) -> dict[PeerId, Turn]:
+) -> dict[PeerId, MixShare]:
     """Return the turns in an exchange of the protocol `rounds`.
 
     `due` has the weights of this device and of each neighbour. `weighed` has the models that the mixing rule has seen.
     """
-    turns = {peer: Turn(due[peer], 0.0, Cause.LATE if peer in linked else Cause.UNLINKED) for peer in due}
+    turns = {
+        peer: MixShare(due[peer], 0.0, WeightLossCause.LATE if peer in linked else WeightLossCause.UNLINKED)
+        for peer in due
+    }
     for slot in ready.slots:
-        turns[slot.peer] = _turn_of(due[slot.peer], weighed.get(slot.peer), is_late=slot.age_rounds > 0)
+        turns[slot.peer] = _mix_share(due[slot.peer], weighed.get(slot.peer), is_late=slot.age_rounds > 0)
     own_weight = max(0.0, 1.0 - sum(one.got for one in weighed.values()))
     is_catching_up = ready.next_round > ready.round + 1
     own_due = due[own_id] if is_catching_up else min(due[own_id], own_weight)
-    return turns | {own_id: Turn(own_due, own_weight, Cause.BEHIND)}
+    return turns | {own_id: MixShare(own_due, own_weight, WeightLossCause.BEHIND)}
 
 
-def _turn_of(due: float, weighed: Weighed | None, *, is_late: bool) -> Turn:
+def _mix_share(due: float, weighed: ModelWeight | None, *, is_late: bool) -> MixShare:
     if weighed is None:
-        return Turn(due, 0.0, Cause.TOO_FEW)
+        return MixShare(due, 0.0, WeightLossCause.TOO_FEW)
     if not is_late:  # the mixing weights may give it less on purpose, as Metropolis weights do with a hub
         due = min(due, weighed.planned)
-    return Turn(due, weighed.got, Cause.REJECTED if weighed.got < weighed.planned else Cause.LATE)
+    return MixShare(
+        due, weighed.got, WeightLossCause.REJECTED if weighed.got < weighed.planned else WeightLossCause.LATE
+    )

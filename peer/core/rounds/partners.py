@@ -1,9 +1,10 @@
 """When a device trains and exchanges, and with which peers beyond a fixed graph.
 
-- `Partnering` draws partners for each round, and `Meetings` times random pairs.
-- `Solitude` detects that a device is alone, and `EarlyStopping` that its rounds alone no longer help.
-- `KeepingPace` holds back local steps when exchanges fall behind.
-- `CommonProgress` detects that the swarm's model has stopped improving, and `Resting` then spaces out the rounds.
+- `PartnerSelector` draws partners for each round, and `EdgeClocks` times random pairs.
+- `IsolationDetector` detects that a device is alone, and `EarlyStopping` that its rounds alone no longer help.
+- `StepThrottle` holds back local steps when exchanges fall behind.
+- `PlateauDetector` detects that the swarm's model has stopped improving, and `PlateauBackoff` then spaces out the
+  rounds.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from peer.core.messages import PeerId
-from peer.core.rounds.exchange import APART, ExchangeCore, Phase
+from peer.core.rounds.exchange import DRIFT_ROUNDS, ExchangeCore, Phase
 from peer.core.timers import UnitTime
 from topology.clocks import PoissonClock
 from topology.graph import Graph
@@ -25,7 +26,7 @@ class Partners(NamedTuple):
     receivers: tuple[PeerId, ...]
 
 
-class Partnering:
+class PartnerSelector:
     """Chooses the partners when each round has a different graph.
 
     `drawn(round)` samples them from the known members (`topology.samplers`). A membership change alters the samples and
@@ -33,7 +34,7 @@ class Partnering:
     have arrived or are in transit.
 
     Other devices may still be waiting in an earlier round. So the next model also goes to the receivers of up to
-    `APART` earlier exchanges that were resampled or skipped. The core repeats offers after a lost message or a
+    `DRIFT_ROUNDS` earlier exchanges that were resampled or skipped. The core repeats offers after a lost message or a
     reconnection (`exchange.OwedOffers`).
     """
 
@@ -57,7 +58,7 @@ class Partnering:
         if core.phase is Phase.DONE:
             return Partners(core.neighbours, (*near, *core.linked()))
         self._first = 0
-        if core.phase not in (Phase.TRAINING, Phase.GATHERING) or core.is_resting or core.is_merging:
+        if core.phase not in (Phase.TRAINING, Phase.GATHERING) or core.skips_exchange or core.is_merging:
             self._round = -1
             return None
         self._round = core.round
@@ -68,15 +69,15 @@ class Partnering:
 
     def _receivers(self, core: ExchangeCore) -> tuple[PeerId, ...]:
         """Return the receivers of the core's round, and those of earlier exchanges that have had no offer."""
-        recent = range(max(self._first, core.round - APART), core.round + 1)
-        rounds = (one for one in recent if not core.rests_in(one))
+        recent = range(max(self._first, core.round - DRIFT_ROUNDS), core.round + 1)
+        rounds = (one for one in recent if not core.skips_exchange_in(one))
         return tuple(dict.fromkeys(peer for one in rounds for peer in self._drawn(one).receivers))
 
 
 PURPOSE = "meetings"
 
 
-class Meetings:
+class EdgeClocks:
     """Decides when this device proposes a pairwise exchange, and to which neighbour.
 
     Each edge e has a Poisson clock with rate λ_e per unit of `time`. By default all rates are equal, with Σ_e λ_e =

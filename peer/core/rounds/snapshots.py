@@ -2,7 +2,7 @@
 
 - `ExchangeConfig`, `ExchangeEvent` and `ExchangeCounts` are the core's settings, events and counters.
 - `ExchangeSchedule` maps exchanges to rounds of the method.
-- `Inbox` keeps the neighbours' newest snapshots until they are mixed.
+- `SnapshotInbox` keeps the neighbours' newest snapshots until they are mixed.
 - `Offers` announces the local snapshots to the receivers.
 """
 
@@ -17,14 +17,16 @@ import msgspec
 
 from peer.core.interface import Misbehaved
 from peer.core.messages import Digest, Manifest, Offer, PeerId
-from peer.core.timers import Backoff, Timers, Uniform
+from peer.core.timers import Backoff, Timers, UniformSource
 
 if TYPE_CHECKING:
-    from peer.core.rounds.feeds import Feed
+    from peer.core.rounds.feeds import SnapshotFeed
 
 KEPT = 2  # default number of local snapshots that can be requested
 HURRIED_PART = 10  # a device that is alone skips the deadline in the first tenth of a limited number of rounds
-FARTHEST = 2**52  # a device never catches up beyond this round, so that later rounds still fit the wire format
+MAX_CATCH_UP_ROUND = (
+    2**52
+)  # a device never catches up beyond this round, so that later rounds still fit the wire format
 
 # Events are structs because there is one per snapshot, and a struct is built ten times faster than a dataclass.
 
@@ -161,10 +163,10 @@ class ExchangeSchedule:
     def has_local_steps(self, round: int) -> bool:
         return round % self._config.gossip_steps == 0 and not self.is_merging(round)
 
-    def is_resting(self, round: int) -> bool:
+    def skips_exchange(self, round: int) -> bool:
         return not self.is_merging(round) and not self._config.exchanges(self.method_round(round))
 
-    def may_hurry(self, round: int) -> bool:
+    def may_skip_deadline(self, round: int) -> bool:
         """Return whether a device that is alone may skip the deadline, and still leave most rounds to later members."""
         total = self._config.total_rounds
         return not total or self.method_round(round) * HURRIED_PART < total
@@ -177,7 +179,7 @@ class ExchangeSchedule:
         if not rounds or max(rounds) <= ahead:
             return 0
         rounds.sort()
-        median = min(rounds[(len(rounds) - 1) // 2], FARTHEST)
+        median = min(rounds[(len(rounds) - 1) // 2], MAX_CATCH_UP_ROUND)
         return median - round if median > ahead else 0
 
     def after(self, round: int) -> int:
@@ -185,14 +187,14 @@ class ExchangeSchedule:
         return min(round + 1, self._total) if self._total else round + 1
 
 
-class Entry(msgspec.Struct, frozen=True):
+class InboxEntry(msgspec.Struct, frozen=True):
     """An admitted snapshot and the time of its first offer."""
 
     manifest: Manifest
     offered_at: float
 
 
-class Inbox:
+class SnapshotInbox:
     """The newest admitted snapshot of each neighbour. Callers may read `entries` but must not change it.
 
     With `in_step`, `due` keeps the snapshots of the current round that newer ones have replaced. Snapshots are pinned
@@ -202,13 +204,13 @@ class Inbox:
     __slots__ = ("_mixed", "_pinned", "_waiting", "due", "entries")
 
     def __init__(self) -> None:
-        self.entries: dict[PeerId, Entry] = {}
-        self.due: dict[PeerId, Entry] = {}
+        self.entries: dict[PeerId, InboxEntry] = {}
+        self.due: dict[PeerId, InboxEntry] = {}
         self._mixed: tuple[MixSlot, ...] = ()
         self._pinned: dict[PeerId, Manifest] = {}  # `_mixed` by author, built on first use
         self._waiting: dict[Manifest, PeerId] = {}  # to drop after mixing
 
-    def put(self, author: PeerId, entry: Entry) -> Manifest | None:
+    def put(self, author: PeerId, entry: InboxEntry) -> Manifest | None:
         """Store the author's newest snapshot and return the one that it replaces."""
         old = self.entries.get(author)
         self.entries[author] = entry
@@ -228,7 +230,7 @@ class Inbox:
         entry = self.entries.get(author)
         return entry is not None and entry.manifest == manifest
 
-    def get(self, author: PeerId) -> Entry | None:
+    def get(self, author: PeerId) -> InboxEntry | None:
         return self.entries.get(author)
 
     def slots(self, authors: Iterable[PeerId], round: int, config: ExchangeConfig, now: float) -> tuple[MixSlot, ...]:
@@ -267,13 +269,13 @@ Outgoing = tuple[PeerId, Offer]
 
 
 @dataclass(slots=True, eq=False)
-class Receiver:
+class OfferState:
     """The progress of offering the newest local snapshot to one receiver."""
 
     peer: PeerId
     after_seq: int  # only newer snapshots are offered to it
     is_linked: bool
-    want_counts: bool = False  # a `Want` for the newest snapshot acknowledges the offer
+    want_counts: bool = False  # a `FileRequest` for the newest snapshot acknowledges the offer
     attempts: int = 0
     timer: float | None = None  # when to repeat the offer, or None if no offer is unacknowledged
 
@@ -284,20 +286,22 @@ class Offers:
     The newest `kept` snapshots can be requested, because a receiver may want one just after the next is published.
     Methods return the offers to send. The core calls `send_offer` for each receiver that is due in `timers`.
 
-    `Seen` always acknowledges an offer. `Want` does so only if the link has been up since the snapshot was published. A
-    `Want` uses a separate stream, so one from before a reconnection can arrive after it. It would then stop an offer
-    that the receiver has forgotten.
+    `BatchResult` always acknowledges an offer. `FileRequest` does so only if the link has been up since the snapshot
+    was published. A `FileRequest` uses a separate stream, so one from before a reconnection can arrive after it. It
+    would then stop an offer that the receiver has forgotten.
     """
 
     __slots__ = ("_kept", "_offer", "_published", "_receivers", "_retry", "_rng", "_timers")
 
-    def __init__(self, retry: Backoff, rng: Uniform, timers: Timers[Feed | Receiver], *, kept: int = KEPT) -> None:
+    def __init__(
+        self, retry: Backoff, rng: UniformSource, timers: Timers[SnapshotFeed | OfferState], *, kept: int = KEPT
+    ) -> None:
         self._kept = kept
         self._retry = retry
         self._rng = rng
         self._published: tuple[Manifest, ...] = ()
         self._offer: Offer | None = None
-        self._receivers: dict[PeerId, Receiver] = {}
+        self._receivers: dict[PeerId, OfferState] = {}
         self._timers = timers
 
     def receivers(self) -> tuple[PeerId, ...]:
@@ -332,7 +336,7 @@ class Offers:
         for peer in peers:
             receiver = old.pop(peer, None)
             if receiver is None:
-                receiver = Receiver(peer, after_seq, peer in linked)
+                receiver = OfferState(peer, after_seq, peer in linked)
                 if receiver.is_linked:
                     outgoing += self._begin(receiver, now)
             self._receivers[peer] = receiver
@@ -356,13 +360,13 @@ class Offers:
             receiver.want_counts = False
             receiver.timer = None
 
-    def _begin(self, receiver: Receiver, now: float) -> list[Outgoing]:
+    def _begin(self, receiver: OfferState, now: float) -> list[Outgoing]:
         receiver.attempts = 0
         if self._published and self._published[0].seq > receiver.after_seq:
             return [self.send_offer(receiver, now)]
         return []
 
-    def send_offer(self, receiver: Receiver, now: float) -> Outgoing:
+    def send_offer(self, receiver: OfferState, now: float) -> Outgoing:
         """Return the offer for a receiver, and schedule its repetition."""
         assert self._offer is not None
         self._timers.set(receiver, now + self._retry.delay(receiver.attempts, self._rng))

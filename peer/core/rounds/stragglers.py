@@ -19,14 +19,16 @@ import math
 from collections.abc import Mapping, Set
 
 from peer.core.messages import PeerId
-from peer.core.rounds.feeds import Feed, FeedState
-from peer.core.rounds.snapshots import ExchangeConfig, Inbox
+from peer.core.rounds.feeds import FeedState, SnapshotFeed
+from peer.core.rounds.snapshots import ExchangeConfig, SnapshotInbox
 
 
 class Stragglers:
     """The quorum and the waiting time of `ExchangeCore`. It reads the core's `feeds`, `inbox` and `linked` peers."""
 
-    def __init__(self, config: ExchangeConfig, feeds: Mapping[PeerId, Feed], inbox: Inbox, linked: Set[PeerId]) -> None:
+    def __init__(
+        self, config: ExchangeConfig, feeds: Mapping[PeerId, SnapshotFeed], inbox: SnapshotInbox, linked: Set[PeerId]
+    ) -> None:
         self._config = config
         self._feeds, self._inbox, self._linked = feeds, inbox, linked
         self._working: dict[PeerId, tuple[int, float]] = {}  # the round of each report, and when it expires

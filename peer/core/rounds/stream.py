@@ -28,7 +28,7 @@ from typing import Annotated
 
 import msgspec
 
-from peer.core.messages import Count, Digest, Manifest, Message, Offer, PeerId, Want
+from peer.core.messages import Count, Digest, FileRequest, Manifest, Message, Offer, PeerId
 
 MAX_STEPS = 8  # differences per offer, and thus how far a receiver may lag without a whole copy
 MAX_OFFERS = 4096  # peers whose newest offer is kept: neighbours, and peers that may become neighbours
@@ -36,7 +36,7 @@ MAX_WHOLES = 16  # requests per peer for one whole copy, which allows for broken
 MAX_FAILURES = 2  # failed fetches of differences before the whole copy is fetched
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StreamDelta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A difference in the content store, and the state that it applies to."""
 
     base: Digest  # SHA-256 of that state's snapshot file
@@ -44,15 +44,15 @@ class Step(msgspec.Struct, frozen=True, array_like=True, gc=False):
     size_bytes: Count
 
 
-class Moved(Message, frozen=True):
+class DeltaOffer(Message, frozen=True, tag="Moved"):
     """Replaces `Offer`. `manifest` describes the whole new `state`, and `steps` lead to it, oldest first.
 
-    The answer is `Seen`, or a `Want` for the newest difference or the whole copy.
+    The answer is `BatchResult`, or a `FileRequest` for the newest difference or the whole copy.
     """
 
     manifest: Manifest
     state: Digest  # SHA-256 of the snapshot file
-    steps: Annotated[tuple[Step, ...], msgspec.Meta(max_length=MAX_STEPS)] = ()
+    steps: Annotated[tuple[StreamDelta, ...], msgspec.Meta(max_length=MAX_STEPS)] = ()
 
 
 class FetchPlan(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class FetchPlan(msgspec.Struct, frozen=True):
 
     base: bytes  # the replica's state
     state: bytes  # the target, or empty if the neighbour did not name it
-    steps: tuple[Step, ...] | None
+    steps: tuple[StreamDelta, ...] | None
     size_bytes: int  # total to fetch
 
 
@@ -71,17 +71,17 @@ class StreamCore:
         self.counters: Counter[str] = Counter()
         self._initial = initial
         self._state = initial
-        self._steps: deque[Step] = deque(maxlen=MAX_STEPS)
+        self._steps: deque[StreamDelta] = deque(maxlen=MAX_STEPS)
         self._whole: bytes = b""  # root hash of the local copy in the content store
         self._asked: Counter[PeerId] = Counter()  # requests for it, per peer
-        self._offers: OrderedDict[PeerId, Moved] = OrderedDict()
+        self._offers: OrderedDict[PeerId, DeltaOffer] = OrderedDict()
         self._held: dict[PeerId, bytes] = {}
         self._failures: Counter[PeerId] = Counter()
         self._strays: set[PeerId] = set()  # peers whose differences gave a wrong result
 
     # The local copy -------------------------------------------------------------------------------------------------
 
-    def move(self, manifest: Manifest, state: Digest, step: Step) -> None:
+    def move(self, manifest: Manifest, state: Digest, step: StreamDelta) -> None:
         """Record that `step` changed the local copy to `state`. Call this before offering `manifest`."""
         if step.base != self._state:  # the copy was replaced, so older differences no longer lead to it
             self._steps.clear()
@@ -90,17 +90,17 @@ class StreamCore:
         self._whole = manifest.sha256
         self._asked.clear()
 
-    def offer(self, offer: Offer) -> Moved:
+    def offer(self, offer: Offer) -> DeltaOffer:
         """Convert an offer of the newest state to the message that is sent."""
-        return Moved(offer.manifest, self._state, tuple(self._steps))
+        return DeltaOffer(offer.manifest, self._state, tuple(self._steps))
 
-    def stands_for(self, want: Want) -> Want:
+    def resolve_request(self, want: FileRequest) -> FileRequest:
         """Convert a request for the newest difference into one for the snapshot, so that it acknowledges the offer."""
         if self._steps and want.sha256 == self._steps[-1].sha256:
-            return Want(want.request_id, self._whole)
+            return FileRequest(want.request_id, self._whole)
         return want
 
-    def may_have_whole(self, peer: PeerId) -> bool:
+    def may_fetch_whole(self, peer: PeerId) -> bool:
         """Count a request for the whole copy. Return False if the peer has made too many."""
         self.counters["copies_served"] += 1
         self._asked[peer] += 1
@@ -108,7 +108,7 @@ class StreamCore:
 
     # Replicas -------------------------------------------------------------------------------------------------------
 
-    def receive(self, moved: Moved, sender: PeerId) -> Offer:
+    def receive(self, moved: DeltaOffer, sender: PeerId) -> Offer:
         """Record a neighbour's offer, and convert it for the exchange core."""
         before = self._offers.pop(sender, None)
         if before is not None and before.manifest.seq > moved.manifest.seq:  # late or repeated
@@ -119,7 +119,7 @@ class StreamCore:
             self._offers.popitem(last=False)
         return Offer(moved.manifest)
 
-    def way(self, peer: PeerId, want: Want, whole_bytes: int) -> FetchPlan:
+    def way(self, peer: PeerId, want: FileRequest, whole_bytes: int) -> FetchPlan:
         """Plan how to fetch the state that the exchange core wants. Its whole copy has `whole_bytes`."""
         moved = self._offers.get(peer)
         if moved is None or moved.manifest.sha256 != want.sha256:
@@ -132,7 +132,7 @@ class StreamCore:
                 return FetchPlan(held, moved.state, steps, size_bytes)
         return FetchPlan(held, moved.state, None, whole_bytes)
 
-    def _steps_from(self, held: bytes, moved: Moved) -> tuple[Step, ...] | None:
+    def _steps_from(self, held: bytes, moved: DeltaOffer) -> tuple[StreamDelta, ...] | None:
         if held == moved.state:
             return ()
         for place in range(len(moved.steps) - 1, -1, -1):

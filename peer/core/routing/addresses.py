@@ -1,6 +1,6 @@
 """IP addresses of peers: parsing, scope, grouping by subnet, and rate limits.
 
-Keys are free but addresses are not, so limits apply per *place* (`place_of`). New keys cannot evade such a limit.
+Keys are free but addresses are not, so limits apply per *place* (`address_group`). New keys cannot evade such a limit.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def _parse_ip(ip: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 Waiting = TypeVar("Waiting", bound=Hashable)
 
 
-def place_of(origin: str) -> str | None:
+def address_group(origin: str) -> str | None:
     """Return the group under which an IP or a relay's id is rate limited.
 
     That is the subnet of a public IP, None for loopback (no limit), and otherwise the origin itself.
@@ -119,9 +119,9 @@ def place_of(origin: str) -> str | None:
             return origin
 
 
-def first_of_largest_crowd(origins: Mapping[Waiting, str]) -> Waiting:
+def oldest_in_largest_group(origins: Mapping[Waiting, str]) -> Waiting:
     """Return the oldest entry from the most common place. `origins` is in order of arrival."""
-    places = {one: place_of(origin) for one, origin in origins.items()}
+    places = {one: address_group(origin) for one, origin in origins.items()}
     crowds = Counter(places.values())
     largest = max(crowds.values())
     return next(one for one, place in places.items() if crowds[place] == largest)

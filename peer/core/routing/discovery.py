@@ -18,12 +18,12 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, get_args
 
 from peer.core.messages import MAX_ADDRESSES, PeerId
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 
 Source = Literal["bootstrap", "mdns", "rendezvous", "dht", "swarm", "address_book"]
 SOURCES: Final[tuple[Source, ...]] = get_args(Source)  # most trusted or nearest first
-LASTING: Final = frozenset(("bootstrap", "address_book"))
-RECALLED: Final = frozenset(("swarm", "address_book"))  # dialed only when the device has no link
+PERMANENT_SOURCES: Final = frozenset(("bootstrap", "address_book"))
+FALLBACK_SOURCES: Final = frozenset(("swarm", "address_book"))  # dialed only when the device has no link
 NEWS_S: Final = 5.0  # news of a member crosses the swarm within this time
 MAX_PER_SOURCE = 64
 MAX_FAILURES = 8
@@ -64,14 +64,14 @@ class Candidates:
     were never linked. This joins two halves of a swarm, and costs nothing otherwise. It first waits `NEWS_S`, because
     the peer may simply have joined a moment ago.
 
-    Each failure doubles the pause. After `MAX_FAILURES`, only the `LASTING` sources keep the peer.
+    Each failure doubles the pause. After `MAX_FAILURES`, only the `PERMANENT_SOURCES` sources keep the peer.
     """
 
     def __init__(
         self,
         own: PeerId,
         backoff: Backoff,
-        rng: Uniform,
+        rng: UniformSource,
         *,
         is_known: Callable[[PeerId], bool],
         is_linked: Callable[[PeerId], bool],
@@ -137,26 +137,26 @@ class Candidates:
         if not candidate.named:
             del self._by_key[key]
 
-    def next_call(self, now: float, *, is_lonely: bool) -> Candidate | None:
+    def next_dial(self, now: float, *, has_no_links: bool) -> Candidate | None:
         """Return the candidate to dial now, if any. Report the result with `failed`, `linked` or `postpone`."""
-        waiting = (one for one in self if self._is_worth_calling(one, is_lonely=is_lonely))
-        due = [one for one in waiting if _due_at(one, is_lonely=is_lonely) <= now]
+        waiting = (one for one in self if self._is_worth_dialing(one, has_no_links=has_no_links))
+        due = [one for one in waiting if _due_at(one, has_no_links=has_no_links) <= now]
         if not due:
             return None
         chosen = min(due, key=lambda one: (one.num_failures, one.rank, -one.heard_at))
         chosen.is_called = True
         return chosen
 
-    def get_timer(self, *, is_lonely: bool) -> float | None:
+    def get_timer(self, *, has_no_links: bool) -> float | None:
         """Return when the next dial is due, or None if there is no candidate."""
-        waiting = (one for one in self if self._is_worth_calling(one, is_lonely=is_lonely))
-        return min((_due_at(one, is_lonely=is_lonely) for one in waiting), default=None)
+        waiting = (one for one in self if self._is_worth_dialing(one, has_no_links=has_no_links))
+        return min((_due_at(one, has_no_links=has_no_links) for one in waiting), default=None)
 
-    def _is_worth_calling(self, one: Candidate, *, is_lonely: bool) -> bool:
+    def _is_worth_dialing(self, one: Candidate, *, has_no_links: bool) -> bool:
         if one.is_called or (one.peer is not None and self._is_linked(one.peer)):
             return False
         is_news = not one.was_linked and (one.peer is None or not self._is_known(one.peer))
-        return is_lonely or (is_news and not one.named.keys() <= RECALLED)
+        return has_no_links or (is_news and not one.named.keys() <= FALLBACK_SOURCES)
 
     def failed(self, candidate: Candidate, now: float) -> None:
         """Record that the candidate did not answer or rejected this device."""
@@ -164,7 +164,7 @@ class Candidates:
         candidate.next_try = now + self._backoff.delay(candidate.num_failures, self._rng)
         candidate.num_failures += 1
         if candidate.num_failures >= MAX_FAILURES:
-            for source in [source for source in candidate.named if source not in LASTING]:
+            for source in [source for source in candidate.named if source not in PERMANENT_SOURCES]:
                 self._forget(candidate, source)
 
     def _forget(self, candidate: Candidate, source: Source) -> None:
@@ -195,5 +195,5 @@ class Candidates:
             self.failed(candidate, now)
 
 
-def _due_at(one: Candidate, *, is_lonely: bool) -> float:
-    return one.next_try if is_lonely else max(one.next_try, one.known_since + NEWS_S)
+def _due_at(one: Candidate, *, has_no_links: bool) -> float:
+    return one.next_try if has_no_links else max(one.next_try, one.known_since + NEWS_S)

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import Endpoint, endpoint_of, scope_of
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 
 Network = IPv4Network | IPv6Network
 Way = Literal["cross", "dial", "quic", "noise"]
@@ -43,22 +43,22 @@ class PunchRole(Enum):
     SERVER = "server"  # `B`: accepted the relayed connection, and starts the protocol
 
 
-class Target(NamedTuple):
+class PunchTarget(NamedTuple):
     """An endpoint to punch towards."""
 
     endpoint: Endpoint
     is_near: bool  # in a local network, with no router in between
 
 
-class Shot(NamedTuple):
+class PunchMethod(NamedTuple):
     """One way to try one target."""
 
     way: Way
-    target: Target
+    target: PunchTarget
     after_s: float  # from the common start
 
 
-def shots(part: PunchRole, aims: Sequence[Target]) -> list[Shot]:
+def punch_methods(part: PunchRole, aims: Sequence[PunchTarget]) -> list[PunchMethod]:
     """Return the concurrent attempts of one side.
 
         client  TCP   cross from the listening port        QUIC  dial, after TCP had a head start
@@ -75,15 +75,15 @@ def shots(part: PunchRole, aims: Sequence[Target]) -> list[Shot]:
     for aim in aims:
         if part is PunchRole.CLIENT:
             is_tcp = aim.endpoint.net == "tcp"
-            found += [Shot("cross", aim, 0.0) if is_tcp else Shot("quic", aim, head_start_s)]
+            found += [PunchMethod("cross", aim, 0.0) if is_tcp else PunchMethod("quic", aim, head_start_s)]
         elif not aim.is_near and aim.endpoint.net == "tcp":
-            found += [Shot("cross", aim, 0.0), Shot("dial", aim, 0.0)]
+            found += [PunchMethod("cross", aim, 0.0), PunchMethod("dial", aim, 0.0)]
         elif not aim.is_near:
-            found += [Shot("noise", aim, 0.0), Shot("quic", aim, SERVER_QUIC_S)]
+            found += [PunchMethod("noise", aim, 0.0), PunchMethod("quic", aim, SERVER_QUIC_S)]
     return found
 
 
-def targets(theirs: Iterable[str], own: Iterable[str], networks: Sequence[Network]) -> list[Target]:
+def targets(theirs: Iterable[str], own: Iterable[str], networks: Sequence[Network]) -> list[PunchTarget]:
     """Choose the remote's addresses that may be punched, near ones first.
 
     The remote controls this list, and must not be able to make this device scan or flood a third party. So only unicast
@@ -91,7 +91,7 @@ def targets(theirs: Iterable[str], own: Iterable[str], networks: Sequence[Networ
     excluded.
     """
     ours = set(map(endpoint_of, own))
-    found: dict[Target, None] = {}
+    found: dict[PunchTarget, None] = {}
     for endpoint in map(endpoint_of, list(theirs)[:MAX_READ]):
         if endpoint is None or endpoint.port == 0 or endpoint in ours:
             continue
@@ -100,7 +100,7 @@ def targets(theirs: Iterable[str], own: Iterable[str], networks: Sequence[Networ
         scope = scope_of(endpoint.ip)
         is_reachable = scope == "public" or (is_near and scope in ("private", "loopback"))
         if is_reachable and not _is_edge(ip, networks):
-            found[Target(endpoint, is_near)] = None
+            found[PunchTarget(endpoint, is_near)] = None
     chosen = sorted(found, key=lambda target: not target.is_near)
     hosts = list(dict.fromkeys(target.endpoint.ip for target in chosen))[:MAX_HOSTS]
     return [target for target in chosen if target.endpoint.ip in hosts][:MAX_TARGETS]
@@ -115,7 +115,7 @@ def _is_edge(ip: ipaddress.IPv4Address | ipaddress.IPv6Address, networks: Sequen
     )
 
 
-class Budget:
+class PacketBudget:
     """Limits the packets that one CONNECT can cause."""
 
     def __init__(self) -> None:
@@ -129,7 +129,7 @@ class Budget:
         return True
 
 
-class Quota:
+class ConnectQuota:
     """Limits the CONNECTs that are answered per `QUOTA_S`, for each peer and in total."""
 
     def __init__(self) -> None:
@@ -146,7 +146,7 @@ class Quota:
         return True
 
 
-class History:
+class PunchBackoff:
     """The backoff after failed punches, for the `MAX_REMEMBERED` most recent peers."""
 
     def __init__(self, backoff: Backoff) -> None:
@@ -157,7 +157,7 @@ class History:
         """Return the seconds until `peer` may be punched again."""
         return max(0.0, self._failures.get(peer, (0, now))[1] - now)
 
-    def failed(self, peer: PeerId, now: float, rng: Uniform) -> None:
+    def failed(self, peer: PeerId, now: float, rng: UniformSource) -> None:
         attempt = self._failures.pop(peer, (0, 0.0))[0]
         self._failures[peer] = attempt + 1, now + self._backoff.delay(attempt, rng)
         if len(self._failures) > MAX_REMEMBERED:

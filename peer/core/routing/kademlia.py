@@ -140,7 +140,7 @@ def subnets_of(addresses: tuple[str, ...]) -> frozenset[str]:
     return frozenset(subnet_of(ip) for ip in ips if scope_of(ip) == "public")
 
 
-class Diversity:
+class SubnetLimit:
     """Admits a limited number of peers per subnet. Peers without a public address are always admitted."""
 
     def __init__(self, max_per_subnet: int) -> None:
@@ -224,7 +224,7 @@ MAX_REFRESHED_BUCKET = 9
 
 
 @dataclass(frozen=True, slots=True)
-class TableConfig:
+class RoutingTableConfig:
     """Limits of the table. `k` and `refresh_s` follow the specification. go-libp2p allows 2 and 3 per subnet."""
 
     k: int = 20
@@ -237,7 +237,7 @@ class TableConfig:
 
 
 @dataclass(slots=True)
-class _Entry:
+class _BucketEntry:
     contact: Contact
     subnets: frozenset[str]
     heard_at: float
@@ -246,8 +246,8 @@ class _Entry:
 
 @dataclass(slots=True)
 class _Bucket:
-    entries: OrderedDict[PeerId, _Entry] = field(default_factory=OrderedDict)  # least recently seen first
-    waiting: OrderedDict[PeerId, _Entry] = field(default_factory=OrderedDict)
+    entries: OrderedDict[PeerId, _BucketEntry] = field(default_factory=OrderedDict)  # least recently seen first
+    waiting: OrderedDict[PeerId, _BucketEntry] = field(default_factory=OrderedDict)
     used_at: float = 0.0
 
 
@@ -261,9 +261,9 @@ class RoutingTable:
     Limits per public subnet, for each bucket and for the table, make eclipse attacks expensive.
     """
 
-    def __init__(self, own: PeerId, config: TableConfig | None = None) -> None:
+    def __init__(self, own: PeerId, config: RoutingTableConfig | None = None) -> None:
         self.own = own
-        self.config = config or TableConfig()
+        self.config = config or RoutingTableConfig()
         self._position = position_of_peer(own)
         self._buckets: dict[int, _Bucket] = {}
         self._per_subnet: Counter[str] = Counter()
@@ -302,7 +302,7 @@ class RoutingTable:
         number = self.bucket_of(contact.position)
         bucket = self._buckets.setdefault(number, _Bucket(used_at=now))
         place = (f"/ip{6 if ':' in seen_at else 4}/{seen_at}/",) if seen_at else contact.addresses
-        entry = _Entry(contact, subnets_of(place), now)
+        entry = _BucketEntry(contact, subnets_of(place), now)
         if contact.peer in bucket.entries:
             self._drop(bucket, contact.peer)
             if self._is_diverse(bucket, entry):
@@ -316,7 +316,7 @@ class RoutingTable:
             return None
         return self._wait_for_place(bucket, entry, now)
 
-    def _wait_for_place(self, bucket: _Bucket, entry: _Entry, now: float) -> Contact | None:
+    def _wait_for_place(self, bucket: _Bucket, entry: _BucketEntry, now: float) -> Contact | None:
         bucket.waiting[entry.contact.peer] = entry
         bucket.waiting.move_to_end(entry.contact.peer)
         if len(bucket.waiting) > self.config.max_waiting:
@@ -355,7 +355,7 @@ class RoutingTable:
                 self._keep(bucket, entry)
                 return
 
-    def _keep(self, bucket: _Bucket, entry: _Entry) -> None:
+    def _keep(self, bucket: _Bucket, entry: _BucketEntry) -> None:
         bucket.entries[entry.contact.peer] = entry
         self._per_subnet.update(entry.subnets)
 
@@ -366,7 +366,7 @@ class RoutingTable:
             if not self._per_subnet[subnet]:
                 del self._per_subnet[subnet]
 
-    def _is_diverse(self, bucket: _Bucket, entry: _Entry) -> bool:
+    def _is_diverse(self, bucket: _Bucket, entry: _BucketEntry) -> bool:
         for subnet in entry.subnets:
             in_bucket = sum(subnet in other.subnets for other in bucket.entries.values())
             if in_bucket >= self.config.max_per_subnet_in_bucket:
@@ -381,7 +381,7 @@ class RoutingTable:
         Only the nearest `max_per_subnet_in_bucket` of a subnet are included. Otherwise an attacker's peers from several
         buckets could fill every answer.
         """
-        diverse = Diversity(self.config.max_per_subnet_in_bucket)
+        diverse = SubnetLimit(self.config.max_per_subnet_in_bucket)
         near_first = sorted(
             (
                 entry.contact
@@ -393,7 +393,7 @@ class RoutingTable:
         )
         return list(islice((contact for contact in near_first if diverse.admits(contact.addresses)), count))
 
-    def doubtful(self, now: float) -> list[Contact]:
+    def to_probe(self, now: float) -> list[Contact]:
         """Return the contacts to probe, because they failed or were silent for long."""
         return [
             entry.contact

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from peer.core.messages import MAX_ADDRESSES, PeerId
-from peer.core.routing.kademlia import Contact, Diversity
+from peer.core.routing.kademlia import Contact, SubnetLimit
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class _Path:
 
     def __init__(self) -> None:
         self.candidates: dict[PeerId, _Candidate] = {}
-        self.num_under_way = 0
+        self.num_in_flight = 0
 
     def nearest_first(self) -> list[_Candidate]:
         return sorted(self.candidates.values(), key=lambda candidate: candidate.distance)
@@ -123,7 +123,7 @@ class Lookup:
         for peer, at in self._asked_at.items():
             if self._states[peer] is _State.ASKED and at + self.config.slow_after_s <= now:
                 self._states[peer] = _State.SLOW
-                self._path_of[peer].num_under_way -= 1
+                self._path_of[peer].num_in_flight -= 1
 
     def stop(self) -> None:
         """End the search early, because enough was found."""
@@ -133,14 +133,14 @@ class Lookup:
     def is_over(self) -> bool:
         if self._is_stopped:
             return True
-        if any(path.num_under_way for path in self._paths):
+        if any(path.num_in_flight for path in self._paths):
             return False
         return self.num_queries >= self.config.max_queries or all(self._next(path) is None for path in self._paths)
 
     def closest(self, count: int | None = None) -> list[Contact]:
         """Return the `count` (default `k`) nearest peers that answered, nearest first."""
         found = [self._contacts[peer] for peer, state in self._states.items() if state is _State.ANSWERED]
-        diverse = Diversity(self.config.max_per_subnet)
+        diverse = SubnetLimit(self.config.max_per_subnet)
         near_first = [contact for contact in sorted(found, key=self._distance) if diverse.admits(contact.addresses)]
         return near_first[: self.config.k if count is None else count]
 
@@ -155,10 +155,10 @@ class Lookup:
 
     def _next(self, path: _Path) -> Contact | None:
         """Return the nearest unqueried candidate among the path's best k, if the path may send another query."""
-        if path.num_under_way >= self.config.alpha:
+        if path.num_in_flight >= self.config.alpha:
             return None
         rank = 0
-        diverse = Diversity(self.config.max_per_subnet)
+        diverse = SubnetLimit(self.config.max_per_subnet)
         for candidate in path.nearest_first():
             if not diverse.admits(candidate.contact.addresses):
                 continue  # queried before nearer peers of its subnet were known, so it has no rank
@@ -178,7 +178,7 @@ class Lookup:
         self._path_of[peer] = path
         self._asked_at[peer] = now
         self.depth[peer] = path.candidates[peer].depth
-        path.num_under_way += 1
+        path.num_in_flight += 1
         self.num_queries += 1
 
     def _finish(self, peer: PeerId, state: _State) -> _Path | None:
@@ -186,7 +186,7 @@ class Lookup:
             return None
         path = self._path_of[peer]
         if self._states[peer] is _State.ASKED:
-            path.num_under_way -= 1
+            path.num_in_flight -= 1
         self._states[peer] = state
         return path
 
@@ -201,7 +201,7 @@ class Lookup:
 
     def _trim(self, path: _Path) -> None:
         """Keep the nearest candidates, with only a few per subnet. Every searcher keeps the same ones."""
-        diverse = Diversity(self.config.max_per_subnet)
+        diverse = SubnetLimit(self.config.max_per_subnet)
         num_kept = 0
         for candidate in path.nearest_first():
             contact = candidate.contact

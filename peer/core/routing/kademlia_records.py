@@ -22,7 +22,7 @@ import msgspec
 from peer.core.admission.grants import Verify
 from peer.core.messages import Count, Digest, PeerId, PublicKey, Signature
 from peer.core.routing.kademlia import Contact, position_of, position_of_peer
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 
 PROVIDER_TTL_S = 48 * 3600.0
 REPROVIDE_S = 22 * 3600.0
@@ -107,7 +107,7 @@ class _Due:
     num_failures: int = 0
 
 
-class Publications:
+class RepublishSchedule:
     """Schedules the republication of at most `max_keys` local records.
 
     A record disappears with the peers that keep it, and nearer peers that join later do not have it. If half of all
@@ -115,7 +115,7 @@ class Publications:
     bursts.
     """
 
-    def __init__(self, interval_s: float, rng: Uniform, max_keys: int = 1024) -> None:
+    def __init__(self, interval_s: float, rng: UniformSource, max_keys: int = 1024) -> None:
         self._interval_s = interval_s
         self._rng = rng
         self._max_keys = max_keys
@@ -210,7 +210,7 @@ class Validators:
 
 
 @dataclass(frozen=True, slots=True)
-class _Kept:
+class _StoredRecord:
     value: bytes
     received_at: float
 
@@ -230,7 +230,7 @@ class RecordStore:
         self._own_position = position_of_peer(own)
         self._validators = validators
         self._max_records, self._max_bytes, self._max_age_s = max_records, max_bytes, max_age_s
-        self._kept: dict[bytes, _Kept] = {}
+        self._kept: dict[bytes, _StoredRecord] = {}
         self.num_bytes = 0
 
     def __len__(self) -> int:
@@ -243,7 +243,7 @@ class RecordStore:
         if stored is not None and stored != value and not self._validators.is_better(key, value, stored):
             return False
         self._forget(key)
-        self._kept[key] = _Kept(value, now)
+        self._kept[key] = _StoredRecord(value, now)
         self.num_bytes += len(key) + len(value)
         while len(self._kept) > self._max_records or self.num_bytes > self._max_bytes:
             self._forget(max(self._kept, key=lambda kept: position_of(kept) ^ self._own_position))
@@ -263,7 +263,7 @@ class RecordStore:
         for key in [key for key, kept in self._kept.items() if not self._is_valid(key, kept, now)]:
             self._forget(key)
 
-    def _is_valid(self, key: bytes, kept: _Kept, now: float) -> bool:
+    def _is_valid(self, key: bytes, kept: _StoredRecord, now: float) -> bool:
         if now - kept.received_at >= self._max_age_s:
             return False
         try:
@@ -388,7 +388,7 @@ class PointerValidator:
         return (decode_pointer(value).sequence, value) > (decode_pointer(other).sequence, other)
 
 
-def most_believable(pointers: Iterable[SwarmPointer]) -> list[SwarmPointer]:
+def ranked_pointers(pointers: Iterable[SwarmPointer]) -> list[SwarmPointer]:
     """Return the newest pointer of each author, in the order in which to try them.
 
     The newest round comes first, but the top f = ⌊(n - 1) / 3⌋ of n pointers move to the end. So if at most f authors

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import place_of
+from peer.core.routing.addresses import address_group
 
 
 class PeerTokenBuckets:
@@ -24,7 +24,7 @@ class PeerTokenBuckets:
         self._set(peer, tokens - 1.0 if tokens >= 1.0 else tokens, now)
         return tokens >= 1.0
 
-    def fine(self, peer: PeerId, tokens: float, now: float) -> None:
+    def penalize(self, peer: PeerId, tokens: float, now: float) -> None:
         """Take tokens as a penalty. The debt is limited to `burst`."""
         self._set(peer, max(-self._burst, self._level(peer, now) - tokens), now)
 
@@ -75,7 +75,7 @@ class DialQuota:
         free_at = max(self._free_at, now - rates.burst / rates.per_s) + 1.0 / rates.per_s
         if free_at - now > rates.max_wait_s:
             return None
-        place = NAMES if ip is None else place_of(ip)
+        place = NAMES if ip is None else address_group(ip)
         if place is not None and not self._take_of(place, now):
             return None
         self._free_at = free_at

@@ -2,7 +2,7 @@
 
 1. `ObservedAddresses` collects the addresses at which peers see the device, and detects the kind of NAT.
 2. `candidates` lists the addresses that may be public, and `DialBacks` has peers test them (AutoNAT).
-3. `situation` derives the addresses to publish, and whether to use relays or to serve as one.
+3. `plan_reachability` derives the addresses to publish, and whether to use relays or to serve as one.
 
 A *network* here is a /24 (IPv4) or a /48 (IPv6).
 """
@@ -33,7 +33,7 @@ class Socket(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Mapped:
+class MappedAddress:
     """An address at which peers saw a local socket."""
 
     endpoint: Endpoint
@@ -100,7 +100,7 @@ class ObservedAddresses:
         """Forget all votes, because the device has moved to another network."""
         self._votes.clear()
 
-    def mapped(self, now: float) -> list[Mapped]:
+    def mapped(self, now: float) -> list[MappedAddress]:
         """Return the addresses that may be published, those seen by most networks first."""
         found = []
         current = self._current_ips()
@@ -115,7 +115,7 @@ class ObservedAddresses:
             for endpoint, networks in seen_by.items():
                 is_confirmed = len(networks) >= self._enough
                 if is_confirmed or (num_networks == 1 and len(seen_by) == 1):
-                    found.append(Mapped(endpoint, socket, len(networks), is_confirmed))
+                    found.append(MappedAddress(endpoint, socket, len(networks), is_confirmed))
         return sorted(found, key=lambda mapped: (-mapped.num_networks, mapped.endpoint))
 
     def nat_kind(self, own_ips: Collection[str], now: float) -> NatKind:
@@ -156,7 +156,7 @@ Outcome = Literal["reached", "unreachable", "refused"]
 
 
 @dataclass(frozen=True)
-class Judgement:
+class ReachVerdict:
     """The verdict on one address or on the whole device, with its reason."""
 
     verdict: Verdict
@@ -165,7 +165,7 @@ class Judgement:
 
 
 @dataclass(frozen=True)
-class Probe:
+class DialBackProbe:
     """A request that `server` dials back to `address`."""
 
     server: PeerId
@@ -231,7 +231,7 @@ class DialBacks:
         self._servers = {peer: ip for peer, ip in sorted(servers.items()) if scope_of(ip) != "unusable"}
         self._hold()
 
-    def note(self, probe: Probe, outcome: Outcome, now: float) -> None:
+    def note(self, probe: DialBackProbe, outcome: Outcome, now: float) -> None:
         answers = self._answers.get(probe.address)
         answer = answers.get(probe.server) if answers is not None else None
         if answers is None or answer is None:
@@ -257,7 +257,7 @@ class DialBacks:
     def addresses(self) -> tuple[str, ...]:
         return tuple(self._answers)
 
-    def next_probe(self, now: float) -> Probe | None:
+    def next_probe(self, now: float) -> DialBackProbe | None:
         """Return the next request and record it as sent, or None if none is due."""
         due, probe = self._earliest()
         if probe is None or max(due, self._next_question) > now:
@@ -278,7 +278,7 @@ class DialBacks:
         due, probe = self._earliest()
         return max(due, self._next_question) if probe is not None else None
 
-    def judge(self, address: str) -> Judgement:
+    def classify(self, address: str) -> ReachVerdict:
         answers = [answer for answer in self._answers.get(address, {}).values() if answer.outcome != "refused"]
         reached = {answer.network for answer in answers if answer.outcome == "reached"}
         missed = {answer.network for answer in answers if answer.outcome == "unreachable"} - reached
@@ -293,27 +293,29 @@ class DialBacks:
             enough = 1 if is_likely or (verdict == held and not against) else self.config.enough
             if len(votes) >= enough and len(votes) > len(against):
                 is_lone = len(votes) < self.config.enough
-                return Judgement(verdict, f"{_peers(len(votes))} {did} {address}", is_lone)
+                return ReachVerdict(verdict, f"{_peers(len(votes))} {did} {address}", is_lone)
         if reached and missed:
-            return Judgement("unknown", f"{len(reached)} reached {address}, {len(missed)} did not")
+            return ReachVerdict("unknown", f"{len(reached)} reached {address}, {len(missed)} did not")
         if not networks:
-            return Judgement("unknown", "no connected peer can try to reach this device from outside")
+            return ReachVerdict("unknown", "no connected peer can try to reach this device from outside")
         if reached or missed:
-            return Judgement("unknown", "only one peer has tried to reach this device so far")
-        return Judgement("unknown", "no peer has tried to reach this device yet")
+            return ReachVerdict("unknown", "only one peer has tried to reach this device so far")
+        return ReachVerdict("unknown", "no peer has tried to reach this device yet")
 
-    def overall(self) -> Judgement:
+    def overall(self) -> ReachVerdict:
         """Return the verdict on the device, which is public if any address is."""
-        judged = [self.judge(address) for address in self._answers]
+        judged = [self.classify(address) for address in self._answers]
         for verdict in ("public", "private"):
             found = [judgement for judgement in judged if judgement.verdict == verdict]
             if found:
                 return min(found, key=lambda judgement: judgement.is_likely)
-        return judged[0] if judged else Judgement("unknown", "no outside peer has reported this device's address yet")
+        return (
+            judged[0] if judged else ReachVerdict("unknown", "no outside peer has reported this device's address yet")
+        )
 
     def _hold(self) -> None:
         """Remember the verdicts, so that they stay while new servers have not answered."""
-        self._held = {address: self.judge(address).verdict for address in self._answers}
+        self._held = {address: self.classify(address).verdict for address in self._answers}
 
     def _suitable(self, address: str) -> dict[PeerId, str]:
         """Return the servers with the same IP version and scope as the address."""
@@ -323,15 +325,15 @@ class DialBacks:
         scope = scope_of(endpoint.ip)
         return {p: ip for p, ip in self._servers.items() if scope_of(ip) == scope and (":" in ip) == endpoint.is_v6}
 
-    def _earliest(self) -> tuple[float, Probe | None]:
-        best: tuple[float, Probe | None] = (float("inf"), None)
+    def _earliest(self) -> tuple[float, DialBackProbe | None]:
+        best: tuple[float, DialBackProbe | None] = (float("inf"), None)
         for address, answers in self._answers.items():
             not_before = self._tcp_is_over_at(address)
             for server in self._chosen(address, answers):
                 answer = answers.get(server)
                 due = answer.due if answer is not None else not_before
                 if best[1] is None or due < best[0]:
-                    best = (due, Probe(server, address))
+                    best = (due, DialBackProbe(server, address))
         return best
 
     def _tcp_is_over_at(self, address: str) -> float:
@@ -344,7 +346,7 @@ class DialBacks:
             beside = endpoint_of(other)
             if beside is None or beside.net != "tcp" or beside.ip != endpoint.ip:
                 continue
-            if self.judge(other).verdict == "public":
+            if self.classify(other).verdict == "public":
                 waits.append(min(answer.due for answer in answers.values()))
             else:
                 waits += [
@@ -373,30 +375,30 @@ def _peers(num_networks: int) -> str:
 
 
 MAX_CIRCUITS = 3
-NOBODY_ASKED = Judgement("unknown", "no peer has been asked to test it yet")
+NOBODY_ASKED = ReachVerdict("unknown", "no peer has been asked to test it yet")
 RelayMode = Literal["auto", "always", "never"]
 
 
 @dataclass(frozen=True)
-class ReachabilityFacts:
-    """The inputs of `situation`. Addresses other than circuits have no peer id at their end."""
+class ReachInputs:
+    """The inputs of `plan_reachability`. Addresses other than circuits have no peer id at their end."""
 
     announced: tuple[str, ...] = ()
     listening: tuple[str, ...] = ()  # of the interfaces, including loopback
     forwarded: tuple[Endpoint, ...] = ()  # by the router
-    seen: tuple[Mapped, ...] = ()
+    seen: tuple[MappedAddress, ...] = ()
     nat: NatKind = "unknown"
-    asked: Judgement = NOBODY_ASKED  # over all addresses
+    asked: ReachVerdict = NOBODY_ASKED  # over all addresses
     public: tuple[str, ...] = ()  # by dial-back
     private: tuple[str, ...] = ()
     circuits: tuple[str, ...] = ()  # with the local peer id
 
 
 @dataclass(frozen=True)
-class Situation:
-    """The conclusions from `ReachabilityFacts`."""
+class ReachPlan:
+    """The conclusions from `ReachInputs`."""
 
-    judgement: Judgement
+    judgement: ReachVerdict
     direct: tuple[str, ...]  # to publish, without the peer id
     circuits: tuple[str, ...]
     for_punching: tuple[str, ...]  # mapped and local addresses, regardless of dial-backs
@@ -405,7 +407,7 @@ class Situation:
     serves: bool
 
 
-def candidates(known: ReachabilityFacts) -> list[str]:
+def candidates(known: ReachInputs) -> list[str]:
     """Return the addresses to test by dial-back, most likely first."""
     found = [address for address in known.announced if endpoint_of(address) is not None]
     found += [endpoint.address for endpoint in known.forwarded if scope_of(endpoint.ip) == "public"]
@@ -414,7 +416,7 @@ def candidates(known: ReachabilityFacts) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def situation(known: ReachabilityFacts, *, relay: RelayMode) -> Situation:
+def plan_reachability(known: ReachInputs, *, relay: RelayMode) -> ReachPlan:
     """Choose the addresses to publish and the use of relays. Dialers try addresses in order, so the order is:
 
     1. Addresses that the operator set (`reach.announce`).
@@ -425,7 +427,7 @@ def situation(known: ReachabilityFacts, *, relay: RelayMode) -> Situation:
     6. Loopback, if there is nothing else or the operator listens only there.
     7. Circuits, which always work but burden a relay. They keep their room if a record cannot hold all addresses.
     """
-    judgement = _judgement(known)
+    judgement = _reach_verdict(known)
     by_scope = {
         scope: [a for a in known.listening if _scope(a) == scope] for scope in ("public", "private", "loopback")
     }
@@ -441,7 +443,7 @@ def situation(known: ReachabilityFacts, *, relay: RelayMode) -> Situation:
     has_no_listener_outside = bool(known.listening) and is_local_only and not known.announced
     wants_relays = judgement.verdict != "public" and not has_no_listener_outside
     circuits = known.circuits[:MAX_CIRCUITS] if wants_relays else ()
-    return Situation(
+    return ReachPlan(
         judgement=judgement,
         direct=tuple(dict.fromkeys(order))[: MAX_ADDRESSES - len(circuits)],
         circuits=circuits,
@@ -452,21 +454,21 @@ def situation(known: ReachabilityFacts, *, relay: RelayMode) -> Situation:
     )
 
 
-def _trusted(known: ReachabilityFacts) -> list[Mapped]:
+def _trusted(known: ReachInputs) -> list[MappedAddress]:
     """Return the observed addresses that other peers can use. Behind a symmetric NAT, they must be confirmed."""
     return [mapped for mapped in known.seen if mapped.is_confirmed or known.nat != "symmetric"]
 
 
-def _judgement(known: ReachabilityFacts) -> Judgement:
+def _reach_verdict(known: ReachInputs) -> ReachVerdict:
     """Return the verdict of the dial-backs, or infer one if they have none."""
     if known.asked.verdict != "unknown":
         return known.asked
     if known.nat == "symmetric" and not known.public:
-        return Judgement("private", "the router gives every connection a different port (symmetric NAT)", True)
+        return ReachVerdict("private", "the router gives every connection a different port (symmetric NAT)", True)
     if not known.listening and not known.announced:
-        return Judgement("private", "this device does not listen on any address")
+        return ReachVerdict("private", "this device does not listen on any address")
     if all(_scope(address) == "loopback" for address in known.listening) and not known.announced:
-        return Judgement("unknown", "this device listens on loopback only, so other devices cannot reach it")
+        return ReachVerdict("unknown", "this device listens on loopback only, so other devices cannot reach it")
     return known.asked
 
 
@@ -477,7 +479,7 @@ def _serves(verdict: Verdict, has_public_interface: bool, relay: RelayMode) -> b
     return verdict == "public" or (verdict == "unknown" and has_public_interface)
 
 
-def addresses(now: Situation, own_id: str) -> Sequence[str]:
+def addresses(now: ReachPlan, own_id: str) -> Sequence[str]:
     """Return the addresses to publish, with the peer id."""
     return [*(f"{address}/p2p/{own_id}" for address in now.direct), *now.circuits]
 

@@ -1,9 +1,9 @@
 """Decisions for devices behind NATs: relays (libp2p specs, relay/circuit-v2.md) and hole punching (relay/DCUtR.md).
 
-- `RelayBook` is the relay's side: it grants reservations and circuits within `RelayLimits`.
-- `RelayChoice` is the client's side: it decides at which relays to keep a reservation.
+- `ReservationTable` is the relay's side: it grants reservations and circuits within `RelayLimits`.
+- `RelaySelector` is the client's side: it decides at which relays to keep a reservation.
 - `targets` and `shots` plan a hole punch, in which two peers that met over a relay send at the same moment to open
-  their routers. `Budget`, `Quota` and `History` limit punches.
+  their routers. `PacketBudget`, `ConnectQuota` and `RoundHistory` limit punches.
 - `LimitedCircuits` limits the use of small relays, which serve only for punching.
 
 `now` is in seconds of any monotonic clock.
@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import subnet_of
 from peer.core.routing.hole_punching import MAX_REMEMBERED
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 
 Verdict = Literal["ok", "refused", "limit", "denied", "no_reservation"]
 BURST_BYTES = 256 * 1024  # lets small messages of quiet circuits pass without delay
@@ -47,7 +47,7 @@ class _Reservation:
     expires: float
 
 
-class RelayBook:
+class ReservationTable:
     """The reservations and circuits of one relay. It serves strangers, so everything is limited and expires.
 
     All circuits share one rate, by the virtual scheduling form of the leaky bucket [ITU-T I.371, GCRA]:
@@ -153,7 +153,7 @@ class _Relay:
     subnets: frozenset[str] = field(default_factory=frozenset)
 
 
-class RelayChoice:
+class RelaySelector:
     """Keeps `want` reservations, at relays in different subnets if possible, so that one outage does not end all.
 
         idle --ask--> asking --granted--> held --(3/4 of its life)--> renewing --granted--> held
@@ -164,7 +164,7 @@ class RelayChoice:
     failure the next candidate takes over, and the relay is retried with backoff. A rejection has a longer backoff.
     """
 
-    def __init__(self, want: int, rng: Uniform, renew_s: float = RENEW_S) -> None:
+    def __init__(self, want: int, rng: UniformSource, renew_s: float = RENEW_S) -> None:
         self.want = want
         self._renew_s = renew_s
         self._rng = rng

@@ -22,7 +22,7 @@ Key = TypeVar("Key")
 Refusal = Literal["namespace", "record", "ttl", "cookie", "full"]
 
 
-class RefusedError(Exception):
+class RegistrationError(Exception):
     """A rendezvous request is rejected. `why` names the invalid field, or is `full`."""
 
     def __init__(self, why: Refusal) -> None:
@@ -79,21 +79,21 @@ class Registrations:
             yield from registrations.values()
 
     def register(self, peer: PeerId, namespace: str, record: bytes, ttl_s: int, place: str, now: float) -> int:
-        """Register or renew, and return the lifetime. A `ttl_s` of 0 means the default. Raises `RefusedError`."""
+        """Register or renew, and return the lifetime. A `ttl_s` of 0 means the default. Raises `RegistrationError`."""
         if not 0 < len(namespace) <= MAX_NAMESPACE_CHARS:
-            raise RefusedError("namespace")
+            raise RegistrationError("namespace")
         if not 0 < len(record) <= MAX_RECORD_BYTES:
-            raise RefusedError("record")
+            raise RegistrationError("record")
         ttl_s = ttl_s or DEFAULT_TTL_S
         if not MIN_TTL_S <= ttl_s <= MAX_TTL_S:
-            raise RefusedError("ttl")
+            raise RegistrationError("ttl")
         before = self._remove(peer, namespace)
         if not self._has_room(peer, namespace, place):
             self.expire(now)
             if not self._has_room(peer, namespace, place):
                 if before is not None:
                     self._put(before)
-                raise RefusedError("full")
+                raise RegistrationError("full")
         self._number += 1
         self._put(Registration(peer, namespace, record, place, self._number, now + ttl_s))
         return ttl_s
@@ -106,10 +106,10 @@ class Registrations:
     ) -> tuple[list[Registration], bytes]:
         """Return the registrations after `cookie`, oldest first and without the asker's, and the next cookie.
 
-        An empty cookie starts at the beginning. A `limit` of 0 means the default. Raises `RefusedError`.
+        An empty cookie starts at the beginning. A `limit` of 0 means the default. Raises `RegistrationError`.
         """
         if not 0 < len(namespace) <= MAX_NAMESPACE_CHARS:
-            raise RefusedError("namespace")
+            raise RegistrationError("namespace")
         seen = self._number_in(cookie, namespace)
         here = self._namespaces.get(namespace, {}).values()
         alive = (one for one in here if one.number > seen and one.expires_at > now and one.peer != asker)
@@ -156,7 +156,7 @@ class Registrations:
             return 0
         prefix = self._epoch + _tag(namespace)
         if len(cookie) != len(prefix) + _NUMBER_BYTES or not cookie.startswith(prefix):
-            raise RefusedError("cookie")
+            raise RegistrationError("cookie")
         return int.from_bytes(cookie[-_NUMBER_BYTES:], "big")
 
 

@@ -5,7 +5,7 @@
 A round is a round of local steps. They run in slices, so that the trainer can serve exchanges in between.
 
 An exchange must survive a crash (see `peer.core.pairs.protocol`). So the daemon first saves a record of it. Then it
-sends its messages (`WriteAheadSender`), and has the trainer apply the change (`Changes`).
+sends its messages (`WriteAheadSender`), and has the trainer apply the change (`TrainerChanges`).
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ import trio
 from peer.core.messages import Digest, PeerId, decoded_in_threads
 from peer.core.pairs.messages import PairJournal
 from peer.core.push_sum import MassJournal
-from peer.core.rounds.influence import Cause, Turn
-from peer.core.timers import Backoff, Uniform, UnitTime
+from peer.core.rounds.influence import MixShare, WeightLossCause
+from peer.core.timers import Backoff, UniformSource, UnitTime
 from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.transfers import ModelTransfers
-from peer.learning.shell import enough_learners
+from peer.learning.shell import wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
@@ -39,22 +39,22 @@ from peer.store.record import read_record, write_record
 from peer.train.client.requests import (
     A,
     Adapt,
-    Begin,
-    Change,
+    BeginSteps,
+    ContinueSteps,
     Evaluate,
+    ExchangeChange,
     Executor,
-    Finish,
-    Finished,
-    GoOn,
+    FinishSteps,
     Handover,
-    Opened,
-    Request,
-    Standing,
-    Trained,
+    SnapshotWritten,
+    StepsFinished,
+    TrainerAck,
+    TrainerOpened,
+    TrainerRequest,
 )
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-LEAST_EXCHANGES = 160  # after which a neighbour's share of them is judged; fewer would differ too much by chance
+MIN_EXCHANGES = 160  # after which a neighbour's share of them is judged; fewer would differ too much by chance
 SLICE_S = 0.25  # of local steps; a waiting request ends a slice earlier (`Executor.hurry`)
 
 log = structlog.get_logger()
@@ -68,7 +68,7 @@ class PairRecord(msgspec.Struct, frozen=True, array_like=True):
     """
 
     journal: PairJournal = PairJournal()
-    changes: tuple[Change, ...] = ()
+    changes: tuple[ExchangeChange, ...] = ()
     num_changes: int = 0
 
     @classmethod
@@ -106,7 +106,7 @@ class PushRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 L = TypeVar("L", PairRecord, PushRecord)
-ChangeT = TypeVar("ChangeT", Change, Handover)
+ChangeT = TypeVar("ChangeT", ExchangeChange, Handover)
 
 
 def load_record(path: Path, kind: type[L], *, is_first_life: bool) -> L:
@@ -125,7 +125,7 @@ def load_record(path: Path, kind: type[L], *, is_first_life: bool) -> L:
     return record
 
 
-class Changes(Generic[ChangeT]):
+class TrainerChanges(Generic[ChangeT]):
     """The changes that exchanges make to the trainer's state. The trainer applies each once, in order.
 
     The trainer gets a change only after its record is saved, because it may write a checkpoint at once. A new or
@@ -142,15 +142,15 @@ class Changes(Generic[ChangeT]):
         pending: tuple[ChangeT, ...],
         count: int,
         *,
-        apply: Callable[[tuple[ChangeT, ...]], Request[Standing]],
+        apply: Callable[[tuple[ChangeT, ...]], TrainerRequest[TrainerAck]],
     ) -> None:
         self.pending: tuple[ChangeT, ...] = pending
         self.count = count
         self._supervisor = supervisor
         self._executor = executor
-        self._apply: Callable[[tuple[ChangeT, ...]], Request[Standing]] = apply
+        self._apply: Callable[[tuple[ChangeT, ...]], TrainerRequest[TrainerAck]] = apply
         self._num_written = count
-        self._algorithm: Piece | None = None  # if it differs from the one that trainers open with
+        self._algorithm: ComponentSpec | None = None  # if it differs from the one that trainers open with
         self._applied: tuple[int, int] | None = None  # (number of the trainer, changes that it has)
 
     @property
@@ -172,16 +172,16 @@ class Changes(Generic[ChangeT]):
         """Note that the saved record covers `count` changes."""
         self._num_written = count
 
-    async def ask(self, request: Request[A]) -> A:
+    async def ask(self, request: TrainerRequest[A]) -> A:
         """Update the trainer, then send it `request`. Raises as `TrainerSupervisor.call` does."""
 
         async def answer() -> A:
             await self._catch_up()
             return await self._do(request)
 
-        return await self._supervisor.call(answer, makes_way=isinstance(request, GoOn))
+        return await self._supervisor.call(answer, makes_way=isinstance(request, ContinueSteps))
 
-    async def set_algorithm(self, algorithm: Piece) -> None:
+    async def set_algorithm(self, algorithm: ComponentSpec) -> None:
         """Set the algorithm's parameters for this trainer and all later ones."""
         self._algorithm = algorithm
         await self.ask(Adapt(algorithm))
@@ -199,9 +199,13 @@ class Changes(Generic[ChangeT]):
             await self._do(self._apply(tuple(change for change in self.pending if change.number <= self._num_written)))
             self._applied = wanted
 
-    async def _do(self, request: Request[A]) -> A:
+    async def _do(self, request: TrainerRequest[A]) -> A:
         answer = await self._executor.do(request)
-        if isinstance(answer, Standing | Finished) and self.pending and self.pending[0].number <= answer.num_safe:
+        if (
+            isinstance(answer, TrainerAck | StepsFinished)
+            and self.pending
+            and self.pending[0].number <= answer.num_safe
+        ):
             self.pending = tuple(change for change in self.pending if change.number > answer.num_safe)
         return answer
 
@@ -215,12 +219,12 @@ class EventSettings:
     start_members: int
     interval_s: float
     restart: Backoff
-    rng: Uniform
+    rng: UniformSource
     sites: Sites | None = None  # None: sizes are ignored
     meets_evenly: bool = True  # each neighbour in the graph is due the same share of the exchanges
 
 
-class Exchange(Protocol):
+class EventShell(Protocol):
     """The part of a shell that `EventLearning` uses."""
 
     last_met: dict[PeerId, float]
@@ -234,7 +238,7 @@ class Exchange(Protocol):
         """Run until cancelled."""
 
 
-E = TypeVar("E", bound=Exchange)
+E = TypeVar("E", bound=EventShell)
 
 
 class EventLearning(ABC, Generic[E]):
@@ -246,7 +250,7 @@ class EventLearning(ABC, Generic[E]):
         executor: Executor,
         terms: EventSettings,
         time: UnitTime,
-        make_transfers: Callable[[TrainerSupervisor, Opened], ModelTransfers],
+        make_transfers: Callable[[TrainerSupervisor, TrainerOpened], ModelTransfers],
     ) -> None:
         self.supervisor = TrainerSupervisor(executor, restart=terms.restart, rng=terms.rng)
         self.progress = self.supervisor.progress
@@ -281,7 +285,7 @@ class EventLearning(ABC, Generic[E]):
                 self.round = opened.round
                 changes, self.exchange = await self._make_exchange(opened)
                 await nursery.start(self.exchange.run)
-                self._accompany(nursery, changes)
+                self._run_background(nursery, changes)
                 await self._learn(changes, resumed=opened.resumed)
                 self.progress.state = "gathering"
                 await self._agree(changes, self.exchange)
@@ -289,26 +293,26 @@ class EventLearning(ABC, Generic[E]):
             await self.supervisor.aclose()
 
     @abstractmethod
-    async def _make_exchange(self, opened: Opened) -> tuple[Changes[Any], E]:
+    async def _make_exchange(self, opened: TrainerOpened) -> tuple[TrainerChanges[Any], E]:
         """Restore the shell and its changes from the saved record."""
 
-    def _accompany(self, nursery: trio.Nursery, changes: Changes[Any]) -> None:
+    def _run_background(self, nursery: trio.Nursery, changes: TrainerChanges[Any]) -> None:
         """Start the protocol's background tasks."""
 
     @abstractmethod
-    async def _agree(self, changes: Changes[Any], exchange: E) -> None:
+    async def _agree(self, changes: TrainerChanges[Any], exchange: E) -> None:
         """Keep exchanging after the last round, so that the models converge and late members get them."""
 
-    async def _learn(self, changes: Changes[Any], *, resumed: bool) -> None:
+    async def _learn(self, changes: TrainerChanges[Any], *, resumed: bool) -> None:
         self.sites.publish(self.progress.samples)
         if not resumed:
-            await enough_learners(self._node, self.sites, self._terms.start_members, self.progress)
+            await wait_for_learners(self._node, self.sites, self._terms.start_members, self.progress)
         while not self._terms.total_rounds or self.round < self._terms.total_rounds:
             if self.supervisor.has_script_ended:
                 return
             await self._round(changes)
 
-    async def _round(self, changes: Changes[Any]) -> None:
+    async def _round(self, changes: TrainerChanges[Any]) -> None:
         progress, now = self.progress, trio.current_time()
         if (next_round_at := progress.round_began + self._terms.interval_s) > now:
             self.supervisor.wait_state("the time of the next round")
@@ -333,31 +337,34 @@ class EventLearning(ABC, Generic[E]):
         node, influence, senders = self._node, self.sites.influence, self.exchange.senders
         own_id = node.membership.own_id
         neighbours = node.graph.neighbours(own_id) if own_id in node.graph else ()
-        causes = {peer: Cause.LATE if node.links.is_linked(peer) else Cause.UNLINKED for peer in neighbours}
+        causes = {
+            peer: WeightLossCause.LATE if node.links.is_linked(peer) else WeightLossCause.UNLINKED
+            for peer in neighbours
+        }
         for sender in senders if self._terms.meets_evenly else ():
-            turns = {peer: Turn(1 / len(causes), float(peer == sender), cause) for peer, cause in causes.items()}
+            turns = {peer: MixShare(1 / len(causes), float(peer == sender), cause) for peer, cause in causes.items()}
             influence.note_mix(turns, now)
         influence.note_round(neighbours, now, has_mixed=bool(senders))
         senders.clear()
 
-    async def _steps(self, changes: Changes[Any]) -> Finished | None:
+    async def _steps(self, changes: TrainerChanges[Any]) -> StepsFinished | None:
         """Run the local steps of the round. Return None if the trainer was replaced meanwhile."""
-        await changes.ask(Begin(self.round, self._at(), self.sites.weighting(self.progress.samples)))
+        await changes.ask(BeginSteps(self.round, self._at(), self.sites.weighting(self.progress.samples)))
         await self.work(changes)
-        answer = await changes.ask(Finish(self._at()))
-        return answer if isinstance(answer, Finished) else None
+        answer = await changes.ask(FinishSteps(self._at()))
+        return answer if isinstance(answer, StepsFinished) else None
 
     def _at(self) -> float:
         """Return the algorithm's time, in units of one round."""
         return self._time.at(trio.current_time())
 
-    async def work(self, changes: Changes[Any]) -> None:
+    async def work(self, changes: TrainerChanges[Any]) -> None:
         while True:
-            answer = await changes.ask(GoOn(SLICE_S))
+            answer = await changes.ask(ContinueSteps(SLICE_S))
             if answer.is_done:
                 return
 
-    async def _evaluate(self, changes: Changes[Any]) -> None:
+    async def _evaluate(self, changes: TrainerChanges[Any]) -> None:
         """Measure the model. Errors are ignored, because the next measurement follows soon."""
         with contextlib.suppress(TrainerError, StoreError):
             self.progress.accuracy = (await changes.ask(Evaluate())).accuracy
@@ -368,14 +375,14 @@ class EventLearning(ABC, Generic[E]):
             self._node.nursery.start_soon(self.supervisor.end_script)
             log.info("learning_done", round=self.round, accuracy=self.progress.accuracy, metric=self.progress.metric)
 
-    def _note(self, finished: Finished) -> None:
+    def _note(self, finished: StepsFinished) -> None:
         progress, num_exchanges = self.progress, self.num_exchanges
         self.round = finished.round
-        progress.trained = Trained(
+        progress.trained = SnapshotWritten(
             Path(), b"", 0, finished.steps, finished.loss, finished.accuracy, learning_rate=finished.learning_rate
         )
         progress.accuracy = finished.accuracy
-        self.supervisor.went_well()
+        self.supervisor.reset_backoff()
         progress.own_accuracy = finished.own_accuracy
         log.info(
             "round",

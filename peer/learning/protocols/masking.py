@@ -34,7 +34,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from peer.core.merge.secret_member import SHARE_BYTES, Attempt, Group, Join, Keys, Masks, Share, digest_of
+from peer.core.merge.secret_member import SHARE_BYTES, Group, Keys, Masks, MergeAttempt, Share, SignedKeys, digest_of
 from peer.core.messages import PeerId
 from peer.identity import Identity, public_key_of, verify
 
@@ -170,7 +170,7 @@ class MaskKeys:
 
     # Keys -----------------------------------------------------------------------------------------------------------
 
-    def keys(self, attempt: Attempt) -> Keys:
+    def keys(self, attempt: MergeAttempt) -> Keys:
         half, own = self._secrets(attempt)
         boxes, masks = self._box_key(attempt).public_key(), self._mask_key(half).public_key()
         return Keys(boxes.public_bytes_raw(), masks.public_bytes_raw(), self._commitment(self._own_id, own))
@@ -185,11 +185,11 @@ class MaskKeys:
             return False
         return True
 
-    def _secrets(self, attempt: Attempt) -> tuple[Share, Share]:
+    def _secrets(self, attempt: MergeAttempt) -> tuple[Share, Share]:
         half, own = (self._derived(self.seed, use + _encoded(attempt)) for use in (b"half", b"own"))
         return half[:SHARE_BYTES], own[:SHARE_BYTES]
 
-    def _box_key(self, attempt: Attempt) -> X25519PrivateKey:
+    def _box_key(self, attempt: MergeAttempt) -> X25519PrivateKey:
         return X25519PrivateKey.from_private_bytes(self._derived(self.seed, b"boxes" + _encoded(attempt)))
 
     def _mask_key(self, half: Share) -> X25519PrivateKey:
@@ -233,7 +233,7 @@ class MaskKeys:
     def secret(self, shares: Mapping[int, Share]) -> Share:
         return combine([place + 1 for place in shares], list(shares.values()))
 
-    def is_secret(self, join: Join, secret: Share, *, is_seed: bool) -> bool:
+    def is_secret(self, join: SignedKeys, secret: Share, *, is_seed: bool) -> bool:
         if is_seed:
             return self._commitment(join.who, secret) == join.keys.commitment
         return self._mask_key(secret).public_key().public_bytes_raw() == join.keys.masks
@@ -269,11 +269,11 @@ class MaskKeys:
     def _self_mask(self, own: Share) -> bytes:
         return self._derived(own, b"self mask")
 
-    def _common(self, group: Group, key: X25519PrivateKey, who: PeerId, other: Join) -> bytes:
+    def _common(self, group: Group, key: X25519PrivateKey, who: PeerId, other: SignedKeys) -> bytes:
         ids = "\0".join(sorted((who, other.who))).encode()
         agreed = key.exchange(X25519PublicKey.from_public_bytes(other.keys.masks))
         return self._derived(agreed, b"common mask\0" + digest_of(group) + ids)
 
 
-def _encoded(attempt: Attempt) -> bytes:
+def _encoded(attempt: MergeAttempt) -> bytes:
     return b"\0" + msgspec.msgpack.encode(attempt)

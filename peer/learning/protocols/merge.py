@@ -1,4 +1,4 @@
-"""The merge of all members after the last round: `AgreedMerge` for both kinds, and the plain `GroupMerge`.
+"""The merge of all members after the last round: `MergeShell` for both kinds, and the plain `GroupMergeShell`.
 
     last round ─▶ frozen copy ─▶ GroupCore ──digests of models──▶ all members
                                    │ ▲
@@ -26,17 +26,17 @@ from peer.core.interface import Core
 from peer.core.merge.group import (
     MAX_GROUP,
     FetchParts,
-    FreezeCopy,
+    FreezePart,
     GroupConfig,
     GroupCore,
+    GroupDecided,
     GroupEvent,
     GroupJournal,
     GroupMisbehaved,
-    GroupSettled,
-    Part,
+    MergePart,
 )
 from peer.core.messages import Message, PeerId
-from peer.core.timers import Uniform
+from peer.core.timers import UniformSource
 from peer.learning.protocols.transfers import MAX_TRIES, ModelTransfers
 from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.trainer_supervisor import DISK_RETRY
@@ -48,30 +48,30 @@ MAX_FETCHES = 8  # at once
 log = structlog.get_logger()
 
 
-class Agreed(NamedTuple):
-    """The models to average, in the agreed order, and the `Part.rows` of each."""
+class AgreedModels(NamedTuple):
+    """The models to average, in the agreed order, and the `MergePart.rows` of each."""
 
     paths: tuple[Path, ...] = ()
     rows: tuple[int, ...] = ()
 
 
-class AgreeingCore(Core, Protocol):
+class JournaledCore(Core, Protocol):
     """A core with a journal."""
 
     def journal(self) -> msgspec.Struct:
         """Return the state that must survive a crash."""
 
 
-C = TypeVar("C", bound=AgreeingCore)
+C = TypeVar("C", bound=JournaledCore)
 
 
-class AgreedMerge(ABC, Generic[C]):
+class MergeShell(ABC, Generic[C]):
     """One member's side of a merge. `record` is the file of the journal; `on_read` is called after it was read."""
 
     journal_type: ClassVar[type[msgspec.Struct]]
 
     def __init__(
-        self, node: Node, transfers: ModelTransfers, *, record: Path, rng: Uniform, on_read: Callable[[], None]
+        self, node: Node, transfers: ModelTransfers, *, record: Path, rng: UniformSource, on_read: Callable[[], None]
     ) -> None:
         self._node = node
         self._transfers = transfers
@@ -119,14 +119,15 @@ class AgreedMerge(ABC, Generic[C]):
         """Create and start `_core` from the saved journal, which may be empty."""
 
     @abstractmethod
-    async def parts(self) -> Agreed:
+    async def parts(self) -> AgreedModels:
         """Wait for the next result. It has no models if the merge has failed, and the device then keeps its model."""
 
     @abstractmethod
     def do(self, core: C, event: Any) -> None:
         """Handle one event of the core."""
 
-    # Calls of `peer.node.node.Shell`, which `RoundExchange` forwards ------------------------------------------------
+    # Calls of `peer.node.node.ProtocolShell`, which `RoundExchange` forwards
+    # ------------------------------------------------
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Drop messages until the core exists. The sender repeats them."""
@@ -150,7 +151,7 @@ class AgreedMerge(ABC, Generic[C]):
 
     def send(self, peer: PeerId, message: Message) -> None:
         """Send a message whose journal is saved."""
-        self._node.tell(peer, message)
+        self._node.send_to_member(peer, message)
 
     # Parts ------------------------------------------------------------------------------------------------------------
 
@@ -161,11 +162,11 @@ class AgreedMerge(ABC, Generic[C]):
             self._transfers.release(digest)
         self._fetched -= useless
 
-    async def fetch(self, parts: Sequence[Part], members: Collection[PeerId]) -> list[PeerId]:
+    async def fetch(self, parts: Sequence[MergePart], members: Collection[PeerId]) -> list[PeerId]:
         """Fetch the missing parts, and return the owners of those that failed."""
         lacking: list[PeerId] = []
 
-        async def get(part: Part) -> None:
+        async def get(part: MergePart) -> None:
             async with self._places:
                 is_here = await self._fetch_part(part, members)
             if is_here:
@@ -178,14 +179,14 @@ class AgreedMerge(ABC, Generic[C]):
                 nursery.start_soon(get, part)
         return sorted(lacking)
 
-    async def fetch_all(self, parts: Sequence[Part], members: Collection[PeerId]) -> None:
+    async def fetch_all(self, parts: Sequence[MergePart], members: Collection[PeerId]) -> None:
         """Fetch parts that a majority has, retrying until all have arrived."""
         failures = 0
         while await self.fetch(parts, members):
             await trio.sleep(DISK_RETRY.delay(failures, self._rng))
             failures += 1
 
-    async def _fetch_part(self, part: Part, members: Collection[PeerId]) -> bool:
+    async def _fetch_part(self, part: MergePart, members: Collection[PeerId]) -> bool:
         membership = self._node.membership
         others = [peer for peer in members if peer not in (part.peer, membership.own_id)]
         for provider in (part.peer, *others)[:MAX_TRIES]:
@@ -198,10 +199,10 @@ class AgreedMerge(ABC, Generic[C]):
         return self._transfers.holds(part.vectors)
 
 
-class GroupMerge(AgreedMerge[GroupCore]):
+class GroupMergeShell(MergeShell[GroupCore]):
     """The plain merge. `freeze()` adds the final model to `transfers` and returns its digest.
 
-    `epoch` distinguishes this merge from an earlier one, after which rounds were added. `rows` is as in `Part`.
+    `epoch` distinguishes this merge from an earlier one, after which rounds were added. `rows` is as in `MergePart`.
     """
 
     journal_type = GroupJournal
@@ -213,7 +214,7 @@ class GroupMerge(AgreedMerge[GroupCore]):
         freeze: Callable[[], Awaitable[bytes]],
         *,
         record: Path,
-        rng: Uniform,
+        rng: UniformSource,
         epoch: int = 0,
         rows: int = 0,
         config: GroupConfig | None = None,
@@ -245,7 +246,7 @@ class GroupMerge(AgreedMerge[GroupCore]):
             else:
                 core.begin(self._epoch, members, now)
 
-    async def parts(self) -> Agreed:
+    async def parts(self) -> AgreedModels:
         """A newer result replaces the one that is being fetched."""
         while True:
             await self._settled.wait()
@@ -253,7 +254,7 @@ class GroupMerge(AgreedMerge[GroupCore]):
             with trio.CancelScope() as self._fetching_result:
                 await self.fetch_all(result.parts, result.members)
                 paths = tuple(self._transfers.path(part.vectors) for part in result.parts)
-                return Agreed(paths, tuple(part.rows for part in result.parts))
+                return AgreedModels(paths, tuple(part.rows for part in result.parts))
 
     def meet(self, core: GroupCore) -> None:
         membership = self._node.membership
@@ -267,11 +268,11 @@ class GroupMerge(AgreedMerge[GroupCore]):
 
     def do(self, core: GroupCore, event: GroupEvent) -> None:
         match event:
-            case FreezeCopy():
+            case FreezePart():
                 self._node.nursery.start_soon(self._give, core)
             case FetchParts(ballot=ballot, parts=parts):
                 self._fetch_ballot(core, ballot, parts)
-            case GroupSettled(parts=parts):
+            case GroupDecided(parts=parts):
                 log.info("last_exchange_settled", num_models=len(parts))
                 self._has_settled(core)
             case GroupMisbehaved(peer=peer, kind=kind):
@@ -281,7 +282,7 @@ class GroupMerge(AgreedMerge[GroupCore]):
         core.frozen(await self._freeze(), trio.current_time())
         self._node.flush()
 
-    def _fetch_ballot(self, core: GroupCore, ballot: int, parts: tuple[Part, ...]) -> None:
+    def _fetch_ballot(self, core: GroupCore, ballot: int, parts: tuple[MergePart, ...]) -> None:
         journal = core.journal()
         self.release_except({journal.vectors, *(part.vectors for part in (*journal.parts, *parts))})
         self._fetching_ballot.cancel()  # no peer can make this device fetch for two ballots at once

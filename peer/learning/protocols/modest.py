@@ -28,7 +28,7 @@ from peer.core.messages import Message, PeerId
 from peer.core.modest.messages import (
     AggregateModels,
     CancelTraining,
-    HeaderSeen,
+    HeaderAck,
     ModelHeader,
     ModelKind,
     ModelRef,
@@ -40,16 +40,24 @@ from peer.core.modest.messages import (
 )
 from peer.core.modest.protocol import ModestCore
 from peer.core.modest.work import Deliveries
-from peer.core.rounds.influence import Cause, Turn
-from peer.core.timers import Backoff, Uniform
+from peer.core.rounds.influence import MixShare, WeightLossCause
+from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError
 from peer.learning.protocols.transfers import ModelTransfers
-from peer.learning.shell import CoreShell, enough_learners
+from peer.learning.shell import CoreShell, wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.store.content import Describe
-from peer.train.client.requests import Average, Executor, Opened, Request, Snapshot, Trained, TrainFrom
+from peer.train.client.requests import (
+    AverageModels,
+    Executor,
+    SnapshotWritten,
+    TrainerOpened,
+    TrainerRequest,
+    TrainFrom,
+    WriteSnapshot,
+)
 
 MAX_FETCHES_EACH = 2  # from one sender at once: a trained and an averaged model
 MAX_SPARE_FETCHES = 8  # from all senders together, in addition to a whole sample
@@ -80,7 +88,7 @@ class ModestExchange(CoreShell[ModestCore]):
         self._members: frozenset[PeerId] = frozenset()
         self._fetching: Counter[PeerId] = Counter()
         self._known: set[bytes] = set()  # digests that the core may still need
-        node.hang(self)
+        node.attach(self)
 
     def begin(self, enter: Callable[[Iterable[PeerId], ModelRef, float], None], model: ModelRef) -> None:
         """Start the core through its method `enter`, with the initial or the saved model."""
@@ -116,19 +124,19 @@ class ModestExchange(CoreShell[ModestCore]):
         """Pass changes of the swarm's members to the core."""
         before, self._members = self._members, frozenset(self._node.membership.learners())
         if self.core.is_member:
-            self.core.came(sorted(self._members - before))
-            self.core.went(sorted(before - self._members), now)
+            self.core.add_members(sorted(self._members - before))
+            self.core.suspect_members(sorted(before - self._members), now)
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         match message:
             case ModelHeader(ref=model, view=view):
-                self._node.tell(sender, HeaderSeen(model.digest))
+                self._node.send_to_member(sender, HeaderAck(model.digest))
                 self.core.receive_message(ViewDelta(view), sender, now)
                 if self._has_room_for(sender) and self.core.wants(model, sender):
                     self._fetching[sender] += 1
                     self.core.fetch_begins(model, sender, now)
                     self._node.nursery.start_soon(self._fetch, model, sender)
-            case HeaderSeen():
+            case HeaderAck():
                 self._deliveries.seen(message, sender)
             case _:
                 self.core.receive_message(message, sender, now)
@@ -148,7 +156,7 @@ class ModestExchange(CoreShell[ModestCore]):
 
     def do(self, event: ModestEvent, now: float) -> None:
         if isinstance(event, SendModel):
-            self._node.tell(event.to, self._deliveries.begin(event, now))
+            self._node.send_to_member(event.to, self._deliveries.begin(event, now))
         else:
             self._ask(event)
 
@@ -208,13 +216,13 @@ class ModestLearning:
         executor: Executor,
         *,
         make_core: Callable[[], ModestCore],
-        make_transfers: Callable[[TrainerSupervisor, Opened], ModelTransfers],
-        describe: Callable[[Trained, int], Describe],
+        make_transfers: Callable[[TrainerSupervisor, TrainerOpened], ModelTransfers],
+        describe: Callable[[SnapshotWritten, int], Describe],
         start_members: int,
         has_more_rounds: bool = False,
         sites: Sites | None = None,
         restart: Backoff,
-        rng: Uniform,
+        rng: UniformSource,
     ) -> None:
         self.supervisor = TrainerSupervisor(executor, restart=restart, rng=rng, has_checkpoints=False)
         self.progress = self.supervisor.progress
@@ -249,14 +257,14 @@ class ModestLearning:
                 opened = await self.supervisor.open()
                 transfers = self._make_transfers(self.supervisor, opened)
                 old = await self._saved_model(transfers)
-                first = old or await self._write_model(transfers, Snapshot(), 0, "aggregated")
+                first = old or await self._write_model(transfers, WriteSnapshot(), 0, "aggregated")
                 core = self._make_core()
                 self.exchange = ModestExchange(self._node, core, transfers, self._do, lambda: self._steps.cancel())
                 self.sites.publish(opened.samples)
                 if old is None:
-                    await enough_learners(self._node, self.sites, self._start_members, self.progress)
+                    await wait_for_learners(self._node, self.sites, self._start_members, self.progress)
                 self._idle()
-                enter = core.start if old is None else core.go_on if self._has_more_rounds else core.join
+                enter = core.start if old is None else core.continue_rounds if self._has_more_rounds else core.join
                 self.exchange.begin(enter, first)
                 await self._keep_newest(core, transfers)
                 await self._finish(core, transfers)
@@ -275,12 +283,12 @@ class ModestLearning:
         return ModelRef(stored.root.round, "aggregated", self._node.membership.own_id, stored.digest)
 
     async def _write_model(
-        self, transfers: ModelTransfers, request: Request[Trained], round: int, kind: ModelKind
+        self, transfers: ModelTransfers, request: TrainerRequest[SnapshotWritten], round: int, kind: ModelKind
     ) -> ModelRef:
         """Have the trainer write a model, and store it. After a crash, the core stops others from waiting for it."""
         tries = itertools.count()
 
-        async def write_and_keep() -> tuple[Trained, bytes]:
+        async def write_and_keep() -> tuple[SnapshotWritten, bytes]:
             if next(tries) and self.exchange is not None:
                 self.exchange.core.trainer_failed()
             trained = await self._executor.do(request)
@@ -288,7 +296,7 @@ class ModestLearning:
             return trained, await transfers.keep(trained.path, describe, trained.chunks, durable=kind == "aggregated")
 
         trained, digest = await self.supervisor.retry_until_done(write_and_keep)
-        self.supervisor.went_well()
+        self.supervisor.reset_backoff()
         if kind == "trained":
             self.progress.trained = trained
         else:
@@ -336,7 +344,7 @@ class ModestLearning:
         self.progress.state, self.progress.waiting_for = "mixing", ""
         weights = self.sites.mean_weights(model.rows for model in event.refs)
         self._note_weights(self.exchange.core, event, weights)
-        model = await self._write_model(transfers, Average(paths, weights), event.round, "aggregated")
+        model = await self._write_model(transfers, AverageModels(paths, weights), event.round, "aggregated")
         log.info(
             "averaged",
             round=event.round - 1,
@@ -356,7 +364,7 @@ class ModestLearning:
         online = [peer for peer in core.view.ordered(event.round - 1) if peer in learners]
         sample = list(dict.fromkeys([*got, *online]))[: max(len(got), core.config.sample_size)]
         due = self.sites.due_weights(sample, self.progress.samples)
-        turns = {peer: Turn(due[peer], got.get(peer, 0.0), Cause.LATE) for peer in sample}
+        turns = {peer: MixShare(due[peer], got.get(peer, 0.0), WeightLossCause.LATE) for peer in sample}
         self.sites.influence.note_mix(turns, trio.current_time())
 
     def _idle(self) -> None:
@@ -403,7 +411,7 @@ class ModestLearning:
         assert core.newest is not None
         await self._save(transfers, core.newest)
         path = transfers.path(core.newest.digest)
-        result = await self.supervisor.retry_until_done(Average((path,)))
+        result = await self.supervisor.retry_until_done(AverageModels((path,)))
         self._is_done, self.progress.accuracy = True, result.accuracy
         self._idle()
         log.info("learning_done", round=core.newest.round - 1, accuracy=result.accuracy, metric=self.progress.metric)

@@ -16,30 +16,30 @@ import msgspec
 import structlog
 import trio
 
-from aggregation.algorithms.pairwise import Fitted, asks_for_graph, fitted
-from peer.atomic import settle
+from aggregation.algorithms.pairwise import Fitted, asks_for_graph, fit_to_graph
+from peer.atomic import sync_file
 from peer.core.messages import Message, PeerId
 from peer.core.pairs.messages import (
     Aborted,
     Accept,
     Committed,
     ExchangeId,
-    FreezeCopy,
+    FreezeVectors,
     PairEvent,
     PairMisbehaved,
     Propose,
 )
 from peer.core.pairs.protocol import PairCore
-from peer.core.rounds.partners import Meetings
-from peer.core.step_throttle import KeepingPace
-from peer.core.timers import AGREE_UNITS, Uniform
+from peer.core.rounds.partners import EdgeClocks
+from peer.core.step_throttle import StepThrottle
+from peer.core.timers import AGREE_UNITS, UniformSource
 from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.events import (
-    LEAST_EXCHANGES,
-    Changes,
+    MIN_EXCHANGES,
     EventLearning,
     EventSettings,
     PairRecord,
+    TrainerChanges,
     load_record,
 )
 from peer.learning.protocols.transfers import ModelTransfers, unchanged
@@ -47,10 +47,18 @@ from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.shell import CoreShell
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
-from peer.train.client.requests import Apply, Change, Compare, Executor, Freeze, Keep, Opened
+from peer.train.client.requests import (
+    ApplyChanges,
+    ComputeChange,
+    ExchangeChange,
+    Executor,
+    FreezeState,
+    KeepExchanges,
+    TrainerOpened,
+)
 from topology.errors import TopologyError
 from topology.graph import Graph
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 PAUSE_S = 1.0  # between two fits, because the graph changes often while a swarm starts
 MAX_OPTIMAL = 24  # members; optimal rates take half a minute for these, and larger graphs get uniform rates
@@ -68,21 +76,21 @@ class GraphFit:
     def __init__(
         self,
         node: Node,
-        meetings: Meetings,
-        pace: KeepingPace,
-        algorithm: Piece,
+        meetings: EdgeClocks,
+        pace: StepThrottle,
+        algorithm: ComponentSpec,
         *,
         rate: float,
         has_optimal_rates: bool,
     ) -> None:
         self._node = node
-        self._meetings = meetings
+        self._edge_clocks = meetings
         self._pace = pace
         self._algorithm = algorithm
         self._rate = rate
         self._has_optimal_rates = has_optimal_rates
 
-    async def run(self, changes: Changes[Change]) -> None:
+    async def run(self, changes: TrainerChanges[ExchangeChange]) -> None:
         """Follow the graph until cancelled. Return at once if neither the rates nor the algorithm depend on it."""
         seen: Graph[PeerId] = Graph({})
         while self._has_optimal_rates or asks_for_graph(self._algorithm):
@@ -102,12 +110,12 @@ class GraphFit:
                 log.info("graph_not_fitted", detail=str(error))
             await trio.sleep(PAUSE_S)
 
-    async def _fit(self, graph: Graph[PeerId], changes: Changes[Change]) -> None:
+    async def _fit(self, graph: Graph[PeerId], changes: TrainerChanges[ExchangeChange]) -> None:
         fit = await self._node.offload(self._fitted, graph)
         if graph == self._node.graph:  # the graph may have changed meanwhile
-            self._meetings.set_graph(graph, trio.current_time())
-            self._meetings.set_rates(fit.rates, trio.current_time())
-            self._pace.set_least(fit.least_of(self._meetings.own_id))
+            self._edge_clocks.set_graph(graph, trio.current_time())
+            self._edge_clocks.set_rates(fit.rates, trio.current_time())
+            self._pace.set_least(fit.least_of(self._edge_clocks.own_id))
             self._node.flush()
         if fit.algorithm != self._algorithm:
             await changes.set_algorithm(fit.algorithm)
@@ -116,7 +124,7 @@ class GraphFit:
 
     def _fitted(self, graph: Graph[PeerId]) -> Fitted[PeerId]:
         is_optimal = self._has_optimal_rates and len(graph) <= MAX_OPTIMAL
-        return fitted(self._algorithm, graph, self._rate, is_optimal=is_optimal)
+        return fit_to_graph(self._algorithm, graph, self._rate, is_optimal=is_optimal)
 
 
 def name_of(key: ExchangeId) -> str:
@@ -138,19 +146,19 @@ class PairExchange(CoreShell[PairCore]):
         self,
         node: Node,
         core: PairCore,
-        meetings: Meetings,
-        pace: KeepingPace,
+        meetings: EdgeClocks,
+        pace: StepThrottle,
         transfers: ModelTransfers,
-        changes: Changes[Change],
+        changes: TrainerChanges[ExchangeChange],
         *,
         record: Path,
         written: PairRecord,
-        rng: Uniform,
+        rng: UniformSource,
     ) -> None:
         super().__init__(node, core)
         self.meetings = meetings
         self.last_met: dict[PeerId, float] = {}
-        self.senders: deque[PeerId] = deque(maxlen=LEAST_EXCHANGES)
+        self.senders: deque[PeerId] = deque(maxlen=MIN_EXCHANGES)
         self._pace = pace
         self._transfers = transfers
         self._changes = changes
@@ -170,7 +178,7 @@ class PairExchange(CoreShell[PairCore]):
         """Save, send, and update the trainer until cancelled."""
         async with trio.open_nursery() as nursery:
             self._note_written(self._written)
-            self._node.hang(self)
+            self._node.attach(self)
             nursery.start_soon(self._sender.run)
             nursery.start_soon(self._keep_up)
             task_status.started()
@@ -201,11 +209,11 @@ class PairExchange(CoreShell[PairCore]):
 
     def do(self, event: PairEvent, now: float) -> None:
         match event:
-            case FreezeCopy():
+            case FreezeVectors():
                 self._open[event.id] = [event.theirs] if event.theirs else []
                 self._node.nursery.start_soon(self._freeze, event)
             case Committed():
-                self._changes.commit(Change(self._changes.count + 1, name_of(event.id), self._pace.at(now)))
+                self._changes.commit(ExchangeChange(self._changes.count + 1, name_of(event.id), self._pace.at(now)))
                 if event.is_fresh:
                     self._pace.exchanged()
                 self.last_met[event.peer] = now
@@ -221,7 +229,7 @@ class PairExchange(CoreShell[PairCore]):
 
     def begin_extra(self) -> None:
         """Start extra exchanges to catch up, in addition to those of the clocks."""
-        for peer in self._pace.besides(self._node.linked_neighbours()):
+        for peer in self._pace.extra_partners(self._node.linked_neighbours()):
             self.core.meet(peer, trio.current_time())
         self._node.flush()
 
@@ -232,12 +240,12 @@ class PairExchange(CoreShell[PairCore]):
 
     # Vectors --------------------------------------------------------------------------------------------------------
 
-    async def _freeze(self, event: FreezeCopy) -> None:
+    async def _freeze(self, event: FreezeVectors) -> None:
         """Freeze a copy for the core. A responder already has the other copy, so it also writes the change."""
         name = name_of(event.id)
         await self._sender.write()  # the copy must include the last change, or it would be made twice
         try:
-            frozen = await self._changes.ask(Freeze(name, self._at()))
+            frozen = await self._changes.ask(FreezeState(name, self._at()))
             own = await self._transfers.keep(frozen.path, unchanged, frozen.chunks)
             self._hold(event.id, own)
             await self._node.offload(frozen.path.unlink)
@@ -252,13 +260,16 @@ class PairExchange(CoreShell[PairCore]):
         self._node.flush()
 
     async def _compare(self, key: ExchangeId, theirs: bytes) -> bool:
-        """Have the trainer write the exchange's change, and return whether it did. Raises as `Changes.ask` does."""
+        """Have the trainer write the exchange's change, and return whether it did.
+
+        Raises as `TrainerChanges.ask` does.
+        """
         if key not in self._open:
             return False
-        answer = await self._changes.ask(Compare(name_of(key), self._transfers.path(theirs)))
+        answer = await self._changes.ask(ComputeChange(name_of(key), self._transfers.path(theirs)))
         if answer.path is None:
             return False
-        await self._node.offload(settle, answer.path)
+        await self._node.offload(sync_file, answer.path)
         return True
 
     async def _fetch(self, message: Propose | Accept, sender: PeerId) -> None:
@@ -342,7 +353,7 @@ class PairExchange(CoreShell[PairCore]):
         """Have the trainer forget all exchanges that are neither open nor pending."""
         names = [name_of(key) for key in self._open] + [change.name for change in self._changes.pending]
         try:
-            await self._changes.ask(Keep(tuple(names)))
+            await self._changes.ask(KeepExchanges(tuple(names)))
         except (TrainerError, StoreError) as error:
             log.info("exchanges_not_tidied", detail=str(error))
 
@@ -357,14 +368,14 @@ class PairLearning(EventLearning[PairExchange]):
         terms: EventSettings,
         *,
         make_core: Callable[[PairRecord], PairCore],
-        make_transfers: Callable[[TrainerSupervisor, Opened], ModelTransfers],
-        meetings: Meetings,
-        pace: KeepingPace,
+        make_transfers: Callable[[TrainerSupervisor, TrainerOpened], ModelTransfers],
+        meetings: EdgeClocks,
+        pace: StepThrottle,
         fit: GraphFit,
     ) -> None:
         super().__init__(node, executor, terms, meetings.time, make_transfers)
         self._make_core = make_core
-        self._meetings = meetings
+        self._edge_clocks = meetings
         self._pace = pace
         self._fit = fit
 
@@ -372,20 +383,20 @@ class PairLearning(EventLearning[PairExchange]):
     def num_exchanges(self) -> int:
         return self.counters["pairs_committed"] + self.counters["pairs_answered"]
 
-    def _accompany(self, nursery: trio.Nursery, changes: Changes[Change]) -> None:
+    def _run_background(self, nursery: trio.Nursery, changes: TrainerChanges[ExchangeChange]) -> None:
         nursery.start_soon(self._fit.run, changes)
 
-    async def _make_exchange(self, opened: Opened) -> tuple[Changes[Change], PairExchange]:
+    async def _make_exchange(self, opened: TrainerOpened) -> tuple[TrainerChanges[ExchangeChange], PairExchange]:
         read = partial(load_record, self._terms.record, PairRecord, is_first_life=not opened.resumed)
         written = await self._node.offload(read)
         pending = tuple(msgspec.structs.replace(change, at=0.0) for change in written.changes)  # the time restarts at 0
-        changes = Changes(self.supervisor, self._executor, pending, written.num_changes, apply=Apply)
+        changes = TrainerChanges(self.supervisor, self._executor, pending, written.num_changes, apply=ApplyChanges)
         transfers = self._make_transfers(self.supervisor, opened)
         await transfers.resume()
         exchange = PairExchange(
             self._node,
             self._make_core(written),
-            self._meetings,
+            self._edge_clocks,
             self._pace,
             transfers,
             changes,
@@ -395,7 +406,7 @@ class PairLearning(EventLearning[PairExchange]):
         )
         return changes, exchange
 
-    async def _round(self, changes: Changes[Change]) -> None:
+    async def _round(self, changes: TrainerChanges[ExchangeChange]) -> None:
         exchange = self.exchange
         assert exchange is not None
         may_begin = self._pace.may_begin(exchange.core.exchanges_since)
@@ -403,7 +414,7 @@ class PairLearning(EventLearning[PairExchange]):
             exchange.begin_extra()
         while not may_begin:
             self.supervisor.wait_state("exchanges, which the method needs more of")
-            with trio.move_on_after(self._meetings.time.unit_s):  # the graph may have changed
+            with trio.move_on_after(self._edge_clocks.time.unit_s):  # the graph may have changed
                 await exchange.wait_for_exchange()
             may_begin = self._pace.may_begin(exchange.core.exchanges_since)
         began = trio.current_time()
@@ -415,10 +426,10 @@ class PairLearning(EventLearning[PairExchange]):
     def _at(self) -> float:
         return self._pace.at(trio.current_time())
 
-    async def _agree(self, changes: Changes[Change], exchange: PairExchange) -> None:  # noqa: ARG002  overrides
+    async def _agree(self, changes: TrainerChanges[ExchangeChange], exchange: PairExchange) -> None:  # noqa: ARG002  overrides
         while True:
             before = sum(self.counters.values())
-            await trio.sleep(AGREE_UNITS * self._meetings.time.unit_s)
+            await trio.sleep(AGREE_UNITS * self._edge_clocks.time.unit_s)
             if sum(self.counters.values()) > before:
                 await self._evaluate(changes)
             self._done()

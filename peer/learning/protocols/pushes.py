@@ -19,15 +19,24 @@ import structlog
 import trio
 
 from peer.core.messages import Digest, Message, PeerId
-from peer.core.push_sum import MassEvent, MassMisbehaved, Parcel, PushSumCore, Refund, Settled, ShareBudget, Take
-from peer.core.timers import AGREE_UNITS, Uniform, UnitTime
+from peer.core.push_sum import (
+    MassEvent,
+    MassMisbehaved,
+    Parcel,
+    PushSumCore,
+    ShareArrived,
+    ShareBudget,
+    ShareDelivered,
+    ShareRefunded,
+)
+from peer.core.timers import AGREE_UNITS, UniformSource, UnitTime
 from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.events import (
-    LEAST_EXCHANGES,
-    Changes,
+    MIN_EXCHANGES,
     EventLearning,
     EventSettings,
     PushRecord,
+    TrainerChanges,
     load_record,
 )
 from peer.learning.protocols.round_exchange import RoundPartners
@@ -36,7 +45,7 @@ from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.shell import CoreShell
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
-from peer.train.client.requests import Executor, Finished, HandOver, Handover, Opened, Split
+from peer.train.client.requests import ApplyHandovers, Executor, Handover, SplitShares, StepsFinished, TrainerOpened
 
 log = structlog.get_logger()
 
@@ -49,27 +58,27 @@ class PushExchange(CoreShell[PushSumCore]):
                        Take, Refund  ▼ │ share is admitted
                                    next `gather` ──▶ trainer
 
-    `partners` draws the receivers of each round. Without it, `giving` draws them among the neighbours.
+    `partners` draws the receivers of each round. Without it, `budget` draws them among the neighbours.
     """
 
     def __init__(
         self,
         node: Node,
         core: PushSumCore,
-        giving: ShareBudget,
+        budget: ShareBudget,
         time: UnitTime,
         transfers: ModelTransfers,
-        changes: Changes[Handover],
+        changes: TrainerChanges[Handover],
         *,
         record: Path,
         written: PushRecord,
-        rng: Uniform,
+        rng: UniformSource,
         partners: RoundPartners | None = None,
     ) -> None:
         super().__init__(node, core)
         self.last_met: dict[PeerId, float] = {}
-        self.senders: deque[PeerId] = deque(maxlen=LEAST_EXCHANGES)
-        self._budget = giving
+        self.senders: deque[PeerId] = deque(maxlen=MIN_EXCHANGES)
+        self._budget = budget
         self._partners = partners
         self._time = time
         self._transfers = transfers
@@ -88,7 +97,7 @@ class PushExchange(CoreShell[PushSumCore]):
         self._known = written.shares()  # the shares that `transfers` holds
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        self._node.hang(self)
+        self._node.attach(self)
         task_status.started()
         await self._sender.run()
 
@@ -103,15 +112,15 @@ class PushExchange(CoreShell[PushSumCore]):
 
     def do(self, event: MassEvent, now: float) -> None:
         match event:
-            case Take(sender=peer, share=share):
+            case ShareArrived(sender=peer, share=share):
                 self._taken.append(share)
                 self._budget.got()
                 self.last_met[peer] = now
                 self.senders.append(peer)
-            case Refund(share=share):
+            case ShareRefunded(share=share):
                 self._returned.append(share)
                 self._budget.got()
-            case Settled(receiver=peer):
+            case ShareDelivered(receiver=peer):
                 self.last_met[peer] = now
             case MassMisbehaved(peer=peer, kind=kind):
                 self._node.punish(peer, kind)
@@ -135,11 +144,11 @@ class PushExchange(CoreShell[PushSumCore]):
         return [peer for peer in self._partners.of(turn).receivers if self._node.links.is_linked(peer)]
 
     async def give(self, turn: int) -> None:
-        """Give shares of the current model, if the budget allows it. Raises as `Changes.ask` does."""
+        """Give shares of the current model, if the budget allows it. Raises as `TrainerChanges.ask` does."""
         receivers = self._budget.receivers(self.drawn(turn), self.core)
         if not receivers:
             return
-        split = await self._changes.ask(Split(len(receivers), self._at()))
+        split = await self._changes.ask(SplitShares(len(receivers), self._at()))
         share = await self._transfers.keep(split.path, unchanged, split.chunks, durable=True)
         self._known.add(share)
         now = trio.current_time()
@@ -209,35 +218,35 @@ class PushLearning(EventLearning[PushExchange]):
         *,
         make_core: Callable[[PushRecord], PushSumCore],
         make_budget: Callable[[PushRecord], ShareBudget],
-        make_transfers: Callable[[TrainerSupervisor, Opened], ModelTransfers],
+        make_transfers: Callable[[TrainerSupervisor, TrainerOpened], ModelTransfers],
         time: UnitTime,
         partners: RoundPartners | None = None,
     ) -> None:
         super().__init__(node, executor, terms, time, make_transfers)
-        self._make_core, self._make_giving = make_core, make_budget
+        self._make_core, self._make_budget = make_core, make_budget
         self._partners = partners
 
     @property
     def num_exchanges(self) -> int:
         return self.counters["parcels_taken"]
 
-    async def _make_exchange(self, opened: Opened) -> tuple[Changes[Handover], PushExchange]:
+    async def _make_exchange(self, opened: TrainerOpened) -> tuple[TrainerChanges[Handover], PushExchange]:
         read = partial(load_record, self._terms.record, PushRecord, is_first_life=not opened.resumed)
         written = await self._node.offload(read)
         transfers = self._make_transfers(self.supervisor, opened)
         await transfers.regain(written.shares())
         pending = tuple(msgspec.structs.replace(change, at=0.0) for change in written.changes)  # the time restarts at 0
-        changes = Changes(
+        changes = TrainerChanges(
             self.supervisor,
             self._executor,
             pending,
             written.num_changes,
-            apply=lambda changes: HandOver(changes, files_of(changes, transfers)),
+            apply=lambda changes: ApplyHandovers(changes, files_of(changes, transfers)),
         )
         exchange = PushExchange(
             self._node,
             self._make_core(written),
-            self._make_giving(written),
+            self._make_budget(written),
             self._time,
             transfers,
             changes,
@@ -248,19 +257,19 @@ class PushLearning(EventLearning[PushExchange]):
         )
         return changes, exchange
 
-    async def _steps(self, changes: Changes[Any]) -> Finished | None:
+    async def _steps(self, changes: TrainerChanges[Any]) -> StepsFinished | None:
         assert self.exchange is not None
         self.exchange.drawn(self.round)  # opens the links during the local steps
         await self.exchange.gather()
         return await super()._steps(changes)
 
-    async def _round(self, changes: Changes[Any]) -> None:
+    async def _round(self, changes: TrainerChanges[Any]) -> None:
         assert self.exchange is not None
         turn = self.round
         await super()._round(changes)
         await self._give(self.exchange, turn)
 
-    async def _agree(self, changes: Changes[Any], exchange: PushExchange) -> None:
+    async def _agree(self, changes: TrainerChanges[Any], exchange: PushExchange) -> None:
         for turn in itertools.count(self.round):
             await exchange.gather()
             await trio.sleep(max(self._time.unit_s, self._terms.interval_s))

@@ -24,25 +24,36 @@ import trio
 
 from peer.core.interface import Misbehaved
 from peer.core.merge.group import GroupMessage
-from peer.core.messages import Digest, Manifest, Message, Model, Offer, PeerId, Refuse, Seen, Want, Working
-from peer.core.rounds.exchange import APART, ExchangeCore, Phase
-from peer.core.rounds.partners import Partnering, Partners
+from peer.core.messages import (
+    Digest,
+    FileHeader,
+    FileRefused,
+    FileRequest,
+    Manifest,
+    Message,
+    Offer,
+    OfferAck,
+    PeerId,
+    Working,
+)
+from peer.core.rounds.exchange import DRIFT_ROUNDS, ExchangeCore, Phase
+from peer.core.rounds.partners import Partners, PartnerSelector
 from peer.core.rounds.snapshots import KEPT, CheckModel, ExchangeEvent, ModelDropped, RoundReady
-from peer.core.rounds.stream import FetchPlan, Moved, Step, StreamCore
+from peer.core.rounds.stream import DeltaOffer, FetchPlan, StreamCore, StreamDelta
 from peer.core.uploads import UploadLimits
 from peer.errors import FetchError, StoreError
 from peer.identity import public_key_of
-from peer.learning.protocols.merge import AgreedMerge
+from peer.learning.protocols.merge import MergeShell
 from peer.learning.shell import CoreShell
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.net.content.download import Wanted
+from peer.net.content.download import FetchSpec
 from peer.node.node import Node
-from peer.node.snapshot_cache import Held
+from peer.node.snapshot_cache import HeldSnapshot
 from peer.state.schema import as_text, read
-from peer.train.client.requests import Admit, Difference, Follow
+from peer.train.client.requests import CheckSnapshot, DifferenceFile, UpdateCopy
 from topology.graph import Digraph
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 from topology.samplers import Affinity, Sampler, profile_of
 from topology.samplers import registry as samplers
 
@@ -52,9 +63,9 @@ PROFILE = ("member", "classes")  # the entry of a member's document with its pro
 log = structlog.get_logger()
 
 
-def kept_snapshots(sampler: Piece) -> int:
+def kept_snapshots(sampler: ComponentSpec) -> int:
     """Return how many of its snapshots a device keeps for its neighbours in a swarm with this sampler."""
-    return APART if samplers.piece(sampler.name).changes else KEPT
+    return DRIFT_ROUNDS if samplers.piece(sampler.name).changes else KEPT
 
 
 class RoundPartners:
@@ -67,7 +78,7 @@ class RoundPartners:
     draw in the same way as a new member.
     """
 
-    def __init__(self, node: Node, sampler: Sampler, seed: int, *, kept_snapshots: int = APART) -> None:
+    def __init__(self, node: Node, sampler: Sampler, seed: int, *, kept_snapshots: int = DRIFT_ROUNDS) -> None:
         node.snapshot_cache.kept_own = max(node.snapshot_cache.kept_own, kept_snapshots)
         self._node = node
         self._sampler = sampler
@@ -75,7 +86,7 @@ class RoundPartners:
         self._members: list[PeerId] = []
         self._graph = node.graph
         self._drawn: dict[int, Digraph[PeerId]] = {}
-        self._partnering = Partnering(self._draw)
+        self._selector = PartnerSelector(self._draw)
         self._read_at: trio.Event | None = None  # `SharedState.changed` when the profiles were read
         self._needs_labels = isinstance(sampler, Affinity)
 
@@ -118,13 +129,13 @@ class RoundPartners:
 
     def begin(self, core: ExchangeCore) -> Partners:
         self.of(core.round)
-        return self._partnering.begin(core)
+        return self._selector.begin(core)
 
     def change(self, core: ExchangeCore, near: Sequence[PeerId]) -> Partners | None:
         """Return the new partners after the members have changed, or None if they stay the same."""
         if core.phase is not Phase.DONE:  # no further round needs links
             self.of(core.round)
-        return self._partnering.change(core, near)
+        return self._selector.change(core, near)
 
     def _draw(self, round: int) -> Partners:
         members, graph, own = self._node.membership.learners(), self._node.graph, self._node.membership.own_id
@@ -134,16 +145,16 @@ class RoundPartners:
         if own not in members:
             return Partners((), ())
         if round not in self._drawn:
-            for old in [known for known in self._drawn if known < round - APART]:
+            for old in [known for known in self._drawn if known < round - DRIFT_ROUNDS]:
                 del self._drawn[old]
             self._drawn[round] = self._sampler.draw(members, seed=self._seed, round=round, graph=graph)
         return Partners(self._drawn[round].senders(own), self._drawn[round].receivers(own))
 
 
-class Fetched(NamedTuple):
+class FetchedFiles(NamedTuple):
     """The files of one fetch: a whole snapshot, or the differences that `way` lists."""
 
-    held: tuple[Held, ...]
+    held: tuple[HeldSnapshot, ...]
     way: FetchPlan | None = None
 
 
@@ -159,22 +170,22 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self._sites = sites
         self._partners = partners
         self._graph: tuple[PeerId, ...] = ()
-        self.merge: AgreedMerge[Any] | None = None  # set after the last round, if the swarm merges
-        self._fetched: dict[tuple[PeerId, int], Fetched] = {}
+        self.merge: MergeShell[Any] | None = None  # set after the last round, if the swarm merges
+        self._fetched: dict[tuple[PeerId, int], FetchedFiles] = {}
         self._started: set[PeerId] = set()  # linked peers that have sent an offer
         self._refused: Manifest | None = None  # the snapshot that the last check rejected
         self.admitted = trio.Event()  # set and replaced after each check
         # The core limits these queues to one check for each neighbour, and to one round.
         self._checks_in, self.checks = trio.open_memory_channel[CheckModel](4096)
         self._rounds_in, self.rounds_ready = trio.open_memory_channel[RoundReady](1)
-        node.hang(self)
+        node.attach(self)
 
     # Calls from the learning loop -----------------------------------------------------------------------------------
 
     def begin_round(self) -> None:
         """Switch to the partners of this round, if they change from round to round."""
         core, now = self.core, trio.current_time()
-        if self._partners is None or core.is_resting:
+        if self._partners is None or core.skips_exchange:
             return
         if core.is_merging:  # the final mixing steps follow the graph, not the sampler
             core.set_neighbours(self._graph, now, self._graph)
@@ -209,7 +220,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     async def verdict(self, check: CheckModel, supervisor: TrainerSupervisor) -> str | None:
         """Have the trainer check a snapshot. Return the reason to reject it, "" to admit it, or None if unchecked."""
-        verdict = await supervisor.attempt(Admit(self.received_file(check.manifest), check.manifest))
+        verdict = await supervisor.attempt(CheckSnapshot(self.received_file(check.manifest), check.manifest))
         return "crashes_trainer" if verdict is None else verdict.reason
 
     def checked(self, check: CheckModel, reason: str | None) -> None:
@@ -297,7 +308,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
         for peer, message in messages:
             self._send(peer, message)
 
-    def gives(self, peer: PeerId, want: Want) -> bool | None:
+    def may_serve(self, peer: PeerId, want: FileRequest) -> bool | None:
         """Return whether `peer` may fetch a local snapshot, or None for other files.
 
         The core sees the request, because it also confirms that the offer has arrived.
@@ -305,21 +316,21 @@ class RoundExchange(CoreShell[ExchangeCore]):
         if not self._node.snapshot_cache.is_own(want.sha256):
             return None
         now = trio.current_time()
-        gives = False
+        may_serve = False
         self.core.receive_message(want, peer, now)
         for to, message in self.core.messages_to_send(now):
-            if isinstance(message, Model) and to == peer and message.request_id == want.request_id:
-                gives = True
-            elif not isinstance(message, Refuse):
+            if isinstance(message, FileHeader) and to == peer and message.request_id == want.request_id:
+                may_serve = True
+            elif not isinstance(message, FileRefused):
                 self._send(to, message)
-        return gives
+        return may_serve
 
-    def _arrived(self, check: CheckModel, fetched: Fetched) -> None:
+    def _arrived(self, check: CheckModel, fetched: FetchedFiles) -> None:
         """Keep the fetched files until the check."""
         self._node.snapshot_cache.put(check.manifest, fetched.held[0])
 
     def _release(self, manifest: Manifest) -> None:
-        self._node.snapshot_cache.let_go(manifest, was_refused=manifest == self._refused, nursery=self._node.nursery)
+        self._node.snapshot_cache.release(manifest, was_refused=manifest == self._refused, nursery=self._node.nursery)
 
     def _check(self, check: CheckModel, now: float) -> None:
         try:
@@ -329,19 +340,19 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def _send(self, peer: PeerId, message: Message) -> None:
         match message:
-            case Want():
+            case FileRequest():
                 size_bytes = self.core.wanted_size(peer, message)
                 if size_bytes is not None:
                     self._node.nursery.start_soon(self._fetch, peer, message, size_bytes)
-            case Offer() | Seen():
+            case Offer() | OfferAck():
                 self._node.links.send(peer, message)
             case Working():
                 if self._sites.reads_reports(peer):
                     self._node.links.send(peer, message)
-            case _:  # `gives` consumes every Model and Refuse
+            case _:  # `may_serve` consumes every Model and Refuse
                 log.warning("answer_without_request", peer=peer)
 
-    async def _fetch(self, peer: PeerId, want: Want, size_bytes: int) -> None:
+    async def _fetch(self, peer: PeerId, want: FileRequest, size_bytes: int) -> None:
         try:
             fetched = await self._fetch_snapshot(peer, want, size_bytes)
         except (FetchError, StoreError) as error:
@@ -349,17 +360,19 @@ class RoundExchange(CoreShell[ExchangeCore]):
             self.core.fetch_failed(peer, want.request_id, trio.current_time())
         else:
             self._fetched[peer, want.request_id] = fetched
-            answer = Model(want.request_id, want.sha256, size_bytes)
+            answer = FileHeader(want.request_id, want.sha256, size_bytes)
             self.core.receive_message(answer, peer, trio.current_time())
         self._node.flush()
-        late = self._fetched.pop((peer, want.request_id), Fetched(()))  # left over if the core has given up
+        late = self._fetched.pop((peer, want.request_id), FetchedFiles(()))  # left over if the core has given up
         for held in late.held:
             self._node.snapshot_cache.drop(held, self._node.nursery)
 
-    async def _fetch_snapshot(self, peer: PeerId, want: Want, size_bytes: int) -> Fetched:
+    async def _fetch_snapshot(self, peer: PeerId, want: FileRequest, size_bytes: int) -> FetchedFiles:
         """Fetch the snapshot that the core wants from `peer`. Raises `FetchError`, `StoreError`."""
-        stored = await self._node.fetcher.fetch(Wanted(want.sha256, want.request_id, size_bytes, durable=False), [peer])
-        return Fetched((await self._node.snapshot_cache.hold(stored),))
+        stored = await self._node.fetcher.fetch(
+            FetchSpec(want.sha256, want.request_id, size_bytes, durable=False), [peer]
+        )
+        return FetchedFiles((await self._node.snapshot_cache.hold(stored),))
 
 
 class StreamExchange(RoundExchange):
@@ -373,8 +386,8 @@ class StreamExchange(RoundExchange):
 
     def __init__(self, node: Node, core: ExchangeCore, sites: Sites, initial: Digest) -> None:
         self.stream = StreamCore(initial)
-        self._moved: tuple[Digest, Step] | None = None  # the local copy for the next offer
-        self._unchecked: dict[Manifest, Fetched] = {}
+        self._moved: tuple[Digest, StreamDelta] | None = None  # the local copy for the next offer
+        self._unchecked: dict[Manifest, FetchedFiles] = {}
         self._mixed: dict[Manifest, Path] = {}  # copies that the core may still mix
         self._newest: dict[PeerId, Path] = {}
         super().__init__(node, core, sites)
@@ -383,10 +396,10 @@ class StreamExchange(RoundExchange):
     def counters(self) -> Counter[str]:
         return super().counters + self.stream.counters
 
-    async def keep_difference(self, difference: Difference) -> None:
+    async def keep_difference(self, difference: DifferenceFile) -> None:
         """Add the trainer's difference to the store for the next offer. Raises `StoreError`."""
         digest = await self._node.snapshot_cache.add_difference(difference.path)
-        self._moved = difference.state, Step(difference.base, digest, difference.size_bytes)
+        self._moved = difference.state, StreamDelta(difference.base, digest, difference.size_bytes)
 
     def publish(self, manifest: Manifest, *, is_alone: bool = False) -> None:
         self._move(manifest)
@@ -413,15 +426,15 @@ class StreamExchange(RoundExchange):
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         super().receive_message(
-            self.stream.receive(message, sender) if isinstance(message, Moved) else message, sender, now
+            self.stream.receive(message, sender) if isinstance(message, DeltaOffer) else message, sender, now
         )
 
-    def gives(self, peer: PeerId, want: Want) -> bool | None:
-        if self._node.snapshot_cache.is_own(want.sha256) and not self.stream.may_have_whole(peer):
+    def may_serve(self, peer: PeerId, want: FileRequest) -> bool | None:
+        if self._node.snapshot_cache.is_own(want.sha256) and not self.stream.may_fetch_whole(peer):
             self._node.punish(peer, "too_many_requests")
             return False
-        meant = self.stream.stands_for(want)
-        given = super().gives(peer, meant)
+        meant = self.stream.resolve_request(want)
+        given = super().may_serve(peer, meant)
         return given if meant is want else None
 
     def _send(self, peer: PeerId, message: Message) -> None:
@@ -432,24 +445,26 @@ class StreamExchange(RoundExchange):
 
     # Copies of neighbours -------------------------------------------------------------------------------------------
 
-    async def _fetch_snapshot(self, peer: PeerId, want: Want, size_bytes: int) -> Fetched:
+    async def _fetch_snapshot(self, peer: PeerId, want: FileRequest, size_bytes: int) -> FetchedFiles:
         way = self.stream.way(peer, want, size_bytes)
         try:
             if way.steps is None:
                 return (await super()._fetch_snapshot(peer, want, size_bytes))._replace(way=way)
-            return Fetched(await self._fetch_differences(peer, want, way.steps), way)
+            return FetchedFiles(await self._fetch_differences(peer, want, way.steps), way)
         except (FetchError, StoreError):
             self.stream.failed(peer)
             raise
 
-    async def _fetch_differences(self, peer: PeerId, want: Want, steps: Sequence[Step]) -> tuple[Held, ...]:
+    async def _fetch_differences(
+        self, peer: PeerId, want: FileRequest, steps: Sequence[StreamDelta]
+    ) -> tuple[HeldSnapshot, ...]:
         """Fetch differences in parallel, up to the sender's limit for one peer."""
         places = trio.CapacityLimiter(UploadLimits().num_places_per_peer)
-        found: dict[int, Held] = {}
+        found: dict[int, HeldSnapshot] = {}
         errors: list[FetchError | StoreError] = []
 
-        async def fetch(place: int, step: Step) -> None:
-            wanted = Wanted(step.sha256, want.request_id, step.size_bytes, durable=False)
+        async def fetch(place: int, step: StreamDelta) -> None:
+            wanted = FetchSpec(step.sha256, want.request_id, step.size_bytes, durable=False)
             try:
                 async with places:
                     found[place] = await self._node.snapshot_cache.hold(await self._node.fetcher.fetch(wanted, [peer]))
@@ -464,7 +479,7 @@ class StreamExchange(RoundExchange):
             raise errors[0]
         return tuple(found[place] for place in range(len(steps)))
 
-    def _arrived(self, check: CheckModel, fetched: Fetched) -> None:
+    def _arrived(self, check: CheckModel, fetched: FetchedFiles) -> None:
         self._unchecked[check.manifest] = fetched
 
     async def verdict(self, check: CheckModel, supervisor: TrainerSupervisor) -> str | None:
@@ -477,7 +492,7 @@ class StreamExchange(RoundExchange):
             if reason is None:
                 log.warning("copy_strayed", peer=check.peer)
                 whole = await self._fetch_snapshot(
-                    check.peer, Want(0, check.manifest.sha256), check.manifest.size_bytes
+                    check.peer, FileRequest(0, check.manifest.sha256), check.manifest.size_bytes
                 )
                 reason = await self._follow(check, whole, supervisor)
         except (FetchError, StoreError) as error:
@@ -485,13 +500,13 @@ class StreamExchange(RoundExchange):
             return None
         return reason
 
-    async def _follow(self, check: CheckModel, fetched: Fetched, supervisor: TrainerSupervisor) -> str | None:
+    async def _follow(self, check: CheckModel, fetched: FetchedFiles, supervisor: TrainerSupervisor) -> str | None:
         """Apply the fetched files. Return the reason to reject them, "" on success, or None for a wrong digest."""
         peer, manifest, way = check.peer, check.manifest, fetched.way
         assert way is not None
         paths = tuple(one.path for one in fetched.held)
         base, steps = (paths[0], ()) if way.steps is None else (self._newest.get(peer), paths)
-        request = Follow(f"{peer}-{manifest.seq}", base, steps)
+        request = UpdateCopy(f"{peer}-{manifest.seq}", base, steps)
         try:
             answer = await supervisor.attempt(request)
         finally:
@@ -531,6 +546,6 @@ class StreamExchange(RoundExchange):
         except OSError as error:
             log.info("copy_not_removed", path=str(path), error=str(error))
 
-    def _drop(self, held: Sequence[Held]) -> None:
+    def _drop(self, held: Sequence[HeldSnapshot]) -> None:
         for one in held:
             self._node.snapshot_cache.drop(one, self._node.nursery)

@@ -33,28 +33,28 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.core.messages import Manifest
-from peer.core.rounds.early_stopping import EarlyStopping, Resting, Solitude
+from peer.core.rounds.early_stopping import EarlyStopping, IsolationDetector, PlateauBackoff
 from peer.core.rounds.exchange import ExchangeCore, Phase
-from peer.core.rounds.influence import Cause, Turn, turns_in
+from peer.core.rounds.influence import MixShare, WeightLossCause, mix_shares
 from peer.core.rounds.snapshots import CheckModel, RoundReady
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.events import SLICE_S
-from peer.learning.protocols.merge import Agreed, AgreedMerge
+from peer.learning.protocols.merge import AgreedModels, MergeShell
 from peer.learning.protocols.round_exchange import RoundExchange, RoundPartners, StreamExchange
 from peer.learning.protocols.script_end import ScriptEnd
 from peer.learning.protocols.transfers import ModelTransfers
-from peer.learning.shell import enough_learners, others_met
+from peer.learning.shell import wait_for_learners, wait_for_members
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.node.content import Beginning, IsAdmitted
+from peer.node.content import IsAdmitted, StartingSnapshot
 from peer.node.node import Node
 from peer.store.content import Describe
 from peer.store.pause import clock_time
 from peer.train.client import requests
-from peer.train.client.requests import Executor, Mixed, Opened, Request, Slot, Trained
+from peer.train.client.requests import Executor, Mixed, Slot, SnapshotWritten, TrainerOpened, TrainerRequest
 
-MAX_SEEN = 10_000  # members that `Rest` remembers
+MAX_SEEN = 10_000  # members that `RoundPause` remembers
 MAX_CHECKS = 1024  # snapshots that wait for the trainer: one for each current or former neighbour
 
 Freeze = Callable[[ModelTransfers], Awaitable[bytes]]
@@ -63,19 +63,21 @@ Freeze = Callable[[ModelTransfers], Awaitable[bytes]]
 log = structlog.get_logger()
 
 
-class Rest:
+class RoundPause:
     """The pause between two rounds. Rounds start at least `interval_s` apart.
 
     `resting` lengthens the pause while the model does not improve (`peer.core.rounds.partners`); None turns that off. A
-    longer pause ends early when a neighbour publishes a snapshot of this round, when a new member joins, or at `stir`.
+    longer pause ends early when a neighbour publishes a snapshot of this round, when a new member joins, or at `reset`.
     A member that only reconnects does not end it.
     """
 
-    def __init__(self, node: Node, supervisor: TrainerSupervisor, interval_s: float, resting: Resting | None) -> None:
+    def __init__(
+        self, node: Node, supervisor: TrainerSupervisor, interval_s: float, resting: PlateauBackoff | None
+    ) -> None:
         self._node, self._supervisor = node, supervisor
-        self._interval_s, self._resting = interval_s, resting
+        self._interval_s, self._plateau = interval_s, resting
         self._seen: frozenset[str] = frozenset()  # members that have trained with this device
-        self._resting_scope = trio.CancelScope()
+        self._pause_scope = trio.CancelScope()
 
     async def wait(self, exchange: RoundExchange) -> None:
         """Return when the next round is due."""
@@ -83,33 +85,33 @@ class Rest:
         if (next_round_at := began + self._interval_s) > trio.current_time():
             self._supervisor.wait_state("the time of the next round")
             await trio.sleep_until(next_round_at)
-        if self._resting is None:
+        if self._plateau is None:
             return
         self._notice_new_members()
-        if (rest_until := began + self._resting.rest_s) > trio.current_time():
+        if (rest_until := began + self._plateau.rest_s) > trio.current_time():
             at = clock_time(time.time() + rest_until - trio.current_time())
             self._supervisor.wait_state(f"something new to learn; the next round is at {at}")
-            with trio.move_on_at(rest_until) as self._resting_scope:
+            with trio.move_on_at(rest_until) as self._pause_scope:
                 await self._until_woken(exchange)
 
-    def stir(self) -> None:
+    def reset(self) -> None:
         """Return to the normal rate of rounds at once."""
-        if self._resting is not None:
-            self._resting.stir()
+        if self._plateau is not None:
+            self._plateau.reset()
             self._supervisor.progress.rest_s = 0.0
-            self._resting_scope.cancel()
+            self._pause_scope.cancel()
 
     def round_ended(self, rounds_without: int | None = None) -> None:
-        """Update the length of the pause from the figures of the last round. See `Resting.round_ended`."""
+        """Update the length of the pause from the figures of the last round. See `PlateauBackoff.round_ended`."""
         progress = self._supervisor.progress
-        if self._resting is None:
+        if self._plateau is None:
             return
-        accuracy, loss = progress.figure, progress.trained.loss if progress.trained is not None else None
-        if self._resting.is_private:
+        accuracy, loss = progress.main_metric, progress.trained.loss if progress.trained is not None else None
+        if self._plateau.is_private:
             has_common_test = progress.opened is not None and progress.opened.has_common_test
             accuracy, loss = accuracy if has_common_test else None, None
-        self._resting.round_ended(accuracy, loss, rounds_without)
-        progress.rest_s = self._resting.rest_s
+        self._plateau.round_ended(accuracy, loss, rounds_without)
+        progress.rest_s = self._plateau.rest_s
 
     async def _until_woken(self, exchange: RoundExchange) -> None:
         async with trio.open_nursery() as nursery:
@@ -131,12 +133,12 @@ class Rest:
 
     def _notice_new_members(self) -> bool:
         """Reset the search for progress if a member trains here for the first time. Return whether one does."""
-        assert self._resting is not None
+        assert self._plateau is not None
         learners = frozenset(self._node.membership.learners())
         if learners <= self._seen:
             return False
         self._seen = learners | self._seen if len(self._seen) < MAX_SEEN else learners
-        self._resting.stir()
+        self._plateau.reset()
         return True
 
 
@@ -169,18 +171,18 @@ class RoundLearning:
         node: Node,
         executor: Executor,
         *,
-        make_exchange: Callable[[Opened], ExchangeCore],
-        describe: Callable[[Trained, int], Describe],
-        sign_snapshot: Callable[[Trained, int, int], Manifest],
+        make_exchange: Callable[[TrainerOpened], ExchangeCore],
+        describe: Callable[[SnapshotWritten, int], Describe],
+        sign_snapshot: Callable[[SnapshotWritten, int, int], Manifest],
         start_members: int,
         interval_s: float,
-        resting: Resting | None = None,
+        resting: PlateauBackoff | None = None,
         restart: Backoff,
-        rng: Uniform,
+        rng: UniformSource,
         on_round: Callable[[], None],
-        newest: Callable[[Opened, IsAdmitted], Awaitable[Beginning | None]] | None = None,
+        newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]] | None = None,
         gossip_steps: int = 1,
-        make_merge: Callable[[TrainerSupervisor, Opened, Freeze], AgreedMerge[Any]] | None = None,
+        make_merge: Callable[[TrainerSupervisor, TrainerOpened, Freeze], MergeShell[Any]] | None = None,
         partners: RoundPartners | None = None,
         overlaps: bool = False,
         is_secret: bool = False,
@@ -199,7 +201,7 @@ class RoundLearning:
         self._describe = describe
         self._sign_snapshot = sign_snapshot
         self._start_members = start_members
-        self._rest_before = Rest(node, self.supervisor, interval_s, resting)
+        self._rest_before = RoundPause(node, self.supervisor, interval_s, resting)
         self._script_end = ScriptEnd(
             self.supervisor, needs_last_round=make_merge is not None, has_partners=partners is not None
         )
@@ -229,10 +231,10 @@ class RoundLearning:
     async def run(self) -> None:
         """Run all rounds and the merge, then keep serving. Only cancellation ends this, after a checkpoint."""
         started_at = trio.current_time()
-        solitude = Solitude(started_at, expects_others=self._expects_others)
+        isolation = IsolationDetector(started_at, expects_others=self._expects_others)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._follow_members, solitude)
+                nursery.start_soon(self._follow_members, isolation)
                 opened = await self.supervisor.open()
                 if not opened.resumed and opened.is_whole and self._newest is not None:
                     opened = await self._begin_with_newest(opened, self._newest)
@@ -244,16 +246,16 @@ class RoundLearning:
                 await self._publish_profile()
                 self._weighting(core)  # publishes the size, also if no round is left
                 if not opened.resumed:
-                    await enough_learners(self._node, self.sites, self._start_members, self.progress)
+                    await wait_for_learners(self._node, self.sites, self._start_members, self.progress)
                 while core.phase is not Phase.DONE:
-                    await self._round(exchange, solitude)
+                    await self._round(exchange, isolation)
                 last_round = core.config.total_rounds * core.config.gossip_steps
                 has_mean = self._is_secret and core.round > last_round  # it joined after the merge
                 if not self._is_secret or has_mean:
-                    final = await self._write_snapshot(requests.Snapshot(), core.round)
+                    final = await self._write_snapshot(requests.WriteSnapshot(), core.round)
                     exchange.publish_final(self._sign_snapshot(final, core.round, len(core.neighbours)))
                 if self._make_merge is not None and not has_mean:
-                    await others_met(self._node, self._start_members, started_at, self.progress)
+                    await wait_for_members(self._node, self._start_members, started_at, self.progress)
                     exchange.merge = self._make_merge(self.supervisor, opened, partial(self._freeze, round=core.round))
                     await nursery.start(exchange.merge.run)
                     self.supervisor.wait_state("all others, for the last exchange")
@@ -267,7 +269,7 @@ class RoundLearning:
         """Return to the normal rate of rounds. The neighbours follow, because each round wakes them."""
         if self._partners is not None:
             self._partners.note_new_data()
-        self._rest_before.stir()
+        self._rest_before.reset()
         self._stopping = EarlyStopping()
 
     async def _publish_profile(self) -> None:
@@ -287,14 +289,14 @@ class RoundLearning:
             if self.supervisor.has_worked() or (core.phase is Phase.GATHERING and self.supervisor.is_free):
                 exchange.report_work()
 
-    async def _follow_members(self, solitude: Solitude) -> None:
+    async def _follow_members(self, isolation: IsolationDetector) -> None:
         membership = self._node.membership
         while True:
             others_train = any(peer != membership.own_id for peer in membership.learners())
-            solitude.note(trio.current_time(), others_train=others_train)
+            isolation.note(trio.current_time(), others_train=others_train)
             await self._node.view_changed.wait()
 
-    async def _idle_until_next_merge(self, exchange: RoundExchange) -> Agreed:
+    async def _idle_until_next_merge(self, exchange: RoundExchange) -> AgreedModels:
         """Report that learning is done. Return only if the merge gets another result, which is rare."""
         self.progress.state, self.progress.waiting_for = "done", ""
         log.info(
@@ -311,13 +313,13 @@ class RoundLearning:
             nursery.cancel_scope.cancel()
         return agreed
 
-    async def _make_shell(self, core: ExchangeCore, opened: Opened) -> RoundExchange:
+    async def _make_shell(self, core: ExchangeCore, opened: TrainerOpened) -> RoundExchange:
         if not opened.initial:
             return RoundExchange(self._node, core, self.sites, self._partners)
-        await self.supervisor.retry_until_done(requests.Keep(()))  # removes the copies from before a restart
+        await self.supervisor.retry_until_done(requests.KeepExchanges(()))  # removes the copies from before a restart
         return StreamExchange(self._node, core, self.sites, opened.initial)
 
-    async def _round(self, exchange: RoundExchange, solitude: Solitude) -> None:
+    async def _round(self, exchange: RoundExchange, isolation: IsolationDetector) -> None:
         """Run one exchange: wait, train, publish, gather, mix."""
         progress, core = self.progress, exchange.core
         if core.has_local_steps:
@@ -328,7 +330,7 @@ class RoundLearning:
         await self._publish_profile()
         exchange.begin_round()
         exchange.report_work()
-        if core.is_resting:
+        if core.skips_exchange:
             await self._round_without_exchange(exchange)
             return
         trained = await self._write_snapshot(requests.Train(core.round, self._weighting(core)), core.round)
@@ -336,7 +338,7 @@ class RoundLearning:
         is_saved = self.supervisor.note_saved(trained.saved)
         manifest = self._sign_snapshot(trained, core.round, len(core.neighbours))
         progress.state = "gathering"
-        is_alone = solitude.is_alone(trio.current_time())
+        is_alone = isolation.is_alone(trio.current_time())
         exchange.publish(manifest, is_alone=is_alone and self._stopping.improves and not self._is_private)
         if is_alone and core.phase is Phase.GATHERING:
             self.supervisor.wait_state("other devices to join, and trains slowly until then")
@@ -351,7 +353,7 @@ class RoundLearning:
         if ready.next_round // self._gossip_steps > method_round:
             has_end = bool(core.config.total_rounds)  # the founder then wants all rounds soon
             self._rest_before.round_ended(None if has_end else mixed.rounds_without_progress)
-            self._stopping.round_ended(progress.figure, mixed.rounds_without_progress)
+            self._stopping.round_ended(progress.main_metric, mixed.rounds_without_progress)
         if not mixed.heard_enough:
             log.warning(
                 "too_few_to_mix", round=method_round, num_heard=len(ready.slots), num_expected=ready.num_expected
@@ -391,9 +393,9 @@ class RoundLearning:
     async def _begin_steps(self, round: int, gathered: trio.Event) -> None:
         """Run local steps of `round` until `gathered` is set. The remaining steps run after mixing."""
         with contextlib.suppress(TrainerError):  # already logged; the next trainer repeats the steps
-            await self.supervisor.call(requests.Begin(round, 0.0, self.sites.newest))
+            await self.supervisor.call(requests.BeginSteps(round, 0.0, self.sites.newest))
             while not gathered.is_set():
-                answer = await self.supervisor.call(requests.GoOn(SLICE_S), makes_way=True)
+                answer = await self.supervisor.call(requests.ContinueSteps(SLICE_S), makes_way=True)
                 if answer.is_done:
                     return
 
@@ -403,9 +405,9 @@ class RoundLearning:
         neighbours = sorted({*core.neighbours, *(slot.peer for slot in ready.slots)})
         if neighbours:
             due = self.sites.due_weights((own_id, *neighbours), self.progress.samples)
-            turns = turns_in(ready, mixed.weights, own_id=own_id, due=due, linked=core.linked())
+            turns = mix_shares(ready, mixed.weights, own_id=own_id, due=due, linked=core.linked())
             if self._script_end.has_ended_early:
-                turns[own_id] = Turn(due[own_id], 0.0, Cause.ENDED)
+                turns[own_id] = MixShare(due[own_id], 0.0, WeightLossCause.ENDED)
             influence.note_mix(turns, now)
         if ready.next_round // self._gossip_steps > ready.round // self._gossip_steps:
             influence.note_round(neighbours, now, has_mixed=any(one.got for one in mixed.weights.values()))
@@ -415,24 +417,24 @@ class RoundLearning:
         progress.ready, progress.mixed = ready, mixed
         progress.accuracy, progress.own_accuracy = mixed.accuracy, mixed.own_accuracy
         progress.round_s = trio.current_time() - progress.round_began
-        self.supervisor.went_well()
+        self.supervisor.reset_backoff()
 
     async def _freeze(self, transfers: ModelTransfers, round: int) -> bytes:
         """Add the final model to `transfers`, and return its digest."""
 
         async def write_and_keep() -> bytes:
-            trained = await self._executor.do(requests.Snapshot())
+            trained = await self._executor.do(requests.WriteSnapshot())
             return await transfers.keep(trained.path, self._describe(trained, round), trained.chunks, durable=True)
 
         return await self.supervisor.retry_until_done(write_and_keep)
 
-    async def _take_mean(self, exchange: RoundExchange, agreed: Agreed) -> None:
+    async def _take_mean(self, exchange: RoundExchange, agreed: AgreedModels) -> None:
         """Replace the local model with the mean of the agreed final models, as all members do."""
         if not agreed.paths:
             return
         round = exchange.core.round
         weights = self.sites.mean_weights(agreed.rows)
-        result = await self._write_snapshot(requests.Average(agreed.paths, weights), round)
+        result = await self._write_snapshot(requests.AverageModels(agreed.paths, weights), round)
         exchange.publish_final(self._sign_snapshot(result, round, len(exchange.core.neighbours)))
         await self._note_adopted(await self.supervisor.retry_until_done(requests.Adopt(result.path, round)))
 
@@ -465,8 +467,8 @@ class RoundLearning:
         self._on_round()
 
     async def _begin_with_newest(
-        self, opened: Opened, newest: Callable[[Opened, IsAdmitted], Awaitable[Beginning | None]]
-    ) -> Opened:
+        self, opened: TrainerOpened, newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]]
+    ) -> TrainerOpened:
         """Replace the initial model with the swarm's newest model, if `newest` finds one."""
         self.supervisor.wait_state("the swarm's newest model")
         beginning = await newest(opened, self._is_admitted)
@@ -485,14 +487,14 @@ class RoundLearning:
 
     async def _is_admitted(self, path: Path, manifest: Manifest) -> bool:
         try:
-            return not (await self.supervisor.call(requests.Admit(path, manifest))).reason
+            return not (await self.supervisor.call(requests.CheckSnapshot(path, manifest))).reason
         except TrainerError:
             return False
 
-    async def _write_snapshot(self, request: Request[Trained], round: int) -> Trained:
+    async def _write_snapshot(self, request: TrainerRequest[SnapshotWritten], round: int) -> SnapshotWritten:
         """Have the trainer write a snapshot, and add it to the content store. `sha256` becomes its digest there."""
 
-        async def write_and_add() -> Trained:  # one turn of the trainer, so that no check runs in between
+        async def write_and_add() -> SnapshotWritten:  # one turn of the trainer, so that no check runs in between
             trained = await self._executor.do(request)
             describe = self._describe(trained, round)
             digest = await self._node.snapshot_cache.add_own(trained.path, describe, trained.chunks)

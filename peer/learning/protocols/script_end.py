@@ -20,7 +20,7 @@ from peer.core.rounds.exchange import ExchangeCore
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.trainer_supervisor import TrainerSupervisor
 
-AGREED = 1e-3  # mean of ||v - x|| / ||x|| over the neighbours
+CONSENSUS_DISTANCE = 1e-3  # mean of ||v - x|| / ||x|| over the neighbours
 MAX_QUIET_ROUNDS = 20  # compressed or personal models never agree
 LOOK_S = 1.0  # between two checks whether the neighbours have changed
 
@@ -56,7 +56,7 @@ class ScriptEnd:
         self._note_neighbours(core)
         if not self._supervisor.has_script_ended:
             return False
-        if core.is_resting:
+        if core.skips_exchange:
             return True
         if self._last_round is not None:  # the first round starts at once, and shows that this device has stopped
             self._note_agreement(core)
@@ -96,7 +96,7 @@ class ScriptEnd:
         progress = self._supervisor.progress
         is_quiet = all(self._trains(peer) is False for peer in core.neighbours)
         self._num_quiet = self._num_quiet + 1 if is_quiet else 0
-        agrees = is_quiet and progress.mixed is not None and progress.mixed.disagreement < AGREED
+        agrees = is_quiet and progress.mixed is not None and progress.mixed.disagreement < CONSENSUS_DISTANCE
         is_done = (agrees or self._num_quiet >= MAX_QUIET_ROUNDS) and not self._needs_last_round
         if is_done and not self._is_done:
             log.info("learning_done", round=core.method_round, accuracy=progress.accuracy, metric=progress.metric)

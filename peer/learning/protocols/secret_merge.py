@@ -22,35 +22,35 @@ import msgspec
 import structlog
 import trio
 
-from peer.core.merge.group import MAX_GROUP, GroupJournal, Part
+from peer.core.merge.group import MAX_GROUP, GroupJournal, MergePart
 from peer.core.merge.secret import SecretMergeCore
 from peer.core.merge.secret_member import (
-    LEAST_MEMBERS,
     MAX_RECORDS,
-    Answer,
+    MIN_MEMBERS,
     FetchModels,
-    GiveModel,
-    Given,
+    MaskedDigest,
+    MaskModel,
     Merged,
-    Question,
+    MergeReply,
+    MergeRequest,
     SecretConfig,
     SecretJournal,
     SecretMergeEvent,
-    Start,
-    Unknown,
+    StartAttempt,
+    UnknownMembers,
 )
 from peer.core.messages import Message, PeerId, Records
-from peer.core.timers import Uniform
+from peer.core.timers import UniformSource
 from peer.identity import Identity
 from peer.learning.protocols.masking import MaskKeys
-from peer.learning.protocols.merge import Agreed, AgreedMerge
+from peer.learning.protocols.merge import AgreedModels, MergeShell
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
-from peer.store.content_objects import Stored
+from peer.store.content_objects import StoredObject
 from peer.store.dag import Root
 from peer.store.record import read_record, write_record
-from peer.train.client.requests import Admit, Executor, Mask, Unmask
+from peer.train.client.requests import CheckSnapshot, Executor, Mask, Unmask
 
 SEED_BYTES = 32
 ENTRY_BYTES = 8  # of a masked model
@@ -63,15 +63,16 @@ log = structlog.get_logger()
 class MaskedTransfers(ModelTransfers):
     """Transfers masked models. They look like noise, so the trainer cannot check them."""
 
-    async def _is_admitted(self, stored: Stored, provider: PeerId) -> bool:  # noqa: ARG002  overrides
+    async def _is_admitted(self, stored: StoredObject, provider: PeerId) -> bool:  # noqa: ARG002  overrides
         self._held[stored.digest] = stored.path
         return True
 
 
-class SecretMerge(AgreedMerge[SecretMergeCore]):
+class SecretMergeShell(MergeShell[SecretMergeCore]):
     """Merges models of `width` entries after `total_rounds`. `transfers` carries files of `masked_bytes(width)`.
 
-    `tell(problem, advice)` alerts the operator. `before` is the journal of version 0.2.0, which used another protocol.
+    `notify(problem, advice)` alerts the operator. `before` is the journal of version 0.2.0, which used another
+    protocol.
     """
 
     journal_type = SecretJournal
@@ -90,9 +91,9 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
         deadline_s: float,
         record: Path,
         before: Path,
-        rng: Uniform,
+        rng: UniformSource,
         on_read: Callable[[], None],
-        tell: Callable[[str, str], None],
+        notify: Callable[[str, str], None],
     ) -> None:
         super().__init__(node, transfers, record=record, rng=rng, on_read=on_read)
         self._supervisor = supervisor
@@ -102,15 +103,15 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
         self._total_rounds = total_rounds
         self._start_members, self._deadline_s = start_members, deadline_s
         self._before = before
-        self._tell = tell
+        self._notify = notify
         self._had_record = record.exists()
         self._work_s = 0.0
         self._merged: Merged | None = None
         self._has_merged = trio.Event()
         self._has_given_up = False
         self._fetches: dict[bytes, trio.CancelScope] = {}
-        self._asked: dict[PeerId, tuple[Question, trio.CancelScope]] = {}
-        self._answers: dict[PeerId, deque[trio.MemorySendChannel[Answer]]] = {}  # answers that wait for the journal
+        self._asked: dict[PeerId, tuple[MergeRequest, trio.CancelScope]] = {}
+        self._answers: dict[PeerId, deque[trio.MemorySendChannel[MergeReply]]] = {}  # answers that wait for the journal
         self._strangers: dict[PeerId, tuple[PeerId, ...]] = {}  # for each peer, the members that it does not know
 
     async def run(  # noqa: ASYNC128  # the base class calls `started()`
@@ -173,8 +174,8 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
             return
         outdated = self._node.questions.outdated & core.online
         what = "all others, for the last exchange"
-        if len(core.online) < LEAST_MEMBERS:
-            what = f"members: {len(core.online)} of {LEAST_MEMBERS}"
+        if len(core.online) < MIN_MEMBERS:
+            what = f"members: {len(core.online)} of {MIN_MEMBERS}"
         elif outdated:
             need = "1 member needs" if len(outdated) == 1 else f"{len(outdated)} members need"
             what = f"{what}; {need} an update for it"
@@ -189,7 +190,7 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         """Ignore messages. Only version 0.2.0 sends them here, and its protocol is not safe."""
 
-    async def parts(self) -> Agreed:
+    async def parts(self) -> AgreedModels:
         """Return a single model, the unmasked mean."""
         with trio.move_on_after(math.inf if self._has_given_up else GIVE_UP_S + 2 * self._work_s):
             await self._has_merged.wait()
@@ -197,23 +198,23 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
         if merged is None:
             if not self._has_given_up:
                 self._fail("too few members took part")
-            return Agreed()
+            return AgreedModels()
         paths = tuple(self._transfers.path(given.model) for given in merged.models)
         mean = await self._supervisor.retry_until_done(Unmask(paths, merged.masks))
-        verdict = await self._supervisor.attempt(Admit(mean.path))
+        verdict = await self._supervisor.attempt(CheckSnapshot(mean.path))
         if verdict is None or verdict.reason:
             self._fail("the result is invalid, so a member must have sent a wrong model")
-            return Agreed()
+            return AgreedModels()
         log.info("last_exchange_settled", num_models=len(merged.models))
-        return Agreed((mean.path,))
+        return AgreedModels((mean.path,))
 
     def _fail(self, reason: str) -> None:
         self._has_given_up = True
-        self._tell(f"There is no mean of all models: {reason}.", "This device keeps its local model.")
+        self._notify(f"There is no mean of all models: {reason}.", "This device keeps its local model.")
 
     def do(self, core: SecretMergeCore, event: SecretMergeEvent) -> None:
         match event:
-            case GiveModel():
+            case MaskModel():
                 self._node.nursery.start_soon(self._give_model, core, event)
             case FetchModels(models=models, members=members):
                 self._fetch_models(core, models, members)
@@ -223,7 +224,7 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
 
     # Models ---------------------------------------------------------------------------------------------------------
 
-    async def _give_model(self, core: SecretMergeCore, event: GiveModel) -> None:
+    async def _give_model(self, core: SecretMergeCore, event: MaskModel) -> None:
         def describe(outline: Root) -> Root:
             swarm = self._node.membership.config.swarm
             fields = {"name": "last exchange, a model under masks", "swarm": swarm, "round": self._total_rounds}
@@ -240,14 +241,16 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
         name = await self._supervisor.retry_until_done(write_and_keep)
         if not name:
             why = "a parameter is 2^23 or larger, or not a number"
-            self._tell(
+            self._notify(
                 f"The others merge without the model of this device: {why}.", "Check whether its training has diverged."
             )
         log.info("last_exchange_model_given")
         core.given(event.group, name, trio.current_time())
         self._node.flush()
 
-    def _fetch_models(self, core: SecretMergeCore, models: tuple[Given, ...], members: tuple[PeerId, ...]) -> None:
+    def _fetch_models(
+        self, core: SecretMergeCore, models: tuple[MaskedDigest, ...], members: tuple[PeerId, ...]
+    ) -> None:
         needed = core.needed()
         for name in [name for name in self._fetches if name not in needed]:
             self._fetches.pop(name).cancel()
@@ -258,11 +261,11 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
                 self._node.nursery.start_soon(self._fetch_model, core, given, members, scope)
 
     async def _fetch_model(
-        self, core: SecretMergeCore, given: Given, members: tuple[PeerId, ...], scope: trio.CancelScope
+        self, core: SecretMergeCore, given: MaskedDigest, members: tuple[PeerId, ...], scope: trio.CancelScope
     ) -> None:
         """Fetch a masked model from its owner or another member, retrying until it arrives."""
         with scope:
-            await self.fetch_all([Part(given.who, given.model)], members)
+            await self.fetch_all([MergePart(given.who, given.model)], members)
             core.fetched(given.model, trio.current_time())
             self._node.flush()
         if self._fetches.get(given.model) is scope:
@@ -270,27 +273,27 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
 
     # Questions ------------------------------------------------------------------------------------------------------
 
-    async def _respond(self, question: Question, peer: PeerId) -> Answer | None:
+    async def _respond(self, question: MergeRequest, peer: PeerId) -> MergeReply | None:
         """Return the core's answer to a question, once the journal is saved."""
         core = self._core
         assert core is not None
-        if isinstance(question.body, Start) and question.body.records:
+        if isinstance(question.body, StartAttempt) and question.body.records:
             records = Records(question.body.records)
             self._node.membership.receive_message(records, peer, trio.current_time())
             self.meet(core)
         core.receive_message(question, peer, trio.current_time())
         self._node.flush()
         streams = self._answers.setdefault(peer, deque())
-        if sum(to == peer and isinstance(message, Answer) for to, message in self._sender.unsent) == len(streams):
+        if sum(to == peer and isinstance(message, MergeReply) for to, message in self._sender.unsent) == len(streams):
             return None
-        sender, receiver = trio.open_memory_channel[Answer](1)
+        sender, receiver = trio.open_memory_channel[MergeReply](1)
         streams.append(sender)
         return await receiver.receive()
 
     def send(self, peer: PeerId, message: Message) -> None:
-        if isinstance(message, Answer):
+        if isinstance(message, MergeReply):
             self._answers[peer].popleft().send_nowait(message)
-        elif isinstance(message, Question):
+        elif isinstance(message, MergeRequest):
             asked, scope = self._asked.get(peer, (None, trio.CancelScope()))
             if asked == message:
                 return  # already being sent
@@ -299,9 +302,9 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
             self._asked[peer] = message, scope
             self._node.nursery.start_soon(self._ask, peer, message, scope)
 
-    async def _ask(self, peer: PeerId, question: Question, scope: trio.CancelScope) -> None:
+    async def _ask(self, peer: PeerId, question: MergeRequest, scope: trio.CancelScope) -> None:
         known, answer = self._node.membership.known(), None
-        if isinstance(question.body, Start) and (strangers := self._strangers.pop(peer, ())):
+        if isinstance(question.body, StartAttempt) and (strangers := self._strangers.pop(peer, ())):
             records = tuple(known[who].record for who in strangers[:MAX_RECORDS] if who in known)
             body = msgspec.structs.replace(question.body, records=records)
             question = msgspec.structs.replace(question, body=body)
@@ -311,13 +314,13 @@ class SecretMerge(AgreedMerge[SecretMergeCore]):
             del self._asked[peer]
         if answer is None or self._core is None:
             return
-        if isinstance(answer.body, Unknown):
+        if isinstance(answer.body, UnknownMembers):
             self._strangers[peer] = answer.body.peers
         self._core.receive_message(answer, peer, trio.current_time())
         self._node.flush()
 
 
-class Before(msgspec.Struct, frozen=True, array_like=True):
+class LegacyJournal(msgspec.Struct, frozen=True, array_like=True):
     """The journal of version 0.2.0."""
 
     round: int = -1
@@ -330,7 +333,7 @@ def _has_opened(path: Path, total_rounds: int) -> bool:
     """Return whether the device may have opened shares of this merge under version 0.2.0."""
     if not path.exists():
         return False
-    before = read_record(path, Before)
+    before = read_record(path, LegacyJournal)
     if before is None:
         return True  # damaged
     return (

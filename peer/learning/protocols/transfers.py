@@ -12,17 +12,17 @@ import structlog
 import trio
 
 from peer.core.messages import PeerId
-from peer.core.timers import Backoff, Uniform
+from peer.core.timers import Backoff, UniformSource
 from peer.errors import FetchError, StoreError
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.net.content.download import Wanted
+from peer.net.content.download import FetchSpec
 from peer.node.node import Node
 from peer.node.snapshot_cache import num_kept
 from peer.store.content import Describe
 from peer.store.content_index import EXCHANGE, newest_for
-from peer.store.content_objects import Stored
+from peer.store.content_objects import StoredObject
 from peer.store.dag import Root
-from peer.train.client.requests import Admit
+from peer.train.client.requests import CheckSnapshot
 
 MAX_TRIES = 4  # of one fetch, because a provider may be busy
 RETRY = Backoff(base_s=0.2, cap_s=5.0)
@@ -55,7 +55,7 @@ class ModelTransfers:
         supervisor: TrainerSupervisor,
         *,
         size_bytes: int,
-        rng: Uniform,
+        rng: UniformSource,
         purpose: str = EXCHANGE,
     ) -> None:
         self._node, self._store, self._offload = node, node.store, node.offload
@@ -83,7 +83,7 @@ class ModelTransfers:
         The caller may remove the file afterwards, but must not change it. For `chunks`, see `ContentStore.add_file`.
         """
         add = partial(self._store.add_file, path, describe, in_place=False, is_final=True, chunks=chunks)
-        stored: Stored = await self._offload(partial(add, pinned=self._purpose, durable=durable))
+        stored: StoredObject = await self._offload(partial(add, pinned=self._purpose, durable=durable))
         self._held[stored.digest] = stored.path
         return stored.digest
 
@@ -110,8 +110,8 @@ class ModelTransfers:
             await self._remove(digest)
         return is_here
 
-    async def _is_admitted(self, stored: Stored, provider: PeerId) -> bool:
-        verdict = await self._supervisor.attempt(Admit(stored.path))
+    async def _is_admitted(self, stored: StoredObject, provider: PeerId) -> bool:
+        verdict = await self._supervisor.attempt(CheckSnapshot(stored.path))
         reason = "crashes_trainer" if verdict is None else verdict.reason
         if reason:
             self._node.punish(provider, reason)
@@ -119,8 +119,8 @@ class ModelTransfers:
         self._held[stored.digest] = stored.path
         return True
 
-    async def _download(self, digest: bytes, provider: PeerId, *, durable: bool) -> Stored | None:
-        wanted = Wanted(digest, size_bytes=self._size_bytes, pinned=self._purpose, durable=durable)
+    async def _download(self, digest: bytes, provider: PeerId, *, durable: bool) -> StoredObject | None:
+        wanted = FetchSpec(digest, size_bytes=self._size_bytes, pinned=self._purpose, durable=durable)
         for attempt in range(MAX_TRIES):
             if attempt:
                 await trio.sleep(RETRY.delay(attempt - 1, self._rng))
@@ -146,7 +146,7 @@ class ModelTransfers:
         if before is not None and before != digest:
             await self._offload(self._store.unpin, before, self._mark)
 
-    async def resume(self) -> Stored | None:
+    async def resume(self) -> StoredObject | None:
         """After a restart, hold and return the marked model, if there is one. Remove all other models."""
         objects = await self._offload(self._store.objects)
         marked = next((stored for stored in reversed(objects) if self._mark in stored.pins), None)

@@ -13,7 +13,7 @@ import structlog
 import trio
 
 from peer.core.messages import Message, PeerId
-from peer.core.timers import Uniform
+from peer.core.timers import UniformSource
 from peer.errors import StoreError
 from peer.learning.trainer_supervisor import DISK_RETRY
 from peer.node.node import Node
@@ -39,7 +39,7 @@ class WriteAheadSender(Generic[R]):
         *,
         record: Callable[[], R],
         send: Callable[[PeerId, Message], object],
-        rng: Uniform,
+        rng: UniformSource,
         on_written: Callable[[R], None] = lambda _: None,
         stalled: str = "exchanges_wait_for_the_disk",
     ) -> None:

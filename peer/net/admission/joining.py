@@ -17,18 +17,27 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from peer.core.admission.grants import proof_text
-from peer.core.admission.messages import MAX_ANSWER_BYTES, Elsewhere, JoinAnswer, Knock, Place, Refused, TooOld, Welcome
-from peer.core.admission.rejections import FAULTS, RAISE_LIMIT, SWARM_FULL
+from peer.core.admission.messages import (
+    MAX_ANSWER_BYTES,
+    ClientTooOld,
+    JoinAccepted,
+    JoinAnswer,
+    JoinRedirect,
+    JoinRejected,
+    JoinRequest,
+    MemberAddress,
+)
+from peer.core.admission.rejections import RAISE_LIMIT, REJECTION_REASONS, SWARM_FULL
 from peer.core.admission.ticket import Ticket
 from peer.core.messages import NOT_A_MEMBER, PROTOCOL_VERSION, Grants, Hello, PeerId
 from peer.core.routing.addresses import endpoint_of, is_circuit
-from peer.errors import FramingError, NetError, RefusedEntryError
+from peer.errors import FramingError, JoinRejectedError, NetError
 from peer.identity import Identity, peer_id_of, public_key_of
 from peer.net.admission.serving import FILE_PACE, JOIN_PROTOCOL
 from peer.net.content.protocol import receive_exactly
-from peer.net.dialing import Race, wait_for_punch
+from peer.net.dialing import DialRace, wait_for_punch
 from peer.net.link import MessageReader, send_message
-from peer.net.transport import NOT_SPOKEN, Transport
+from peer.net.transport import UNSUPPORTED_PROTOCOL, Transport
 
 MAX_SHARED = 4096  # peers whose door key is remembered; the oldest entry is dropped
 _NONCE_BYTES = 12
@@ -38,7 +47,7 @@ SHOWN_TO_FORMER_MEMBERS = frozenset({"banned", "invited_by_banned", "used_up"})
 _decoder = msgspec.msgpack.Decoder(Grants)
 
 
-def name_among_strangers(door_key: bytes) -> bytes:
+def discovery_name(door_key: bytes) -> bytes:
     """Return the 32 bytes by which members find each other in the DHT, at meeting points and in the LAN."""
     return hmac.digest(door_key, b"murmuration/rendezvous/1", "sha256")
 
@@ -66,55 +75,57 @@ class PrivateGreeting:
     version. The member then falls back to the first key, which all members have. An answer uses the key of the
     greeting. The shared state may omit a member that was offline for an hour, so the grants in a Hello count too.
 
-    `door_keys()` returns the current key first. `own_grants()` returns the grants that we present. `fault_of(public
-    key, grants)` returns "" for a member. Without grants, it judges by the key alone.
+    `discovery_keys()` returns the current key first. `own_grants()` returns the grants that we present.
+    `rejection_reason(public key, grants)` returns "" for a member. Without grants, it judges by the key alone.
     """
 
     is_private = True
 
     def __init__(
         self,
-        door_keys: Callable[[], Sequence[bytes]],
+        discovery_keys: Callable[[], Sequence[bytes]],
         own_id: PeerId,
         *,
         own_grants: Callable[[], Grants],
-        fault_of: Callable[[bytes, Grants], str],
+        rejection_reason: Callable[[bytes, Grants], str],
         agent: str = "",
     ) -> None:
-        self._door_keys = door_keys
+        self._discovery_keys = discovery_keys
         self._shared: dict[PeerId, _Shared] = {}
         self._own_id = own_id
         self._own_grants = own_grants
-        self._fault_of = fault_of
+        self._rejection_reason = rejection_reason
         self._agent = agent
 
     def hello_to(self, peer: PeerId) -> Hello:
         key = self._key_for(peer)
-        word, nonce = word_of(key, self._own_id, peer), os.urandom(_NONCE_BYTES)
+        word, nonce = hello_token(key, self._own_id, peer), os.urandom(_NONCE_BYTES)
         sealed = cipher_of(key).encrypt(nonce, msgspec.msgpack.encode(self._own_grants()), word)
         return Hello(word, agent=self._agent, credentials=nonce + sealed)
 
-    def fault_in(self, theirs: Hello, peer: PeerId) -> str:
+    def rejection_for(self, theirs: Hello, peer: PeerId) -> str:
         """Return the reason to reject `peer`, or "". A peer without a door key only learns `not_a_member`."""
         if theirs.version != PROTOCOL_VERSION:
             return "wrong_version"
-        keys = self._door_keys()
-        key = next((key for key in keys if hmac.compare_digest(theirs.swarm, word_of(key, peer, self._own_id))), None)
+        keys = self._discovery_keys()
+        key = next(
+            (key for key in keys if hmac.compare_digest(theirs.swarm, hello_token(key, peer, self._own_id))), None
+        )
         if key is None:
             return NOT_A_MEMBER
         nonce, sealed = theirs.credentials[:_NONCE_BYTES], theirs.credentials[_NONCE_BYTES:]
         try:
             grants: Grants = _decoder.decode(cipher_of(key).decrypt(nonce, sealed, theirs.swarm))
-            fault = self._fault_of(public_key_of(peer), grants)
+            fault = self._rejection_reason(public_key_of(peer), grants)
         except (InvalidTag, ValueError, RecursionError):  # ValueError: from msgspec, or an invalid nonce
             return NOT_A_MEMBER
         if not fault:
             self._share(peer, _Shared(key, grants))
         return fault if key == keys[0] or not fault or fault in SHOWN_TO_FORMER_MEMBERS else NOT_A_MEMBER
 
-    def has_another(self, peer: PeerId, *, is_expected: bool) -> bool:
+    def try_next_hello(self, peer: PeerId, *, is_expected: bool) -> bool:
         """Fall back to the first key. Returns False if that key was already tried or `peer` may not see it."""
-        keys = self._door_keys()
+        keys = self._discovery_keys()
         shared = self._shared.get(peer, _Shared(keys[0]))
         shared = shared._replace(is_expected=shared.is_expected or is_expected)
         goes_back = self._key_for(peer) != keys[-1] and self._may_see_older_key(peer, shared)
@@ -128,7 +139,7 @@ class PrivateGreeting:
             del self._shared[next(iter(self._shared))]
 
     def _key_for(self, peer: PeerId) -> bytes:
-        keys, shared = self._door_keys(), self._shared.get(peer)
+        keys, shared = self._discovery_keys(), self._shared.get(peer)
         return (
             shared.key
             if shared is not None and shared.key in keys and self._may_see_older_key(peer, shared)
@@ -138,13 +149,13 @@ class PrivateGreeting:
     def _may_see_older_key(self, peer: PeerId, shared: _Shared) -> bool:
         """Return whether `peer` may be greeted with an older key: it is a member, or expected and merely unknown."""
         try:
-            fault = self._fault_of(public_key_of(peer), shared.grants)
+            fault = self._rejection_reason(public_key_of(peer), shared.grants)
         except ValueError:  # a key of another kind
             return False
         return not fault or (shared.is_expected and fault == "not_invited")
 
 
-def word_of(key: bytes, sender: PeerId, receiver: PeerId) -> bytes:
+def hello_token(key: bytes, sender: PeerId, receiver: PeerId) -> bytes:
     """Return the `swarm` field of the Hello from `sender` to `receiver`."""
     return hmac.digest(key, f"murmuration/hello/1/{sender}/{receiver}".encode(), "sha256")
 
@@ -176,7 +187,7 @@ class NoDirectPathError(NetError):
 class Admitted(NamedTuple):
     """The answer of the member that admits us, and the contents of the task's files. Both are unverified."""
 
-    welcome: Welcome
+    welcome: JoinAccepted
     files: tuple[bytes, ...] = ()
 
 
@@ -195,11 +206,11 @@ async def ask_to_join(
     Members of version 0.2.0 and older use the ticket anyway, but the same `identity` can still join with it. `waits`
     retries unreachable members for `STARTING_S`.
 
-    Raises `RefusedEntryError` with the reason in plain words, or `NetError` if no member is reachable.
+    Raises `JoinRejectedError` with the reason in plain words, or `NetError` if no member is reachable.
     """
     # Relays come first, because they serve only newcomers whose ticket they have seen.
     places, asked = deque(sorted(ticket.places, key=lambda place: any(map(is_circuit, place.addresses)))), set[PeerId]()
-    busy, unreachable = list[Place](), list[Place]()
+    busy, unreachable = list[MemberAddress](), list[MemberAddress]()
     refusal, is_other_version, is_strict = "", False, False
     began = trio.current_time()
     while places and len(asked) < MAX_ASKED:
@@ -208,19 +219,19 @@ async def ask_to_join(
         if member not in asked and member != identity.peer_id:
             asked.add(member)
             on_progress(f"asking the member {member} for admission")
-            match await _try_member(transport, place, _knock(ticket, identity, place, only_looks=only_looks)):
+            match await _try_member(transport, place, _request_join(ticket, identity, place, only_looks=only_looks)):
                 case Admitted() as admitted:
                     return admitted
-                case Elsewhere(places=others):
+                case JoinRedirect(places=others):
                     places.extend(others)
                     refusal = refusal or "not_here"
-                case Refused(reason="busy"):
+                case JoinRejected(reason="busy"):
                     busy.append(place)
-                case Refused(max_members=limit) if limit:
-                    raise RefusedEntryError(SWARM_FULL, _full_message(limit))
-                case Refused(reason=reason) if reason in FAULTS:
+                case JoinRejected(max_members=limit) if limit:
+                    raise JoinRejectedError(SWARM_FULL, _full_message(limit))
+                case JoinRejected(reason=reason) if reason in REJECTION_REASONS:
                     refusal = reason
-                case TooOld() | "of another version":
+                case ClientTooOld() | "of another version":
                     is_other_version = True
                 case "unreachable":
                     unreachable.append(place)
@@ -235,7 +246,7 @@ async def ask_to_join(
             places.extend(again)
             again.clear()
     if refusal:
-        raise RefusedEntryError(refusal, FAULTS[refusal])
+        raise JoinRejectedError(refusal, REJECTION_REASONS[refusal])
     if is_strict:
         raise NoDirectPathError(
             "no direct connection to the member, because both routers are strict. The ticket was not used. Forward "
@@ -249,18 +260,27 @@ async def ask_to_join(
     raise NetError(_unreachable_message(len(asked), ticket.places))
 
 
-async def ask_again(transport: Transport, member: PeerId, swarm: bytes) -> Welcome | None:
-    """Request a new `Welcome` from a connected member, as an admitted device. Returns None for any other outcome."""
+async def ask_again(transport: Transport, member: PeerId, swarm: bytes) -> JoinAccepted | None:
+    """Request a new `JoinAccepted` from a connected member, as an admitted device.
+
+    Returns None for any other outcome.
+    """
     try:
-        answer = await _answer(transport, member, Knock(swarm, wants_files=False))
+        answer = await _answer(transport, member, JoinRequest(swarm, wants_files=False))
     except (NetError, trio.TooSlowError):
         return None
     return answer.welcome if isinstance(answer, Admitted) else None
 
 
 async def _try_member(
-    transport: Transport, place: Place, knock: Knock
-) -> Admitted | Elsewhere | Refused | TooOld | Literal["unreachable", "no direct path", "of another version"]:
+    transport: Transport, place: MemberAddress, request: JoinRequest
+) -> (
+    Admitted
+    | JoinRedirect
+    | JoinRejected
+    | ClientTooOld
+    | Literal["unreachable", "no direct path", "of another version"]
+):
     """Contact one member. It counts as busy if it accepts the connection and then fails slowly."""
     member, asked_at = peer_id_of(place.member), trio.current_time()
     has_answered = False
@@ -278,24 +298,24 @@ async def _try_member(
         return "no direct path"
     try:
         if is_connected:
-            return await _answer(transport, member, knock)
+            return await _answer(transport, member, request)
     except (NetError, trio.TooSlowError) as error:
         log.debug("member_did_not_answer", peer=member, error=str(error))
         if isinstance(error, FramingError) and error.kind in VERSION_FAULTS:
             return "of another version"
     is_slow = trio.current_time() - asked_at > SLOW_S
-    return Refused("busy") if is_slow and (is_connected or has_answered) else "unreachable"
+    return JoinRejected("busy") if is_slow and (is_connected or has_answered) else "unreachable"
 
 
-def _knock(ticket: Ticket, identity: Identity, place: Place, *, only_looks: bool) -> Knock:
-    knock = Knock(ticket.swarm, wants_files=not only_looks, only_looks=only_looks, knows_limit=True)
+def _request_join(ticket: Ticket, identity: Identity, place: MemberAddress, *, only_looks: bool) -> JoinRequest:
+    request = JoinRequest(ticket.swarm, wants_files=not only_looks, only_looks=only_looks, knows_limit=True)
     if ticket.invitation is None:
-        return knock
+        return request
     proof = Identity(ticket.secret).sign(proof_text(ticket.swarm, identity.public_key, place.member))
-    return msgspec.structs.replace(knock, invitation=ticket.invitation, proof=proof)
+    return msgspec.structs.replace(request, invitation=ticket.invitation, proof=proof)
 
 
-async def _is_connected(transport: Transport, member: PeerId, place: Place) -> bool:
+async def _is_connected(transport: Transport, member: PeerId, place: MemberAddress) -> bool:
     """Dial all addresses of a member. Through a limited relay, wait for the direct path, because files follow."""
 
     async def attempt(address: str) -> bool:
@@ -307,26 +327,28 @@ async def _is_connected(transport: Transport, member: PeerId, place: Place) -> b
             return False
         return await wait_for_punch(transport, member)
 
-    race = Race(attempt, trio.CapacityLimiter(MAX_ASKED), has_answered=lambda: transport.has_answered(member))
+    race = DialRace(attempt, trio.CapacityLimiter(MAX_ASKED), has_answered=lambda: transport.has_answered(member))
     return await race.run(place.addresses)
 
 
-async def _answer(transport: Transport, member: PeerId, knock: Knock) -> Admitted | Elsewhere | Refused | TooOld:
+async def _answer(
+    transport: Transport, member: PeerId, request: JoinRequest
+) -> Admitted | JoinRedirect | JoinRejected | ClientTooOld:
     """Send the request to a connected member and read its answer. Raises `NetError` or `trio.TooSlowError`."""
     with trio.fail_after(ANSWER_S) as scope:
         try:
             stream = await transport.open_stream(member, JOIN_PROTOCOL)
         except NetError as error:
-            if str(error).startswith(NOT_SPOKEN):
+            if str(error).startswith(UNSUPPORTED_PROTOCOL):
                 raise FramingError("unknown_protocol", str(error)) from error
             raise
         try:
-            await send_message(stream, knock)
+            await send_message(stream, request)
             reader = MessageReader[JoinAnswer](stream, JoinAnswer, MAX_ANSWER_BYTES)
             answer = await reader.receive()
-            if isinstance(answer, Welcome):
+            if isinstance(answer, JoinAccepted):
                 scope.deadline = math.inf  # `FILE_PACE` sets the deadlines for files
-                return Admitted(answer, await _files(reader, answer.file_bytes if knock.wants_files else ()))
+                return Admitted(answer, await _files(reader, answer.file_bytes if request.wants_files else ()))
         finally:
             with trio.CancelScope(shield=True):  # does not block
                 await stream.reset()
@@ -336,7 +358,7 @@ async def _answer(transport: Transport, member: PeerId, knock: Knock) -> Admitte
 
 
 async def _files(reader: MessageReader[JoinAnswer], sizes: tuple[int, ...]) -> tuple[bytes, ...]:
-    """Receive the files that follow a `Welcome`. Raises `NetError` or `trio.TooSlowError`."""
+    """Receive the files that follow a `JoinAccepted`. Raises `NetError` or `trio.TooSlowError`."""
     if sum(sizes) > MAX_FILES_BYTES:
         raise FramingError("frame_too_long", f"files of {sum(sizes)} bytes, {MAX_FILES_BYTES} allowed")
     files = [bytearray(size) for size in sizes]
@@ -352,7 +374,7 @@ def _full_message(limit: int) -> str:
     )
 
 
-def _unreachable_message(num_asked: int, places: Sequence[Place]) -> str:
+def _unreachable_message(num_asked: int, places: Sequence[MemberAddress]) -> str:
     """Return the message for members that do not answer. It has the addresses that a firewall must allow."""
     if not num_asked:
         return "the ticket names no member to contact; ask for one that was made while a daemon was running"

@@ -1,7 +1,7 @@
 """The server of `/murmuration/join/1`, which answers newcomers: one request and one answer per stream.
 
 Strangers may use this protocol, so its cost is bounded. The server limits concurrent requests, the rate per subnet (/24
-or /48) and the time per request. Only an admitted newcomer gets the task's files, which follow the `Welcome`.
+or /48) and the time per request. Only an admitted newcomer gets the task's files, which follow the `JoinAccepted`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Final
 import msgspec
 import trio
 
-from peer.core.admission.messages import MAX_ANSWER_BYTES, JoinAnswer, Knock, Refused, Welcome
+from peer.core.admission.messages import MAX_ANSWER_BYTES, JoinAccepted, JoinAnswer, JoinRejected, JoinRequest
 from peer.core.messages import PeerId
 from peer.core.routing.rate_limits import DialQuota, DialRates
 from peer.errors import FramingError
-from peer.net.content.protocol import Pace, Uplink
+from peer.net.content.protocol import TransferDeadlines, Uplink
 from peer.net.link import MessageReader, send_message
 from peer.net.transport import FaultLog, Stream, Transport
 
@@ -26,10 +26,10 @@ ANSWER_S = 20.0  # the first admission after a start waits to sync our state wit
 RATES = DialRates(per_s=40.0, burst=120.0, per_place_per_s=1.0, per_place_burst=40.0, max_wait_s=0.0)
 """A request costs about 1 ms of signature checks. A newcomer may send two: for the settings, then for admission."""
 
-FILE_PACE = Pace(min_bytes_per_s=32 * 1024)
+FILE_PACE = TransferDeadlines(min_bytes_per_s=32 * 1024)
 """Files are small and slots are few, so a slower newcomer loses its slot."""
 
-Answer = Callable[[Knock, PeerId], Awaitable[JoinAnswer]]
+Answer = Callable[[JoinRequest, PeerId], Awaitable[JoinAnswer]]
 
 
 class JoinServer:
@@ -65,18 +65,18 @@ class JoinServer:
         if is_busy or self._quota.take(self._ip_of(stream.peer), trio.current_time()) is None:
             self._fault_log.note("too_many_questions", stream.peer)
             with trio.move_on_after(ANSWER_S):
-                await send_message(stream, Refused("busy"))
+                await send_message(stream, JoinRejected("busy"))
                 await stream.aclose()
             return
         self._num_now += 1
         try:
             with trio.fail_after(ANSWER_S):
-                knock = await MessageReader[Knock](stream, Knock).receive()
-                if knock is None:
+                request = await MessageReader[JoinRequest](stream, JoinRequest).receive()
+                if request is None:
                     return
-                answer = await self._answer(knock, stream.peer)
-                files = self._files if isinstance(answer, Welcome) and knock.wants_files else ()
-                if isinstance(answer, Welcome):
+                answer = await self._answer(request, stream.peer)
+                files = self._files if isinstance(answer, JoinAccepted) and request.wants_files else ()
+                if isinstance(answer, JoinAccepted):
                     answer = msgspec.structs.replace(answer, file_bytes=tuple(map(len, files)))
                 await send_message(stream, answer, MAX_ANSWER_BYTES)
             with trio.fail_after(FILE_PACE.piece_s(sum(map(len, files)))):

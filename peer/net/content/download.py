@@ -24,14 +24,14 @@ import trio
 from trio.lowlevel import ParkingLot
 
 from peer.core.downloads import TransferCore
-from peer.core.messages import Chunks, Model, PeerId, Queued, Refuse, Want
+from peer.core.messages import Chunks, FileHeader, FileRefused, FileRequest, PeerId, Queued
 from peer.errors import FetchError, FramingError, IntegrityError, NetError, RootError, StoreError
-from peer.net.content.protocol import CONTENT_PROTOCOL, REASONS, Pace, follows_at_once, receive_exactly
+from peer.net.content.protocol import CONTENT_PROTOCOL, REASONS, TransferDeadlines, follows_at_once, receive_exactly
 from peer.net.link import MessageReader, send_message
 from peer.net.transport import CLEANUP_S, Offload, Stream, Transport, is_better
-from peer.store.chunks import Incoming
+from peer.store.chunks import IncomingFile
 from peer.store.content import ContentStore
-from peer.store.content_objects import Stored
+from peer.store.content_objects import StoredObject
 from peer.store.dag import MAX_ROOT_BYTES, Root, decode_root, root_digest
 
 MAX_PROVIDERS = 8  # used at once
@@ -41,7 +41,7 @@ NUM_WRITERS = 2  # hashing is the slowest step of a download on processors witho
 MAX_ATTEMPTS = 3  # per provider; a broken stream is retried only if it delivered a chunk
 MAX_QUEUED_S = 600.0  # in a provider's queue, as long as it keeps sending `Queued`
 
-Answer = Model | Refuse | Queued | Chunks
+Answer = FileHeader | FileRefused | Queued | Chunks
 Find = Callable[[Callable[[PeerId], None]], Awaitable[None]]
 """Searches for providers and passes each connected one to its callback. Returns when the search is over."""
 Misbehaviour = Callable[[PeerId, str], None]
@@ -50,7 +50,7 @@ Misbehaviour = Callable[[PeerId, str], None]
 log = structlog.get_logger()
 
 
-class Wanted(NamedTuple):
+class FetchSpec(NamedTuple):
     """The file to fetch, and how to store it."""
 
     digest: bytes
@@ -75,11 +75,13 @@ class Provider:
     If a better path to the peer opens, the stream gets no more requests, and a new stream fetches the rest.
     """
 
-    def __init__(self, peer: PeerId, transport: Transport, wanted: Wanted, pace: Pace, download: Download) -> None:
+    def __init__(
+        self, peer: PeerId, transport: Transport, wanted: FetchSpec, pace: TransferDeadlines, download: Download
+    ) -> None:
         self.peer = peer
         self.has_delivered = False  # a chunk has arrived in this attempt
         self._transport = transport
-        self._want = Want(wanted.request_id, wanted.digest)
+        self._want = FileRequest(wanted.request_id, wanted.digest)
         self._size_bytes = wanted.size_bytes
         self._pace = pace
         self._download = download
@@ -159,7 +161,7 @@ class Provider:
             elif self._has_better_path(stream):
                 return
             else:
-                with trio.move_on_at(self._download.core.look_again_at(self.peer, trio.current_time())):
+                with trio.move_on_at(self._download.core.next_request_at(self.peer, trio.current_time())):
                     await self._download.changed.park()
 
     def _has_better_path(self, stream: Stream) -> bool:
@@ -195,8 +197,8 @@ class Provider:
             self._download.release(chunk)
 
 
-def _checked(answer: Answer | None, want: Want) -> Model:
-    """Return the `Model` header that answers `want`. Raises `FetchError` for any other answer."""
+def _checked(answer: Answer | None, want: FileRequest) -> FileHeader:
+    """Return the `FileHeader` header that answers `want`. Raises `FetchError` for any other answer."""
     if answer is None:
         raise FetchError("cut_short", "no answer", misbehaved=True)
     if isinstance(answer, Chunks):
@@ -205,7 +207,7 @@ def _checked(answer: Answer | None, want: Want) -> Model:
         raise FetchError("wrong_request_id", f"{answer.request_id} instead of {want.request_id}", misbehaved=True)
     if isinstance(answer, Queued):
         raise AssertionError("waited for in `_wait_for_answer`")
-    if isinstance(answer, Refuse):
+    if isinstance(answer, FileRefused):
         raise FetchError(f"refused:{answer.reason if answer.reason in REASONS else 'other'}")
     if answer.sha256 != want.sha256:
         raise FetchError("wrong_hash", "in the header", misbehaved=True)
@@ -229,12 +231,12 @@ class Download:
         self,
         transport: Transport,
         store: ContentStore,
-        wanted: Wanted,
-        pace: Pace,
+        wanted: FetchSpec,
+        pace: TransferDeadlines,
         offload: Offload,
         on_misbehaviour: Misbehaviour,
     ) -> None:
-        self.stored: Stored | None = None
+        self.stored: StoredObject | None = None
         self.failure: FetchError | None = None
         self.is_gone = trio.Event()
         self._transport = transport
@@ -245,7 +247,7 @@ class Download:
         self._on_misbehaviour = on_misbehaviour
         self._on_progress: Callable[[FetchProgress], None] = _ignore
         self._root: Root | None = None
-        self._incoming: Incoming | None = None
+        self._incoming: IncomingFile | None = None
         self.core = TransferCore((), 1)  # replaced when the root block arrives
         self._beginning = trio.Lock()
         self.changed = ParkingLot()  # wakes idle providers when there may be new work
@@ -262,7 +264,7 @@ class Download:
 
     async def run(
         self, providers: Iterable[PeerId], find: Find | None, on_progress: Callable[[FetchProgress], None]
-    ) -> Stored:
+    ) -> StoredObject:
         self._on_progress = on_progress
         try:
             async with trio.open_nursery() as nursery:
@@ -401,7 +403,7 @@ class Download:
         if self._wanted.max_bytes is not None and root.size_bytes > self._wanted.max_bytes:
             raise FetchError("too_large", f"{root.size_bytes} bytes")
         begin = partial(self._store.begin, block, pinned=self._wanted.pinned, durable=self._wanted.durable)
-        incoming: Incoming = await self._offload(begin)
+        incoming: IncomingFile = await self._offload(begin)
         missing = incoming.missing()
         self._have_bytes = incoming.have_bytes
         self.core = TransferCore(missing, root.chunk_bytes)
@@ -435,7 +437,7 @@ class Download:
             try:
                 await self._offload(self._incoming.write, chunk.number, chunk.data)
             except IntegrityError as error:
-                self.core.spoiled(chunk.number)
+                self.core.corrupted(chunk.number)
                 chunk.provider.end(FetchError("wrong_hash", str(error), misbehaved=True))
             except StoreError as error:
                 self._fail(FetchError("disk", str(error)))
@@ -461,25 +463,25 @@ class Fetcher:
         transport: Transport,
         store: ContentStore,
         *,
-        pace: Pace | None = None,
+        pace: TransferDeadlines | None = None,
         offload: Offload = trio.to_thread.run_sync,
         on_misbehaviour: Misbehaviour = _ignore,
     ) -> None:
         self._transport = transport
         self._store = store
-        self._pace = pace or Pace()
+        self._pace = pace or TransferDeadlines()
         self._offload = offload
         self._on_misbehaviour = on_misbehaviour
-        self._under_way: dict[bytes, Download] = {}
+        self._in_flight: dict[bytes, Download] = {}
 
     async def fetch(
         self,
-        wanted: Wanted,
+        wanted: FetchSpec,
         providers: Iterable[PeerId] = (),
         *,
         find: Find | None = None,
         on_progress: Callable[[FetchProgress], None] = _ignore,
-    ) -> Stored:
+    ) -> StoredObject:
         """Download a file from connected peers: `providers`, and any that `find` adds meanwhile.
 
         Raises `FetchError` if all providers fail. Its kind is `no_provider`, unless there was exactly one provider:
@@ -491,20 +493,20 @@ class Fetcher:
         `too_large` means that the file exceeds `max_bytes`. `disk` means that the store failed, and ends the download
         at once.
         """
-        download = self._under_way.get(wanted.digest)
+        download = self._in_flight.get(wanted.digest)
         if download is not None:
             for provider in providers:
                 download.add_provider(provider)
             return await self._join(download, wanted)
         download = Download(self._transport, self._store, wanted, self._pace, self._offload, self._on_misbehaviour)
-        self._under_way[wanted.digest] = download
+        self._in_flight[wanted.digest] = download
         try:
             return await download.run(providers, find, on_progress)
         finally:
-            del self._under_way[wanted.digest]
+            del self._in_flight[wanted.digest]
             download.is_gone.set()
 
-    async def _join(self, download: Download, wanted: Wanted) -> Stored:
+    async def _join(self, download: Download, wanted: FetchSpec) -> StoredObject:
         await download.is_gone.wait()
         if download.stored is None:
             raise download.failure or FetchError("broken", "the running download was cancelled")

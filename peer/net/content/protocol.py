@@ -24,7 +24,7 @@ from typing import Any, Final
 import trio
 from trio.lowlevel import ParkingLot
 
-from peer.core.messages import Chunks, Get, Model, PeerId, Queued, Refuse, Want
+from peer.core.messages import ChunkRequest, Chunks, FileHeader, FileRefused, FileRequest, PeerId, Queued
 from peer.core.uploads import UplinkCore, Upload, UploadLimits, UploadSlots
 from peer.errors import FetchError, FramingError, NetError, StoreError
 from peer.net.link import MessageReader, encode_frame, send_message
@@ -37,7 +37,7 @@ CONTENT_PROTOCOL: Final = "/murmuration/content/1"
 INLINE_BYTES = MIB  # the largest file that follows its root block without a Get
 MAX_GET_CHUNKS = 64  # in one request
 REASONS = ("busy", "unknown", "not_a_member", "banned")  # in a Refuse; all other reasons are counted as "other"
-BLOCK_BYTES = 64 * 1024  # the unit in which `Pace` measures progress
+BLOCK_BYTES = 64 * 1024  # the unit in which `TransferDeadlines` measures progress
 PIECE_BYTES = MIB  # per write without a rate limit; each write costs several turns of the event loop
 LIMITED_PIECE_BYTES = 256 * 1024  # under a rate limit, uploads take turns with pieces of at most this size
 MIN_PIECE_BYTES = 4 * 1024
@@ -48,13 +48,13 @@ IDLE_STALLS = 3  # a client may keep a stream without requests for this many tim
 SPARE_CHUNKS = 64  # a client may request the whole file twice, plus this many chunks
 DEFAULT_BOUNDS = UploadLimits()
 
-Permit = Callable[[PeerId, Want], str]
+Permit = Callable[[PeerId, FileRequest], str]
 """Decides without blocking whether a peer gets a file. Returns the reason to refuse, or ""."""
 Piece = bytes | memoryview
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class TransferDeadlines:
     """The minimum progress of a transfer.
 
     At least one byte must arrive every `stall_s`, which detects silence. Every `BLOCK_BYTES` add a limited time to the
@@ -78,7 +78,7 @@ def follows_at_once(root: Root) -> bool:
     return root.size_bytes <= INLINE_BYTES and len(root.chunks) == 1
 
 
-async def receive_exactly(reader: MessageReader[Any], buffer: memoryview, pace: Pace) -> None:
+async def receive_exactly(reader: MessageReader[Any], buffer: memoryview, pace: TransferDeadlines) -> None:
     """Fill `buffer` with the next raw bytes.
 
     Raises `FetchError` if the stream ends early, `NetError`, and `trio.TooSlowError`.
@@ -112,7 +112,7 @@ class Uplink:
         self._granted = ParkingLot()
         self.num_bytes = 0
 
-    async def send(self, stream: Stream, data: bytes | memoryview, pace: Pace) -> None:
+    async def send(self, stream: Stream, data: bytes | memoryview, pace: TransferDeadlines) -> None:
         """Send all of `data`. Raises `NetError`, and `trio.TooSlowError` if the receiver is too slow."""
         view = memoryview(data)
         for start in range(0, len(view), self._piece_bytes):
@@ -153,7 +153,7 @@ class ContentServer:
         permit: Permit,
         *,
         is_guest: Callable[[PeerId], bool] = lambda peer: False,  # noqa: ARG005
-        pace: Pace | None = None,
+        pace: TransferDeadlines | None = None,
         uplink: Uplink | None = None,
         bounds: UploadLimits = DEFAULT_BOUNDS,
         offload: Offload = trio.to_thread.run_sync,
@@ -163,7 +163,7 @@ class ContentServer:
         self._store = store
         self._permit = permit
         self._is_guest = is_guest
-        self._pace = pace or Pace()
+        self._pace = pace or TransferDeadlines()
         self._offload = offload
         self._places = UploadSlots(bounds)
         self._freed = ParkingLot()
@@ -172,7 +172,7 @@ class ContentServer:
 
     @property
     def num_uploads(self) -> int:
-        return self._places.num_going_on
+        return self._places.num_active
 
     def register(self, transport: Transport) -> None:
         """Serve the protocol on `transport`. Uploads run in the transport's tasks."""
@@ -180,10 +180,10 @@ class ContentServer:
 
     async def handle(self, stream: Stream) -> None:
         try:
-            reader = MessageReader[Want | Get](stream, Want | Get)
+            reader = MessageReader[FileRequest | ChunkRequest](stream, FileRequest | ChunkRequest)
             with trio.fail_after(self._pace.stall_s):
                 want = await reader.receive()
-            if isinstance(want, Get):
+            if isinstance(want, ChunkRequest):
                 raise FramingError("unexpected_message", "a Get before any Want")
             if want is not None:
                 await self._answer(stream, reader, want)
@@ -194,7 +194,9 @@ class ContentServer:
         except NetError:
             pass  # the client disconnected, or needs no more
 
-    async def _answer(self, stream: Stream, reader: MessageReader[Want | Get], want: Want) -> None:
+    async def _answer(
+        self, stream: Stream, reader: MessageReader[FileRequest | ChunkRequest], want: FileRequest
+    ) -> None:
         if reason := self._permit(stream.peer, want):
             await self._refuse(stream, want, reason)
             return
@@ -211,7 +213,7 @@ class ContentServer:
             self._places.leave(upload)
             self._freed.unpark_all()
 
-    async def _wait_for_slot(self, stream: Stream, want: Want, upload: Upload) -> bool:
+    async def _wait_for_slot(self, stream: Stream, want: FileRequest, upload: Upload) -> bool:
         """Wait in the queue and send the client its position. Returns False after `MAX_QUEUED_S`."""
         latest = trio.current_time() + MAX_QUEUED_S
         while (place := self._places.num_before(upload)) and trio.current_time() < latest:
@@ -222,12 +224,14 @@ class ContentServer:
                     await self._freed.park()
         return not place
 
-    async def _refuse(self, stream: Stream, want: Want, reason: str) -> None:
+    async def _refuse(self, stream: Stream, want: FileRequest, reason: str) -> None:
         with trio.fail_after(self._pace.stall_s):
-            await send_message(stream, Refuse(want.request_id, reason))
+            await send_message(stream, FileRefused(want.request_id, reason))
         await stream.aclose()
 
-    async def _upload(self, stream: Stream, reader: MessageReader[Want | Get], want: Want) -> None:
+    async def _upload(
+        self, stream: Stream, reader: MessageReader[FileRequest | ChunkRequest], want: FileRequest
+    ) -> None:
         try:
             block, held = await self._offload(self._open, want.sha256)
         except StoreError:  # missing, evicted since the call of `permit`, or damaged
@@ -257,7 +261,9 @@ class _Upload:
     without a thread, because the switch costs more than the copy.
     """
 
-    def __init__(self, stream: Stream, reader: MessageReader[Want | Get], held: Reader, server: ContentServer) -> None:
+    def __init__(
+        self, stream: Stream, reader: MessageReader[FileRequest | ChunkRequest], held: Reader, server: ContentServer
+    ) -> None:
         self._stream = stream
         self._reader = reader
         self._held = held
@@ -266,9 +272,9 @@ class _Upload:
         self._uplink = server.uplink
         self._num_allowed = 2 * len(held.root.chunks) + SPARE_CHUNKS
 
-    async def run(self, want: Want, block: bytes) -> None:
+    async def run(self, want: FileRequest, block: bytes) -> None:
         root = self._held.root
-        head = encode_frame(Model(want.request_id, want.sha256, root.size_bytes, root_bytes=len(block))) + block
+        head = encode_frame(FileHeader(want.request_id, want.sha256, root.size_bytes, root_bytes=len(block))) + block
         await self._send(head)
         if follows_at_once(root):
             await self._send(await self._offload(self._held.read, 0))
@@ -301,7 +307,7 @@ class _Upload:
             except (NetError, StoreError, trio.TooSlowError) as error:
                 failures.append(error)
 
-    async def _next_get(self) -> Get | None:
+    async def _next_get(self) -> ChunkRequest | None:
         """Return the next request, or None if the client has finished or was idle for too long.
 
         Raises `FramingError` for a request that no honest client makes.
@@ -310,7 +316,7 @@ class _Upload:
             get = await self._reader.receive()
             if get is None:
                 return None
-            if isinstance(get, Want):
+            if isinstance(get, FileRequest):
                 raise FramingError("unexpected_message", "a second Want")
             if not 1 <= get.count <= MAX_GET_CHUNKS or get.first + get.count > len(self._held.root.chunks):
                 raise FramingError("bad_request", f"{get.count} chunks from {get.first} on")

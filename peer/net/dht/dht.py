@@ -33,15 +33,15 @@ from peer.core.routing.kademlia_records import (
     ValueSearch,
     decode_pointer,
     encode_pointer,
-    most_believable,
     pointer_key,
+    ranked_pointers,
     swarm_topic,
 )
 from peer.core.timers import Backoff
 from peer.errors import NetError
 from peer.identity import Identity, signed
-from peer.net.dht.neighbourhood import MULTIHASH, KnownPeers, Server
-from peer.net.dht.searching import Publisher, Searches
+from peer.net.dht.neighbourhood import MULTIHASH, DhtServer, KnownPeers
+from peer.net.dht.searching import DhtLookups, Publisher
 from peer.net.dht.settings import DhtSettings
 from peer.net.transport import FaultLog, Transport
 
@@ -94,11 +94,11 @@ class Dht:
             is_in_use=is_in_use,
         )
         self.table = self._peers.table
-        self._searches = Searches(self._peers, self.settings, clock, fault_log)
+        self._searches = DhtLookups(self._peers, self.settings, clock, fault_log)
         self._publisher = Publisher(self._peers, self._searches, validators, self.settings, rng, clock)
         self._records = RecordStore(transport.peer_id, validators)
         self._providers = ProviderStore(transport.peer_id, ttl_s=self.settings.provider_ttl_s)
-        self._server = Server(self._peers, self.settings, self._records, self._providers, clock, fault_log)
+        self._server = DhtServer(self._peers, self.settings, self._records, self._providers, clock, fault_log)
         self._news = trio.Event()  # set when bootstrap peers are added
         self._joined = trio.Event()
         self._was_at = frozenset(self._peers.own().addresses)
@@ -249,7 +249,7 @@ class Dht:
         """Check silent peers, refresh stale buckets and delete expired records."""
         while True:
             await trio.sleep(UPKEEP_S * self._rng.uniform(0.8, 1.2))
-            for contact in self.table.doubtful(trio.current_time())[: 2 * MAX_REFRESHED]:
+            for contact in self.table.to_probe(trio.current_time())[: 2 * MAX_REFRESHED]:
                 await self._peers.check(contact)
             for number in self.table.buckets_to_refresh(trio.current_time())[:MAX_REFRESHED]:
                 await self.closest(self.table.key_in_bucket(number, lambda: self._rng.randbytes(16)))
@@ -347,7 +347,7 @@ class SwarmPointers:
         async with trio.open_nursery() as nursery:
             for author in authors:
                 nursery.start_soon(read, author)
-        return most_believable(found)
+        return ranked_pointers(found)
 
     async def members(self) -> list[Contact]:
         """Return the peers that claim to be members, with their addresses."""

@@ -1,4 +1,4 @@
-"""The DHT's contact with other peers: requests (`Calls`), the routing table (`KnownPeers`) and the `Server`."""
+"""The DHT's contact with other peers: requests (`DhtClient`), the routing table (`KnownPeers`) and the `DhtServer`."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from peer.core.routing.kademlia_records import ProviderStore, RecordError, Recor
 from peer.core.routing.rate_limits import PeerTokenBuckets
 from peer.errors import FramingError, NetError
 from peer.net.dht.settings import DhtSettings
-from peer.net.dht.wire import KadMessage, Kind, receive, send
-from peer.net.dialing import Race
+from peer.net.dht.wire import KadMessage, KadMessageType, receive, send
+from peer.net.dialing import DialRace
 from peer.net.transport import CLEANUP_S, FaultLog, Stream, Transport
 
 MAX_DIALS = 16  # at once
 
 
-class Calls:
+class DhtClient:
     """Sends requests to DHT peers, one per stream. It dials first if necessary, within the same deadline.
 
     Addresses come from strangers, so only those that are routable from here are dialed (`peer.core.routing.kademlia`).
@@ -54,7 +54,7 @@ class Calls:
         self._fault_log = fault_log
         self._is_in_use = is_in_use
         self._opened: OrderedDict[PeerId, None] = OrderedDict()  # least recently used first
-        self._under_way: Counter[PeerId] = Counter()
+        self._in_flight: Counter[PeerId] = Counter()
         self._dials = trio.CapacityLimiter(MAX_DIALS)
 
     async def ask(self, contact: Contact, request: KadMessage, *, is_given: bool = False) -> KadMessage:
@@ -82,7 +82,7 @@ class Calls:
     async def _stream(self, contact: Contact, is_given: bool) -> AsyncIterator[Stream]:
         """Open a stream. The deadline also covers the body of the `async with`."""
         peer = contact.peer
-        self._under_way[peer] += 1
+        self._in_flight[peer] += 1
         stream = None
         is_done = False
         try:
@@ -98,9 +98,9 @@ class Calls:
             self._fault_log.note(error.kind, peer, detail=str(error))
             raise
         finally:
-            self._under_way[peer] -= 1
-            if not self._under_way[peer]:
-                del self._under_way[peer]
+            self._in_flight[peer] -= 1
+            if not self._in_flight[peer]:
+                del self._in_flight[peer]
             if stream is not None and not is_done:
                 with trio.CancelScope(deadline=trio.current_time() + CLEANUP_S, shield=True):
                     await stream.reset()
@@ -111,7 +111,7 @@ class Calls:
             self._opened.pop(peer, None)
             await self._make_room()
             addresses = contact.addresses if is_given else self._realm().worth_dialing(contact.addresses)
-            race = Race(self._dial, self._dials, has_answered=partial(self._transport.has_answered, peer))
+            race = DialRace(self._dial, self._dials, has_answered=partial(self._transport.has_answered, peer))
             if not await race.run([f"{address}/p2p/{peer}" for address in addresses]):
                 raise NetError(f"{peer} cannot be reached at any of {len(addresses)} addresses")
             self._opened[peer] = None
@@ -129,7 +129,7 @@ class Calls:
         for peer in list(self._opened):
             if len(self._opened) < self._settings.max_connections:
                 return
-            if self._under_way[peer]:
+            if self._in_flight[peer]:
                 continue
             self._opened.pop(peer, None)  # another task may have removed it while we waited
             if self._transport.path(peer) is not None and not self._is_in_use(peer):
@@ -163,7 +163,7 @@ class KnownPeers:
         self.own_id = transport.peer_id
         self.table = RoutingTable(transport.peer_id, settings.table)
         self.address_cache = AddressCache()
-        self.calls = Calls(transport, settings, self.realm, fault_log, is_in_use)
+        self.calls = DhtClient(transport, settings, self.realm, fault_log, is_in_use)
         self.given: list[Contact] = []  # the operator's bootstrap peers
         self._addresses = addresses
         self._ip_of = ip_of
@@ -198,13 +198,13 @@ class KnownPeers:
         useful = (self.useful(contact) for contact in contacts if contact.peer != self.own_id)
         return [contact for contact in useful if contact.addresses]
 
-    def request(self, kind: Kind, key: bytes, value: bytes | None = None) -> KadMessage:
+    def request(self, kind: KadMessageType, key: bytes, value: bytes | None = None) -> KadMessage:
         """Return a request that includes our addresses."""
         return KadMessage(kind, key, value, closer=(self.own(),), serves=self.is_server)
 
     async def find_node(self, contact: Contact, key: bytes, *, is_given: bool = False) -> Sequence[Contact]:
         """Return the peers near `key` that `contact` knows. Raises `NetError`."""
-        answer = await self.calls.ask(contact, self.request(Kind.FIND_NODE, key), is_given=is_given)
+        answer = await self.calls.ask(contact, self.request(KadMessageType.FIND_NODE, key), is_given=is_given)
         return answer.closer
 
     async def check(self, contact: Contact, *, is_given: bool = False) -> None:
@@ -220,9 +220,9 @@ class KnownPeers:
             self.answered(itself)
 
     def answered(self, contact: Contact) -> None:
-        doubtful = self.table.heard(contact, trio.current_time(), self._ip_of(contact.peer))
-        if doubtful is not None:
-            self._check_soon(doubtful)
+        to_probe = self.table.heard(contact, trio.current_time(), self._ip_of(contact.peer))
+        if to_probe is not None:
+            self._check_soon(to_probe)
 
     def asked_by(self, peer: PeerId, itself: Contact | None, serves: bool) -> None:
         """Record a requester's addresses, and queue a check if it claims to serve.
@@ -261,7 +261,7 @@ MAX_ASKERS = 1024  # peers whose rate limit is remembered; a forgotten peer star
 MULTIHASH = bytes.fromhex("1220")  # SHA-256, 32 bytes
 
 
-class Server:
+class DhtServer:
     """Answers DHT requests. Only peers that are reachable run it. `clock` is Unix time.
 
     Requests on a stream are sequential. A peer that exceeds its rate limit loses the stream.
@@ -316,23 +316,25 @@ class Server:
     def _answer(self, asker: PeerId, request: KadMessage) -> KadMessage | None:
         key, now = request.key, self._clock()
         match request.kind:
-            case Kind.PING:
-                return KadMessage(Kind.PING)
-            case Kind.FIND_NODE:
-                return KadMessage(Kind.FIND_NODE, closer=(*self._found(asker, key), *self._closer(asker, key)))
-            case Kind.GET_VALUE:
-                return KadMessage(Kind.GET_VALUE, key, self._records.get(key, now), self._closer(asker, key))
-            case Kind.PUT_VALUE:
+            case KadMessageType.PING:
+                return KadMessage(KadMessageType.PING)
+            case KadMessageType.FIND_NODE:
+                return KadMessage(
+                    KadMessageType.FIND_NODE, closer=(*self._found(asker, key), *self._closer(asker, key))
+                )
+            case KadMessageType.GET_VALUE:
+                return KadMessage(KadMessageType.GET_VALUE, key, self._records.get(key, now), self._closer(asker, key))
+            case KadMessageType.PUT_VALUE:
                 if request.value is None:
                     raise FramingError("bad_message", "nothing to put")
                 self._records.put(key, request.value, now)
-                return KadMessage(Kind.PUT_VALUE, key, request.value)
-            case Kind.GET_PROVIDERS:
+                return KadMessage(KadMessageType.PUT_VALUE, key, request.value)
+            case KadMessageType.GET_PROVIDERS:
                 found = tuple(
                     self._with_newest_addresses(one) for one in self._providers.get(key, now)[:MAX_PROVIDERS_ANSWERED]
                 )
-                return KadMessage(Kind.GET_PROVIDERS, key, closer=self._closer(asker, key), providers=found)
-            case Kind.ADD_PROVIDER:
+                return KadMessage(KadMessageType.GET_PROVIDERS, key, closer=self._closer(asker, key), providers=found)
+            case KadMessageType.ADD_PROVIDER:
                 self._add_provider(asker, request, now)
                 return None
 

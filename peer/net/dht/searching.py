@@ -10,11 +10,11 @@ import trio
 from peer.core.messages import PeerId
 from peer.core.routing.kademlia import Contact, peer_id_bytes, position_of
 from peer.core.routing.kademlia_lookup import Lookup
-from peer.core.routing.kademlia_records import Publications, RecordError, Validators, ValueSearch
+from peer.core.routing.kademlia_records import RecordError, RepublishSchedule, Validators, ValueSearch
 from peer.errors import NetError
 from peer.net.dht.neighbourhood import KnownPeers
 from peer.net.dht.settings import DhtSettings
-from peer.net.dht.wire import KadMessage, Kind
+from peer.net.dht.wire import KadMessage, KadMessageType
 from peer.net.transport import FaultLog
 
 MAX_PROVIDERS = 64
@@ -22,7 +22,7 @@ MAX_PROVIDERS = 64
 Query = Callable[[Contact], Awaitable[Sequence[Contact]]]
 
 
-class Searches:
+class DhtLookups:
     """Looks up peers, values and providers, at most `max_lookups` at once. `clock` is Unix time."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Searches:
         limit = min(limit, MAX_PROVIDERS)
 
         async def ask(contact: Contact) -> Sequence[Contact]:
-            answer = await self._peers.calls.ask(contact, self._peers.request(Kind.GET_PROVIDERS, key))
+            answer = await self._peers.calls.ask(contact, self._peers.request(KadMessageType.GET_PROVIDERS, key))
             for provider in map(self._peers.useful, answer.providers):
                 is_better = provider.peer not in found or not found[provider.peer].addresses
                 if is_better and provider.peer != own and len(found) < MAX_PROVIDERS:
@@ -71,7 +71,7 @@ class Searches:
         """Feed `search` with the values of the peers nearest to `key`. Returns the peers that lack the best value."""
 
         async def ask(contact: Contact) -> Sequence[Contact]:
-            answer = await self._peers.calls.ask(contact, self._peers.request(Kind.GET_VALUE, key))
+            answer = await self._peers.calls.ask(contact, self._peers.request(KadMessageType.GET_VALUE, key))
             self.receive(search, contact.peer, answer.value)
             return answer.closer
 
@@ -135,7 +135,7 @@ class Publisher:
     def __init__(
         self,
         peers: KnownPeers,
-        searches: Searches,
+        searches: DhtLookups,
         validators: Validators,
         settings: DhtSettings,
         rng: random.Random,
@@ -145,8 +145,8 @@ class Publisher:
         self._searches = searches
         self._validators = validators
         self._clock = clock
-        self._provided = Publications(settings.reprovide_s, rng, MAX_PUBLISHED)
-        self._put = Publications(settings.republish_s, rng, MAX_PUBLISHED)
+        self._provided = RepublishSchedule(settings.reprovide_s, rng, MAX_PUBLISHED)
+        self._put = RepublishSchedule(settings.republish_s, rng, MAX_PUBLISHED)
         self._values: dict[bytes, bytes] = {}
         self._wakeup = trio.Event()
 
@@ -191,11 +191,11 @@ class Publisher:
 
     async def give(self, key: bytes, value: bytes, contacts: Sequence[Contact]) -> int:
         """Store a value at these peers. Returns how many accepted it."""
-        request = self._peers.request(Kind.PUT_VALUE, key, value)
+        request = self._peers.request(KadMessageType.PUT_VALUE, key, value)
         return await self._send_to_all(contacts, lambda contact: self._peers.calls.ask(contact, request))
 
     async def _publish(
-        self, publications: Publications, key: bytes, publish: Callable[[bytes], Awaitable[int]]
+        self, publications: RepublishSchedule, key: bytes, publish: Callable[[bytes], Awaitable[int]]
     ) -> bool:
         num_reached = 0
         try:
@@ -209,7 +209,9 @@ class Publisher:
         own = self._peers.own()
         if not own.addresses:
             return 0
-        message = KadMessage(Kind.ADD_PROVIDER, key, closer=(own,), providers=(own,), serves=self._peers.is_server)
+        message = KadMessage(
+            KadMessageType.ADD_PROVIDER, key, closer=(own,), providers=(own,), serves=self._peers.is_server
+        )
         nearest = await self._searches.closest(key)
         return await self._send_to_all(nearest, lambda contact: self._peers.calls.notify(contact, message))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from peer.core.routing.kademlia import TableConfig
+from peer.core.routing.kademlia import RoutingTableConfig
 from peer.core.routing.kademlia_lookup import LookupConfig
 from peer.core.routing.kademlia_records import PROVIDER_TTL_S, REPROVIDE_S
 
@@ -17,7 +17,7 @@ class DhtSettings:
 
     protocol: str = PROTOCOL
     is_public: bool = False  # peers may have any kind of key, and only their TCP addresses are used
-    table: TableConfig = field(default_factory=TableConfig)
+    table: RoutingTableConfig = field(default_factory=RoutingTableConfig)
     lookup: LookupConfig = field(default_factory=LookupConfig)
     query_s: float = 5.0  # one request, including the dial
     lookup_s: float = 20.0  # one search, which then returns its partial result

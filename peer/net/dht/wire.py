@@ -31,7 +31,7 @@ MAX_ADDRESS_BYTES = 256
 MEMORY = b"/memory/"  # addresses of a network in memory have no binary form; 0x2f begins no multiaddr
 
 
-class Kind(IntEnum):
+class KadMessageType(IntEnum):
     """The type of a message."""
 
     PUT_VALUE = 0
@@ -46,7 +46,7 @@ class Kind(IntEnum):
 class KadMessage:
     """A request or an answer. In a request, `serves` means that the sender (in `closer`) is a DHT server."""
 
-    kind: Kind
+    kind: KadMessageType
     key: bytes = b""
     value: bytes | None = None
     closer: tuple[Contact, ...] = ()
@@ -82,7 +82,7 @@ def _put(wire: Message.Peer, contact: Contact, *, serves: bool) -> None:
 def decode(wire: Message, *, is_public: bool = False) -> KadMessage:
     """Check and convert a received message. `DhtSettings` explains `is_public`. Raises `FramingError`."""
     try:
-        kind = Kind(wire.type)
+        kind = KadMessageType(wire.type)
     except ValueError as error:
         raise FramingError("bad_message", str(error)[:200]) from None
     value = wire.record.value if wire.HasField("record") else None

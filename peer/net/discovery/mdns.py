@@ -59,7 +59,7 @@ def service_of(swarm: bytes) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Packet:
+class MdnsPacket:
     """The part of a packet that concerns our service: a question, or the addresses of peers."""
 
     is_asked: bool
@@ -88,23 +88,23 @@ def answer(service: str, name: str, ip: str, addresses: Sequence[str], ttl_s: in
     return out.packets()[0]
 
 
-def read(packet: bytes, sender_ip: str, service: str, name: str) -> Packet:
+def read(packet: bytes, sender_ip: str, service: str, name: str) -> MdnsPacket:
     """Parse a packet. An invalid packet gives an empty result.
 
     Only addresses with the sender's IP are accepted, so that a sender cannot make us dial a third party.
     """
     message = DNSIncoming(packet)
     if not message.valid:
-        return Packet(is_asked=False, found={})
+        return MdnsPacket(is_asked=False, found={})
     if message.is_query():
         names = {question.name.lower() for question in message.questions if question.type in (PTR, TXT, SRV, ANY)}
-        return Packet(is_asked=not names.isdisjoint((service, f"{name}.{service}")), found={})
+        return MdnsPacket(is_asked=not names.isdisjoint((service, f"{name}.{service}")), found={})
     texts = [
         record.text
         for record in message.answers()[:MAX_RECORDS]
         if isinstance(record, DNSText) and record.ttl > 0 and record.name.lower().endswith(f".{service}")
     ]
-    return Packet(is_asked=False, found=_peers(texts, sender_ip))
+    return MdnsPacket(is_asked=False, found=_peers(texts, sender_ip))
 
 
 def _peers(texts: Iterable[bytes], sender_ip: str) -> dict[PeerId, tuple[str, ...]]:
@@ -155,7 +155,7 @@ log = structlog.get_logger()
 OnFound = Callable[[PeerId, tuple[str, ...]], None]
 
 
-class Cable(Protocol):
+class Multicast(Protocol):
     """Multicast on several interfaces, which are identified by their IP. Methods may raise `OSError`."""
 
     def use(self, ips: Sequence[str]) -> None:
@@ -172,7 +172,7 @@ class Cable(Protocol):
 
 
 class MulticastSocket:
-    """The real `Cable`. Raises `OSError` if multicast is unavailable."""
+    """The real `Multicast`. Raises `OSError` if multicast is unavailable."""
 
     def __init__(self) -> None:
         self._ips: frozenset[str] = frozenset()
@@ -216,15 +216,15 @@ class MulticastSocket:
         self._socket.close()
 
 
-async def open_multicast() -> Cable:
+async def open_multicast() -> Multicast:
     """Open the device's multicast. Raises `OSError`."""
-    cable = MulticastSocket()
+    multicast = MulticastSocket()
     try:
-        await cable.bind()
+        await multicast.bind()
     except OSError:
-        cable.close()
+        multicast.close()
         raise
-    return cable
+    return multicast
 
 
 class Mdns:
@@ -239,7 +239,7 @@ class Mdns:
         addresses: Callable[[], Sequence[str]],
         on_found: OnFound,
         interfaces: Callable[[], Sequence[str]] = lambda: interface_addresses(socket.AF_INET),
-        open_cable: Callable[[], Awaitable[Cable]] = open_multicast,
+        open_medium: Callable[[], Awaitable[Multicast]] = open_multicast,
     ) -> None:
         self._own = own
         self._service = service
@@ -248,7 +248,7 @@ class Mdns:
         self._addresses = addresses
         self._on_found = on_found
         self._interfaces = interfaces
-        self._open_cable = open_cable
+        self._open_medium = open_medium
         self._is_asked = trio.Event()
         self._is_moved = trio.Event()
         self._has_logged = False
@@ -285,48 +285,48 @@ class Mdns:
         return places
 
     async def _take_part(self) -> None:
-        cable: Cable = await self._open_cable()
+        multicast: Multicast = await self._open_medium()
         try:
-            cable.use(sorted(self._places()))
+            multicast.use(sorted(self._places()))
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._listen, cable)
-                nursery.start_soon(self._answer, cable)
-                nursery.start_soon(self._ask, cable)
+                nursery.start_soon(self._listen, multicast)
+                nursery.start_soon(self._answer, multicast)
+                nursery.start_soon(self._ask, multicast)
         finally:
             with trio.CancelScope(deadline=trio.current_time() + GOODBYE_S, shield=True):
-                await self._withdraw(cable)
-            cable.close()
+                await self._withdraw(multicast)
+            multicast.close()
 
-    async def _withdraw(self, cable: Cable) -> None:
+    async def _withdraw(self, multicast: Multicast) -> None:
         with suppress(OSError):  # usually the same error that made us stop
-            await self._announce(cable, ttl_s=0)
+            await self._announce(multicast, ttl_s=0)
 
-    async def _announce(self, cable: Cable, ttl_s: int = TTL_S) -> None:
+    async def _announce(self, multicast: Multicast, ttl_s: int = TTL_S) -> None:
         for ip, addresses in sorted(self._places().items()):
-            await cable.send(answer(self._service, self._name, ip, addresses, ttl_s), ip)
+            await multicast.send(answer(self._service, self._name, ip, addresses, ttl_s), ip)
 
-    async def _ask(self, cable: Cable) -> None:
+    async def _ask(self, multicast: Multicast) -> None:
         """Send questions. Each one also triggers our answer, which saves other peers a question."""
         pause_s = FIRST_QUESTION_S
         while True:
             self._is_asked.set()
             for ip in sorted(self._places()):
-                await cable.send(question(self._service), ip)
+                await multicast.send(question(self._service), ip)
             await trio.sleep(pause_s * self._rng.uniform(1.0, 1.2))
             pause_s = min(pause_s * QUESTION_FACTOR, LAST_QUESTION_S)
 
-    async def _answer(self, cable: Cable) -> None:
+    async def _answer(self, multicast: Multicast) -> None:
         while True:
             await self._is_asked.wait()
             await trio.sleep(self._rng.uniform(*ANSWER_DELAY_S))
             self._is_asked = trio.Event()
-            cable.use(sorted(self._places()))
-            await self._announce(cable)
+            multicast.use(sorted(self._places()))
+            await self._announce(multicast)
             await trio.sleep(ANSWER_PAUSE_S)
 
-    async def _listen(self, cable: Cable) -> None:
+    async def _listen(self, multicast: Multicast) -> None:
         while True:
-            packet, sender_ip = await cable.receive()
+            packet, sender_ip = await multicast.receive()
             parsed = read(packet, sender_ip, self._service, self._name)
             if parsed.is_asked:
                 self._is_asked.set()

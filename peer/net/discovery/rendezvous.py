@@ -32,8 +32,8 @@ from peer.core.routing.rendezvous import (
     DEFAULT_TTL_S,
     MAX_RECORD_BYTES,
     Refusal,
-    RefusedError,
     Registration,
+    RegistrationError,
     Registrations,
 )
 from peer.errors import FramingError, NetError
@@ -47,7 +47,7 @@ RECORD_DOMAIN, RECORD_TYPE = "libp2p-peer-record", bytes((0x03, 0x01))
 ED25519 = 1
 
 
-class Kind(IntEnum):
+class MessageType(IntEnum):
     """The type of a message."""
 
     REGISTER = 0
@@ -57,7 +57,7 @@ class Kind(IntEnum):
     DISCOVER_RESPONSE = 4
 
 
-class Status(IntEnum):
+class ResponseStatus(IntEnum):
     """The result of a request."""
 
     OK = 0
@@ -159,12 +159,12 @@ IDLE_S = 10.0
 MAX_REQUESTS_PER_STREAM = 16
 REQUEST_PAUSE_S = 0.05  # between two requests on a stream; much longer than verifying a signature takes
 MAX_ANSWER_BYTES = 56 * 1024
-_STATUS: Final[dict[Refusal, Status]] = {
-    "namespace": Status.INVALID_NAMESPACE,
-    "record": Status.INVALID_RECORD,
-    "ttl": Status.INVALID_TTL,
-    "cookie": Status.INVALID_COOKIE,
-    "full": Status.UNAVAILABLE,
+_STATUS: Final[dict[Refusal, ResponseStatus]] = {
+    "namespace": ResponseStatus.INVALID_NAMESPACE,
+    "record": ResponseStatus.INVALID_RECORD,
+    "ttl": ResponseStatus.INVALID_TTL,
+    "cookie": ResponseStatus.INVALID_COOKIE,
+    "full": ResponseStatus.UNAVAILABLE,
 }
 
 
@@ -219,42 +219,42 @@ class RendezvousServer:
 
     def _answer(self, asker: PeerId, request: Any) -> Any:  # protobuf
         match request.type:
-            case Kind.REGISTER:
+            case MessageType.REGISTER:
                 return self._register(asker, request.register)
-            case Kind.UNREGISTER:
+            case MessageType.UNREGISTER:
                 self.registrations.unregister(asker, _text(request.unregister.ns))
                 return None
-            case Kind.DISCOVER:
+            case MessageType.DISCOVER:
                 return self._discover(asker, request.discover)
             case _:
                 raise FramingError("bad_message", f"type {request.type} is no request")
 
     def _register(self, asker: PeerId, asked: Any) -> Any:  # protobuf
-        answer = Message(type=Kind.REGISTER_RESPONSE)
+        answer = Message(type=MessageType.REGISTER_RESPONSE)
         try:
             if unseal(asked.record)[0] != asker:
                 raise FramingError("bad_record", "of another peer")
             answer.registerResponse.ttl = self.registrations.register(
                 asker, _text(asked.ns), asked.record, asked.ttl, self._place(asker), trio.current_time()
             )
-        except RefusedError as refused:
+        except RegistrationError as refused:
             answer.registerResponse.status = _STATUS[refused.why]
         except FramingError as error:
             self._fault_log.note(error.kind, asker, detail=str(error))
-            answer.registerResponse.status = Status.INVALID_RECORD
+            answer.registerResponse.status = ResponseStatus.INVALID_RECORD
         else:
-            answer.registerResponse.status = Status.OK
+            answer.registerResponse.status = ResponseStatus.OK
         return answer
 
     def _discover(self, asker: PeerId, asked: Any) -> Any:  # protobuf
-        answer = Message(type=Kind.DISCOVER_RESPONSE)
+        answer = Message(type=MessageType.DISCOVER_RESPONSE)
         response = answer.discoverResponse
         now = trio.current_time()
         try:
             found, response.cookie = self.registrations.discover(
                 _text(asked.ns), asked.cookie, asked.limit, now, asker=asker
             )
-        except RefusedError as refused:
+        except RegistrationError as refused:
             response.status = _STATUS[refused.why]
             return answer
         size = 0
@@ -355,13 +355,13 @@ class Rendezvous:
         await trio.sleep(pause_s)
         while True:
             wakeup = self._wakeup = trio.Event()
-            num_news = await self._go_round()
+            num_news = await self._visit_all()
             pause_s = FIRST_PAUSE_S if num_news else min(2 * pause_s, LAST_PAUSE_S)
             with trio.move_on_after(pause_s):
                 await wakeup.wait()
                 pause_s = FIRST_PAUSE_S
 
-    async def _go_round(self) -> int:
+    async def _visit_all(self) -> int:
         """Visit the meeting points once. Returns the number of new peers."""
         num_news = num_visited = 0
         for peer, addresses in self._points().items():
@@ -423,13 +423,13 @@ class Rendezvous:
         now = trio.current_time()
         if not addresses or (point.registered == addresses and now < point.renew_at):
             return
-        request = Message(type=Kind.REGISTER)
+        request = Message(type=MessageType.REGISTER)
         request.register.ns = self._namespace
         request.register.record = seal(self._identity, addresses, self._sequence())
         request.register.ttl = DEFAULT_TTL_S
         await stream.send_all(encode_protobuf(request))
-        answer = (await _answer(stream, Kind.REGISTER_RESPONSE)).registerResponse
-        if answer.status != Status.OK:
+        answer = (await _answer(stream, MessageType.REGISTER_RESPONSE)).registerResponse
+        if answer.status != ResponseStatus.OK:
             log.info("not_registered", at=stream.peer, status=answer.status)
             point.registered, point.renew_at = (), now
         else:
@@ -437,16 +437,18 @@ class Rendezvous:
 
     async def _discover(self, stream: Stream, point: _Point) -> list[bool]:
         """Fetch one page of new registrations. Returns for each peer whether it is new to us."""
-        request = Message(type=Kind.DISCOVER)
+        request = Message(type=MessageType.DISCOVER)
         request.discover.ns = self._namespace
         request.discover.cookie = point.cookie
         await stream.send_all(encode_protobuf(request))
-        answer = (await _answer(stream, Kind.DISCOVER_RESPONSE)).discoverResponse
-        if answer.status == Status.INVALID_COOKIE and point.cookie:  # it has restarted and lost our registration
+        answer = (await _answer(stream, MessageType.DISCOVER_RESPONSE)).discoverResponse
+        if (
+            answer.status == ResponseStatus.INVALID_COOKIE and point.cookie
+        ):  # it has restarted and lost our registration
             point.cookie, point.renew_at = b"", 0.0
             await self._register(stream, point)
             return await self._discover(stream, point)
-        if answer.status != Status.OK:
+        if answer.status != ResponseStatus.OK:
             return []
         point.cookie = answer.cookie[:64]
         found = []
@@ -459,7 +461,7 @@ class Rendezvous:
         return found
 
 
-async def _answer(stream: Stream, kind: Kind) -> Any:
+async def _answer(stream: Stream, kind: MessageType) -> Any:
     answer = await receive(stream)
     if answer is None or answer.type != kind:
         raise FramingError("bad_message", f"no {kind.name}")

@@ -47,7 +47,7 @@ from peer.net.stack.quic import Quic
 from peer.net.stack.quic_tls import QuicIdentity
 from peer.net.stack.swarm import BoundedSwarm
 from peer.net.stack.tcp import Tcp, plain_ip
-from peer.net.stack.upgrader import Noise, Upgrader, propose_protocols
+from peer.net.stack.upgrader import NoiseTransport, Upgrader, propose_protocols
 from peer.net.transport import FaultLog
 
 
@@ -64,7 +64,7 @@ class FreshDialer:
         self._tcp = Tcp()  # has no listener, so it shares no port
         key_pair = create_new_key_pair()
         self._quic = Quic(key_pair.private_key, swarm.limits, swarm.faults, _reject)
-        noise = Noise(key_pair, noise_privkey=create_noise_key().private_key)
+        noise = NoiseTransport(key_pair, noise_privkey=create_noise_key().private_key)
         self._upgrader = Upgrader(noise, swarm.limits)
 
     async def dial_back(self, endpoint: Endpoint, peer_id: ID) -> bool:

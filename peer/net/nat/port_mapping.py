@@ -1,6 +1,6 @@
 """Port forwarding at the home router, by NAT-PMP or UPnP.
 
-- `NatPmp` and `Upnp` implement `Router`, one protocol each.
+- `NatPmp` and `Upnp` implement `MappingRouter`, one protocol each.
 - `PortMapper` keeps the listening ports mapped, renews the leases, and removes the mappings at exit.
 - `watch_router` receives the announcements of a router that has restarted and may have lost its mappings.
 """
@@ -46,7 +46,7 @@ class PortMapping:
         return Endpoint(self.net, self.external_ip, self.external_port)
 
 
-class Router(Protocol):
+class MappingRouter(Protocol):
     """A router that maps ports by one protocol. Methods raise `MappingError`, and callers set deadlines."""
 
     @property
@@ -288,14 +288,14 @@ FIND_S = 5.0
 
 log = structlog.get_logger()
 
-Finder = Callable[[], Awaitable[Router]]
+Finder = Callable[[], Awaitable[MappingRouter]]
 """Finds a router by one protocol, or raises `MappingError`."""
 
 Watcher = Callable[[Callable[[], None]], Awaitable[None]]
 """Calls its argument whenever the router announces itself, until cancelled."""
 
 
-async def find_natpmp() -> Router:
+async def find_natpmp() -> MappingRouter:
     """Find a gateway that speaks NAT-PMP. Raises `MappingError`."""
     gateway = default_gateway()
     if gateway is None:
@@ -305,7 +305,7 @@ async def find_natpmp() -> Router:
     return router
 
 
-async def find_upnp() -> Router:
+async def find_upnp() -> MappingRouter:
     """Find a gateway that speaks UPnP. Raises `MappingError`."""
     return await Upnp.discover()
 
@@ -337,11 +337,11 @@ class PortMapper:
         self.last_error = ""
         self._ports, self._on_change, self._finders, self._lease_s = ports, on_change, finders, lease_s
         self._watcher, self._rng = watcher, rng or random.Random(0)
-        self._router: Router | None = None
+        self._router: MappingRouter | None = None
         self._has_moved = False
         self._wakeup = trio.Event()
 
-    def look_again(self) -> None:
+    def refresh(self) -> None:
         """Start a round at once, because our addresses or ports have changed. The router may be another one."""
         self._has_moved = True
         self._wakeup.set()
@@ -402,7 +402,7 @@ class PortMapper:
         self.last_error = "; ".join(errors) or "no router answers"
         return None
 
-    async def _map(self, router: Router, net: Net, port: int, errors: list[str]) -> PortMapping | None:
+    async def _map(self, router: MappingRouter, net: Net, port: int, errors: list[str]) -> PortMapping | None:
         before = [m.external_port for m in self.mappings if (m.net, m.internal_port) == (net, port)]
         try:
             with trio.fail_after(ASK_S):
@@ -411,9 +411,9 @@ class PortMapper:
             errors.append(f"{router.name}: {net} port {port}: {str(error) or 'no answer in time'}")
             return None
 
-    async def _find(self, errors: list[str]) -> list[Router]:
+    async def _find(self, errors: list[str]) -> list[MappingRouter]:
         """Return the routers that answer, in the order of `finders`."""
-        found: dict[int, Router] = {}
+        found: dict[int, MappingRouter] = {}
 
         async def find(index: int, finder: Finder) -> None:
             try:
@@ -462,7 +462,7 @@ MAX_BYTES = 1100  # of a PCP packet; UPnP announcements are shorter
 
 
 @dataclass(frozen=True)
-class Place:
+class AnnouncementGroup:
     """A multicast address at which routers announce themselves. An announcement must contain all `words`."""
 
     group: str
@@ -470,15 +470,15 @@ class Place:
     words: tuple[bytes, ...] = ()
 
 
-PLACES = (
-    Place("224.0.0.1", 5350),  # NAT-PMP and PCP (RFC 6886, section 3.2.1; RFC 6887, section 14.1)
-    Place("239.255.255.250", 1900, (b"ssdp:alive", b"InternetGatewayDevice")),  # UPnP
+ANNOUNCEMENT_GROUPS = (
+    AnnouncementGroup("224.0.0.1", 5350),  # NAT-PMP and PCP (RFC 6886, section 3.2.1; RFC 6887, section 14.1)
+    AnnouncementGroup("239.255.255.250", 1900, (b"ssdp:alive", b"InternetGatewayDevice")),  # UPnP
 )
 
 
 async def watch_router(
     on_news: Callable[[], None],
-    places: tuple[Place, ...] = PLACES,
+    places: tuple[AnnouncementGroup, ...] = ANNOUNCEMENT_GROUPS,
     gateway: Callable[[], str | None] = default_gateway,
 ) -> None:
     """Call `on_news` whenever the default gateway announces itself, until cancelled.
@@ -491,7 +491,7 @@ async def watch_router(
             nursery.start_soon(_watch, place, on_news, gateway)
 
 
-async def _watch(place: Place, on_news: Callable[[], None], gateway: Callable[[], str | None]) -> None:
+async def _watch(place: AnnouncementGroup, on_news: Callable[[], None], gateway: Callable[[], str | None]) -> None:
     with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # other programs may listen here too

@@ -43,10 +43,10 @@ from peer.core.routing.hole_punching import (
     HEAD_START_S,
     MAX_READ,
     NUM_ATTEMPTS,
-    History,
+    ConnectQuota,
+    PunchBackoff,
     PunchRole,
-    Quota,
-    Target,
+    PunchTarget,
     targets,
 )
 from peer.core.timers import Backoff
@@ -63,14 +63,14 @@ KINDS: dict[int, Literal["connect", "sync"]] = {HolePunch.CONNECT: "connect", Ho
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class PunchMessage:
     """CONNECT with the addresses of its sender, or SYNC."""
 
     kind: Literal["connect", "sync"]
     addresses: tuple[str, ...] = ()
 
 
-def encode(message: Message) -> bytes:
+def encode(message: PunchMessage) -> bytes:
     """Return the message with its length prefix. Addresses that do not fit into `MAX_BYTES` are dropped."""
     proto = HolePunch(type=HolePunch.CONNECT if message.kind == "connect" else HolePunch.SYNC)
     for address in message.addresses[:MAX_READ]:
@@ -89,40 +89,40 @@ def _texts(addresses: Iterable[bytes]) -> Iterable[str]:
                 continue  # an unknown kind of address
 
 
-async def send(stream: Stream, message: Message) -> None:
+async def send(stream: Stream, message: PunchMessage) -> None:
     """Send one message. Raises `NetError`."""
     await stream.send_all(encode(message))
 
 
-async def receive(stream: Stream) -> Message | None:
+async def receive(stream: Stream) -> PunchMessage | None:
     """Receive one message, without its unreadable addresses. None at a clean end. Raises `FramingError`, `NetError`."""
     proto = await read_protobuf(stream, HolePunch, max_bytes=MAX_BYTES)
-    return None if proto is None else Message(KINDS[proto.type], tuple(_texts(proto.ObsAddrs[:MAX_READ])))
+    return None if proto is None else PunchMessage(KINDS[proto.type], tuple(_texts(proto.ObsAddrs[:MAX_READ])))
 
 
 @dataclass(frozen=True, slots=True)
-class Agreement:
+class PunchPlan:
     """The addresses to punch, and the delay until both ends start."""
 
     addresses: tuple[str, ...]
     begin_in_s: float
 
 
-async def propose(stream: Stream, own: Sequence[str]) -> Agreement:
+async def propose(stream: Stream, own: Sequence[str]) -> PunchPlan:
     """As `B`: send our addresses, measure the round trip and send SYNC.
 
     Raises `FramingError`, `NetError`, and `EOFError` if the remote wants no further attempt.
     """
     asked_at = trio.current_time()
-    await send(stream, Message("connect", tuple(own)))
+    await send(stream, PunchMessage("connect", tuple(own)))
     answer = await receive(stream)
     rtt_s = trio.current_time() - asked_at
     if answer is None:
         raise EOFError("the remote has closed the stream")
     if answer.kind != "connect":
         raise FramingError("bad_message", f"a {answer.kind} in place of a connect")
-    await send(stream, Message("sync"))
-    return Agreement(answer.addresses, rtt_s / 2)
+    await send(stream, PunchMessage("sync"))
+    return PunchPlan(answer.addresses, rtt_s / 2)
 
 
 async def accept(stream: Stream, own: Sequence[str]) -> tuple[str, ...] | None:
@@ -135,7 +135,7 @@ async def accept(stream: Stream, own: Sequence[str]) -> tuple[str, ...] | None:
         return None
     if offer.kind != "connect":
         raise FramingError("bad_message", f"a {offer.kind} in place of a connect")
-    await send(stream, Message("connect", tuple(own)))
+    await send(stream, PunchMessage("connect", tuple(own)))
     return offer.addresses
 
 
@@ -157,7 +157,7 @@ SETTLED_S = 5.0  # between checks whether the TCP connection still exists, or th
 AGAIN = Backoff(60.0, 1800.0)
 
 
-class Punching:
+class HolePuncher:
     """Upgrades relayed connections to direct ones, and QUIC connections to TCP.
 
     `own_addresses` returns the multiaddrs to offer: mapped addresses first, then those of the interfaces. Circuits are
@@ -182,8 +182,8 @@ class Punching:
         self._attempt = PunchAttempt(swarm, rng)
         self._rng = rng
         self._faults = faults
-        self._history = History(AGAIN)
-        self._quota = Quota()
+        self._history = PunchBackoff(AGAIN)
+        self._quota = ConnectQuota()
         self._limiter = trio.CapacityLimiter(MAX_AT_ONCE)
         self._starting: dict[PeerId, trio.CancelScope] = {}  # peers whose connections we try to upgrade
         self._punching: set[PeerId] = set()  # those of them with a running punch
@@ -293,13 +293,13 @@ class Punching:
                 nursery.cancel_scope.cancel()
             return None if watch.connection() is None else how
 
-    async def _dial_all(self, peer_id: ID, aims: Sequence[Target]) -> None:
+    async def _dial_all(self, peer_id: ID, aims: Sequence[PunchTarget]) -> None:
         head_start_s = HEAD_START_S if any(aim.endpoint.net == "tcp" for aim in aims) else 0.0
         async with trio.open_nursery() as nursery:
             for aim in aims:
                 nursery.start_soon(self._dial, peer_id, aim, head_start_s if aim.endpoint.net == "udp" else 0.0)
 
-    async def _dial(self, peer_id: ID, aim: Target, after_s: float) -> None:
+    async def _dial(self, peer_id: ID, aim: PunchTarget, after_s: float) -> None:
         """Dial from a fresh port, because a failed dial leaves a mapping in our router.
 
         A mapping for the punching port would let the remote's first packet reach our listener too early.
@@ -348,7 +348,7 @@ class Punching:
             if stream is not None:
                 await _drop(stream)  # noqa: ASYNC102  # shielded there
 
-    async def _agree(self, peer: PeerId, stream: Stream | None) -> tuple[Stream, Agreement]:
+    async def _agree(self, peer: PeerId, stream: Stream | None) -> tuple[Stream, PunchPlan]:
         """Agree on one attempt. Reuse the previous stream unless the remote has closed it, as go-libp2p does."""
         own = self._offer()
         if stream is not None:
@@ -359,7 +359,7 @@ class Punching:
             except (NetError, EOFError):
                 await _drop(stream)
         fresh = await self._transport.open_stream(peer, PROTOCOL)
-        agreement: Agreement | None = None
+        agreement: PunchPlan | None = None
         try:
             if fresh.path == "direct":
                 raise NetError("there is a direct connection already")
@@ -422,7 +422,7 @@ class Punching:
         outside = [endpoint for endpoint in endpoints if scope_of(endpoint.ip) != "loopback"]
         return [endpoint.address for endpoint in outside or endpoints][:MAX_READ]
 
-    def _targets(self, peer: PeerId, addresses: Sequence[str]) -> list[Target]:
+    def _targets(self, peer: PeerId, addresses: Sequence[str]) -> list[PunchTarget]:
         own = self._offer()
         aims = targets(addresses, [*own, *self._transport.addresses()], near_networks(own))
         needs_tcp = self._transport.path(peer) == "quic"

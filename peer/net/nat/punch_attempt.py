@@ -1,8 +1,8 @@
 """One hole punching attempt: the packets that one end sends after the SYNC of `peer.net.nat.punch`.
 
-All targets are tried at once, with the methods and head starts of `peer.core.routing.hole_punching.shots`. Every
-connection passes the usual handshakes, and counts only if the expected peer answers. The first such connection ends the
-attempt.
+All targets are tried at once, with the methods and head starts of `peer.core.routing.hole_punching.punch_methods`.
+Every connection passes the usual handshakes, and counts only if the expected peer answers. The first such connection
+ends the attempt.
 
 TCP uses a simultaneous open from the listening port (RFC 9293 §3.5, figure 7). Each end's SYN opens its router for the
 other's. An early SYN may be refused, or its pair of endpoints may still be in use. The next SYN then follows after a
@@ -29,8 +29,16 @@ from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from peer.core.routing.addresses import Endpoint, endpoint_of, scope_of
-from peer.core.routing.hole_punching import WINDOW_S, Budget, Network, PunchRole, Shot, Target, shots
-from peer.core.timers import Uniform
+from peer.core.routing.hole_punching import (
+    WINDOW_S,
+    Network,
+    PacketBudget,
+    PunchMethod,
+    PunchRole,
+    PunchTarget,
+    punch_methods,
+)
+from peer.core.timers import UniformSource
 from peer.net.stack.connection import Connection
 from peer.net.stack.swarm import DIAL_FAILURES, BoundedSwarm
 from peer.net.stack.tcp import LINGER_NONE, SourceOf, TcpConnection, drop, open_socket
@@ -138,7 +146,7 @@ def _unsent_bytes(sock: trio.socket.SocketType) -> int:
 class Opener:
     """Opens one connection after the other towards one target, as long as the budget lasts."""
 
-    def __init__(self, source_of: SourceOf, budget: Budget, rng: Uniform) -> None:
+    def __init__(self, source_of: SourceOf, budget: PacketBudget, rng: UniformSource) -> None:
         self._source_of = source_of
         self._budget = budget
         self._rng = rng
@@ -182,12 +190,12 @@ SPRAY_S = (0.01, 0.2)  # DCUtR.md: "random intervals between 10 and 200 ms"
 class PunchAttempt:
     """Sends the packets of punch attempts, for any peer."""
 
-    def __init__(self, swarm: BoundedSwarm, rng: Uniform) -> None:
+    def __init__(self, swarm: BoundedSwarm, rng: UniformSource) -> None:
         self._swarm = swarm
         self._rng = rng
 
     @contextmanager
-    def accepting(self, peer: ID, aims: Sequence[Target]) -> Iterator[None]:
+    def accepting(self, peer: ID, aims: Sequence[PunchTarget]) -> Iterator[None]:
         """Take the client's role on connections that our listener accepts from `aims`.
 
         Enter this before the SYNC, because the remote's first packet may overtake it. The server's role needs nothing.
@@ -206,20 +214,22 @@ class PunchAttempt:
                 if crossings.get(place) is take:
                     del crossings[place]
 
-    async def fire(self, peer: ID, aims: Sequence[Target], part: PunchRole) -> Connection | None:
+    async def fire(self, peer: ID, aims: Sequence[PunchTarget], part: PunchRole) -> Connection | None:
         """Punch towards `aims`; returns the direct connection, or None after `WINDOW_S`."""
-        budget = Budget()
+        budget = PacketBudget()
         opener = Opener(self._swarm.source_of, budget, self._rng)
         with direct_watch(self._swarm, peer) as watch:
             with trio.move_on_after(WINDOW_S):
                 async with trio.open_nursery() as nursery:
-                    for shot in shots(part, aims):
-                        nursery.start_soon(self._shoot, shot, peer, part, budget, opener)
+                    for shot in punch_methods(part, aims):
+                        nursery.start_soon(self._try_method, shot, peer, part, budget, opener)
                     await watch.wait()
                     nursery.cancel_scope.cancel()
             return watch.connection()
 
-    async def _shoot(self, shot: Shot, peer: ID, part: PunchRole, budget: Budget, opener: Opener) -> None:
+    async def _try_method(
+        self, shot: PunchMethod, peer: ID, part: PunchRole, budget: PacketBudget, opener: Opener
+    ) -> None:
         await trio.sleep(shot.after_s)
         endpoint = shot.target.endpoint
         match shot.way:
@@ -230,7 +240,7 @@ class PunchAttempt:
             case "quic":
                 await self._dial_quic(peer, endpoint, budget)
             case "noise":
-                await self._make_noise(endpoint, budget)
+                await self._open_nat(endpoint, budget)
 
     async def _cross(self, opener: Opener, peer: ID, target: Endpoint, part: PunchRole) -> None:
         while (raw := await opener.open(target, part)) is not None:
@@ -250,12 +260,12 @@ class PunchAttempt:
             return False
         return True
 
-    async def _dial(self, peer: ID, target: Endpoint, budget: Budget) -> None:
+    async def _dial(self, peer: ID, target: Endpoint, budget: PacketBudget) -> None:
         if budget.take("dials"):
             with suppress(*DIAL_FAILURES):
                 await self._swarm.dial_fresh(Multiaddr(target.address), peer)
 
-    async def _dial_quic(self, peer: ID, target: Endpoint, budget: Budget) -> None:
+    async def _dial_quic(self, peer: ID, target: Endpoint, budget: PacketBudget) -> None:
         while budget.take("dials"):
             try:
                 await self._swarm.dial_quic(Multiaddr(target.address), peer, is_patient=True)
@@ -264,7 +274,7 @@ class PunchAttempt:
             else:
                 return
 
-    async def _make_noise(self, target: Endpoint, budget: Budget) -> None:
+    async def _open_nat(self, target: Endpoint, budget: PacketBudget) -> None:
         """Send random datagrams from the QUIC socket, so that our router accepts packets from `target`."""
         while budget.take("datagrams"):
             await self._swarm.quic.punch(Multiaddr(target.address), count=1)

@@ -24,24 +24,24 @@ from peer.core.messages import PeerId
 from peer.core.routing.addresses import Endpoint, Net, endpoint_of, scope_of, split_peer
 from peer.core.routing.reachability import (
     DialBackConfig,
+    DialBackProbe,
     DialBacks,
-    Judgement,
     ObservedAddresses,
-    Probe,
-    ReachabilityFacts,
+    ReachInputs,
+    ReachPlan,
     ReachStatus,
+    ReachVerdict,
     RelayMode,
-    Situation,
     Socket,
     addresses,
     candidates,
-    situation,
+    plan_reachability,
 )
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.nat import autonat
 from peer.net.nat.autonat import FreshDialer, UdpProbing
 from peer.net.nat.port_mapping import PortMapper, watch_router
-from peer.net.nat.punch import Punching
+from peer.net.nat.punch import HolePuncher
 from peer.net.stack.circuits import WANT
 from peer.net.stack.connection import Connection
 from peer.net.stack.host import Host, endpoint_in
@@ -129,7 +129,7 @@ class Reachability:
         self.observed = ObservedAddresses()
         self.dial_backs = DialBacks(config.dial_backs)
         self.mapper = PortMapper(self.listening.ports_to_map, self._mapped, watcher=watch_router, rng=rng)
-        self.punching = Punching(transport, transport.host, self.punch_addresses, rng, transport.swarm.faults)
+        self.punching = HolePuncher(transport, transport.host, self.punch_addresses, rng, transport.swarm.faults)
         self.transport = transport
         transport.reservations.set_listener(self._wake)
         self.candidates: tuple[str, ...] = ()  # relays to reserve at
@@ -139,7 +139,7 @@ class Reachability:
         self._wakeup = trio.Event()
         self._probe_wakeup = trio.Event()
         self._since = trio.current_time()  # when we joined the current network
-        self.now: Situation = situation(ReachabilityFacts(), relay=config.relay)
+        self.now: ReachPlan = plan_reachability(ReachInputs(), relay=config.relay)
         host = transport.host
         host.on_identified.append(self._identified)
         host.on_gone.append(self._gone)
@@ -157,7 +157,7 @@ class Reachability:
         return [f"{address}/p2p/{self.transport.peer_id}" for address in self.now.for_punching]
 
     @property
-    def judgement(self) -> Judgement:
+    def judgement(self) -> ReachVerdict:
         """Whether other peers can reach us, with the reason."""
         return self.now.judgement
 
@@ -225,7 +225,7 @@ class Reachability:
         self._since = trio.current_time()
         self.observed.clear()
         self._udp_probing.ask_again()
-        self.mapper.look_again()
+        self.mapper.refresh()
         for connection in self.transport.swarm.all_connections():
             local = connection.muxed_conn.get_local_address()
             if local is not None and local[0] in gone:
@@ -276,11 +276,11 @@ class Reachability:
         self._udp_probing.remove(peer)
         self._wake()
 
-    def known(self) -> ReachabilityFacts:
+    def known(self) -> ReachInputs:
         """Return the current inputs of the decision."""
         now = trio.current_time()
-        judged = {address: self.dial_backs.judge(address).verdict for address in self.dial_backs.addresses}
-        return ReachabilityFacts(
+        judged = {address: self.dial_backs.classify(address).verdict for address in self.dial_backs.addresses}
+        return ReachInputs(
             announced=tuple(split_peer(address)[0] for address in self.config.announce),
             listening=tuple(endpoint.address for endpoint in self.listening.endpoints()),
             forwarded=tuple(mapping.endpoint for mapping in self.mapper.mappings),
@@ -301,7 +301,7 @@ class Reachability:
             {peer: ip for peer, ip in self._autonat_servers.items() if ip not in self.listening.ips}
         )
         self._probe_wakeup.set()
-        self.now = situation(self.known(), relay=self.config.relay)
+        self.now = plan_reachability(self.known(), relay=self.config.relay)
         if self.now.judgement.verdict != before.judgement.verdict:
             log.info("reachability", verdict=self.now.judgement.verdict, reason=self.now.judgement.reason)
         self.transport.hop.set_serving(self.now.serves)
@@ -331,7 +331,7 @@ class Reachability:
                 with trio.move_on_at(due if due is not None else float("inf")):
                     await self._probe_wakeup.wait()
 
-    async def _ask(self, probe: Probe) -> None:
+    async def _ask(self, probe: DialBackProbe) -> None:
         outcome = await autonat.ask(self.transport.host, probe.server, probe.address)
         self.dial_backs.note(probe, outcome, trio.current_time())
         self._wake()
@@ -341,7 +341,7 @@ def _ips(addresses: Sequence[str]) -> set[str]:
     return {endpoint.ip for endpoint in map(endpoint_of, addresses) if endpoint is not None}
 
 
-def _published(now: Situation) -> tuple[object, ...]:
+def _published(now: ReachPlan) -> tuple[object, ...]:
     """Return the published part of a situation. The order of the direct addresses does not matter."""
     return frozenset(now.direct), now.circuits, now.serves, now.judgement.verdict
 

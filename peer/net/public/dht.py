@@ -18,14 +18,14 @@ import structlog
 import trio
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import endpoint_of, place_of, scope_of, split_peer
+from peer.core.routing.addresses import address_group, endpoint_of, scope_of, split_peer
 from peer.core.routing.kademlia import Contact, ip_of, is_ed25519, peer_id_bytes
 from peer.core.routing.kademlia_records import RecordError, Validators, ValueSearch
 from peer.core.timers import Backoff
 from peer.identity import public_key_of
 from peer.net.dht.dht import contact_of
 from peer.net.dht.neighbourhood import KnownPeers
-from peer.net.dht.searching import Publisher, Searches
+from peer.net.dht.searching import DhtLookups, Publisher
 from peer.net.dht.settings import DhtSettings
 from peer.net.dht.wire import is_plain_tcp
 from peer.net.libp2p_host import Libp2pTransport
@@ -108,7 +108,7 @@ class PublicDht:
         self._peers = KnownPeers(
             transport, SETTINGS, faults, addresses=tuple, ip_of=transport.ip_of, is_in_use=lambda _peer: False
         )
-        self._searches = Searches(self._peers, SETTINGS, clock, faults)
+        self._searches = DhtLookups(self._peers, SETTINGS, clock, faults)
         self._publisher = Publisher(self._peers, self._searches, self._validators, SETTINGS, rng, clock)
         self._joining = trio.Lock()
         self._num_failures, self._join_at = 0, float("-inf")
@@ -193,7 +193,7 @@ def _spread(contacts: Iterable[Contact]) -> list[str]:
     for contact in contacts:
         address = min(contact.addresses, key=lambda one: not one.startswith("/ip4/"), default="")
         if (ip := ip_of(address)) is not None and is_ed25519(peer_id_bytes(contact.peer)):
-            found.setdefault(place_of(ip) or contact.peer, f"{address}/p2p/{contact.peer}")
+            found.setdefault(address_group(ip) or contact.peer, f"{address}/p2p/{contact.peer}")
     return list(found.values())[:MAX_REMEMBERED]
 
 

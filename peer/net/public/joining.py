@@ -10,10 +10,10 @@ import msgspec
 import structlog
 import trio
 
-from peer.core.admission.messages import Place
+from peer.core.admission.messages import MemberAddress
 from peer.core.admission.ticket import Ticket
 from peer.core.timers import Backoff
-from peer.errors import MurmurationError, NetError, RefusedEntryError, UnavailableError
+from peer.errors import JoinRejectedError, MurmurationError, NetError, UnavailableError
 from peer.identity import Identity, peer_id_of, public_key_of
 from peer.net.admission.joining import Admitted, NoDirectPathError, ask_to_join
 from peer.net.libp2p_host import Libp2pTransport
@@ -47,7 +47,7 @@ async def request_admission(
     uses_public = public_nodes is not None and bool(ticket.public and ticket.places) and not is_loopback_only(listen)
     outcomes: dict[bool, Admitted | MurmurationError] = {}  # by whether the public network was used
 
-    async def ask(places: Sequence[Place], *, waits: bool = False) -> Admitted:
+    async def ask(places: Sequence[MemberAddress], *, waits: bool = False) -> Admitted:
         reach.transport.swarm.limited.addresses_changed()  # no long pauses, because the search is short
         named = msgspec.structs.replace(ticket, places=tuple(places))
         return await ask_to_join(reach.transport, identity, named, on_progress, only_looks=only_looks, waits=waits)
@@ -92,7 +92,7 @@ async def _start_transport(nursery: trio.Nursery, identity: Identity, listen: Se
 
 def _is_final(outcome: Admitted | MurmurationError) -> bool:
     """Return whether another way to the members cannot change this outcome."""
-    return outcome.kind != "not_here" if isinstance(outcome, RefusedEntryError) else isinstance(outcome, Admitted)
+    return outcome.kind != "not_here" if isinstance(outcome, JoinRejectedError) else isinstance(outcome, Admitted)
 
 
 async def _search(
@@ -100,7 +100,7 @@ async def _search(
     ticket: Ticket,
     nodes: Sequence[str],
     on_progress: Callable[[str], None],
-    ask: Callable[[Sequence[Place]], Awaitable[Admitted]],
+    ask: Callable[[Sequence[MemberAddress]], Awaitable[Admitted]],
 ) -> Admitted:
     """Read the note of the ticket's first member, and request admission at its addresses."""
     await trio.sleep(HEAD_START_S)
@@ -122,7 +122,10 @@ async def _search(
 
 
 async def _ask_at_note(
-    dht: PublicDht, network: PublicNetwork, ticket: Ticket, ask: Callable[[Sequence[Place]], Awaitable[Admitted]]
+    dht: PublicDht,
+    network: PublicNetwork,
+    ticket: Ticket,
+    ask: Callable[[Sequence[MemberAddress]], Awaitable[Admitted]],
 ) -> Admitted:
     assert ticket.public is not None
     began, attempt = trio.current_time(), 0
@@ -135,7 +138,7 @@ async def _ask_at_note(
         if found:
             await network.wait_until_observed()
             try:
-                return await ask([Place(public_key_of(member), tuple(ways)) for member, ways in found.items()])
+                return await ask([MemberAddress(public_key_of(member), tuple(ways)) for member, ways in found.items()])
             except NoDirectPathError as error:
                 if network.is_symmetric:
                     raise

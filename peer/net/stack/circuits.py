@@ -27,9 +27,9 @@ from multiaddr.exceptions import MultiaddrError
 
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import endpoint_of, is_circuit, scope_of, split_circuit, split_peer
-from peer.core.routing.relaying import RENEW_S, RelayChoice, is_limited
+from peer.core.routing.relaying import RENEW_S, RelaySelector, is_limited
 from peer.errors import FramingError, NetError
-from peer.net.dialing import Race
+from peer.net.dialing import DialRace
 from peer.net.stack.swarm import BoundedSwarm
 from peer.net.transport import FaultLog, Path, Stream, StreamHandler, encode_protobuf, read_protobuf
 
@@ -270,7 +270,7 @@ class Reservations:
         self._keep = keep
         self._unix_time = unix_time
         self._is_public = is_public
-        self._choice = RelayChoice(want, rng, float("inf") if is_public else RENEW_S)
+        self._choice = RelaySelector(want, rng, float("inf") if is_public else RENEW_S)
         self._limiter = trio.CapacityLimiter(MAX_DIALS)
         self._connections: dict[PeerId, object] = {}  # to the relays that granted a reservation
         self._ways: dict[PeerId, list[str]] = {}  # the addresses of these relays
@@ -394,7 +394,7 @@ class Reservations:
             answered.append(address)
             return True
 
-        if not await Race(attempt, self._limiter).run(self._choice.addresses(relay)):
+        if not await DialRace(attempt, self._limiter).run(self._choice.addresses(relay)):
             raise NetError(f"the relay {relay} does not answer")
         return answered[0]
 

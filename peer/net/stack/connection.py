@@ -22,16 +22,16 @@ from libp2p.peer.id import ID
 from libp2p.stream_muxer.exceptions import MuxedConnUnavailable
 from trio.lowlevel import ParkingLot, checkpoint
 
-from peer.core.routing.addresses import place_of
+from peer.core.routing.addresses import address_group
 from peer.net.transport import RELAYED, Limits, Path
 
 if TYPE_CHECKING:
     from peer.net.stack.swarm import BoundedSwarm
 
-TOO_MUCH = "too_much_unread"
+TOO_MUCH_UNREAD = "too_much_unread"
 
 
-class Unread:
+class UnreadBudget:
     """Counts the received but unread bytes of all connections, and enforces `limit_bytes`.
 
     Each stream buffers at most its window, but many connections with many streams add up to gigabytes. Above the limit,
@@ -53,7 +53,7 @@ class Unread:
         if num_bytes > 0 and self.total_bytes > self._limit_bytes:
             largest = max(self._by_holder, key=self._by_holder.__getitem__)
             self.forget(largest)
-            largest.drop(TOO_MUCH)
+            largest.drop(TOO_MUCH_UNREAD)
 
     def forget(self, holder: MuxedConnection) -> None:
         self.total_bytes -= self._by_holder.pop(holder, 0)
@@ -215,7 +215,7 @@ class MuxedConnection(IMuxedConn):
 
     peer_id: ID  # the remote's, proved by its key
 
-    def __init__(self, limits: Limits, unread: Unread, window_budget: int) -> None:
+    def __init__(self, limits: Limits, unread: UnreadBudget, window_budget: int) -> None:
         self.event_started = trio.Event()
         self.event_closed = trio.Event()
         self.on_violation: Callable[[str], object] = str  # receives the kind of each protocol violation
@@ -359,7 +359,7 @@ class Connection(SwarmConn):
         """The subnet (`peer.core.routing.addresses`) or the relay in which it is counted. None if it is not counted."""
         remote = self.muxed_conn.get_remote_address()
         if remote is not None:
-            return place_of(remote[0])
+            return address_group(remote[0])
         return str(next(iter(self.muxed_conn.get_transport_addresses()), "unknown"))
 
     @property

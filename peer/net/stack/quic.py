@@ -34,7 +34,7 @@ from libp2p.transport.exceptions import OpenConnectionError, SecurityUpgradeFail
 from multiaddr import Multiaddr
 from multiaddr.exceptions import MultiaddrError
 
-from peer.net.stack.connection import Unread
+from peer.net.stack.connection import UnreadBudget
 from peer.net.stack.quic_connection import CONNECTION_WINDOW, QuicConnection
 from peer.net.stack.quic_stream import INITIAL_WINDOW, Session
 from peer.net.stack.quic_tls import Address, QuicIdentity, UdpSocket, quic_host_port, quic_multiaddr
@@ -63,7 +63,7 @@ class QuicEndpoint(IListener):
     """
 
     def __init__(
-        self, identity: QuicIdentity, limits: Limits, faults: FaultLog, unread: Unread, accept: Accept | None
+        self, identity: QuicIdentity, limits: Limits, faults: FaultLog, unread: UnreadBudget, accept: Accept | None
     ) -> None:
         self._identity = identity
         self._unread = unread
@@ -157,7 +157,7 @@ class QuicEndpoint(IListener):
         self.add_id(session.host_cid, connection)
         session.connect(address, trio.current_time())
         connection.settle()
-        self._nursery.start_soon(connection.keep_time)
+        self._nursery.start_soon(connection.run_timers)
         is_done = False
         try:
             await connection.handshaken()
@@ -322,7 +322,7 @@ class QuicEndpoint(IListener):
     async def _run_inbound(self, connection: QuicConnection) -> None:
         """Run the handshake of an inbound connection, and pass it to `accept`."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(connection.keep_time)
+            nursery.start_soon(connection.run_timers)
             try:
                 with trio.fail_after(self._limits.handshake_s):
                     await connection.handshaken()
@@ -387,11 +387,11 @@ class Quic:
     """All our endpoints. Set `nursery` before the first dial. Dials use a listening socket if one fits."""
 
     def __init__(
-        self, key: PrivateKey, limits: Limits, faults: FaultLog, accept: Accept, unread: Unread | None = None
+        self, key: PrivateKey, limits: Limits, faults: FaultLog, accept: Accept, unread: UnreadBudget | None = None
     ) -> None:
         self.nursery: trio.Nursery | None = None
         self._identity = QuicIdentity(key)
-        self._unread = unread or Unread(limits.max_unread_bytes)
+        self._unread = unread or UnreadBudget(limits.max_unread_bytes)
         self._limits = limits
         self._faults = faults
         self._accept = accept

@@ -4,7 +4,7 @@ Replaces `libp2p/transport/quic/connection.py`, which polls, has no keep-alive a
 separate port.
 
 The endpoint (`quic.py`) owns the socket. It calls `receive` for each datagram, and `settle` once per batch. Every other
-change of the session ends in `_transmit`. The only task, `keep_time`, fires the session's timers and never waits for
+change of the session ends in `_transmit`. The only task, `run_timers`, fires the session's timers and never waits for
 the remote.
 
 A remote may open `max_streams_per_peer` streams, each with one window that grows from a common budget. It may leave
@@ -28,7 +28,7 @@ from libp2p.transport.exceptions import OpenConnectionError, SecurityUpgradeFail
 from multiaddr import Multiaddr
 from trio.lowlevel import ParkingLot, checkpoint
 
-from peer.net.stack.connection import MuxedConnection, Unread
+from peer.net.stack.connection import MuxedConnection, UnreadBudget
 from peer.net.stack.quic_stream import INITIAL_WINDOW, QuicStream, Session
 from peer.net.stack.quic_tls import Address, proved_peer, quic_multiaddr
 from peer.net.stack.upgrader import WrongPeerError
@@ -61,7 +61,7 @@ class QuicConnection(MuxedConnection):
         endpoint: QuicEndpoint,
         session: Session,
         limits: Limits,
-        unread: Unread,
+        unread: UnreadBudget,
         *,
         is_initiator: bool,
         expected: ID | None,
@@ -83,7 +83,7 @@ class QuicConnection(MuxedConnection):
         self._handshake_error: OpenConnectionError | SecurityUpgradeFailure | None = None
         self._alarm = trio.CancelScope()
 
-    async def keep_time(self) -> None:
+    async def run_timers(self) -> None:
         """Fire the session's timers until the connection ends. The endpoint starts this task."""
         try:
             while self._failure is None:

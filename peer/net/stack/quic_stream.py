@@ -60,7 +60,7 @@ HARMLESS = (QuicErrorCode.NO_ERROR, QuicErrorCode.INTERNAL_ERROR, QuicErrorCode.
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class ConnectionEnd:
     """How a connection ended."""
 
     reason: str
@@ -116,7 +116,7 @@ class Session(AioquicConnection):
         return float(self._loss._rtt_smoothed)
 
     @property
-    def end(self) -> End | None:
+    def end(self) -> ConnectionEnd | None:
         """How the connection has ended or is ending. None while it is open."""
         event = self._close_event
         if event is None:
@@ -126,7 +126,7 @@ class Session(AioquicConnection):
         if is_ours and event.frame_type is not None and event.error_code not in HARMLESS:
             violation = VIOLATIONS.get(event.error_code, "bad_muxer_frame")
         is_refusal = event.error_code not in HARMLESS
-        return End(event.reason_phrase[:100] or f"error {event.error_code:#x}", violation, is_refusal)
+        return ConnectionEnd(event.reason_phrase[:100] or f"error {event.error_code:#x}", violation, is_refusal)
 
     # Streams
 

@@ -24,7 +24,7 @@ from multiaddr.exceptions import MultiaddrError
 
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import is_circuit
-from peer.core.routing.relaying import RelayBook, RelayLimits, Verdict
+from peer.core.routing.relaying import RelayLimits, ReservationTable, Verdict
 from peer.errors import FramingError, NetError
 from peer.net.stack.circuits import HOP, STOP, RelayTransport, peer_named, receive, send
 from peer.net.transport import RELAYED, FaultLog, Stream
@@ -50,7 +50,7 @@ class _UsedUpError(Exception):
     """A circuit has reached its data limit."""
 
 
-class Hop:
+class RelayServer:
     """A relay. It serves after `set_serving(True)`, while `run` is running.
 
     `ip_of(peer)` returns the IP of a connected peer. `keep(peer, bool)` protects its connection from being closed as
@@ -72,7 +72,7 @@ class Hop:
         self.may_use: Callable[[PeerId], bool] = lambda peer: True  # noqa: ARG005
         self.relayed_bytes = 0
         self._host = host
-        self._book = RelayBook(limits)
+        self._book = ReservationTable(limits)
         self._faults = faults
         self._ip_of = ip_of
         self._keep = keep

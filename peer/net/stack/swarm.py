@@ -30,7 +30,7 @@ from libp2p.transport.exceptions import MuxerUpgradeFailure, OpenConnectionError
 from multiaddr import Multiaddr
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import first_of_largest_crowd, is_circuit, split_circuit, split_peer
+from peer.core.routing.addresses import is_circuit, oldest_in_largest_group, split_circuit, split_peer
 from peer.core.routing.kademlia import ip_of
 from peer.core.routing.rate_limits import DialQuota
 from peer.core.routing.relaying import LimitedCircuits
@@ -143,9 +143,9 @@ class BoundedSwarm(Swarm):
     async def _janitor(self) -> None:
         while True:
             await trio.sleep(JANITOR_S)
-            self.tend(trio.current_time())
+            self.prune_connections(trio.current_time())
 
-    def tend(self, now: float) -> None:
+    def prune_connections(self, now: float) -> None:
         """Close dead and idle connections."""
         for connection in self.all_connections():
             connection.muxed_conn.tick(now)
@@ -176,7 +176,7 @@ class BoundedSwarm(Swarm):
         `culprit`, which is the remote's IP or the relay.
         """
         while len(self._handshakes) >= self.limits.max_handshakes:
-            oldest = first_of_largest_crowd(self._handshakes)
+            oldest = oldest_in_largest_group(self._handshakes)
             self.faults.note("too_many_handshakes", self._handshakes.pop(oldest))
             oldest.cancel()
         scope = trio.CancelScope()

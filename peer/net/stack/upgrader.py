@@ -37,10 +37,10 @@ from libp2p.transport.upgrader import TransportUpgrader
 from libp2p.utils.varint import encode_varint_prefixed
 from multiaddr import Multiaddr
 
-from peer.net.stack.connection import Unread
+from peer.net.stack.connection import UnreadBudget
 from peer.net.stack.tcp import TcpConnection
 from peer.net.stack.yamux import YAMUX, Secured, Yamux
-from peer.net.transport import NOT_SPOKEN, Limits
+from peer.net.transport import UNSUPPORTED_PROTOCOL, Limits
 
 MULTISTREAM = "/multistream/1.0.0"
 NOT_AVAILABLE = "na"
@@ -52,14 +52,14 @@ class NegotiationError(Exception):
     """The remote broke the negotiation, ended it, or speaks none of the protocols."""
 
 
-class Channel(Protocol):
+class ByteChannel(Protocol):
     """A raw connection, a secured connection or a muxed stream."""
 
     async def read(self, n: int | None = None) -> bytes: ...
     async def write(self, data: bytes) -> None: ...
 
 
-async def choose_protocol(channel: Channel, protocols: Collection[str], refused: list[str] | None = None) -> str:
+async def choose_protocol(channel: ByteChannel, protocols: Collection[str], refused: list[str] | None = None) -> str:
     """Answer the dialer until it proposes one of `protocols`, and return that. Other proposals go into `refused`.
 
     Raises `NegotiationError` and the errors of `channel`.
@@ -81,7 +81,7 @@ async def choose_protocol(channel: Channel, protocols: Collection[str], refused:
     raise NegotiationError("too many proposals")
 
 
-async def propose_protocols(channel: Channel, protocols: Sequence[str]) -> str:
+async def propose_protocols(channel: ByteChannel, protocols: Sequence[str]) -> str:
     """Propose `protocols` in order, and return the first that the remote accepts.
 
     Raises `NegotiationError` and the errors of `channel`.
@@ -97,7 +97,7 @@ async def propose_protocols(channel: Channel, protocols: Sequence[str]) -> str:
             return protocol
         if answer != NOT_AVAILABLE:
             raise NegotiationError("neither the protocol nor na was answered")
-    raise NegotiationError(f"{NOT_SPOKEN} {', '.join(protocols)}")
+    raise NegotiationError(f"{UNSUPPORTED_PROTOCOL} {', '.join(protocols)}")
 
 
 def _encode(text: str) -> bytes:
@@ -109,7 +109,7 @@ def _encode_list(protocols: Collection[str]) -> bytes:
     return encode_varint_prefixed(b"".join(_encode(name) for name in sorted(protocols)) + b"\n")
 
 
-async def _read(channel: Channel) -> str:
+async def _read(channel: ByteChannel) -> str:
     body = await _read_exactly(channel, await _read_length(channel))
     if body[-1:] != b"\n":
         raise NegotiationError("message without newline")
@@ -119,7 +119,7 @@ async def _read(channel: Channel) -> str:
         raise NegotiationError("protocol name is not UTF-8") from None
 
 
-async def _read_length(channel: Channel) -> int:
+async def _read_length(channel: ByteChannel) -> int:
     length = shift = 0
     while True:
         byte = (await _read_exactly(channel, 1))[0]
@@ -131,7 +131,7 @@ async def _read_length(channel: Channel) -> int:
         shift += 7
 
 
-async def _read_exactly(channel: Channel, size: int) -> bytes:
+async def _read_exactly(channel: ByteChannel, size: int) -> bytes:
     data = b""
     while len(data) < size:
         more = await channel.read(size - len(data))
@@ -327,7 +327,7 @@ def _session(conn: IRawConnection, handshaken: ISecureConn) -> NoiseSession:
     return NoiseSession(conn, handshaken, protocol.cipher_state_encrypt.k, protocol.cipher_state_decrypt.k)
 
 
-class Noise(Transport):
+class NoiseTransport(Transport):
     """The library's Noise transport with our sessions."""
 
     def get_pattern(self) -> _Pattern:
@@ -352,7 +352,7 @@ class Upgrader(TransportUpgrader):
         self._security = security
         self._any_key = any_key
         self._limits = limits
-        self.unread = Unread(limits.max_unread_bytes)
+        self.unread = UnreadBudget(limits.max_unread_bytes)
 
     async def upgrade_security(
         self, raw_conn: IRawConnection, is_initiator: bool, peer_id: ID | None = None

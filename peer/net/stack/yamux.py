@@ -5,7 +5,7 @@ full buffers deadlock. A cancelled write leaves half a frame on the wire. A remo
 limit, and a dead remote is never detected.
 
 Two tasks run a connection. The reader only waits for the wire, and queues its answers (ACK, pong, reset) ahead of all
-stream data. The writer collects one batch of bytes from the streams per system call (`Outgoing`). It takes whole
+stream data. The writer collects one batch of bytes from the streams per system call (`SendQueue`). It takes whole
 frames, so a cancelled sender leaves no partial frame. The swarm calls `tick` to detect silence.
 
 A remote may open `max_streams_per_peer` streams, each with one window. All windows together grow by at most
@@ -28,7 +28,7 @@ from libp2p.stream_muxer.exceptions import MuxedConnUnavailable
 from multiaddr import Multiaddr
 from trio.lowlevel import checkpoint
 
-from peer.net.stack.connection import MuxedConnection, Unread
+from peer.net.stack.connection import MuxedConnection, UnreadBudget
 from peer.net.stack.yamux_stream import (
     ACK,
     FAST_WINDOW,
@@ -39,7 +39,7 @@ from peer.net.stack.yamux_stream import (
     RST,
     SYN,
     WINDOW_UPDATE,
-    Outgoing,
+    SendQueue,
     YamuxStream,
 )
 from peer.net.transport import CLEANUP_S, Limits, Path
@@ -78,15 +78,15 @@ class Secured(ISecureConn):
 class Yamux(MuxedConnection):
     """A multiplexed connection; `start` runs it until it ends."""
 
-    def __init__(self, conn: Secured, peer_id: ID, limits: Limits, unread: Unread | None = None) -> None:
-        super().__init__(limits, unread or Unread(limits.max_unread_bytes), WINDOW_BUDGET)
+    def __init__(self, conn: Secured, peer_id: ID, limits: Limits, unread: UnreadBudget | None = None) -> None:
+        super().__init__(limits, unread or UnreadBudget(limits.max_unread_bytes), WINDOW_BUDGET)
         self.secured_conn = conn
         self.peer_id = peer_id
         self._streams: dict[int, YamuxStream] = {}
         self._num_inbound = 0
         self._num_refused = 0
         self._next_id = 1 if conn.is_initiator else 2
-        self._outgoing = Outgoing()
+        self._outgoing = SendQueue()
         self._last_received = trio.current_time()  # `tick` may come before `start`
         self._ping_sent: float | None = None
         self._rtt = 0.0

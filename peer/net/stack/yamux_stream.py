@@ -34,7 +34,7 @@ SMALL = 4 * 1024
 Part = bytes | memoryview
 
 
-class Outgoing:
+class SendQueue:
     """The send queue of a connection. One task takes batches. Adding never blocks, so the reader can add answers.
 
     The order is: the reader's answers, small writes (pings, offers, requests), then large writes round robin, one frame
@@ -153,7 +153,7 @@ class YamuxStream(MuxedStream):
     def __init__(self, conn: Yamux, stream_id: int, is_initiator: bool) -> None:
         super().__init__(conn, stream_id, is_initiator)
         self._conn = conn
-        self.is_queued = False  # in `Outgoing`, which maintains this flag
+        self.is_queued = False  # in `SendQueue`, which maintains this flag
         self._unsent = NOTHING
         self.send_window = INITIAL_WINDOW
         self.receive_window = INITIAL_WINDOW  # bytes that the remote may still send

@@ -12,14 +12,14 @@ BUSY_SHARE = 0.02  # of one processor; threads that only poll use less than 0.01
 BUSY_BYTES_PER_S = 1000.0
 
 
-class Work(NamedTuple):
+class ResourceUsage(NamedTuple):
     """The total processor time and I/O of a process and its children."""
 
     cpu_s: float
     moved_bytes: int
     waits_for_disk: bool = False  # now
 
-    def is_busy_since(self, before: Work, seconds: float) -> bool:
+    def is_busy_since(self, before: ResourceUsage, seconds: float) -> bool:
         """Return whether the process has done more in `seconds` than an idle one would."""
         moved = self.moved_bytes - before.moved_bytes
         return (
@@ -29,10 +29,10 @@ class Work(NamedTuple):
         )
 
 
-def work_of(pid: int) -> Work:
+def usage_of(pid: int) -> ResourceUsage:
     """Return the work of a process and its children. It is zero if the process has ended."""
     cpu_s, moved, waits_for_disk = 0.0, 0, False
-    for process in family_of(pid):
+    for process in process_tree(pid):
         try:
             cpu_s += sum(process.cpu_times()[:4])  # includes children that have ended
             waits_for_disk |= process.status() == psutil.STATUS_DISK_SLEEP
@@ -41,10 +41,10 @@ def work_of(pid: int) -> Work:
             continue
         if counters is not None:
             moved += counters.read_chars + counters.write_chars
-    return Work(cpu_s, moved, waits_for_disk)
+    return ResourceUsage(cpu_s, moved, waits_for_disk)
 
 
-def family_of(pid: int) -> list[psutil.Process]:
+def process_tree(pid: int) -> list[psutil.Process]:
     """Return a process and all its living descendants."""
     try:
         process = psutil.Process(pid)
@@ -53,7 +53,7 @@ def family_of(pid: int) -> list[psutil.Process]:
         return []
 
 
-class Patience:
+class SilenceTimeout:
     """Decides how long a trainer may be silent. It remembers silences across restarts.
 
         silent for `silence_s`, and idle       the trainer hangs
@@ -77,12 +77,12 @@ class Patience:
         """Record that a busy process was killed after this silence."""
         self._ended_s = max(self._ended_s, silent_s)
 
-    def to_end(self, silence_s: float) -> Patience:
+    def to_end(self, silence_s: float) -> SilenceTimeout:
         """Return the limits for a trainer that should save and stop. Only the limit for an idle trainer differs.
 
         The trainer reads `Close` after its current step, and it may look idle while a GPU computes that step.
         """
-        patience = Patience(
+        patience = SilenceTimeout(
             max(silence_s, FACTOR_IDLE * self.longest_s),
             event="stop_waits_for_the_trainer",
             advice="Ctrl-C again quits without saving",

@@ -11,7 +11,7 @@ BURST_LINES = 200.0
 KEPT_LINES = 200  # enough for a traceback through a large model, and torchrun's summary after it
 
 
-class Output:
+class OutputSplitter:
     """Splits the trainer's output into lines for `on_line`, and limits their length and rate.
 
     A task may print a line per batch. The daemon reads all output, because a full pipe would block the trainer. It

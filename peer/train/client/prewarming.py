@@ -35,10 +35,10 @@ def environment_for(threads: int) -> dict[str, str]:
         "THP_MEM_ALLOC_ENABLE": "1",  # huge pages save a fifth of the CPU time of large models
     }
     pools = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(threads))
-    return {name: os.environ.get(name, value) for name, value in defaults.items()} | pools | short_spins()
+    return {name: os.environ.get(name, value) for name, value in defaults.items()} | pools | spin_wait_environment()
 
 
-def short_spins() -> dict[str, str]:
+def spin_wait_environment() -> dict[str, str]:
     """Return the variable that makes torch's waiting threads sleep soon, unless the user has chosen how they wait.
 
     By default they spin for milliseconds. On busy cores, training and mixing then take several times as long.
@@ -51,7 +51,7 @@ def is_worth_starting() -> bool:
     return "torch" not in sys.modules
 
 
-class Spare:
+class PrewarmedTrainer:
     """A running spare. As a context manager, it ends the process at the exit, unless a daemon has taken it.
 
     `connection` carries commands and reports. `output` is the pipe for its output outside a trial.

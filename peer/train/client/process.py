@@ -28,11 +28,11 @@ import trio
 
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.train.client import protocol
-from peer.train.client.liveness import Patience, Work, family_of, work_of
-from peer.train.client.output import Output
-from peer.train.client.prewarming import WORKER, Spare, short_spins
-from peer.train.client.requests import A, Opened, Request
-from peer.train.client.settings import TrainConfig, can_take_on
+from peer.train.client.liveness import ResourceUsage, SilenceTimeout, process_tree, usage_of
+from peer.train.client.output import OutputSplitter
+from peer.train.client.prewarming import WORKER, PrewarmedTrainer, spin_wait_environment
+from peer.train.client.requests import A, TrainerOpened, TrainerRequest
+from peer.train.client.settings import TrainConfig, can_reconfigure
 from peer.train.failures import describe_exit, describe_script_end
 
 SOCKET_VARIABLE = "MURMURATION_TRAINER"  # environment variable with the descriptor that connects a script to its daemon
@@ -45,21 +45,21 @@ _REAP_S = 5.0  # SIGKILL is immediate, except in a system call that hangs (a dea
 def _for_script() -> dict[str, str]:
     """Return the extra environment of a script. Its `python` is the daemon's interpreter."""
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
-    return {SOCKET_VARIABLE: "0", "PYTHONUNBUFFERED": "1", "PATH": path} | short_spins()
+    return {SOCKET_VARIABLE: "0", "PYTHONUNBUFFERED": "1", "PATH": path} | spin_wait_environment()
 
 
-class _Adopted:
+class _AdoptedProcess:
     """Gives a spare the methods of `trio.Process` that we use. trio cannot adopt a running process."""
 
-    def __init__(self, spare: Spare) -> None:
-        self.pid = spare.child.pid
-        self.stdout = trio.lowlevel.FdStream(spare.output)
+    def __init__(self, prewarmed: PrewarmedTrainer) -> None:
+        self.pid = prewarmed.child.pid
+        self.stdout = trio.lowlevel.FdStream(prewarmed.output)
         self._returncode: int | None = None
         self._ended = trio.Event()
         token = trio.lowlevel.current_trio_token()
 
         def reap() -> None:
-            self._returncode = int(spare.child.wait())
+            self._returncode = int(prewarmed.child.wait())
             with contextlib.suppress(trio.RunFinishedError):
                 token.run_sync_soon(self._ended.set)
 
@@ -79,21 +79,23 @@ class WorkerProcess:
     waits in the pipe. If the pipe is full (64 kB), the trainer's printing thread blocks.
     """
 
-    def __init__(self, process: trio.Process | _Adopted, connection: socket.socket, output: Output) -> None:
+    def __init__(
+        self, process: trio.Process | _AdoptedProcess, connection: socket.socket, output: OutputSplitter
+    ) -> None:
         self.pid = process.pid
-        self.progress: protocol.Progress | None = None
+        self.progress: protocol.CommandProgress | None = None
         self.is_lost = False  # it hangs or has broken the protocol
         self.has_loop_ended = False  # see `protocol.LoopEnded`
         self._process = process
         self._connection = trio.SocketStream(trio.socket.from_stdlib_socket(connection))
         self._output = output
-        self._frames = protocol.Frames()
+        self._frames = protocol.FrameDecoder()
         self._last_id = 0
         self._is_sending = False
         self._reading = trio.Lock()
 
     @classmethod
-    async def start(cls, output: Output, script: Sequence[str] = ()) -> WorkerProcess:
+    async def start(cls, output: OutputSplitter, script: Sequence[str] = ()) -> WorkerProcess:
         """Start the process in a new session, so that Ctrl-C in the terminal does not reach it.
 
         `script` is a command that replaces our worker. Its standard input is the socket, because launchers pass that on
@@ -120,11 +122,11 @@ class WorkerProcess:
         return cls(process, ours, output)
 
     @classmethod
-    def adopt(cls, spare: Spare, output: Output) -> WorkerProcess:
+    def adopt(cls, prewarmed: PrewarmedTrainer, output: OutputSplitter) -> WorkerProcess:
         """Take a process that was started early."""
-        spare.end_input()
-        spare.is_ours = False
-        return cls(_Adopted(spare), spare.connection, output)
+        prewarmed.end_input()
+        prewarmed.is_ours = False
+        return cls(_AdoptedProcess(prewarmed), prewarmed.connection, output)
 
     def next_id(self) -> int:
         self._last_id += 1
@@ -143,10 +145,12 @@ class WorkerProcess:
             return None
         return pages * os.sysconf("SC_PAGE_SIZE")
 
-    async def call(self, command: protocol.Command, patience: Patience) -> protocol.Done | protocol.Failed | str:
+    async def call(
+        self, command: protocol.Command, patience: SilenceTimeout
+    ) -> protocol.CommandDone | protocol.CommandFailed | str:
         """Send `command` and return its answer. If the process ends, hangs or misbehaves, return the reason."""
         frame = protocol.encode_frame(command)
-        answer: protocol.Done | protocol.Failed | str = ""
+        answer: protocol.CommandDone | protocol.CommandFailed | str = ""
         async with trio.open_nursery() as nursery:
             scope = trio.CancelScope()
             nursery.start_soon(self._read_output)
@@ -180,7 +184,7 @@ class WorkerProcess:
         """Send `Over`, and forward the output until the process ends, because no command may follow for a long time."""
         while self._is_sending:  # noqa: ASYNC110  # rare and short
             await trio.sleep(_SEND_S)
-        self.send_nowait(protocol.Over(0))
+        self.send_nowait(protocol.EndTraining(0))
         with contextlib.suppress(trio.ClosedResourceError):
             await self._read_output()
 
@@ -188,7 +192,7 @@ class WorkerProcess:
         """Kill the process and its descendants, read its last output, and close the pipes. Cannot be cancelled."""
         with trio.CancelScope(shield=True):
             if self.returncode is None:
-                family = family_of(self.pid)
+                family = process_tree(self.pid)
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(self.pid, signal.SIGKILL)  # it leads a session, so the group has no other processes
                 for process in family:  # some have a separate session, such as torchrun's workers
@@ -204,27 +208,29 @@ class WorkerProcess:
             await self._connection.aclose()
         return self.returncode
 
-    async def _receive(self, command_id: int, patience: Patience) -> protocol.Done | protocol.Failed:
+    async def _receive(
+        self, command_id: int, patience: SilenceTimeout
+    ) -> protocol.CommandDone | protocol.CommandFailed:
         while data := await self._next_bytes(patience):
             for body in self._frames.feed(data):
                 report = protocol.decode_report(body)
-                if isinstance(report, protocol.Done | protocol.Failed):
+                if isinstance(report, protocol.CommandDone | protocol.CommandFailed):
                     if report.id == command_id:
                         return report
                     continue  # the answer to a command whose caller was cancelled
                 self._note(report)
         raise trio.BrokenResourceError
 
-    async def _next_bytes(self, patience: Patience) -> bytes:
+    async def _next_bytes(self, patience: SilenceTimeout) -> bytes:
         """Return the next bytes from the process. Raises `TrainerError` if it hangs."""
         began, most_s, half_s = trio.current_time(), patience.most_s, patience.silence_s / 2
-        before: Work | None = None
+        before: ResourceUsage | None = None
         while True:
             with trio.move_on_after(half_s):
                 data = bytes(await self._connection.receive_some(_READ_BYTES))
                 patience.note(trio.current_time() - began)
                 return data
-            work, silent_s = work_of(self.pid), trio.current_time() - began
+            work, silent_s = usage_of(self.pid), trio.current_time() - began
             if before is not None:
                 silence = f"no sign of life for {silent_s:.0f} s"
                 if not work.is_busy_since(before, half_s):
@@ -235,8 +241,8 @@ class WorkerProcess:
                 self._output.notice(patience.event, f"{silence}, but it is busy{self._stage()}: {patience.advice}")
             before = work
 
-    def _note(self, report: protocol.Progress | protocol.Notice | protocol.LoopEnded) -> None:
-        if isinstance(report, protocol.Progress):
+    def _note(self, report: protocol.CommandProgress | protocol.WorkerNotice | protocol.LoopEnded) -> None:
+        if isinstance(report, protocol.CommandProgress):
             self.progress = report
         elif isinstance(report, protocol.LoopEnded):
             if not self.has_loop_ended:
@@ -275,10 +281,10 @@ def _log_notice(event: str, detail: str) -> None:
 class ProcessExecutor:
     """An `Executor` that runs the trainer in a child process.
 
-    A process that is silent and idle for `hang_timeout_s` is killed (see `Patience`). It sends a heartbeat with every
-    local step, at most five per second. `start_timeout_s` applies while it starts, when it may wait for a slow server.
-    `close_timeout_s` applies while it finishes its step and saves. `script` is a command that replaces our worker (see
-    `murmuration.join`). `spare` becomes the first process.
+    A process that is silent and idle for `hang_timeout_s` is killed (see `SilenceTimeout`). It sends a heartbeat with
+    every local step, at most five per second. `start_timeout_s` applies while it starts, when it may wait for a slow
+    server. `close_timeout_s` applies while it finishes its step and saves. `script` is a command that replaces our
+    worker (see `murmuration.join`). `prewarmed` becomes the first process.
     """
 
     def __init__(
@@ -289,19 +295,19 @@ class ProcessExecutor:
         start_timeout_s: float = 120.0,
         close_timeout_s: float = 10.0,
         script: Sequence[str] = (),
-        spare: Spare | None = None,
+        prewarmed: PrewarmedTrainer | None = None,
         on_line: Callable[[str], None] = _log_line,
         on_notice: Callable[[str, str], None] = _log_notice,
     ) -> None:
         self.state: State = "stopped"
         self.num_starts = 0
         self.last_error = ""
-        self.output = Output(on_line, on_notice)
+        self.output = OutputSplitter(on_line, on_notice)
         self._config = self._worker_config = config
         self._script = tuple(script)
-        self._spare = spare
-        self._patience = Patience(hang_timeout_s)
-        self._patience_at_start = Patience(max(start_timeout_s, hang_timeout_s))
+        self._prewarmed = prewarmed
+        self._patience = SilenceTimeout(hang_timeout_s)
+        self._patience_at_start = SilenceTimeout(max(start_timeout_s, hang_timeout_s))
         self._close_timeout_s = close_timeout_s
         self._worker: WorkerProcess | None = None
         self._was_stopped = False  # `over` has ended the script's loop, so more rounds need a new process
@@ -311,7 +317,7 @@ class ProcessExecutor:
         return self._worker.pid if self._worker else None
 
     @property
-    def progress(self) -> protocol.Progress | None:
+    def progress(self) -> protocol.CommandProgress | None:
         return self._worker.progress if self._worker else None
 
     @property
@@ -325,9 +331,9 @@ class ProcessExecutor:
     def configure(self, changes: Mapping[str, Any]) -> None:
         self._config = msgspec.structs.replace(self._config, **changes)
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         if self._worker is not None and self.state != "starting":
-            if can_take_on(self._worker_config, self._config) and not self._was_stopped:
+            if can_reconfigure(self._worker_config, self._config) and not self._was_stopped:
                 return await self._open(self._worker, self._patience)
             await self.aclose()
         await self._end()
@@ -343,18 +349,22 @@ class ProcessExecutor:
 
     def _adopted(self) -> WorkerProcess | None:
         """Return the spare as a worker, or None if there is none or it was used before."""
-        return WorkerProcess.adopt(self._spare, self.output) if self._spare and self._spare.is_ours else None
+        return (
+            WorkerProcess.adopt(self._prewarmed, self.output) if self._prewarmed and self._prewarmed.is_ours else None
+        )
 
-    async def _open(self, worker: WorkerProcess, patience: Patience) -> Opened:
+    async def _open(self, worker: WorkerProcess, patience: SilenceTimeout) -> TrainerOpened:
         self._worker_config = self._config
-        command = protocol.Open(worker.next_id(), self._config)
-        opened: Opened = await self._call(worker, command, Opened, patience)
+        command = protocol.OpenTrainer(worker.next_id(), self._config)
+        opened: TrainerOpened = await self._call(worker, command, TrainerOpened, patience)
         return opened
 
-    async def do(self, request: Request[A]) -> A:
+    async def do(self, request: TrainerRequest[A]) -> A:
         if self._worker is None:
             raise TrainerError(self.last_error or "the trainer is not open")
-        answer: A = await self._call(self._worker, protocol.Do(self._worker.next_id(), request), request.answer_type())
+        answer: A = await self._call(
+            self._worker, protocol.RunRequest(self._worker.next_id(), request), request.answer_type()
+        )
         return answer
 
     def hurry(self) -> None:
@@ -380,15 +390,15 @@ class ProcessExecutor:
                 await self._end()
 
     async def _call(
-        self, worker: WorkerProcess, command: protocol.Command, kind: Any, patience: Patience | None = None
+        self, worker: WorkerProcess, command: protocol.Command, kind: Any, patience: SilenceTimeout | None = None
     ) -> Any:
         if self.state != "starting":
             self.state = "busy"
         answer = await worker.call(command, patience or self._patience)
-        if isinstance(answer, protocol.Done):
+        if isinstance(answer, protocol.CommandDone):
             self.state = "ready"
             return protocol.decode_result(answer.result, kind)
-        if failed := isinstance(answer, protocol.Failed):
+        if failed := isinstance(answer, protocol.CommandFailed):
             if answer.is_disk:
                 self.state = "ready"
                 raise StoreError(answer.message)
@@ -406,7 +416,7 @@ class ProcessExecutor:
         await self._end()  # also reads its last output
         if self._script and returncode is not None and not failed:
             answer = describe_script_end(self._script, returncode, self.output.kept)
-        asked = command.request if isinstance(command, protocol.Do) else command
+        asked = command.request if isinstance(command, protocol.RunRequest) else command
         self.last_error = f"trainer {type(asked).__name__.lower()}: {answer}"
         raise TrainerError(self.last_error)
 

@@ -34,13 +34,13 @@ class Command(msgspec.Struct, frozen=True, tag=True):
     id: int
 
 
-class Open(Command, frozen=True, tag=True):
+class OpenTrainer(Command, frozen=True, tag=True):
     """Open the trainer, or switch an open one to other settings. The answer is `Opened`."""
 
     config: TrainConfig
 
 
-class Do(Command, frozen=True, tag=True):
+class RunRequest(Command, frozen=True, tag=True):
     """Run `request`."""
 
     request: AnyRequest
@@ -50,7 +50,7 @@ class Hurry(Command, frozen=True, tag=True):
     """End the current or the next slice of local steps early. It has no answer."""
 
 
-class Over(Command, frozen=True, tag=True):
+class EndTraining(Command, frozen=True, tag=True):
     """All rounds are done, so no more local steps follow. It has no answer."""
 
 
@@ -58,14 +58,14 @@ class Close(Command, frozen=True, tag=True):
     """Save a checkpoint and exit. It has no answer."""
 
 
-AnyCommand = Open | Do | Hurry | Over | Close
+AnyCommand = OpenTrainer | RunRequest | Hurry | EndTraining | Close
 
 
-class Report(msgspec.Struct, frozen=True, tag=True):
+class WorkerMessage(msgspec.Struct, frozen=True, tag=True):
     """Base class of the worker's messages."""
 
 
-class Progress(Report, frozen=True, tag=True):
+class CommandProgress(WorkerMessage, frozen=True, tag=True):
     """A heartbeat during a long command. `total` is 0 if it is unknown."""
 
     stage: Annotated[str, msgspec.Meta(max_length=64)]
@@ -73,27 +73,27 @@ class Progress(Report, frozen=True, tag=True):
     total: int = 0
 
 
-class Notice(Report, frozen=True, tag=True):
+class WorkerNotice(WorkerMessage, frozen=True, tag=True):
     """An event for the daemon's log, such as a damaged checkpoint."""
 
     event: Annotated[str, msgspec.Meta(max_length=64)]
     detail: Annotated[str, msgspec.Meta(max_length=MAX_TEXT)] = ""
 
 
-class LoopEnded(Report, frozen=True, tag=True):
+class LoopEnded(WorkerMessage, frozen=True, tag=True):
     """A script has left its training loop after `steps` steps. It answers all further commands without local steps."""
 
     steps: int
 
 
-class Done(Report, frozen=True, tag=True):
+class CommandDone(WorkerMessage, frozen=True, tag=True):
     """The answer to command `id`. `result` is encoded separately."""
 
     id: int
     result: msgspec.Raw
 
 
-class Failed(Report, frozen=True, tag=True):
+class CommandFailed(WorkerMessage, frozen=True, tag=True):
     """Command `id` failed."""
 
     id: int
@@ -103,7 +103,7 @@ class Failed(Report, frozen=True, tag=True):
     is_unfit: bool = False  # the operator has to correct a local file
 
 
-AnyReport = Progress | Notice | LoopEnded | Done | Failed
+AnyReport = CommandProgress | WorkerNotice | LoopEnded | CommandDone | CommandFailed
 
 
 def _from_path(value: Any) -> Any:
@@ -123,7 +123,7 @@ _commands = msgspec.msgpack.Decoder(AnyCommand, dec_hook=_to_path)
 _reports = msgspec.msgpack.Decoder(AnyReport, dec_hook=_to_path)
 
 
-def encode_frame(message: Command | Report) -> bytes:
+def encode_frame(message: Command | WorkerMessage) -> bytes:
     """Return `message` as one frame. Raises `ValueError` if it is too long."""
     body = _encoder.encode(message)
     if len(body) > MAX_FRAME_BYTES:
@@ -132,12 +132,12 @@ def encode_frame(message: Command | Report) -> bytes:
 
 
 def encode_result(result: msgspec.Struct) -> msgspec.Raw:
-    """Encode an answer for `Done`."""
+    """Encode an answer for `CommandDone`."""
     return msgspec.Raw(_encoder.encode(result))
 
 
 def decode_result(raw: msgspec.Raw, kind: Any) -> Any:
-    """Decode the answer in `Done` as a `kind`. Raises `TrainerError` for another type."""
+    """Decode the answer in `CommandDone` as a `kind`. Raises `TrainerError` for another type."""
     return _decode(msgspec.msgpack.Decoder(kind, dec_hook=_to_path), bytes(raw))
 
 
@@ -158,7 +158,7 @@ def _decode(decoder: msgspec.msgpack.Decoder[Any], body: bytes) -> Any:
         raise TrainerError(f"the trainer's pipe carries an invalid message: {error}") from error
 
 
-class Frames:
+class FrameDecoder:
     """Splits a byte stream into frame bodies. It buffers at most one frame."""
 
     def __init__(self) -> None:

@@ -33,19 +33,19 @@ from typing import TYPE_CHECKING, Annotated, Any, Generic, Protocol, TypeVar, Un
 import msgspec
 
 from aggregation.sites import Weighting
-from peer.core.layouts import Layout
+from peer.core.layouts import ModelLayout
 from peer.core.merge.secret_member import Masks
 from peer.core.messages import Digest, Manifest, PeerId
-from peer.core.rounds.influence import Weighed
-from peer.results.metrics import Measured, Sums
+from peer.core.rounds.influence import ModelWeight
+from peer.results.metrics import EvaluationResult, Sums
 from peer.status.device import DataStatus, GainStatus, PrivacyStatus
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 A = TypeVar("A")
 Name = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z-]{1,160}$")]
 
 
-class Request(msgspec.Struct, Generic[A], frozen=True, tag=True):
+class TrainerRequest(msgspec.Struct, Generic[A], frozen=True, tag=True):
     """Base class of all requests. `A` is the type of the answer."""
 
     @classmethod
@@ -53,13 +53,13 @@ class Request(msgspec.Struct, Generic[A], frozen=True, tag=True):
         return get_args(cls.__orig_bases__[0])[0]  # type: ignore[attr-defined]  # every generic class has them
 
 
-Handlers = dict[type[Request[Any]], Callable[..., Any]]  # the handler for each type of request
+Handlers = dict[type[TrainerRequest[Any]], Callable[..., Any]]  # the handler for each type of request
 
 
 # Rounds -------------------------------------------------------------------------------------------------------------
 
 
-class Saved(msgspec.Struct, frozen=True):
+class SavedCheckpoint(msgspec.Struct, frozen=True):
     """The newest checkpoint on disk. It was taken at the start of `round`."""
 
     round: int
@@ -67,7 +67,7 @@ class Saved(msgspec.Struct, frozen=True):
     age_s: float = 0.0
 
 
-class Difference(msgspec.Struct, frozen=True):
+class DifferenceFile(msgspec.Struct, frozen=True):
     """A file with the latest update of a public copy. The next difference overwrites it."""
 
     path: Path
@@ -76,7 +76,7 @@ class Difference(msgspec.Struct, frozen=True):
     state: Digest  # and after it
 
 
-class Trained(msgspec.Struct, frozen=True):
+class SnapshotWritten(msgspec.Struct, frozen=True):
     """A snapshot file that the trainer has written."""
 
     path: Path
@@ -86,16 +86,16 @@ class Trained(msgspec.Struct, frozen=True):
     loss: float
     accuracy: float  # of the model in the file, so after `Train` it is the accuracy before mixing
     chunks: bytes = b""  # the SHA-256 of each chunk of the file, concatenated
-    saved: Saved | None = None  # None: no checkpoint was due since the previous answer
-    difference: Difference | None = None  # set if the swarm sends differences; `path` is then the public copy
-    own_accuracy: Measured | None = None  # on local held-out data, if there is any
+    saved: SavedCheckpoint | None = None  # None: no checkpoint was due since the previous answer
+    difference: DifferenceFile | None = None  # set if the swarm sends differences; `path` is then the public copy
+    own_accuracy: EvaluationResult | None = None  # on local held-out data, if there is any
     privacy: PrivacyStatus | None = None
     is_alone: bool = False  # the model has learned only from this device's data, and other members can `Measure` it
     learning_rate: float | None = None  # of the last local steps; None: unknown
 
 
-class Verdict(msgspec.Struct, frozen=True):
-    """The result of `Admit`. `reason` is empty for a valid model. Otherwise the daemon disconnects the sender.
+class SnapshotVerdict(msgspec.Struct, frozen=True):
+    """The result of `CheckSnapshot`. `reason` is empty for a valid model. Otherwise the daemon disconnects the sender.
 
     Reasons: `bad_file`, `wrong_shape`, `not_finite`, `norm_too_large`, `negative_variance`, `bad_weight`.
     """
@@ -111,7 +111,7 @@ class Slot(msgspec.Struct, frozen=True):
     age_rounds: int
 
 
-class LabelDoubts(msgspec.Struct, frozen=True):
+class LabelSuspects(msgspec.Struct, frozen=True):
     """Devices whose labels may be wrong, judged by how well the neighbours' models predict the local labels."""
 
     own: bool = False
@@ -120,36 +120,39 @@ class LabelDoubts(msgspec.Struct, frozen=True):
 
 
 class Mixed(msgspec.Struct, frozen=True):
-    """The result of `Mix`. A due checkpoint is written during the next local steps, and `Trained` reports it."""
+    """The result of `Mix`.
+
+    A due checkpoint is written during the next local steps, and `SnapshotWritten` reports it.
+    """
 
     round: int  # the round that starts now
     num_mixed: int
     accuracy: float
     disagreement: float  # mean over slots of ||v_j - x|| / ||x||
-    saved: Saved | None = None
+    saved: SavedCheckpoint | None = None
     heard_enough: bool = True  # False: too few models for the mixing rule's guarantee, so the local model was kept
-    own_accuracy: Measured | None = None
+    own_accuracy: EvaluationResult | None = None
     standings: dict[PeerId, float] = {}  # scores of the mixed neighbours, 0..1 (`contribution.ledger`)
-    label_doubts: LabelDoubts = LabelDoubts()
-    weights: dict[PeerId, Weighed] = {}  # of the models that the mixing rule has seen
+    label_doubts: LabelSuspects = LabelSuspects()
+    weights: dict[PeerId, ModelWeight] = {}  # of the models that the mixing rule has seen
     rounds_without_progress: int | None = None  # by the held-out loss of all sites; None: no best model is kept
 
 
-class Train(Request[Trained], frozen=True, tag=True):
+class Train(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
     """Run the local steps of `round` and write a snapshot. If the write fails, the model keeps the steps."""
 
     round: int
     site: Weighting = Weighting()
 
 
-class Admit(Request[Verdict], frozen=True, tag=True):
+class CheckSnapshot(TrainerRequest[SnapshotVerdict], frozen=True, tag=True):
     """Check the format, shape, finiteness and norm of a received file. The daemon has verified its hash."""
 
     path: Path
     manifest: Manifest | None = None  # the author's description of the file, if the protocol sends one
 
 
-class Mix(Request[Mixed], frozen=True, tag=True):
+class Mix(TrainerRequest[Mixed], frozen=True, tag=True):
     """Mix `slots` into the local model, and start `next_round`. `degree` is the degree that this device published."""
 
     round: int
@@ -159,7 +162,7 @@ class Mix(Request[Mixed], frozen=True, tag=True):
     site: Weighting = Weighting()
 
 
-class Adopt(Request[Mixed], frozen=True, tag=True):
+class Adopt(TrainerRequest[Mixed], frozen=True, tag=True):
     """Replace the model with an admitted snapshot, and start `round`.
 
     This is allowed only before the first local step or after the last round.
@@ -169,7 +172,7 @@ class Adopt(Request[Mixed], frozen=True, tag=True):
     round: int
 
 
-class TrainFrom(Request[Trained], frozen=True, tag=True):
+class TrainFrom(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
     """Replace the model with an admitted snapshot, then do the same as `Train`. Sampled members use this.
 
     If the request is cancelled, its local steps are undone and the next request starts at once.
@@ -180,24 +183,24 @@ class TrainFrom(Request[Trained], frozen=True, tag=True):
     site: Weighting = Weighting()
 
 
-class Average(Request[Trained], frozen=True, tag=True):
+class AverageModels(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
     """Write the mean of admitted snapshots. The local model is unchanged, and `loss` has no meaning."""
 
     paths: tuple[Path, ...]
     weights: tuple[float, ...] = ()  # with sum 1; empty: the same for all
 
 
-class Snapshot(Request[Trained], frozen=True, tag=True):
+class WriteSnapshot(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
     """Write a snapshot of the current model without training. `loss` is that of the last local steps."""
 
 
-class Score(msgspec.Struct, frozen=True):
+class SnapshotScore(msgspec.Struct, frozen=True):
     """The result of `Measure`. `sums` is None if the file is invalid, or if this trainer cannot measure it."""
 
     sums: Sums | None = None
 
 
-class Measure(Request[Score], frozen=True, tag=True):
+class Measure(TrainerRequest[SnapshotScore], frozen=True, tag=True):
     """Check a snapshot, and evaluate it on the local held-out data. The local model is unchanged."""
 
     path: Path
@@ -209,7 +212,7 @@ class Gain(msgspec.Struct, frozen=True):
     found: GainStatus | None = None
 
 
-class CompareWithAlone(Request[Gain], frozen=True, tag=True):
+class CompareWithAlone(TrainerRequest[Gain], frozen=True, tag=True):
     """Compare the mixed model of a table with scikit-learn's. The first request for a data set trains those."""
 
 
@@ -219,7 +222,7 @@ class LabelCounts(msgspec.Struct, frozen=True):
     counts: dict[int, int] = {}
 
 
-class CountLabels(Request[LabelCounts], frozen=True, tag=True):
+class CountLabels(TrainerRequest[LabelCounts], frozen=True, tag=True):
     """Count the labels of the local training samples, for the sampler `affinity`."""
 
 
@@ -231,7 +234,7 @@ class Reloaded(msgspec.Struct, frozen=True):
     changes: tuple[str, ...] = ()  # sharp differences from the earlier samples
 
 
-class Reload(Request[Reloaded], frozen=True, tag=True):
+class Reload(TrainerRequest[Reloaded], frozen=True, tag=True):
     """Read the data again, if its files have `version` before and after that. Sliced local steps are dropped."""
 
     version: str
@@ -240,7 +243,7 @@ class Reload(Request[Reloaded], frozen=True, tag=True):
 # Asynchronous exchanges ---------------------------------------------------------------------------------------------
 
 
-class Standing(msgspec.Struct, frozen=True, tag=True):
+class TrainerAck(msgspec.Struct, frozen=True, tag=True):
     """The trainer's status after a request that has no other result."""
 
     is_done: bool = True  # the local steps that were begun have finished
@@ -248,30 +251,33 @@ class Standing(msgspec.Struct, frozen=True, tag=True):
     is_known: bool = True  # False: the trainer has restarted and lost the local steps or the frozen copy
 
 
-class Frozen(msgspec.Struct, frozen=True, tag=True):
-    """A file to send to neighbours. The caller removes it. `chunks` is as in `Trained`."""
+class OutgoingFile(msgspec.Struct, frozen=True, tag=True):
+    """A file to send to neighbours. The caller removes it. `chunks` is as in `SnapshotWritten`."""
 
     path: Path
     size_bytes: int
     chunks: bytes = b""
 
 
-class Compared(msgspec.Struct, frozen=True, tag=True):
+class ComputedChange(msgspec.Struct, frozen=True, tag=True):
     """The file with the change. `path` is None if the trainer has restarted and lost the frozen copy."""
 
     path: Path | None
 
 
-class Finished(msgspec.Struct, frozen=True, tag=True):
-    """The result of `Finish`. `round` is the next round. The other fields are as in `Trained` and `Standing`."""
+class StepsFinished(msgspec.Struct, frozen=True, tag=True):
+    """The result of `FinishSteps`.
+
+    `round` is the next round. The other fields are as in `SnapshotWritten` and `TrainerAck`.
+    """
 
     round: int
     steps: int
     loss: float
     accuracy: float
-    saved: Saved | None = None
+    saved: SavedCheckpoint | None = None
     num_safe: int = 0
-    own_accuracy: Measured | None = None
+    own_accuracy: EvaluationResult | None = None
     learning_rate: float | None = None
 
 
@@ -281,15 +287,18 @@ class Evaluated(msgspec.Struct, frozen=True, tag=True):
     accuracy: float
 
 
-class Followed(msgspec.Struct, frozen=True, tag=True):
-    """A neighbour's updated public copy. The caller removes the file. It is invalid if `reason` is set (`Verdict`)."""
+class CopyUpdated(msgspec.Struct, frozen=True, tag=True):
+    """A neighbour's updated public copy.
+
+    The caller removes the file. It is invalid if `reason` is set (`SnapshotVerdict`).
+    """
 
     path: Path
     sha256: bytes
     reason: str = ""
 
 
-class Change(msgspec.Struct, frozen=True, array_like=True):
+class ExchangeChange(msgspec.Struct, frozen=True, array_like=True):
     """The change of the exchange `name`, committed at time `at`. A device numbers its changes from 1."""
 
     number: int
@@ -310,11 +319,11 @@ class Handover(msgspec.Struct, frozen=True, array_like=True):
     num_given: int = 0
 
 
-class Save(Request[Standing], frozen=True, tag=True):
+class Save(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Write a checkpoint now, unless the newest one is up to date. Unfinished sliced local steps are dropped."""
 
 
-class Begin(Request[Standing], frozen=True, tag=True):
+class BeginSteps(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Begin the local steps of `round` on a copy of the state at time `at`."""
 
     round: int
@@ -322,26 +331,26 @@ class Begin(Request[Standing], frozen=True, tag=True):
     site: Weighting = Weighting()
 
 
-class GoOn(Request[Standing], frozen=True, tag=True):
+class ContinueSteps(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Continue the local steps for `budget_s` seconds, and run at least one step."""
 
     budget_s: float
 
 
-class Finish(Request[Finished | Standing], frozen=True, tag=True):
+class FinishSteps(TrainerRequest[StepsFinished | TrainerAck], frozen=True, tag=True):
     """Add the result of the local steps to the state at time `at`. Write a checkpoint if one is due."""
 
     at: float
 
 
-class Freeze(Request[Frozen], frozen=True, tag=True):
+class FreezeState(TrainerRequest[OutgoingFile], frozen=True, tag=True):
     """Keep a copy of the state at time `at` under `name`, and write the message for the neighbour."""
 
     name: Name
     at: float
 
 
-class Compare(Request[Compared], frozen=True, tag=True):
+class ComputeChange(TrainerRequest[ComputedChange], frozen=True, tag=True):
     """Mix the neighbour's message into the frozen copy `name`, and write the resulting change.
 
     The caller syncs the file to disk, so that the trainer does not have to wait.
@@ -351,43 +360,46 @@ class Compare(Request[Compared], frozen=True, tag=True):
     theirs: Path
 
 
-class Apply(Request[Standing], frozen=True, tag=True):
+class ApplyChanges(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Apply, in order, the changes that are not in the state yet."""
 
-    changes: tuple[Change, ...]
+    changes: tuple[ExchangeChange, ...]
 
 
-class Split(Request[Frozen], frozen=True, tag=True):
-    """Write the share that each of `count` receivers would get at time `at`. Only `HandOver` changes the state."""
+class SplitShares(TrainerRequest[OutgoingFile], frozen=True, tag=True):
+    """Write the share that each of `count` receivers would get at time `at`.
+
+    Only `ApplyHandovers` changes the state.
+    """
 
     count: Annotated[int, msgspec.Meta(ge=1)]
     at: float
 
 
-class HandOver(Request[Standing], frozen=True, tag=True):
+class ApplyHandovers(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Apply, in order, the handovers that are not in the state yet. `files` contains their shares."""
 
     changes: tuple[Handover, ...]
     files: dict[Digest, Path]
 
 
-class Evaluate(Request[Evaluated], frozen=True, tag=True):
+class Evaluate(TrainerRequest[Evaluated], frozen=True, tag=True):
     """Evaluate the current model."""
 
 
-class Adapt(Request[Standing], frozen=True, tag=True):
+class Adapt(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Change the parameters of the algorithm, and keep its state."""
 
-    algorithm: Piece
+    algorithm: ComponentSpec
 
 
-class Keep(Request[Standing], frozen=True, tag=True):
+class KeepExchanges(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Delete the frozen copies and the changes of all exchanges except `names`."""
 
     names: tuple[Name, ...]
 
 
-class Follow(Request[Followed], frozen=True, tag=True):
+class UpdateCopy(TrainerRequest[CopyUpdated], frozen=True, tag=True):
     """Add the differences in `steps` to a neighbour's public copy `base`, and write the result under `name`.
 
     If `base` is None, the copy starts from the initial model. A copy that was received whole has no `steps`.
@@ -402,16 +414,16 @@ class Masked(msgspec.Struct, frozen=True):
     """The masked model. The caller removes the file. `path` is None if an entry is too large to be summed."""
 
     path: Path | None
-    chunks: bytes = b""  # as in `Trained`
+    chunks: bytes = b""  # as in `SnapshotWritten`
 
 
-class Mask(Request[Masked], frozen=True, tag=True):
+class Mask(TrainerRequest[Masked], frozen=True, tag=True):
     """Write the current model with `masks` added."""
 
     masks: Masks
 
 
-class Unmask(Request[Frozen], frozen=True, tag=True):
+class Unmask(TrainerRequest[OutgoingFile], frozen=True, tag=True):
     """Sum masked models, apply `masks` to the sum, and write the mean as a snapshot. The local model is unchanged."""
 
     paths: tuple[Path, ...]
@@ -419,15 +431,15 @@ class Unmask(Request[Frozen], frozen=True, tag=True):
 
 
 if TYPE_CHECKING:
-    AnyRequest = Request[Any]
+    AnyRequest = TrainerRequest[Any]
 else:
-    AnyRequest = Union[tuple(Request.__subclasses__())]  # noqa: UP007  the decoder needs all request types
+    AnyRequest = Union[tuple(TrainerRequest.__subclasses__())]  # noqa: UP007  the decoder needs all request types
 
 
 # The executor -------------------------------------------------------------------------------------------------------
 
 
-class Opened(msgspec.Struct, frozen=True):
+class TrainerOpened(msgspec.Struct, frozen=True):
     """The result of `Executor.open`. The model is at the start of `round`: 0, or the round of the checkpoint."""
 
     space: Digest  # hash of the ParamSpace
@@ -441,13 +453,13 @@ class Opened(msgspec.Struct, frozen=True):
     accuracy: float
     is_whole: bool = True  # a snapshot contains the whole model, so a new member can start from one
     initial: bytes = b""  # SHA-256 of the initial public copy, if the swarm sends differences
-    own_accuracy: Measured | None = None  # on local held-out data, if there is any
+    own_accuracy: EvaluationResult | None = None  # on local held-out data, if there is any
     has_common_test: bool = True  # `accuracy` in all answers is on the common test set; False: on held-out data
     privacy: PrivacyStatus | None = None  # None: the swarm adds no privacy noise
-    saved: Saved | None = None  # the checkpoint that the trainer resumed from
+    saved: SavedCheckpoint | None = None  # the checkpoint that the trainer resumed from
     metric: str = "accuracy"  # name of the metric in all `accuracy` fields
     data: DataStatus | None = None
-    layout: Layout | None = None  # to compare with that of a member
+    layout: ModelLayout | None = None  # to compare with that of a member
 
 
 class Executor(Protocol):
@@ -461,18 +473,18 @@ class Executor(Protocol):
     def configure(self, changes: Mapping[str, Any]) -> None:
         """Change fields of `peer.train.client.settings.TrainConfig`. They take effect at the next `open`."""
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         """Load the task, the data and the newest valid checkpoint. Without a checkpoint, use the initial model.
 
-        A trainer that is already open switches to the new settings if `peer.train.client.settings.can_take_on` allows
-        it. Otherwise it saves a checkpoint and reopens.
+        A trainer that is already open switches to the new settings if `peer.train.client.settings.can_reconfigure`
+        allows it. Otherwise it saves a checkpoint and reopens.
         """
 
-    async def do(self, request: Request[A]) -> A:
+    async def do(self, request: TrainerRequest[A]) -> A:
         """Run `request` and return its answer. May raise `peer.errors.StoreError`."""
 
     def hurry(self) -> None:
-        """End the current or the next `GoOn` early, because an exchange is waiting."""
+        """End the current or the next `ContinueSteps` early, because an exchange is waiting."""
 
     async def over(self) -> None:
         """Let a training script leave its loop after the last round, and log its output. Other calls may overlap."""

@@ -10,7 +10,7 @@ import msgspec
 from peer.config.peer_file import AttackerSettings, DataSettings, TrainSettings
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.core.messages import Digest
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 
@@ -52,7 +52,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     swarm: Digest
     seed: int
     node: str
-    task: Piece
+    task: ComponentSpec
     protocol: str = "rounds"
     train: TrainSettings = TrainSettings(checkpoint_every_s=0.0)
     data: DataSettings = DataSettings()
@@ -77,7 +77,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
         return self.protocol == "rounds" and not (self.overlap or self.hides_data or self.privacy.is_on)
 
 
-def can_take_on(before: TrainConfig, after: TrainConfig) -> bool:
+def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:
     """Return whether an open trainer can switch from the settings `before` to `after` without reopening."""
     different = {name for name in TrainConfig.__struct_fields__ if getattr(before, name) != getattr(after, name)}
     return different <= TAKEN_ON and after.protocol in GOES_ON and not after.overlap

@@ -19,7 +19,7 @@ import msgspec
 
 from peer.errors import ConfigError, TrainerError
 from peer.train.client import protocol
-from peer.train.client.prewarming import Spare
+from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.client.settings import TrainConfig
 from peer.train.failures import describe_exit
 
@@ -28,11 +28,11 @@ MIN_STEPS = 50  # steps per round that change a small model enough to be worth a
 LOOK_S = 0.2  # between two checks whether the process has ended; its children may keep the socket open
 EXIT_S = 10.0  # for the exit handlers of the team's code
 
-_prepared: list[Spare] = []
+_prepared: list[PrewarmedTrainer] = []
 
 
 class TrialRequest(msgspec.Struct, frozen=True):
-    """The arguments of `tried`."""
+    """The arguments of `run_trial`."""
 
     config: TrainConfig
     fits_batches: bool
@@ -68,61 +68,61 @@ def batch_size_for(samples: int) -> int:
 
 
 @contextlib.contextmanager
-def prepared(threads: int) -> Iterator[Spare]:
+def prewarm_trial(threads: int) -> Iterator[PrewarmedTrainer]:
     """Start the process of the next trial now. It stays after that trial, until the end of the block."""
-    with Spare.start(threads) as spare:
-        _prepared.append(spare)
+    with PrewarmedTrainer.start(threads) as prewarmed:
+        _prepared.append(prewarmed)
         try:
-            yield spare
+            yield prewarmed
             if not _prepared:
-                dismiss(spare)
+                dismiss(prewarmed)
         finally:
             _prepared.clear()
 
 
-def dismiss(spare: Spare) -> None:
+def dismiss(prewarmed: PrewarmedTrainer) -> None:
     """End the process after its trial. The exit handlers of the team's code run first."""
-    assert isinstance(spare.child, subprocess.Popen), "we have started it"
-    with spare, contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        spare.connection.sendall(protocol.encode_frame(protocol.Close(1)))
-        spare.child.wait(EXIT_S)
+    assert isinstance(prewarmed.child, subprocess.Popen), "we have started it"
+    with prewarmed, contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        prewarmed.connection.sendall(protocol.encode_frame(protocol.Close(1)))
+        prewarmed.child.wait(EXIT_S)
 
 
-def tried(config: TrainConfig, *, fits_batches: bool = False) -> Trial:
+def run_trial(config: TrainConfig, *, fits_batches: bool = False) -> Trial:
     """Try a task in a child process that writes to `config.folder`. Raises `ConfigError` if the task fails.
 
     If `fits_batches`, the number of samples determines the batch size, unless the team's DataLoader sets it.
     """
     config.folder.mkdir(parents=True, exist_ok=True)
-    with contextlib.nullcontext() if _prepared else prepared(config.train.threads):
-        spare = _prepared.pop()
+    with contextlib.nullcontext() if _prepared else prewarm_trial(config.train.threads):
+        prewarmed = _prepared.pop()
         try:
-            spare.end_input(bytes(protocol.encode_result(TrialRequest(config, fits_batches))))
-            report = _answer(spare)
+            prewarmed.end_input(bytes(protocol.encode_result(TrialRequest(config, fits_batches))))
+            report = _answer(prewarmed)
         except BaseException:
-            spare.end()  # before the caller removes the folder
+            prewarmed.end()  # before the caller removes the folder
             raise
-        if isinstance(report, protocol.Failed):
-            dismiss(spare)
+        if isinstance(report, protocol.CommandFailed):
+            dismiss(prewarmed)
             raise ConfigError("\n".join(filter(None, (report.message, report.traceback.rstrip()))))
-    if not isinstance(report, protocol.Done):
+    if not isinstance(report, protocol.CommandDone):
         raise TrainerError("the trial process sent an unexpected answer")
     found: Trial = protocol.decode_result(report.result, Trial)
     return found
 
 
-def _answer(spare: Spare) -> protocol.AnyReport:
+def _answer(prewarmed: PrewarmedTrainer) -> protocol.AnyReport:
     """Wait for the spare's report. Raises `ConfigError` if the process ends first."""
-    assert isinstance(spare.child, subprocess.Popen), "we have started it"
-    frames = protocol.Frames()
-    while spare.child.poll() is None:
-        if select.select([spare.connection], [], [], LOOK_S)[0]:
-            if not (data := spare.connection.recv(1 << 16)):
+    assert isinstance(prewarmed.child, subprocess.Popen), "we have started it"
+    frames = protocol.FrameDecoder()
+    while prewarmed.child.poll() is None:
+        if select.select([prewarmed.connection], [], [], LOOK_S)[0]:
+            if not (data := prewarmed.connection.recv(1 << 16)):
                 break
             for body in frames.feed(data):
                 return protocol.decode_report(body)
-    ending = describe_exit(spare.child.wait())
-    os.set_blocking(spare.output, False)
+    ending = describe_exit(prewarmed.child.wait())
+    os.set_blocking(prewarmed.output, False)
     with contextlib.suppress(BlockingIOError):
-        sys.stderr.write(os.read(spare.output, 1 << 16).decode(errors="replace"))  # if it died before the trial
+        sys.stderr.write(os.read(prewarmed.output, 1 << 16).decode(errors="replace"))  # if it died before the trial
     raise ConfigError(f"the task ends the process that tries it: {ending}")

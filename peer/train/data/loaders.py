@@ -19,29 +19,29 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 
 from peer.errors import TrainerError
 from peer.train.failures import describe_error
-from peer.train.team.running import TeamFile, files_named_in, run_team_file
+from peer.train.team.running import UserFile, files_named_in, run_user_file
 
 Collate = Callable[[list[Any]], Any]
 MAX_KEPT_BYTES = 1 << 28
 
 
-class Pick(NamedTuple):
+class BatchIndices(NamedTuple):
     """The sample indices of a batch, and the seed for their augmentation."""
 
     numbers: list[int]
     seed: int
 
 
-def even_picks(num_samples: int, count: int, batch_size: int) -> list[Pick]:
+def even_picks(num_samples: int, count: int, batch_size: int) -> list[BatchIndices]:
     """Return batches with `count` evenly spaced samples, in order. Sets are often sorted by class."""
     count = min(count, num_samples)
     numbers = [place * num_samples // count for place in range(count)]
-    return [Pick(numbers[begin : begin + batch_size], seed=0) for begin in range(0, count, batch_size)]
+    return [BatchIndices(numbers[begin : begin + batch_size], seed=0) for begin in range(0, count, batch_size)]
 
 
 def picked_loader(
     samples: Any,
-    picks: Iterable[Pick],
+    picks: Iterable[BatchIndices],
     collate: Collate,
     *,
     is_stacked: bool = False,
@@ -115,22 +115,24 @@ def is_float64(model: torch.nn.Module) -> bool:
     return any(parameter.dtype == torch.float64 for parameter in islice(model.parameters(), 1))
 
 
-def moved(batch: Any, device: torch.device, *, keeps_float64: bool = False) -> Any:
+def to_device(batch: Any, device: torch.device, *, keeps_float64: bool = False) -> Any:
     """Move a nested batch to `device`. By default float64 becomes float32, the type of most models."""
     if isinstance(batch, Tensor):
         narrow = batch.float() if batch.dtype == torch.float64 and not keeps_float64 else batch
         return narrow.to(device, non_blocking=narrow.is_pinned())
     if isinstance(batch, Mapping):
-        return {key: moved(value, device, keeps_float64=keeps_float64) for key, value in batch.items()}
+        return {key: to_device(value, device, keeps_float64=keeps_float64) for key, value in batch.items()}
     if hasattr(batch, "to"):  # the object knows which of its parts to move
         return batch.to(device)
     if isinstance(batch, tuple | list):
-        parts = [moved(value, device, keeps_float64=keeps_float64) for value in batch]
+        parts = [to_device(value, device, keeps_float64=keeps_float64) for value in batch]
         return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)
     return batch
 
 
-def _loader(dataset: Dataset[Any], picks: Iterable[Pick] | None, workers: int, is_pinned: bool) -> DataLoader[Any]:
+def _loader(
+    dataset: Dataset[Any], picks: Iterable[BatchIndices] | None, workers: int, is_pinned: bool
+) -> DataLoader[Any]:
     if workers:  # they fork from a server that has no threads and has imported torch once
         multiprocessing.set_forkserver_preload(["torch"])
     return DataLoader(
@@ -167,10 +169,10 @@ class _Payload:
     """Samples and their collate function, for a worker process. The worker runs the team's files before unpickling."""
 
     def __init__(self, samples: Any, collate: Collate) -> None:
-        self._packed: tuple[list[TeamFile], bytes] | None = None
+        self._packed: tuple[list[UserFile], bytes] | None = None
         self._content = samples, collate
 
-    def __getstate__(self) -> tuple[list[TeamFile], bytes]:
+    def __getstate__(self) -> tuple[list[UserFile], bytes]:
         try:
             content = pickle.dumps(self._content)
         except Exception as error:  # the team's objects may raise anything
@@ -180,25 +182,25 @@ class _Payload:
             ) from error
         return files_named_in(content), content
 
-    def __setstate__(self, packed: tuple[list[TeamFile], bytes]) -> None:
+    def __setstate__(self, packed: tuple[list[UserFile], bytes]) -> None:
         self._packed = packed
 
     def unpacked(self) -> tuple[Any, Collate]:
         if self._packed is not None:
             files, content = self._packed
             for file in files:
-                run_team_file(*file)
+                run_user_file(*file)
             self._content, self._packed = pickle.loads(content), None  # noqa: S301  from the trainer
         return self._content
 
 
 class _Picked(Dataset[Any]):
-    """Batches of an indexable set, by `Pick`."""
+    """Batches of an indexable set, by `BatchIndices`."""
 
     def __init__(self, payload: _Payload, is_stacked: bool) -> None:
         self._payload, self._is_stacked = payload, is_stacked
 
-    def __getitem__(self, pick: Pick) -> Any:
+    def __getitem__(self, pick: BatchIndices) -> Any:
         batch = None
         with _catching() as failures, torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(pick.seed)

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.train.readers.sample_lists import sample_numbers
+from peer.train.readers.sample_lists import read_sample_indices
 
 _PUBLIC_SEED = 2024
 
@@ -29,7 +29,7 @@ def own_share(labels: Labels, settings: DataSettings, num_public: int = 0) -> In
     """
     public = public_numbers(len(labels), num_public)
     if settings.samples is not None:
-        return np.setdiff1d(sample_numbers(settings.samples, len(labels)), public)
+        return np.setdiff1d(read_sample_indices(settings.samples, len(labels)), public)
     free = np.setdiff1d(np.arange(len(labels)), public)
     shares = split(labels[free], settings.of, how=settings.how, alpha=settings.alpha, seed=settings.seed)
     return free[shares[settings.index]]

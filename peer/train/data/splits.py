@@ -29,7 +29,7 @@ from peer.store.record import read_record, write_record
 from peer.train.data.loaders import MAX_KEPT_BYTES, bytes_of
 from peer.train.data.partition import split
 from peer.train.local_task import LocalTask, targets_of
-from peer.train.readers.sample_lists import sample_numbers
+from peer.train.readers.sample_lists import read_sample_indices
 
 HASHED_AT_ONCE = 4096
 WANTED = "a Dataset, an IterableDataset, a list of samples or a DataLoader"
@@ -40,7 +40,7 @@ MAX_HASHED = 100_000  # samples that are read one by one to recognise them later
 MIN_REMEMBERED = 1 << 20  # samples of earlier versions of the data; large sets keep twice their size
 
 
-class Split(msgspec.Struct, frozen=True, array_like=True):
+class SavedSplit(msgspec.Struct, frozen=True, array_like=True):
     """The saved split of a device's data. It keeps each sample in its set, even if the files are sorted anew."""
 
     version: str = ""  # of the files (`peer.train.readers.changes`)
@@ -50,7 +50,7 @@ class Split(msgspec.Struct, frozen=True, array_like=True):
     is_held_out: bytes = b""  # bool for each key
 
     @classmethod
-    def read(cls, folder: Path | None) -> Split:
+    def read(cls, folder: Path | None) -> SavedSplit:
         """Return the split that is saved in `folder`, or an empty one. Raises `StoreError`."""
         return (None if folder is None else read_record(folder / SPLIT_FILE, cls)) or cls()
 
@@ -58,11 +58,11 @@ class Split(msgspec.Struct, frozen=True, array_like=True):
         """Save the split in `folder`. Raises `StoreError`."""
         write_record(folder / SPLIT_FILE, self)
 
-    def of_version(self, version: str) -> Split:
+    def of_version(self, version: str) -> SavedSplit:
         """Return the split with the version of the files that were just loaded."""
         return self if version == self.version else msgspec.structs.replace(self, version=version, since_s=time.time())
 
-    def extended(self, keys: NDArray[np.uint64], mask: NDArray[np.bool_], share: float) -> Split:
+    def extended(self, keys: NDArray[np.uint64], mask: NDArray[np.bool_], share: float) -> SavedSplit:
         """Put known samples into their earlier set by changing `mask`. Return the split with all samples."""
         known = np.frombuffer(self.keys if share == self.share else b"", dtype="<u8")
         was_held_out = np.frombuffer(self.is_held_out, dtype=np.bool_)[: len(known)]
@@ -79,14 +79,14 @@ class Split(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-class Sets(NamedTuple):
+class LocalSets(NamedTuple):
     """A device's data. Each set is indexable or a stream."""
 
     train: Any
     held_out: Any | None  # for evaluation
     loader: DataLoader[Any] | None = None  # the team's, whose batch size and collate function apply
     unseen: Any | None = None  # local samples that are not trained on, for `LocalTask.fit`
-    split: Split = Split()  # the trainer saves it
+    split: SavedSplit = SavedSplit()  # the trainer saves it
 
     @property
     def is_stream(self) -> bool:
@@ -98,8 +98,8 @@ def is_indexable(samples: Any) -> bool:
     return hasattr(samples, "__getitem__") and hasattr(samples, "__len__") and not isinstance(samples, IterableDataset)
 
 
-def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = None) -> Sets:
-    """Read `data.path`, and hold out a share of the samples. The `Split` in the trainer's `folder` has priority.
+def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = None) -> LocalSets:
+    """Read `data.path`, and hold out a share of the samples. The `SavedSplit` in the trainer's `folder` has priority.
 
     If `data.test` names a test set, samples are held out only if the task needs them for `fit`. Raises `TrainerError`
     for unusable data. Exceptions from the team's code propagate.
@@ -109,18 +109,18 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
     samples, loader = unwrapped(task.data(str(settings.path)))
     share = settings.holdout if settings.test is None or task.needs_unseen else 0.0
     held_out = None if settings.test is None else unwrapped(task.data(str(settings.test)))[0]
-    saved = Split.read(folder)
+    saved = SavedSplit.read(folder)
     if not is_indexable(samples):
         if settings.samples is not None or settings.of > 1:
             raise TrainerError("data.samples and data.of need data with a length; data() returns a stream")
         if share:
-            own_test: Any = Part(samples, share, held_out=True)
-            part = Part(samples, share, held_out=False)
-            return Sets(part, own_test if held_out is None else held_out, loader, own_test, saved)
-        return Sets(samples, held_out, loader, split=saved)
+            own_test: Any = StreamSplit(samples, share, held_out=True)
+            part = StreamSplit(samples, share, held_out=False)
+            return LocalSets(part, own_test if held_out is None else held_out, loader, own_test, saved)
+        return LocalSets(samples, held_out, loader, split=saved)
     if not len(samples):
         raise TrainerError(f"{settings.path}: no samples")
-    own, mask = own_numbers(task, samples, settings), held_out_mask(samples, share)
+    own, mask = own_indices(task, samples, settings), held_out_mask(samples, share)
     if (
         share
         and folder is not None
@@ -128,11 +128,11 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
         and (keys := sample_keys(samples)) is not None
     ):
         saved = saved.extended(keys, mask, share)
-    train, unseen = parted(samples, own, mask[own])
-    return Sets(train, unseen if held_out is None else held_out, loader, unseen, saved)
+    train, unseen = split_held_out(samples, own, mask[own])
+    return LocalSets(train, unseen if held_out is None else held_out, loader, unseen, saved)
 
 
-def parted(samples: Any, own: NDArray[np.int64], is_held_out: NDArray[np.bool_]) -> tuple[Any, Any | None]:
+def split_held_out(samples: Any, own: NDArray[np.int64], is_held_out: NDArray[np.bool_]) -> tuple[Any, Any | None]:
     """Split the samples with the indices `own` into a training set and a held-out set, which may be None."""
     if is_held_out.all():  # with very few samples, training has priority
         is_held_out = np.zeros_like(is_held_out)
@@ -213,11 +213,11 @@ def _bits(tensor: Tensor) -> NDArray[np.uint8]:
     return (flat if flat.stride() == (1,) else flat.new_empty(len(flat)).copy_(flat)).view(torch.uint8).numpy()
 
 
-def own_numbers(task: LocalTask, samples: Any, settings: DataSettings) -> NDArray[np.int64]:
+def own_indices(task: LocalTask, samples: Any, settings: DataSettings) -> NDArray[np.int64]:
     """Return the sorted indices of this device's samples. These are all, unless the settings select a share."""
     count = len(samples)
     if settings.samples is not None:
-        return sample_numbers(settings.samples, count)
+        return read_sample_indices(settings.samples, count)
     if settings.of == 1:
         return np.arange(count)
     if settings.of > count:
@@ -238,7 +238,7 @@ def labels_of(task: LocalTask, samples: Any) -> NDArray[np.int64] | None:
     return found
 
 
-class Part(IterableDataset[Any]):
+class StreamSplit(IterableDataset[Any]):
     """The held-out samples of a stream, or the rest. The stream must have the same order each time."""
 
     def __init__(self, samples: Any, share: float, *, held_out: bool) -> None:

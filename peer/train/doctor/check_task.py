@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 
-class Network(nn.Module):
+class GpuCheckModel(nn.Module):
     """Convolution, batch normalisation, attention and a linear layer, for images [N, 1, 8, 8]."""
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class Network(nn.Module):
 
 def model() -> nn.Module:
     """Return a new network."""
-    return Network()
+    return GpuCheckModel()
 
 
 def data(path: str) -> TensorDataset:  # noqa: ARG001  the interface

@@ -29,23 +29,23 @@ MAX_CELLS = 5_000_000  # of the training rows, because the neighbours wait meanw
 MAX_TESTED = 10_000
 MAX_BOOSTED = 2000  # columns times classes; boosting takes minutes beyond that
 MAX_CATEGORIES = 250  # of a column; boosting allows no more
-LEAST_STOPPING = 10  # rows of each class that early stopping needs
+MIN_STOPPING = 10  # rows of each class that early stopping needs
 
 
-class Table(NamedTuple):
+class TableArrays(NamedTuple):
     """Rows as `table_rows.Rows` has them."""
 
     inputs: Array
     targets: Array
 
 
-class Alternatives:
+class LocalBaselines:
     """The answers of a site's own models to the rows `test`. With `num_classes` 0, the target is an amount.
 
     The first `num_numbers` columns have numbers, and the others have the codes of categories.
     """
 
-    def __init__(self, train: Table, test: Table, num_numbers: int, num_classes: int) -> None:
+    def __init__(self, train: TableArrays, test: TableArrays, num_numbers: int, num_classes: int) -> None:
         self._targets = test.targets
         self.metric = _metric_for(test.targets) if num_classes else R2
         if not num_classes:
@@ -110,10 +110,10 @@ def _auc_terms(scores_N: Array, is_inside_N: Array) -> Array:
     return terms_N
 
 
-def _without_far_targets(train: Table) -> Table:
+def _without_far_targets(train: TableArrays) -> TableArrays:
     summary = summary_of(train.targets[:, None])
     is_near_N = (train.targets >= summary.low[0]) & (train.targets <= summary.high[0])
-    return Table(train.inputs[is_near_N], train.targets[is_near_N])
+    return TableArrays(train.inputs[is_near_N], train.targets[is_near_N])
 
 
 def _linear(inputs_NK: Array, num_numbers: int, num_classes: int) -> Any:
@@ -127,7 +127,7 @@ def _linear(inputs_NK: Array, num_numbers: int, num_classes: int) -> Any:
     return pipeline.make_pipeline(columns, linear_model.LogisticRegression() if num_classes else linear_model.Ridge())
 
 
-def _boosting(train: Table, num_numbers: int, num_classes: int) -> Any:
+def _boosting(train: TableArrays, num_numbers: int, num_classes: int) -> Any:
     width = train.inputs.shape[1]
     codes = preprocessing.OrdinalEncoder(
         handle_unknown="use_encoded_value", unknown_value=np.nan, max_categories=MAX_CATEGORIES
@@ -136,7 +136,7 @@ def _boosting(train: Table, num_numbers: int, num_classes: int) -> Any:
         lambda x: np.where(np.isnan(train.inputs[:, :num_numbers]).all(axis=0), 0.0, x)  # it rejects empty columns
     )
     smallest = np.unique(train.targets, return_counts=True)[1].min() if num_classes else len(train.targets)
-    stops = bool(smallest >= LEAST_STOPPING)
+    stops = bool(smallest >= MIN_STOPPING)
     kind = ensemble.HistGradientBoostingClassifier if num_classes else ensemble.HistGradientBoostingRegressor
     is_category_K = np.arange(width) >= num_numbers
     model = kind(
@@ -150,7 +150,7 @@ def _by_type(numbers: Any, categories: Any, num_numbers: int, width: int) -> Any
     return compose.make_column_transformer((numbers, places[:num_numbers]), (categories, places[num_numbers:]))
 
 
-def _answers(model: Any, train: Table, inputs_NK: Array, num_classes: int) -> Array:
+def _answers(model: Any, train: TableArrays, inputs_NK: Array, num_classes: int) -> Array:
     """Train `model`, and return its amounts [N] or its probabilities [N, C]."""
     if not num_classes:
         return np.asarray(model.fit(*train).predict(inputs_NK))

@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import TrainerError
-from peer.results.histograms import ranked
-from peer.results.metrics import ACCURACY, ClassRow, Measured, Sums, total
-from peer.train.data.loaders import Pick, bytes_of, even_picks
+from peer.results.histograms import ranking_metrics
+from peer.results.metrics import ACCURACY, ClassRow, EvaluationResult, Sums, total
+from peer.train.data.loaders import BatchIndices, bytes_of, even_picks
 from peer.train.evaluation.scores import Scores
 from peer.train.failures import describe_error
 from peer.train.local_task import Answers, LocalTask, accuracy_of, has_labels, size_of, sums_of
@@ -31,7 +31,7 @@ MAX_SCORES = 1 << 26
 """The number of scores that are ranked together (256 MiB). A larger set is ranked in parts."""
 
 
-class Ranking:
+class AucAccumulator:
     """Collects a classifier's outputs on a set, and computes the area under the ROC curve."""
 
     def __init__(self) -> None:
@@ -134,7 +134,7 @@ MAX_BYTES = 1 << 30
 MEMORY_SHARE = 1 / 16
 
 
-class Seen(NamedTuple):
+class BatchResult(NamedTuple):
     """The result for one batch. `compared` has the outputs and targets for a `RunningMetric`."""
 
     samples: int
@@ -143,7 +143,7 @@ class Seen(NamedTuple):
     compared: tuple[Tensor, Tensor] | None = None
 
 
-class Measuring:
+class MetricAccumulator:
     """Accumulates the evaluation of one set. With `by_class`, the result has a row for each class."""
 
     def __init__(self, task: LocalTask, *, by_class: bool = False) -> None:
@@ -154,19 +154,19 @@ class Measuring:
         self._given = ""
         self._samples = self._batches = 0
         self._sums: list[Sums] = []
-        self._ranking, self._table, self._scores = Ranking(), ClassTable(), Scores()
+        self._ranking, self._table, self._scores = AucAccumulator(), ClassTable(), Scores()
 
-    def look(self, model: nn.Module, batch: Any) -> Seen:
+    def look(self, model: nn.Module, batch: Any) -> BatchResult:
         """Evaluate `model` on a batch. This changes no state, so it can be retried. Pass the result to `add`."""
         task, count = self._task, size_of(batch)
         if self._running is not None:
-            return Seen(count, None, self._answers(model, batch), task.compared(model, batch))
+            return BatchResult(count, None, self._answers(model, batch), task.compared(model, batch))
         if task.has_own("metric"):
-            return Seen(count, sums_of(task.metric(model, batch)), self._answers(model, batch))
+            return BatchResult(count, sums_of(task.metric(model, batch)), self._answers(model, batch))
         if not (has_labels(batch) and task.gives_answers(model, batch)):
-            return Seen(count, sums_of(task.metric(model, batch)))
+            return BatchResult(count, sums_of(task.metric(model, batch)))
         answers = task.answers(model, batch)
-        return Seen(count, accuracy_of(answers), answers)
+        return BatchResult(count, accuracy_of(answers), answers)
 
     def _answers(self, model: nn.Module, batch: Any) -> Answers | None:
         """Return the class scores for a task with a custom metric, or None if they are unavailable."""
@@ -177,7 +177,7 @@ class Measuring:
         except Exception:  # the custom metric may call this model in an unusual way
             return None
 
-    def add(self, seen: Seen) -> None:
+    def add(self, seen: BatchResult) -> None:
         self._samples += seen.samples
         self._batches += 1
         if seen.compared is not None:
@@ -201,7 +201,7 @@ class Measuring:
             name = self._task.metric_name
             raise TrainerError(f"{name} does not take {self._given}: {describe_error(error)}") from error
 
-    def found(self, data: str) -> Measured | None:
+    def found(self, data: str) -> EvaluationResult | None:
         """Return the evaluation of the set called `data`, or None if it had no samples."""
         if not self._samples:
             return None
@@ -214,7 +214,7 @@ class Measuring:
         has_loss = sums.kind == "loss" or (sums.kind == "r2" and is_unnamed)  # a table's errors are rescaled
         is_in_parts = self._running is None and sums.kind == "parts"
         histograms = self._scores.histograms
-        return Measured(
+        return EvaluationResult(
             data=data,
             samples=self._samples,
             metric=DEFAULT_METRICS.get(sums.kind, ACCURACY) if is_unnamed else task.metric_name,
@@ -225,7 +225,7 @@ class Measuring:
             sums=sums,
             parts=max(self._ranking.parts, self._batches if is_in_parts else 1),
             log_loss=self._scores.log_loss,
-            ranked=ranked([(histograms, 1.0)]),
+            ranked=ranking_metrics([(histograms, 1.0)]),
             histograms=() if self._by_class else histograms,  # only training shares them
         )
 
@@ -250,11 +250,11 @@ def samples_at_once(task: LocalTask, model: nn.Module, batch: Any) -> int:
     return int(max(1, min(MAX_SAMPLES, most * size_of(batch) / max(1, sum(taken)))))
 
 
-def mixed_picks(num_samples: int, count: int, size: int) -> list[Pick]:
+def mixed_picks(num_samples: int, count: int, size: int) -> list[BatchIndices]:
     """Return `count` samples in parts of at most `size`. Each part spans the set, because sets are often sorted."""
     numbers = [number for pick in even_picks(num_samples, count, size) for number in pick.numbers]
     parts = -(-len(numbers) // size)
-    return [Pick(numbers[part::parts], seed=0) for part in range(parts)]
+    return [BatchIndices(numbers[part::parts], seed=0) for part in range(parts)]
 
 
 def _number(value: Any) -> float:

@@ -16,7 +16,7 @@ from peer.train.local_task import LABELS, size_of, targets_of
 IGNORED = -100  # the target that the losses of torch and transformers ignore
 
 
-def pieces_of(batch: Any, size: int) -> Iterator[Any]:
+def micro_batches(batch: Any, size: int) -> Iterator[Any]:
     """Split a batch into micro-batches of at most `size` samples. Raises `TrainerError` if it cannot be split."""
     count = size_of(batch)
     if count <= size:
@@ -46,7 +46,7 @@ def _cut(value: Any, piece: slice, count: int) -> Any:
 
 
 @contextlib.contextmanager
-def computing_in_pieces(model: nn.Module, size: int) -> Iterator[None]:
+def micro_batching(model: nn.Module, size: int) -> Iterator[None]:
     """Make `model` compute at most `size` samples at once, and concatenate the outputs.
 
     Use this only in evaluation mode, where samples are independent. Inputs that cannot be split are computed whole.

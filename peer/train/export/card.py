@@ -12,21 +12,21 @@ import msgspec
 
 from peer.config.column_map import ABSENT
 from peer.quoting import in_markdown
-from peer.results.exports import FACTS_FILE, FILES, HUGGINGFACE, ONNX
-from peer.results.metrics import Measured
+from peer.results.exports import FILES, HUGGINGFACE, ONNX, PROVENANCE_FILE
+from peer.results.metrics import EvaluationResult
 from peer.train.export.bundle import bundle
 from peer.train.export.table_program import PROGRAM
-from peer.train.export.writing import ADAPTERS, Ready, has_adapters, is_sentence_classifier
+from peer.train.export.writing import ADAPTERS, PreparedExport, has_adapters, is_sentence_classifier
 from peer.train.local_task import LocalTask
 from peer.train.stored.model import PublicSet
 from peer.train.tasks.pretrained.tasks import ImageTask, PretrainedTask, TextTask
 from peer.train.tasks.public_sets import ClassTask
 from peer.train.tasks.table.task import TableTask
 from peer.train.team.task_files import task_files
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
-class Facts(msgspec.Struct, frozen=True, kw_only=True):
+class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     """The origin of an exported model."""
 
     swarm: str
@@ -34,13 +34,13 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     round: int | None
     form: str
     classes: tuple[str, ...] = ()
-    measured: tuple[Measured, ...] = ()
+    measured: tuple[EvaluationResult, ...] = ()
     statistics: str = ""  # as in `StoredModel`
     awaits_merge: bool = False  # ditto
     files: tuple[str, ...] = ()  # all files of the export; a later export replaces only these
 
 
-LEAST_FOR_AUC = 10  # samples outside of the largest class
+MIN_FOR_AUC = 10  # samples outside of the largest class
 
 STATISTICS = {
     "shared": "- batch normalisation uses running statistics of all members",
@@ -72,8 +72,13 @@ Murmuration wrote this file from its own source (Apache License 2.0).
 """
 
 
-def write_card(folder: Path, facts: Facts, ready: Ready, piece: Piece, task: LocalTask) -> None:
-    """Write README.md and `FACTS_FILE` into `folder`, and the layers of a built-in model. `piece` names the task."""
+def write_card(
+    folder: Path, provenance: Provenance, ready: PreparedExport, spec: ComponentSpec, task: LocalTask
+) -> None:
+    """Write README.md and `PROVENANCE_FILE` into `folder`, and the layers of a built-in model.
+
+    `spec` names the task.
+    """
     if isinstance(task, ImageTask):
         given = {"read_image": READ_IMAGE.format(stretches=task.stretches)}
         (folder / "read_image.py").write_text(
@@ -82,25 +87,25 @@ def write_card(folder: Path, facts: Facts, ready: Ready, piece: Piece, task: Loc
     if isinstance(task, TableTask):
         usage = _table_usage(task, ready.form)
     else:
-        lines = _onnx_lines(ready, task) if ready.form == ONNX else _torch_lines(folder, ready, piece, task)
+        lines = _onnx_lines(ready, task) if ready.form == ONNX else _torch_lines(folder, ready, spec, task)
         usage = ["To load it, run Python in this folder:", "", "```python", *lines, "```"]
-        usage += [RECALIBRATION] if facts.statistics == "local" and ready.form != ONNX else [""]
-    (folder / "README.md").write_text(_readme(facts, usage), encoding="utf-8")
-    files = {FACTS_FILE, *(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())}
-    facts = msgspec.structs.replace(facts, files=tuple(sorted(files)))
-    (folder / FACTS_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(facts)) + b"\n")
+        usage += [RECALIBRATION] if provenance.statistics == "local" and ready.form != ONNX else [""]
+    (folder / "README.md").write_text(_readme(provenance, usage), encoding="utf-8")
+    files = {PROVENANCE_FILE, *(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())}
+    provenance = msgspec.structs.replace(provenance, files=tuple(sorted(files)))
+    (folder / PROVENANCE_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(provenance)) + b"\n")
 
 
-def _readme(facts: Facts, usage: list[str]) -> str:
-    name = in_markdown(" ".join(facts.swarm.split()))
-    at = "" if facts.round is None else f", round {facts.round}"
-    largest_first = sorted(facts.measured, key=lambda found: -found.samples)
+def _readme(provenance: Provenance, usage: list[str]) -> str:
+    name = in_markdown(" ".join(provenance.swarm.split()))
+    at = "" if provenance.round is None else f", round {provenance.round}"
+    largest_first = sorted(provenance.measured, key=lambda found: -found.samples)
     measured = [f"- {in_markdown(_with_reliable_auc(found).in_words())}" for found in largest_first] or [
         "- not measured"
     ]
-    origin = f"by the members of swarm {facts.swarm_id[:16]}."
-    if facts.awaits_merge:
-        origin = f"on one device of swarm {facts.swarm_id[:16]}, before the secret merge of all models had ended."
+    origin = f"by the members of swarm {provenance.swarm_id[:16]}."
+    if provenance.awaits_merge:
+        origin = f"on one device of swarm {provenance.swarm_id[:16]}, before the secret merge of all models had ended."
     return "\n".join(
         [
             f"# {name}{at}",
@@ -108,19 +113,19 @@ def _readme(facts: Facts, usage: list[str]) -> str:
             f"This model was trained with Murmuration {origin}",
             "",
             *measured,
-            *([STATISTICS[facts.statistics]] if facts.statistics else []),
+            *([STATISTICS[provenance.statistics]] if provenance.statistics else []),
             "- it can reveal some of the data that it was trained on",
-            f"- `{FACTS_FILE}` has these facts for programs, and the names of the classes",
+            f"- `{PROVENANCE_FILE}` has these facts for programs, and the names of the classes",
             "",
             *usage,
         ]
     )
 
 
-def _with_reliable_auc(found: Measured) -> Measured:
+def _with_reliable_auc(found: EvaluationResult) -> EvaluationResult:
     """Drop an AUC that rests on a few samples. The file for programs keeps it."""
     sizes = [row.samples for row in found.classes]
-    is_chance = bool(sizes) and sum(sizes) - max(sizes) < LEAST_FOR_AUC
+    is_chance = bool(sizes) and sum(sizes) - max(sizes) < MIN_FOR_AUC
     return msgspec.structs.replace(found, auc=None) if is_chance else found
 
 
@@ -212,7 +217,7 @@ def _processor(task: LocalTask, *, has_torch: bool = True) -> tuple[list[str], l
     return ["AutoProcessor"], ['processor = AutoProcessor.from_pretrained(".")']
 
 
-def _onnx_lines(ready: Ready, task: LocalTask) -> list[str]:
+def _onnx_lines(ready: PreparedExport, task: LocalTask) -> list[str]:
     """Return a program that loads the export into `session`, and runs it on a text or on zeros."""
     names, last = _processor(task, has_torch=False)  # the folder's Python file imports torch
     reader = [IMPORT_READER] if isinstance(task, ImageTask) else []
@@ -233,7 +238,7 @@ def _onnx_lines(ready: Ready, task: LocalTask) -> list[str]:
     return [*lines, 'output = session.run(["output"], inputs)[0]']
 
 
-def _torch_lines(folder: Path, ready: Ready, piece: Piece, task: LocalTask) -> list[str]:
+def _torch_lines(folder: Path, ready: PreparedExport, spec: ComponentSpec, task: LocalTask) -> list[str]:
     """Return a program that loads the export into the variables `model` and `processor`."""
     names, last = _processor(task)
     if isinstance(task, TextTask):
@@ -246,7 +251,7 @@ def _torch_lines(folder: Path, ready: Ready, piece: Piece, task: LocalTask) -> l
         last += [IMPORT_READER, '# print(classify(read_image("photo.jpg")))']
     model: Any = ready.model
     if ready.form != HUGGINGFACE:
-        return [*_with_weights(ready, *_building(folder, ready, piece, task, names)), *last]
+        return [*_with_weights(ready, *_building(folder, ready, spec, task, names)), *last]
     if isinstance(task, TextTask) and is_sentence_classifier(task):
         load = (
             f'model = {task.kind}.from_pretrained(".", trust_remote_code=True)  # runs the Python file in this folder'
@@ -258,7 +263,7 @@ def _torch_lines(folder: Path, ready: Ready, piece: Piece, task: LocalTask) -> l
     if kind.__module__.startswith("transformers."):
         begin = _imports([*names, kind.__name__])
     else:
-        begin = [*_imports(names), f"from {_module_of(piece) or kind.__module__} import {kind.__name__}"]
+        begin = [*_imports(names), f"from {_module_of(spec) or kind.__module__} import {kind.__name__}"]
     return [*begin, "", f'model = {kind.__name__}.from_pretrained(".").eval()', *last]
 
 
@@ -284,7 +289,7 @@ def _with_peft(model: Any, names: list[str]) -> list[str]:
     ]
 
 
-def _with_weights(ready: Ready, begin: list[str], build: str) -> list[str]:
+def _with_weights(ready: PreparedExport, begin: list[str], build: str) -> list[str]:
     file = FILES[ready.form]
     if ready.form == "state-dict":
         imports, load = "import torch", f'model.load_state_dict(torch.load("{file}"))'
@@ -300,7 +305,9 @@ Murmuration wrote this file from its own source (Apache License 2.0).
 """
 
 
-def _building(folder: Path, ready: Ready, piece: Piece, task: LocalTask, names: list[str]) -> tuple[list[str], str]:
+def _building(
+    folder: Path, ready: PreparedExport, spec: ComponentSpec, task: LocalTask, names: list[str]
+) -> tuple[list[str], str]:
     """Return the imports, with `names` of transformers, and an expression that builds the model without its weights."""
     if isinstance(task, PretrainedTask):
         trust = ", trust_remote_code=True" if is_sentence_classifier(task) else ""
@@ -310,16 +317,16 @@ def _building(folder: Path, ready: Ready, piece: Piece, task: LocalTask, names: 
             imports += ["from peft import PeftConfig, get_peft_model"]
             build = f'get_peft_model({build}, PeftConfig.from_pretrained("{ADAPTERS}"))'
         return imports, build
-    begin, build = _in_task(piece)
+    begin, build = _in_task(spec)
     if isinstance(task, PublicSet) and isinstance(task.task, ClassTask) and (source := task.task.source("team")):
-        has_file = any(file.is_code for file in task_files(piece))
+        has_file = any(file.is_code for file in task_files(spec))
         given = {"model": f"def model({'team' if has_file else ''}):\n    return {source}"}
         (folder / f"{LAYERS}.py").write_text(bundle("peer.train.tasks.dataset_sets", given, given, ABOUT), "utf-8")
         return [f"import {LAYERS}", *([begin] if has_file else [])], f"{LAYERS}.model({build if has_file else ''})"
     return [*_imports(names), begin], build + (".merge_and_unload()" if ready.is_merged else "")
 
 
-def _in_task(task: Piece) -> tuple[str, str]:
+def _in_task(task: ComponentSpec) -> tuple[str, str]:
     """Return an import statement, and an expression for the model in a team's file or in another package's task."""
     file = next((file.name for file in task_files(task) if file.is_code), None)
     if file is None:
@@ -330,7 +337,7 @@ def _in_task(task: Piece) -> tuple[str, str]:
     return "import runpy", f'runpy.run_path({Path(file).name!r})["model"]({params})'
 
 
-def _module_of(task: Piece) -> str:
+def _module_of(task: ComponentSpec) -> str:
     """Return the module name of the task's Python file, or "" if it cannot be imported by name."""
     names = [Path(file.name).stem for file in task_files(task) if file.parameter == "file"]
     return next((name for name in names if name.isidentifier() and not keyword.iskeyword(name)), "")

@@ -24,7 +24,7 @@ from peer.train.tasks.table.task import TableTask
 ADAPTERS = "adapters"  # the subfolder with peft's configuration, if one file has the weights of base and adapters
 
 
-class Ready(NamedTuple):
+class PreparedExport(NamedTuple):
     """A model that is ready for export in `form`. `notice` describes any change that the user did not request."""
 
     model: nn.Module
@@ -34,7 +34,9 @@ class Ready(NamedTuple):
     examples: Sequence[Batch] = ()  # for ONNX
 
 
-def prepared(stored: StoredModel, form: str | None, *, merge: bool, data: DataSettings | None = None) -> Ready:
+def prepare_export(
+    stored: StoredModel, form: str | None, *, merge: bool, data: DataSettings | None = None
+) -> PreparedExport:
     """Choose a format unless one is given, and merge adapters if that is requested or necessary.
 
     Raises `TrainerError` if the model does not support the request. Merging changes the model in `stored`. ONNX
@@ -60,7 +62,7 @@ def prepared(stored: StoredModel, form: str | None, *, merge: bool, data: DataSe
         if not hasattr(model, "save_pretrained") and form == HUGGINGFACE:
             form = "safetensors"
     examples = example_batches(stored.task, data or DataSettings()) if form == ONNX else ()
-    return Ready(model, form, merge, notice, examples)
+    return PreparedExport(model, form, merge, notice, examples)
 
 
 def is_sentence_classifier(task: LocalTask) -> bool:
@@ -73,7 +75,7 @@ def has_adapters(model: nn.Module) -> bool:
     return hasattr(model, "peft_config") and hasattr(model, "merge_and_unload")
 
 
-def write_file(ready: Ready, path: Path, classes: Sequence[str]) -> None:
+def write_file(ready: PreparedExport, path: Path, classes: Sequence[str]) -> None:
     """Write a single-file format, with `EXPORT_MARK` in its metadata."""
     if ready.form == ONNX:
         write_onnx(ready.model, ready.examples, classes, path)
@@ -91,7 +93,7 @@ def write_file(ready: Ready, path: Path, classes: Sequence[str]) -> None:
     safetensors.torch.save_model(ready.model, str(path), metadata={"format": "pt", EXPORT_MARK: "1"})
 
 
-def write_folder(ready: Ready, folder: Path, task: LocalTask, *, each_class: bool) -> None:
+def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_class: bool) -> None:
     """Write the model into the existing `folder`, with all that turns data into its inputs."""
     model: Any = ready.model
     _name_classes(model, task.classes)
@@ -120,7 +122,9 @@ def _save_pretrained(model: Any, folder: Path) -> None:
     if has_adapters(model):
         with warnings.catch_warnings():  # about the model card, which we write ourselves
             warnings.simplefilter("ignore")
-            model.save_pretrained(folder, save_embedding_layers=False)  # "auto" would query the hub; see `prepared`
+            model.save_pretrained(
+                folder, save_embedding_layers=False
+            )  # "auto" would query the hub; see `prepare_export`
     else:
         model.save_pretrained(folder)
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from aggregation.param_space import ParamSpace, Segment, is_frozen
 from aggregation.selectors import registry as selectors
 from peer.config.swarm_file import MethodSettings
-from peer.core.layouts import MAX_NAME, MAX_TENSORS, Layout, TensorForm
+from peer.core.layouts import MAX_NAME, MAX_TENSORS, ModelLayout, TensorSpec
 
 WRAPPED = (
     "module",  # DataParallel, DistributedDataParallel, DeepSpeed
@@ -82,7 +82,7 @@ def _is_huge(buffer: Tensor) -> bool:
     return not buffer.is_meta and bool((buffer.float().nan_to_num(posinf=0, neginf=0).abs() >= HUGE).any())
 
 
-def thawing_in(model: nn.Module, unfreezes: bool | None) -> list[nn.Parameter]:
+def unfreezable_parameters(model: nn.Module, unfreezes: bool | None) -> list[nn.Parameter]:
     """Return the frozen parameters that a script may train later. See `murmuration.join` for `unfreezes`."""
     frozen = [one for one in model.parameters() if not one.requires_grad and one.is_floating_point()]
     if unfreezes is None:
@@ -103,9 +103,9 @@ def _trainable(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
             parameter.requires_grad_(False)
 
 
-def described(model: nn.Module, space: ParamSpace) -> Layout:
+def described(model: nn.Module, space: ParamSpace) -> ModelLayout:
     """Return the description of `space` that members compare."""
-    forms = [TensorForm(one.shared_name[:MAX_NAME], one.shape, one.kind) for one in space.segments]
+    forms = [TensorSpec(one.shared_name[:MAX_NAME], one.shape, one.kind) for one in space.segments]
     exchanged = {one.name for one in space.segments}
     if space.base:
         parameters = dict(model.named_parameters())
@@ -113,5 +113,5 @@ def described(model: nn.Module, space: ParamSpace) -> Layout:
             tensor = parameters.get(written)
             if tensor is not None and is_frozen(tensor) and written not in exchanged:
                 role = f"frozen {str(tensor.dtype).removeprefix('torch.')}"
-                forms.append(TensorForm(name[:MAX_NAME], tuple(tensor.shape), role))
-    return Layout(space.space_hash, tuple(islice(forms, MAX_TENSORS)))
+                forms.append(TensorSpec(name[:MAX_NAME], tuple(tensor.shape), role))
+    return ModelLayout(space.space_hash, tuple(islice(forms, MAX_TENSORS)))

@@ -2,7 +2,7 @@
 
 Such *master weights* have more bits than the model, or are on another device. The optimizer writes them into the model
 in each step, which would undo the mix. They are found by their values, among the parameters and the state of all torch
-optimizers in this process. `peer.train.models.watch.MixWatch` detects other copies.
+optimizers in this process. `peer.train.models.watch.OverwriteMonitor` detects other copies.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from peer.train.models.watch import sample_of
 
 
-class _Copy(NamedTuple):
+class _MasterCopy(NamedTuple):
     master: Tensor
     parameter: nn.Parameter
 
@@ -48,7 +48,7 @@ class MasterWeights:
             rest = master - master.to(parameter.dtype)
             master.copy_(rest.add_(parameter.to(master.device).reshape(master.shape)))
 
-    def _found(self) -> Iterator[_Copy]:
+    def _found(self) -> Iterator[_MasterCopy]:
         own = set(self._model.parameters())
         optimizers = [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
         for optimizer in optimizers:
@@ -56,10 +56,10 @@ class MasterWeights:
             for parameter in own.intersection(trained):
                 state = optimizer.state.get(parameter, {})
                 copies = [one for one in state.values() if _is_copy(one, parameter) and bool(sample_of(one).any())]
-                yield from (_Copy(one, parameter) for one in copies)
+                yield from (_MasterCopy(one, parameter) for one in copies)
             yield from self._matched([one for one in trained if one not in own])
 
-    def _matched(self, masters: list[Tensor]) -> Iterator[_Copy]:
+    def _matched(self, masters: list[Tensor]) -> Iterator[_MasterCopy]:
         """Pair each master with the first free parameter that has its values. A flat master may span all of them."""
         free = defaultdict(list)
         parameters = [one for one in self._model.parameters() if one.requires_grad]
@@ -72,7 +72,7 @@ class MasterWeights:
             same = free[master.numel()]
             place = next((place for place, one in enumerate(same) if _is_copy(master, one)), None)
             if place is not None:
-                yield _Copy(master, same.pop(place))
+                yield _MasterCopy(master, same.pop(place))
 
 
 def _is_copy(value: object, parameter: nn.Parameter) -> bool:

@@ -1,7 +1,7 @@
 """Checks in each round what the layout assumed about a team's model. Imports torch.
 
-    `FrozenWatch`   parameters outside the layout are not trained
-    `MixWatch`      the script continues from the mixed weights
+    `FrozenMonitor`   parameters outside the layout are not trained
+    `OverwriteMonitor`      the script continues from the mixed weights
 
 Both read only a few entries of each tensor.
 """
@@ -36,7 +36,7 @@ def named(names: Collection[str]) -> str:
     return ", ".join(list(names)[:MAX_NAMED]) + more
 
 
-class FrozenWatch:
+class FrozenMonitor:
     """Watches the parameters of `model` that are neither exchanged nor saved. `exchanged` has canonical names."""
 
     def __init__(self, model: nn.Module, space: ParamSpace, exchanged: Collection[str], remedy: str) -> None:
@@ -77,7 +77,7 @@ def _is_same(before: Tensor, now: Tensor) -> bool:
     return torch.equal(before.to(now.dtype), now)
 
 
-class MixWatch:
+class OverwriteMonitor:
     """Detects a script that writes a copy of its old weights over the mixed ones in the first step of each round."""
 
     def __init__(self, model: nn.Module) -> None:

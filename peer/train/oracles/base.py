@@ -20,17 +20,17 @@ from torch import Tensor, nn
 from aggregation.neighbourhood import Evaluator
 from aggregation.param_space import ParamSpace
 from peer.errors import TrainerError
-from peer.results.metrics import ACCURACY, COMMON, Measured, Sums
+from peer.results.metrics import ACCURACY, COMMON, EvaluationResult, Sums
 from peer.train.client.settings import TrainConfig
-from peer.train.data.loaders import moved
+from peer.train.data.loaders import to_device
 from peer.train.data.splits import is_indexable, labels_of, unwrapped
 from peer.train.evaluation.measuring import MAX_SAMPLES
-from peer.train.evaluation.micro_batches import computing_in_pieces
+from peer.train.evaluation.micro_batches import micro_batching
 from peer.train.local_task import Answers, LocalTask
-from peer.train.oracles.batch_norm import let_single_samples_pass
+from peer.train.oracles.batch_norm import allow_single_samples
 from peer.train.task import Data, Task
 
-MAX_JUDGED_SAMPLES = 512
+MAX_EVAL_SAMPLES = 512
 """Local samples for judging received models. They measure accuracy to about 2 points, and cost one small batch."""
 
 
@@ -50,20 +50,20 @@ class LocalEvaluator:
     @cached_property
     def _samples(self) -> Data:
         """The samples are drawn on first use, because most mixing rules never need them."""
-        chosen = torch.randperm(len(self._data.targets), generator=self._rng)[:MAX_JUDGED_SAMPLES]
+        chosen = torch.randperm(len(self._data.targets), generator=self._rng)[:MAX_EVAL_SAMPLES]
         chosen = chosen.to(self._data.targets.device)
         return Data(self._data.inputs[chosen], self._data.targets[chosen])
 
     def loss(self, models: Tensor) -> Tensor:
         """Return the task's loss of each model: [1, M, D] -> [1, M]."""
-        return self._judge(models, lambda output: self._task.loss(output, self._samples.targets).cpu().double())
+        return self._evaluate(models, lambda output: self._task.loss(output, self._samples.targets).cpu().double())
 
     def per_class_f1(self, models: Tensor) -> Tensor:
         """Return the F1 scores of a classifier, [1, M, D] -> [1, M, C]. A class without local samples gets 0."""
-        return self._judge(models, lambda output: f1_scores(output.cpu(), self._samples.targets.cpu()))
+        return self._evaluate(models, lambda output: f1_scores(output.cpu(), self._samples.targets.cpu()))
 
     @torch.no_grad()
-    def _judge(self, models: Tensor, score: Callable[[Tensor], Tensor]) -> Tensor:
+    def _evaluate(self, models: Tensor, score: Callable[[Tensor], Tensor]) -> Tensor:
         scores = []
         for x_D in models[0]:
             self._space.unflatten_(self._model, x_D)
@@ -147,8 +147,8 @@ class Batches:
 class Accuracy(NamedTuple):
     """A model's evaluation on the common test set and on local held-out data. A missing set gives None."""
 
-    common: Measured | None
-    own: Measured | None = None
+    common: EvaluationResult | None
+    own: EvaluationResult | None = None
 
 
 class GradientOracle(ABC):
@@ -178,7 +178,7 @@ class GradientOracle(ABC):
         """Evaluate the model `x` [D]."""
 
     @abstractmethod
-    def judge(self, rng: torch.Generator) -> Evaluator:
+    def evaluator(self, rng: torch.Generator) -> Evaluator:
         """Return an evaluator for received models. It draws local samples with `rng`."""
 
     def label_counts(self) -> dict[int, int]:
@@ -236,7 +236,7 @@ class ModelOracle(GradientOracle):
         config: TrainConfig | None = None,
     ) -> None:
         super().__init__(model, space, on_progress)
-        let_single_samples_pass(model)
+        allow_single_samples(model)
         self.num_samples = len(data.targets)
         self.batch_size = 1 if config is None else config.batch_size
         self._task, self._data, self._test, self._config = task, data, test, config
@@ -280,9 +280,11 @@ class ModelOracle(GradientOracle):
         assert self._test is not None, "only without a trainer"
         value, count = self.evaluate(x, self._test), len(self._test.targets)
         sums = Sums("mean" if self._task.metric_name == ACCURACY else "parts", (value * count, count))
-        return Accuracy(Measured(data=COMMON, samples=count, metric=self._task.metric_name, value=value, sums=sums))
+        return Accuracy(
+            EvaluationResult(data=COMMON, samples=count, metric=self._task.metric_name, value=value, sums=sums)
+        )
 
-    def judge(self, rng: torch.Generator) -> LocalEvaluator:
+    def evaluator(self, rng: torch.Generator) -> LocalEvaluator:
         return LocalEvaluator(self._model, self._space, self._task, self._data, rng)
 
     @torch.no_grad()
@@ -293,7 +295,7 @@ class ModelOracle(GradientOracle):
         total, size = 0.0, metric_batch(self._task)
         for done, (inputs, targets) in enumerate(zip(*(torch.split(part, size) for part in data), strict=True)):
             self._on_progress("evaluating", done, -(-len(data.targets) // size))
-            with computing_in_pieces(self._model, EVALUATION_BATCH):
+            with micro_batching(self._model, EVALUATION_BATCH):
                 total += self._task.metric(self._model(inputs), targets) * len(targets)
         return total / max(1, len(data.targets))
 
@@ -328,7 +330,7 @@ def scores_on_file(task: LocalTask, count: int, device: torch.device) -> Scores:
     collate = task.collate if loader is None else loader.collate_fn
     starts = range(0, count, AT_ONCE)
     pieces = [[samples[k % len(samples)] for k in range(start, min(start + AT_ONCE, count))] for start in starts]
-    batches = [moved(collate(piece), device) for piece in pieces]
+    batches = [to_device(collate(piece), device) for piece in pieces]
     return lambda model: torch.cat([task.answers(model, batch).scores for batch in batches])
 
 

@@ -22,7 +22,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
 from peer.train.data.splits import is_indexable
 from peer.train.local_task import size_of
-from peer.train.tasks.table.model import Columns
+from peer.train.tasks.table.model import ColumnEncoder
 
 Choice = Literal["auto", "shared", "local"]
 """`shared`: the members' averages. `local`: recalibrated statistics. `auto`: the ones with the lower loss."""
@@ -33,7 +33,7 @@ NUM_SAMPLES = 128
 _IS_SINGLE = "murmuration_is_single"
 
 
-def let_single_samples_pass(model: nn.Module) -> None:
+def allow_single_samples(model: nn.Module) -> None:
     """Make batch normalisation use its running statistics for a batch with one value per channel.
 
     torch rejects such a batch, so a last batch of one sample would stop training in every epoch. Layers without running
@@ -67,11 +67,12 @@ def _after(layer: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:  # n
 def averaged_layers(model: nn.Module, space: ParamSpace) -> list[_NormBase]:
     """Return the layers that can be recalibrated, because their running statistics are the members' averages.
 
-    This excludes frozen layers, which keep the pretrained statistics, and `Columns`, which trains with the averages.
+    This excludes frozen layers, which keep the pretrained statistics, and `ColumnEncoder`, which trains with the
+    averages.
     """
     exchanged = {segment.name for segment in space.segments}
     others = {layer for _, layer in frozen_layers(model)}
-    others |= {layer.norm for layer in model.modules() if isinstance(layer, Columns) and layer.norm is not None}
+    others |= {layer.norm for layer in model.modules() if isinstance(layer, ColumnEncoder) and layer.norm is not None}
     return [
         layer
         for name, layer in model.named_modules()
@@ -79,7 +80,7 @@ def averaged_layers(model: nn.Module, space: ParamSpace) -> list[_NormBase]:
     ]
 
 
-def some_of(samples: Any) -> Any:
+def calibration_subset(samples: Any) -> Any:
     """Return a fixed random subset of `NUM_SAMPLES` samples. A stream is returned unchanged."""
     if not is_indexable(samples):
         return samples

@@ -16,7 +16,7 @@ from peer.train.oracles.base import GradientOracle
 from peer.train.oracles.local import LocalOracle
 from peer.train.tasks.table.task import TableTask
 
-LEAST_KEPT, MOST_GROWTH = 0.7, 3.0  # of the number of samples
+MIN_KEPT, MAX_GROWTH = 0.7, 3.0  # of the number of samples
 RANGE_FACTOR = 5.0  # by which a column's range may grow or shrink, and the ranges by which it may move
 MAX_ROWS = 1_000_000  # that are compared
 MAX_NAMED = 5  # columns
@@ -24,14 +24,16 @@ MAX_NAMED = 5  # columns
 
 def sharp_changes(before: GradientOracle, after: GradientOracle) -> Iterator[str]:
     """Yield a phrase for each sharp change: of the number of samples, and of the range of a table's columns."""
-    if not LEAST_KEPT * before.num_samples <= after.num_samples <= MOST_GROWTH * before.num_samples:
+    if not MIN_KEPT * before.num_samples <= after.num_samples <= MAX_GROWTH * before.num_samples:
         yield f"{after.num_samples:,} training samples, {before.num_samples:,} before"
     if isinstance(before, LocalOracle) and isinstance(after, LocalOracle) and isinstance(after.task, TableTask):
         config = after.task.config
         names = (*config.numbers, *([] if config.classes else [config.target]))
         ranges = zip(names, _ranges(before, len(config.numbers)), _ranges(after, len(config.numbers)), strict=False)
         changed = (
-            f"{on_one_line(name)} {_told(new)}, {_told(old)} before" for name, old, new in ranges if _differ(old, new)
+            f"{on_one_line(name)} {_describe(new)}, {_describe(old)} before"
+            for name, old, new in ranges
+            if _differ(old, new)
         )
         yield from islice(changed, MAX_NAMED)
 
@@ -54,5 +56,5 @@ def _differ(old: NDArray[np.float64], new: NDArray[np.float64]) -> bool:
     return bool(both > RANGE_FACTOR * narrower)
 
 
-def _told(bounds: NDArray[np.float64]) -> str:
+def _describe(bounds: NDArray[np.float64]) -> str:
     return "empty" if np.isnan(bounds[0]) else f"from {bounds[0]:.7g} to {bounds[1]:.7g}"

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from peer.status.device import GainStatus
-from peer.train.evaluation.alone import MAX_CELLS, MAX_TESTED, Alternatives, Table
+from peer.train.evaluation.alone import MAX_CELLS, MAX_TESTED, LocalBaselines, TableArrays
 from peer.train.oracles.local import LocalOracle
 from peer.train.tasks.table.task import TableTask
 
@@ -22,7 +22,7 @@ class TableGain:
         config = oracle.task.config
         num_numbers = len(config.numbers) + len(config.dates)
         train = oracle.training_batches(MAX_CELLS // (num_numbers + len(config.categories)))
-        self.alternatives = Alternatives(_table(train), _table(tested), num_numbers, len(config.classes))
+        self.alternatives = LocalBaselines(_table(train), _table(tested), num_numbers, len(config.classes))
         self._oracle, self._data, self._tested = oracle, data, tested
 
     @classmethod
@@ -38,5 +38,5 @@ class TableGain:
         return self.alternatives.gain((scores.softmax(1) if task.classes else scores).numpy(), self._data)
 
 
-def _table(batches: Iterable[Any]) -> Table:
-    return Table(*(torch.cat(parts).cpu().numpy() for parts in zip(*batches, strict=True)))
+def _table(batches: Iterable[Any]) -> TableArrays:
+    return TableArrays(*(torch.cat(parts).cpu().numpy() for parts in zip(*batches, strict=True)))

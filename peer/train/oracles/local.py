@@ -24,27 +24,27 @@ from torch.utils.data import DataLoader, Subset, default_collate
 from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
 from peer.errors import TrainerError
-from peer.results.metrics import COMMON, HELD_OUT, Measured
+from peer.results.metrics import COMMON, HELD_OUT, EvaluationResult
 from peer.train.client.settings import UNLIKE, TrainConfig
 from peer.train.data.loaders import (
+    BatchIndices,
     CachedBatches,
     Collate,
-    Pick,
     batches_of,
     even_picks,
     is_float64,
-    moved,
     picked_loader,
     stream_loader,
+    to_device,
 )
-from peer.train.data.splits import Sets, is_indexable, unwrapped
-from peer.train.evaluation.measuring import Measuring, mixed_picks, samples_at_once, sees_whole_set
-from peer.train.evaluation.micro_batches import computing_in_pieces, pieces_of, terms_of
+from peer.train.data.splits import LocalSets, is_indexable, unwrapped
+from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
+from peer.train.evaluation.micro_batches import micro_batches, micro_batching, terms_of
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
 from peer.train.local_task import Answers, LocalStatistics, LocalTask, size_of
 from peer.train.oracles import batch_norm
 from peer.train.oracles.base import (
-    MAX_JUDGED_SAMPLES,
+    MAX_EVAL_SAMPLES,
     Accuracy,
     Batches,
     Count,
@@ -73,7 +73,7 @@ class LocalOracle(GradientOracle):
         model: nn.Module,
         space: ParamSpace,
         task: LocalTask,
-        sets: Sets,
+        sets: LocalSets,
         common: Any | None,
         config: TrainConfig,
         device: torch.device,
@@ -81,7 +81,7 @@ class LocalOracle(GradientOracle):
         on_notice: NoticeHook = ignore,
     ) -> None:
         super().__init__(model, space, on_progress)
-        batch_norm.let_single_samples_pass(model)
+        batch_norm.allow_single_samples(model)
         self.task, self._sets, self._config, self._device = task, sets, config, device
         self._common = None if common is None else unwrapped(common)[0]
         self._on_notice = on_notice
@@ -211,7 +211,7 @@ class LocalOracle(GradientOracle):
 
     def _accumulate(self, batch: Any, *, learns: bool) -> Tensor:
         """Compute the loss and the gradients of a batch by accumulating its micro-batches."""
-        pieces = list(pieces_of(batch, self._at_once)) if self._at_once < self.batch_size else [batch]
+        pieces = list(micro_batches(batch, self._at_once)) if self._at_once < self.batch_size else [batch]
         terms = [terms_of(piece, self._model) for piece in pieces] if len(pieces) > 1 else [1.0]
         total = torch.zeros((), device=self._device)
         for piece, count in zip(pieces, terms, strict=True):
@@ -231,7 +231,7 @@ class LocalOracle(GradientOracle):
             if self._stream is None:
                 self._stream = batches_of(self._loader)
             for batch in self._stream:
-                return moved(batch, self._device, keeps_float64=is_float64(self._model))
+                return to_device(batch, self._device, keeps_float64=is_float64(self._model))
             self._stream = None
         raise TrainerError("data() returns a stream without samples")
 
@@ -269,15 +269,15 @@ class LocalOracle(GradientOracle):
             return
         choice, layers = self._config.train.statistics, batch_norm.averaged_layers(self._model, self._space)
         size = min(self.batch_size, self._at_once)
-        batches = list(self._some(batch_norm.some_of(self._sets.train), batch_norm.NUM_SAMPLES, size))
+        batches = list(self._some(batch_norm.calibration_subset(self._sets.train), batch_norm.NUM_SAMPLES, size))
         batch_norm.fit_statistics(
             self._model, layers, batches, lambda _, batch: self._computed(self.task.loss, batch), choice
         )
 
-    def _measured(self, samples: Any | None, name: str) -> Measured | None:
+    def _measured(self, samples: Any | None, name: str) -> EvaluationResult | None:
         if samples is None:
             return None
-        measuring = Measuring(self.task)
+        measuring = MetricAccumulator(self.task)
         size = self._metric_size(samples) if sees_whole_set(self.task) else 0
         most = min(size, len(samples)) if is_indexable(samples) else size
         for batch in self._some(samples, self._config.data.measured, size):
@@ -316,7 +316,7 @@ class LocalOracle(GradientOracle):
         has_samples_first = size_of(batch) <= max(most or self.batch_size, self._evaluated_at_once)  # unlike graphs
 
         def in_pieces() -> Found:
-            with computing_in_pieces(self._model, self._evaluated_at_once if has_samples_first else sys.maxsize):
+            with micro_batching(self._model, self._evaluated_at_once if has_samples_first else sys.maxsize):
                 return self._computed(look, batch)
 
         return self._within_memory(in_pieces, batch)
@@ -345,7 +345,7 @@ class LocalOracle(GradientOracle):
             ).batches()
         for done, batch in enumerate(batches):
             self._on_progress("evaluating", done, 0)
-            yield moved(batch, self._device, keeps_float64=is_float64(self._model))
+            yield to_device(batch, self._device, keeps_float64=is_float64(self._model))
 
     @torch.no_grad()
     def answers(self, x: Tensor) -> Iterator[Answers]:
@@ -355,16 +355,16 @@ class LocalOracle(GradientOracle):
             for batch in self._some(self._sets.train, self.num_samples):
                 yield self._evaluated(self.task.answers, batch)
 
-    def judge(self, rng: torch.Generator) -> LocalJudge:
-        return LocalJudge(self, rng)
+    def evaluator(self, rng: torch.Generator) -> LocalTaskEvaluator:
+        return LocalTaskEvaluator(self, rng)
 
-    def judged(self, rng: torch.Generator) -> list[Any]:
+    def evaluation_batches(self, rng: torch.Generator) -> list[Any]:
         """Return batches for judging models, drawn with `rng`. A stream contributes its next batches."""
         train = self._sets.train
         if self.is_stream:
-            return [self._next() for _ in range(-(-MAX_JUDGED_SAMPLES // self.batch_size))]
-        chosen = torch.randperm(len(train), generator=rng)[:MAX_JUDGED_SAMPLES].tolist()
-        return list(self._some(Subset(train, chosen), MAX_JUDGED_SAMPLES))
+            return [self._next() for _ in range(-(-MAX_EVAL_SAMPLES // self.batch_size))]
+        chosen = torch.randperm(len(train), generator=rng)[:MAX_EVAL_SAMPLES].tolist()
+        return list(self._some(Subset(train, chosen), MAX_EVAL_SAMPLES))
 
     def training_batches(self, count: int) -> Iterator[Any]:
         """Yield batches with up to `count` training samples."""
@@ -400,7 +400,7 @@ class LocalOracle(GradientOracle):
         return [self._evaluated(look, batch) for batch in batches]
 
 
-class LocalJudge:
+class LocalTaskEvaluator:
     """`aggregation.neighbourhood.Evaluator` for one node. Each round draws new samples."""
 
     def __init__(self, oracle: LocalOracle, rng: torch.Generator) -> None:
@@ -409,7 +409,7 @@ class LocalJudge:
 
     @cached_property
     def _batches(self) -> list[Any]:
-        return self._oracle.judged(self._rng)
+        return self._oracle.evaluation_batches(self._rng)
 
     def loss(self, models: Tensor) -> Tensor:
         """Return the task's loss of each model: [1, M, D] -> [1, M]; NaN on a device without data."""
@@ -445,7 +445,7 @@ class _Order:
         """Set the batches of the next round. `seed` seeds the augmentation of samples."""
         self._batches, self.seed = batches, seed
 
-    def __iter__(self) -> Iterator[Pick]:
+    def __iter__(self) -> Iterator[BatchIndices]:
         assert self._batches is not None, "a round has begun"
         for h in range(len(self._batches)):
-            yield Pick(self._batches[h].tolist(), seed=(self.seed + 1 + h) % 2**63)
+            yield BatchIndices(self._batches[h].tolist(), seed=(self.seed + 1 + h) % 2**63)

@@ -29,7 +29,7 @@ from peer.train.readers.numbers import (
     unit_of,
     votes_of,
 )
-from peer.train.readers.tables import DELIMITER, place_of
+from peer.train.readers.tables import DELIMITER, cell_location
 
 MAX_NUMBER = 1e38
 """A larger number is missing, because it overflows single precision. Stata marks missing values so."""
@@ -100,7 +100,7 @@ class Cells:
         found, unknown = codes(column, numbered(classes))
         if unknown:
             strange = next(iter(unknown))
-            where = place_of(self.file, name, strange)
+            where = cell_location(self.file, name, strange)
             raise ConfigError(
                 f"{where}: column {excerpt(name)}: {excerpt(strange)} is not a class of the swarm, which has "
                 f"{', '.join(classes)[:200]}; correct the cell, or ask the founder to add the class: "
@@ -129,15 +129,14 @@ class Cells:
 def unclear_number(file: Path, name: str, cell: str) -> str:
     """Return the message for a number whose decimal mark is ambiguous."""
     digits, point = re.sub("[.,]", "", cell), cell.replace(",", ".")
-    where = place_of(file, name, cell)
+    where = cell_location(file, name, cell)
     return f"{where}: column {excerpt(name)}: is {cell} {digits} or {point}? Write {digits} or {point}0"
 
 
 def unclear_date(file: Path, name: str, cell: str) -> str:
     """Return the message for a date whose order is ambiguous."""
-    return (
-        f"{place_of(file, name, cell)}: column {excerpt(name)}: is {cell} day or month first? Write dates as 2024-01-31"
-    )
+    location = cell_location(file, name, cell)
+    return f"{location}: column {excerpt(name)}: is {cell} day or month first? Write dates as 2024-01-31"
 
 
 def no_number(file: Path, name: str, cell: str, unit: str) -> str:
@@ -151,7 +150,7 @@ def no_date(file: Path, name: str, cell: str) -> str:
 
 
 def _invalid(file: Path, name: str, cell: str, what: str) -> str:
-    where = place_of(file, name, cell)
+    where = cell_location(file, name, cell)
     return f"{where}: column {excerpt(name)}: {excerpt(cell)} is not a {what}; correct it, or empty the cell"
 
 

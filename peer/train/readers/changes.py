@@ -24,7 +24,7 @@ RECENT_S = 60.0
 MAX_WAIT_S = 300.0
 
 
-class Stamp(NamedTuple):
+class FileStamp(NamedTuple):
     """Changes when a file is written or replaced."""
 
     modified_ns: int
@@ -32,7 +32,7 @@ class Stamp(NamedTuple):
     inode: int
 
 
-Stamps = Mapping[str, Stamp]
+Stamps = Mapping[str, FileStamp]
 
 
 def split_part(path: Path) -> tuple[Path, str]:
@@ -54,7 +54,7 @@ def stamps_of(paths: Sequence[Path], state: Path | None = None) -> Stamps:
         with contextlib.suppress(OSError):
             found = os.stat(file)  # noqa: PTH116  faster for folders with many files
             if stat.S_ISREG(found.st_mode):
-                stamps[file] = Stamp(found.st_mtime_ns, found.st_size, found.st_ino)
+                stamps[file] = FileStamp(found.st_mtime_ns, found.st_size, found.st_ino)
     return stamps
 
 

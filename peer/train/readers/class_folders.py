@@ -19,7 +19,7 @@ _PART = re.compile(
 )
 
 
-class Placed(NamedTuple):
+class SplitImage(NamedTuple):
     """An image, and the part of the data set that its folders name. `file.folders` lacks that folder."""
 
     file: ImageFile
@@ -32,7 +32,7 @@ def part_of(name: str) -> Part | None:
     return None if found is None else next(part for part in ("train", "val", "test") if found[part])
 
 
-def placed(files: Sequence[ImageFile], classes: Collection[str] = ()) -> list[Placed]:
+def assign_splits(files: Sequence[ImageFile], classes: Collection[str] = ()) -> list[SplitImage]:
     """Return the part of each image. A folder `val` or `test` counts only beside a folder `train`.
 
     Folders that are among the swarm's `classes` are no parts, so a swarm that learns these names keeps working.
@@ -47,10 +47,10 @@ def placed(files: Sequence[ImageFile], classes: Collection[str] = ()) -> list[Pl
     for file in files:
         depths = (depth for depth, name in enumerate(file.folders) if file.folders[:depth] in divided and part_of(name))
         if (at := next(depths, None)) is None:
-            found.append(Placed(file))
+            found.append(SplitImage(file))
         else:
             rest = file.folders[:at] + file.folders[at + 1 :]
-            found.append(Placed(file._replace(folders=rest), part_of(file.folders[at]) or "train"))
+            found.append(SplitImage(file._replace(folders=rest), part_of(file.folders[at]) or "train"))
     return found
 
 

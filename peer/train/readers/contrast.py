@@ -40,8 +40,8 @@ def _stretched(values: NDArray[Any]) -> NDArray[np.uint8]:
     low, high = _range_of(values.reshape(-1))
     scaled = np.zeros(values.size, dtype=np.uint8)
     for start in range(0, values.size if low < high else 0, PIECE):
-        piece = values.reshape(-1)[start : start + PIECE].astype(np.float64).clip(low, high)
-        scaled[start : start + PIECE] = np.nan_to_num((piece - low) / (high - low) * 255).round()
+        chunk = values.reshape(-1)[start : start + PIECE].astype(np.float64).clip(low, high)
+        scaled[start : start + PIECE] = np.nan_to_num((chunk - low) / (high - low) * 255).round()
     return scaled.reshape(values.shape)
 
 

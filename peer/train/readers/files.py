@@ -153,7 +153,7 @@ _western_words: list[str] = []
 _MAX_RUN = 3  # consecutive non-ASCII bytes; Western languages have no more, and other scripts do
 
 
-def text_pieces(path: Path) -> Iterator[str]:
+def text_chunks(path: Path) -> Iterator[str]:
     """Yield a file's text in pieces, with line feeds as line ends. Raises `ConfigError` if it is not text.
 
     The file may be compressed, and in UTF-8, UTF-16 or cp1252. cp1252 is logged, because it may be another code page.
@@ -161,10 +161,10 @@ def text_pieces(path: Path) -> Iterator[str]:
     with unpacked(path) as file:
         try:
             with _as_text(file, path) as text:
-                while piece := text.read(PIECE_CHARS):
+                while chunk := text.read(PIECE_CHARS):
                     if _western_words:
                         _report_cp1252(path, _western_words.pop())
-                    yield piece.replace("\0", "")
+                    yield chunk.replace("\0", "")
         except UnicodeError:
             _western_words.clear()
             raise ConfigError(
@@ -172,11 +172,11 @@ def text_pieces(path: Path) -> Iterator[str]:
             ) from None
 
 
-def lines_of(pieces: Iterable[str], path: Path, most: int) -> Iterator[str]:
+def lines_of(chunks: Iterable[str], path: Path, most: int) -> Iterator[str]:
     """Yield the lines of a text that is split into arbitrary pieces. Raises `ConfigError` beyond `most` characters."""
     rest: list[str] = []
-    for piece in pieces:
-        first, *others = piece.split("\n")
+    for chunk in chunks:
+        first, *others = chunk.split("\n")
         rest.append(first)
         if sum(map(len, rest)) > most:
             raise ConfigError(f"{path}: a line has more than {most:,} characters, which is the limit")

@@ -16,10 +16,10 @@ def prefer_cache() -> None:
     """
     from huggingface_hub import constants
 
-    constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE or not answers(constants.ENDPOINT)
+    constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE or not is_reachable(constants.ENDPOINT)
 
 
-def answers(url: str) -> bool:
+def is_reachable(url: str) -> bool:
     """Return whether `url` responds within `ANSWER_S` seconds. An HTTP or TLS error counts as a response."""
     request = urllib.request.Request(url, method="HEAD")  # noqa: S310  # the address is from the hub library's settings
     try:

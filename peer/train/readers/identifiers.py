@@ -22,7 +22,7 @@ MIN_ID = 1000
 _YEARS = (1800, 2100)
 
 
-class _Count:
+class _ColumnStats:
     """Statistics of one column in one file."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Numbering:
     """True if a column only numbers the rows of each file. A model would learn the file's order from it."""
 
     def __init__(self) -> None:
-        self._files: defaultdict[Path, _Count] = defaultdict(_Count)
+        self._files: defaultdict[Path, _ColumnStats] = defaultdict(_ColumnStats)
 
     def add(self, file: Path, numbers: NDArray[np.float64]) -> None:
         self._files[file].add(numbers)

@@ -18,7 +18,7 @@ import numpy as np
 
 from peer.errors import ConfigError
 from peer.train.readers.changes import split_part
-from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, is_hidden, suffix_of, text_pieces
+from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, is_hidden, suffix_of, text_chunks
 from peer.train.readers.formats.columnar import usable
 from peer.train.readers.formats.detection import ALL_SUFFIXES
 
@@ -44,7 +44,7 @@ def is_table(file: Path) -> bool:
 
 def has_words(file: Path) -> bool:
     """Return whether a plain file starts with words and not with numbers. Raises `ConfigError` if it is not text."""
-    words = re.split(r"[\s,;|]+", next(text_pieces(file), "")[:HEAD_CHARS])
+    words = re.split(r"[\s,;|]+", next(text_chunks(file), "")[:HEAD_CHARS])
     return any(words) and sum(map(_is_number, words)) < MOSTLY * len(words)
 
 
@@ -67,14 +67,14 @@ def documents(path: str, column: str) -> Iterator[Iterator[str]]:
                     iter([text]) for text in usable(rows.column(0), column, file).cast("string").drop_null().to_pylist()
                 )
         else:
-            yield _between_words(text_pieces(file))
+            yield _between_words(text_chunks(file))
 
 
-def _between_words(pieces: Iterator[str]) -> Iterator[str]:
+def _between_words(chunks: Iterator[str]) -> Iterator[str]:
     """Move the end of each piece back to the last space or line break."""
     rest = ""
-    for piece in pieces:
-        text = rest + piece
+    for chunk in chunks:
+        text = rest + chunk
         end = max(text.rfind("\n"), text.rfind(" "))
         if end > 0:
             yield text[:end]
@@ -102,7 +102,7 @@ FLAT = 16  # an image with a smaller range of values has almost no contrast
 _DAMAGE = (OSError, SyntaxError, ValueError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error)
 
 
-class Look(NamedTuple):
+class ImageStats(NamedTuple):
     """The size of an image, and the range of its values in the file and for the model."""
 
     size: tuple[int, int]
@@ -132,7 +132,7 @@ class ImageFile(NamedTuple):
         except _DAMAGE as error:
             raise ConfigError(f"{self.shown}: damaged image ({error}): remove it") from None
 
-    def look(self, *, stretches: bool) -> Look:
+    def look(self, *, stretches: bool) -> ImageStats:
         """Decode the image, and describe it. Raises as `read` does."""
         seen = np.asarray(self.read(stretches=stretches))
         with self._image() as image:
@@ -140,7 +140,7 @@ class ImageFile(NamedTuple):
             values = np.asarray(image) if image.mode[0] in "IF" else seen
         known = values[np.isfinite(values)] if values.dtype.kind == "f" else values
         stored = (float(known.min()), float(known.max())) if known.size else (0.0, 0.0)
-        return Look(image.size, stored, (int(seen.min()), int(seen.max())), has_pages)
+        return ImageStats(image.size, stored, (int(seen.min()), int(seen.max())), has_pages)
 
     def is_sound(self) -> bool:
         """Return whether the file has a valid image header. Raises `ConfigError` if the image is too large."""
@@ -199,7 +199,7 @@ class ImageFile(NamedTuple):
         return f"{self.path}: {self.entry}" if self.entry else str(self.path)
 
 
-class Images(NamedTuple):
+class ImageListing(NamedTuple):
     """The files of a data path, each list sorted by name. `unread` has other formats, without notes and lists."""
 
     sound: list[ImageFile]
@@ -219,7 +219,7 @@ class Images(NamedTuple):
             )
 
 
-def image_files(path: str) -> Images:
+def image_files(path: str) -> ImageListing:
     """Return the files in a folder, a ZIP archive or a glob pattern.
 
     Raises `ConfigError` if there is no valid image, or if an image is beyond the limits.
@@ -229,7 +229,7 @@ def image_files(path: str) -> Images:
     formats = Image.registered_extensions()
     suffixes = {suffix for suffix, name in formats.items() if name in Image.OPEN and name not in NO_PIXELS}
     in_archive = Path(path).is_file() and zipfile.is_zipfile(path)
-    images = Images([], [], [])
+    images = ImageListing([], [], [])
     for file in _in_archive(Path(path)) if in_archive else _in_files(path):
         if file.suffix in suffixes:
             (images.sound if file.is_sound() else images.damaged).append(file)

@@ -41,7 +41,7 @@ HAS_UNIT = rf"^[+-]?\s*{UNIT}\s*[+-]?[\d.,]|\d\s*{ANY_UNIT}$"
 LIMIT = r"^[<>≤≥]=? ?(-?[\d.,])"  # a laboratory's detection limit, such as >90
 
 
-class Votes(NamedTuple):
+class DecimalMarkVotes(NamedTuple):
     """Counts of the numbers that need a decimal point, need a decimal comma, are ambiguous, or are integers."""
 
     point: int
@@ -57,9 +57,11 @@ class Votes(NamedTuple):
         return "," if self.comma > self.point else "."
 
 
-def marks_of(votes: Mapping[str, Votes], *, is_comma_separated: bool) -> tuple[Mark | None, dict[str, Mark | None]]:
+def marks_of(
+    votes: Mapping[str, DecimalMarkVotes], *, is_comma_separated: bool
+) -> tuple[Mark | None, dict[str, Mark | None]]:
     """Return the decimal mark of most columns, and the marks of columns with evidence. None means ambiguous."""
-    usual = Votes(*map(sum, zip(*votes.values(), strict=True))).mark if votes else None
+    usual = DecimalMarkVotes(*map(sum, zip(*votes.values(), strict=True))).mark if votes else None
     marks: dict[str, Mark | None] = {}
     for name, vote in votes.items():
         if vote.mark:
@@ -69,7 +71,7 @@ def marks_of(votes: Mapping[str, Votes], *, is_comma_separated: bool) -> tuple[M
     return usual or ("." if is_comma_separated else None), marks
 
 
-def votes_of(columns: Sequence[Array]) -> list[Votes]:
+def votes_of(columns: Sequence[Array]) -> list[DecimalMarkVotes]:
     """Count the evidence for each decimal mark in text columns. A column with lists such as `1,3,4` gives none.
 
     All columns are searched together, because compiling a pattern takes as long as matching a thousand cells.
@@ -83,8 +85,8 @@ def votes_of(columns: Sequence[Array]) -> list[Votes]:
         pc.match_substring_regex(encoded.dictionary, pattern).to_numpy(zero_copy_only=False)[places].sum(axis=1)
         for pattern in (LIST, unambiguous("."), unambiguous(","), UNCLEAR, WHOLE)
     ]
-    found = [(num_lists, Votes(*map(int, others))) for num_lists, *others in zip(*counts, strict=True)]
-    return [Votes(0, 0, 0, 0) if votes.mark and num_lists else votes for num_lists, votes in found]
+    found = [(num_lists, DecimalMarkVotes(*map(int, others))) for num_lists, *others in zip(*counts, strict=True)]
+    return [DecimalMarkVotes(0, 0, 0, 0) if votes.mark and num_lists else votes for num_lists, votes in found]
 
 
 def plain_numbers(text: Array) -> Array | None:

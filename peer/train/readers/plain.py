@@ -19,19 +19,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from peer.config.column_map import (
-    UNKNOWN,
-    ColumnMap,
-    OwnColumn,
-    code_of,
-    key,
-    numbered,
-    spare_code,
-)
+from peer.config.column_map import UNKNOWN, ColumnMap, OwnColumn, code_of, hashed_code, key, numbered
 from peer.errors import ConfigError
 from peer.train.readers.cells import MAX_NUMBER, no_date, no_number, unclear_date, unclear_number
 from peer.train.readers.formats.blocks import MAX_ROW_CHARS, other_width, without_indents
-from peer.train.readers.formats.columnar import chooser, columnar_pieces, python_cells, usable
+from peer.train.readers.formats.columnar import chooser, columnar_chunks, python_cells, usable
 from peer.train.readers.formats.detection import COLUMNAR, delimited, format_of, partition_of, table_files
 from peer.train.readers.formats.json_rows import json_records
 from peer.train.readers.numbers import (
@@ -49,8 +41,8 @@ from peer.train.readers.numbers import (
     UNCLEAR,
     WHOLE,
     ZERO,
+    DecimalMarkVotes,
     Mark,
-    Votes,
     around_number,
     grouped,
     is_measure,
@@ -59,7 +51,7 @@ from peer.train.readers.numbers import (
     unambiguous,
     ungrouped,
 )
-from peer.train.readers.tables import places_of
+from peer.train.readers.tables import column_indices
 
 
 class Inputs(NamedTuple):
@@ -72,7 +64,7 @@ class Inputs(NamedTuple):
     missing: Mapping[str, Sequence[str]] = {}  # further words for a missing value, by column
 
 
-class Table(NamedTuple):
+class CellTable(NamedTuple):
     """The cells of one file or data frame, by column. A missing cell is None."""
 
     file: Path
@@ -98,7 +90,7 @@ def encoded_rows(data: Any, inputs: Inputs, own: ColumnMap) -> list[list[float]]
     return [row for table in tables if any(table.columns) for row in _encoded(table, columns, inputs)]
 
 
-def _table_in(file: Path, path: str, wanted: Sequence[str], amounts: Sequence[str]) -> Table:
+def _table_in(file: Path, path: str, wanted: Sequence[str], amounts: Sequence[str]) -> CellTable:
     partition = partition_of(file, path)
     wanted = [name for name in wanted if key(name) not in map(key, partition)]
     form = format_of(file)
@@ -111,10 +103,10 @@ def _table_in(file: Path, path: str, wanted: Sequence[str], amounts: Sequence[st
     return table._replace(names=[*added, *table.names], columns=[*constant, *table.columns])
 
 
-def _typed_table(file: Path, form: str, wanted: Sequence[str]) -> Table:
+def _typed_table(file: Path, form: str, wanted: Sequence[str]) -> CellTable:
     names: list[str] = []
     columns: list[list[Any]] = []
-    for rows in columnar_pieces(file, form, chooser(wanted)):
+    for rows in columnar_chunks(file, form, chooser(wanted)):
         names = rows.schema.names
         columns = columns or [[] for _ in names]
         for name, cells, column in zip(names, columns, rows.columns, strict=True):
@@ -122,10 +114,10 @@ def _typed_table(file: Path, form: str, wanted: Sequence[str]) -> Table:
                 cells.extend(python_cells(usable(column, name, file)))
             except OverflowError:
                 raise ConfigError(f"{file}: column {name!r} has a date outside the years 1 to 9999") from None
-    return Table(file, names, columns)
+    return CellTable(file, names, columns)
 
 
-def _text_table(file: Path, form: str, wanted: Sequence[str], amounts: Sequence[str]) -> Table:
+def _text_table(file: Path, form: str, wanted: Sequence[str], amounts: Sequence[str]) -> CellTable:
     layout, found = delimited(file, form, wanted, amounts)
     delimiter, names = layout.delimiter, layout.names
     usual = csv.field_size_limit(MAX_ROW_CHARS)
@@ -135,7 +127,7 @@ def _text_table(file: Path, form: str, wanted: Sequence[str], amounts: Sequence[
         csv.field_size_limit(usual)
     while rows and not any(rows[-1]):
         rows.pop()
-    return Table(file, names, list(zip(*rows, strict=True)), delimiter)
+    return CellTable(file, names, list(zip(*rows, strict=True)), delimiter)
 
 
 def _split(text: str, delimiter: str, width: int, file: Path, line: int) -> Iterator[list[str | None]]:
@@ -148,7 +140,7 @@ def _split(text: str, delimiter: str, width: int, file: Path, line: int) -> Iter
             raise ConfigError(other_width(where, delimiter.join(cells), len(cells), width))
 
 
-def _table_of(data: Any) -> Table:
+def _table_of(data: Any) -> CellTable:
     if hasattr(data, "to_dicts"):  # polars
         data = data.to_dicts()
     if hasattr(data, "columns"):  # pandas
@@ -158,11 +150,11 @@ def _table_of(data: Any) -> Table:
         records = [data] if isinstance(data, Mapping) else list(data)
         names = list(dict.fromkeys(name for record in records for name in record))
         columns = [[record.get(name) for record in records] for name in names]
-    return Table(Path("data"), list(map(str, names)), columns)
+    return CellTable(Path("data"), list(map(str, names)), columns)
 
 
-def _encoded(table: Table, columns: Sequence[OwnColumn], inputs: Inputs) -> list[list[float]]:
-    places = iter(places_of([column.name for column in columns if column.name], table.names, table.file))
+def _encoded(table: CellTable, columns: Sequence[OwnColumn], inputs: Inputs) -> list[list[float]]:
+    places = iter(column_indices([column.name for column in columns if column.name], table.names, table.file))
     cells = [
         _cells(table.columns[next(places)], own) if own.name else [None] * len(table.columns[0]) for own in columns
     ]
@@ -194,7 +186,7 @@ def _is_text(cells: Sequence[Any]) -> bool:
 def _codes(cells: Sequence[Any], known: Mapping[str, int], spares: int) -> list[float]:
     texts = ["" if cell is None else str(cell) for cell in cells]
     found = {text: code_of(text, known) for text in set(texts)}
-    return [spare_code(text, len(known), spares) if found[text] == UNKNOWN else found[text] for text in texts]
+    return [hashed_code(text, len(known), spares) if found[text] == UNKNOWN else found[text] for text in texts]
 
 
 @functools.cache
@@ -227,10 +219,12 @@ def _amounts(cells: Sequence[str | None]) -> list[str | None]:
     return [text and _pattern(around_number(unit)).sub(r"\1", text) for text in texts] if unit else texts
 
 
-def _votes(cells: Sequence[str | None]) -> Votes:
+def _votes(cells: Sequence[str | None]) -> DecimalMarkVotes:
     texts = _amounts(cells)
-    votes = Votes(*(len(_matching(pattern, texts)) for pattern in (unambiguous("."), unambiguous(","), UNCLEAR, WHOLE)))
-    return Votes(0, 0, 0, 0) if votes.mark and _matching(LIST, texts) else votes
+    votes = DecimalMarkVotes(
+        *(len(_matching(pattern, texts)) for pattern in (unambiguous("."), unambiguous(","), UNCLEAR, WHOLE))
+    )
+    return DecimalMarkVotes(0, 0, 0, 0) if votes.mark and _matching(LIST, texts) else votes
 
 
 def _numbers(cells: Sequence[Any], mark: Mark | None, file: Path, name: str) -> list[float]:

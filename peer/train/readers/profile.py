@@ -21,7 +21,7 @@ from peer.config.column_map import category_key, key
 from peer.errors import ConfigError
 from peer.train.readers.cells import Cells, as_text
 from peer.train.readers.files import MOSTLY, note_once
-from peer.train.readers.formats.columnar import fault_of
+from peer.train.readers.formats.columnar import why_unusable
 from peer.train.readers.identifiers import MIN_ROWS, Numbering, are_serial_numbers, hint_of
 from peer.train.readers.numbers import (
     is_missing,
@@ -55,7 +55,7 @@ FEW = 12  # so few distinct values identify nobody
 Content = Literal["nothing", "numbers", "dates", "categories", "text"]
 
 
-class Tally:
+class ValueCounts:
     """Counts the rows of each distinct cell, until there are too many. Then `is_whole` is false."""
 
     def __init__(self) -> None:
@@ -101,7 +101,7 @@ def _plain_name(text: str) -> str:
     return re.sub(r"^(-?\d+)(\.|,(?!000$))0+$", r"\1", text) if text.endswith("0") else text
 
 
-class Profile:
+class ColumnProfile:
     """The inferred type and statistics of one column.
 
     `example` is its first non-numeric cell, and `longest` is the length of the longest one. `question` is as in
@@ -118,10 +118,10 @@ class Profile:
         self.hint = hint_of(name)
         self._has_fractions = False
         self._is_factor = False  # the file declares the column as categorical
-        self._tally, self._words = Tally(), Tally()  # all cells, and those that are no numbers
+        self._tally, self._words = ValueCounts(), ValueCounts()  # all cells, and those that are no numbers
 
     def add(self, column: Array, cells: Cells) -> None:
-        self.fault = self.fault or fault_of(column)
+        self.fault = self.fault or why_unusable(column)
         if self.fault:
             return
         self._is_factor |= pyarrow.types.is_dictionary(column.type)
@@ -342,14 +342,14 @@ def counts_in(path: str, column: str) -> dict[str, int]:
     return next(iter(found), {})
 
 
-def profiles(path: str, max_pieces: int | None = None) -> list[Profile]:
-    """Profile each named column from all rows, or from the first `max_pieces` pieces.
+def profiles(path: str, max_chunks: int | None = None) -> list[ColumnProfile]:
+    """Profile each named column from all rows, or from the first `max_chunks` pieces.
 
     Raises `ConfigError` if `path` is not a table or has no rows.
     """
-    found: dict[str, Profile] = {}
+    found: dict[str, ColumnProfile] = {}
     cells: dict[Path, Cells] = {}
-    for file, rows in itertools.islice(read_table(path), max_pieces):
+    for file, rows in itertools.islice(read_table(path), max_chunks):
         reader = cells.setdefault(file, Cells(file))
         reader.look(rows, range(rows.num_columns))
         for place, (name, column) in enumerate(zip(rows.schema.names, rows.columns, strict=True)):
@@ -357,7 +357,7 @@ def profiles(path: str, max_pieces: int | None = None) -> list[Profile]:
                 note_once(f"{file}: column {place + 1} has no name, and is left out")
             if name and len(column):
                 if key(name) not in found:
-                    found[key(name)] = Profile(name)
+                    found[key(name)] = ColumnProfile(name)
                 found[key(name)].add(column, reader)
     if not found:
         raise ConfigError(f"{path}: has no rows")

@@ -22,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peer.errors import TrainerError, need
-from peer.train.readers.files import text_pieces
+from peer.train.readers.files import text_chunks
 from peer.train.readers.hub import prefer_cache
 from topology.nesting import parse_json
 from topology.text import NotTextError, text_of
@@ -34,7 +34,7 @@ TEXT_BYTES = 80
 """A model gets this number of bytes from the end of a text. LEAF's Shakespeare samples have this length."""
 
 
-class Samples(Protocol):
+class ColumnSamples(Protocol):
     """N samples with named columns."""
 
     @property
@@ -52,7 +52,7 @@ class Samples(Protocol):
 
 
 class InMemory:
-    """`Samples` whose columns are arrays [N, ...], or functions that build the requested rows."""
+    """`ColumnSamples` whose columns are arrays [N, ...], or functions that build the requested rows."""
 
     def __init__(self, columns: Mapping[str, Values | Callable[[Rows], Values]]) -> None:
         self._columns = columns
@@ -75,8 +75,8 @@ class InMemory:
 class Splits(NamedTuple):
     """A data set. `test` is None if it has no test split."""
 
-    train: Samples
-    test: Samples | None
+    train: ColumnSamples
+    test: ColumnSamples | None
 
 
 def as_bytes(texts: Sequence[str], length: int = TEXT_BYTES) -> NDArray[np.uint8]:
@@ -313,7 +313,7 @@ def speech_splits(path: Path) -> Splits:
     """
     speeches: dict[str, list[str]] = {}
     speaker, is_begin = "", True
-    for line in "".join(text_pieces(path)).split("\n"):
+    for line in "".join(text_chunks(path)).split("\n"):
         named = _SPEAKER.fullmatch(line) if is_begin else None
         if named is not None:
             speaker = named[1]
@@ -385,7 +385,7 @@ def _splits(name: str, load: Any) -> Splits:
 
 
 class HubSamples:
-    """`Samples` of a `datasets.Dataset`. Images are decoded on demand."""
+    """`ColumnSamples` of a `datasets.Dataset`. Images are decoded on demand."""
 
     def __init__(self, source: str, samples: Any) -> None:
         import datasets

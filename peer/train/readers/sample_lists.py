@@ -15,7 +15,7 @@ _BETWEEN = re.compile(r"[\s,;]+")
 _NUMBER = re.compile(r"(\d+)(\.0+)?")
 
 
-def sample_numbers(path: Path, count: int) -> NDArray[np.int64]:
+def read_sample_indices(path: Path, count: int) -> NDArray[np.int64]:
     """Read the sorted, distinct sample indices in the file of `data.samples`. It may be a table of one column.
 
     Raises `TrainerError` for an entry that is not an index below `count`.

@@ -44,32 +44,32 @@ def _cgroup_limits() -> Iterator[int]:
                 yield int((CGROUPS / controllers / folder / file).read_text())
 
 
-def joined(pieces: Iterable[Parts]) -> list[NDArray[Any] | None]:
+def joined(chunks: Iterable[Parts]) -> list[NDArray[Any] | None]:
     """Concatenate each part of all pieces. Empty without pieces. Raises `ConfigError` if the disk is full."""
     room_bytes = memory_bytes() * TABLE_SHARE
-    pieces = iter(pieces)
+    chunks = iter(chunks)
     kept: list[Parts] = []
-    for piece in pieces:
-        kept.append(piece)
-        room_bytes -= sum(part.nbytes for part in piece if part is not None)
-        if room_bytes < 0 and any(part is not None and len(part) for part in piece):
-            return _spilled(itertools.chain(_drained(kept), pieces), piece)
+    for chunk in chunks:
+        kept.append(chunk)
+        room_bytes -= sum(part.nbytes for part in chunk if part is not None)
+        if room_bytes < 0 and any(part is not None and len(part) for part in chunk):
+            return _spilled(itertools.chain(_drained(kept), chunks), chunk)
     return [None if parts[0] is None else np.concatenate(parts) for parts in zip(*kept, strict=True)]
 
 
-def _drained(pieces: list[Parts]) -> Iterator[Parts]:
-    while pieces:
-        yield pieces.pop(0)
+def _drained(chunks: list[Parts]) -> Iterator[Parts]:
+    while chunks:
+        yield chunks.pop(0)
 
 
-def _spilled(pieces: Iterable[Parts], example: Parts) -> list[NDArray[Any] | None]:
+def _spilled(chunks: Iterable[Parts], example: Parts) -> list[NDArray[Any] | None]:
     """Write each part to a file, and map it. /var/tmp is preferred, because /tmp is often in memory."""
     folder = os.environ.get("TMPDIR") or ("/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir())  # noqa: S108  the files have no name
     try:
         with contextlib.ExitStack() as stack:
             files = [stack.enter_context(tempfile.TemporaryFile(dir=folder)) for _ in example]
-            for piece in pieces:
-                for file, part in zip(files, piece, strict=True):
+            for chunk in chunks:
+                for file, part in zip(files, chunk, strict=True):
                     if part is not None:
                         file.write(part.tobytes())
             return [None if part is None else _mapped(file, part) for file, part in zip(files, example, strict=True)]

@@ -20,7 +20,7 @@ from pyarrow import csv as arrow_csv
 from peer.config.column_map import key, on_one_line
 from peer.errors import ConfigError
 from peer.train.readers.formats.blocks import Block, other_width, without_indents
-from peer.train.readers.formats.columnar import PIECE_CELLS, PIECE_ROWS, chooser, columnar_pieces
+from peer.train.readers.formats.columnar import CHUNK_CELLS, CHUNK_ROWS, chooser, columnar_chunks
 from peer.train.readers.formats.detection import COLUMNAR, delimited, format_of, partition_of, table_files
 from peer.train.readers.formats.json_rows import json_records
 
@@ -28,7 +28,7 @@ MAX_COLUMNS = 50_000
 DELIMITER, LINES = b"delimiter", b"lines"  # keys of a piece's metadata; the lines of a CSV file are counted so far
 
 
-class Piece(NamedTuple):
+class TableChunk(NamedTuple):
     """Some rows of a file."""
 
     file: Path
@@ -37,7 +37,7 @@ class Piece(NamedTuple):
 
 def read_table(
     path: str, columns: Sequence[str] | None = None, optional: Sequence[str] = (), amounts: Collection[str] = ()
-) -> Iterator[Piece]:
+) -> Iterator[TableChunk]:
     """Yield the rows of one or several files in pieces, with all columns or only `columns`.
 
     Columns are matched by name, in any case and order. Empty rows are kept, except at the end. Raises `ConfigError` if
@@ -48,21 +48,21 @@ def read_table(
         partition = partition_of(file, path)
         wanted = None if columns is None else [name for name in columns if key(name) not in map(key, partition)]
         header: list[str] | None = None
-        for piece in _pieces(file, wanted, optional, amounts):
-            rows = _with_partition(piece, partition)
+        for chunk in _chunks(file, wanted, optional, amounts):
+            rows = _with_partition(chunk, partition)
             if header != rows.schema.names:
                 header = rows.schema.names
                 names, places = _choice(header, columns, optional, file)
             cells = [pyarrow.nulls(len(rows), pyarrow.string()) if at is None else rows.column(at) for at in places]
-            yield Piece(file, pyarrow.RecordBatch.from_arrays(cells, names=names, metadata=rows.schema.metadata))
+            yield TableChunk(file, pyarrow.RecordBatch.from_arrays(cells, names=names, metadata=rows.schema.metadata))
 
 
-def _pieces(
+def _chunks(
     file: Path, columns: Sequence[str] | None, optional: Sequence[str], amounts: Collection[str]
 ) -> Iterator[RecordBatch]:
     form = format_of(file)
     if form in COLUMNAR:
-        return columnar_pieces(file, form, (lambda _: True) if columns is None else chooser([*columns, *optional]))
+        return columnar_chunks(file, form, (lambda _: True) if columns is None else chooser([*columns, *optional]))
     return _read_json(file) if form == "JSON" else _read_delimited(file, form, columns or (), amounts)
 
 
@@ -82,7 +82,7 @@ def _choice(
     if columns is None:
         return distinct(header), range(len(header))
     found = {key(name): place for place, name in enumerate(distinct(header))}
-    return [*columns, *optional], [*places_of(columns, header, file), *(found.get(key(name)) for name in optional)]
+    return [*columns, *optional], [*column_indices(columns, header, file), *(found.get(key(name)) for name in optional)]
 
 
 def _check_width(num_columns: int, file: Path) -> None:
@@ -103,7 +103,7 @@ def distinct(names: Sequence[str]) -> list[str]:
     return found
 
 
-def places_of(columns: Sequence[str], names: Sequence[str], file: Path) -> list[int]:
+def column_indices(columns: Sequence[str], names: Sequence[str], file: Path) -> list[int]:
     """Return the index of each of `columns` in a table's `names`. Raises `ConfigError` unless there is exactly one."""
     found: dict[str, list[int]] = {}
     for place, name in enumerate(names):
@@ -129,16 +129,16 @@ def _read_json(file: Path) -> Iterator[RecordBatch]:
     names: dict[str, None] = {}
     records = json_records(file)
     while True:
-        piece = []
-        for record in itertools.islice(records, PIECE_ROWS):
-            piece.append(record)
+        chunk = []
+        for record in itertools.islice(records, CHUNK_ROWS):
+            chunk.append(record)
             names.update(dict.fromkeys(record))
             _check_width(len(names), file)
-            if len(piece) * len(names) > PIECE_CELLS:
+            if len(chunk) * len(names) > CHUNK_CELLS:
                 break
-        if not piece:
+        if not chunk:
             return
-        columns = [pyarrow.array([record.get(name) for record in piece], pyarrow.string()) for name in names]
+        columns = [pyarrow.array([record.get(name) for record in chunk], pyarrow.string()) for name in names]
         yield pyarrow.record_batch(columns, names=list(names))
 
 
@@ -165,12 +165,12 @@ def _read_delimited(file: Path, form: str, wanted: Collection[str], amounts: Col
             empty.append(rows.slice(end))
 
 
-def place_of(file: Path, column: str, cell: str) -> str:
+def cell_location(file: Path, column: str, cell: str) -> str:
     """Return "file:line" of the first such cell in a column, for messages. Without lines, return the file."""
     try:
         if (form := format_of(file)) in ("CSV", "spreadsheet"):
             layout, found = delimited(file, form, [column])
-            (place,) = places_of([column], layout.names, file)
+            (place,) = column_indices([column], layout.names, file)
             for text, line in found:
                 rows = csv.reader(io.StringIO(text), delimiter=layout.delimiter, skipinitialspace=True)
                 if any(len(cells) > place and cells[place].strip() == cell.strip() for cells in rows):

@@ -1,7 +1,7 @@
 """The files of a training script, beside the checkpoints of its model. Imports no torch.
 
     state   the script's number of steps, optimizer and schedule; one entry for each process that has a shard
-    end     how far the script has ended (`End`)
+    end     how far the script has ended (`ScriptEndRecord`)
 
 Both belong to one script with its arguments. A changed script starts at step 0, from the device's current model.
 """
@@ -19,13 +19,13 @@ from pathlib import Path
 import msgspec
 
 from peer.atomic import atomic_write, is_temporary
-from peer.store.content_folder import refusals
+from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 
 FOLDER = "script"  # inside the trainer's folder
 
 
-class End(msgspec.Struct, frozen=True, array_like=True):
+class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):
     """How far a script has ended."""
 
     has_loop_ended: bool = False  # by itself, not because the rounds were over
@@ -53,7 +53,7 @@ class ScriptFiles:
     def open(self, *, has_checkpoint: bool) -> bool:
         """Remove the files of other scripts, and return whether there were any. Without a checkpoint, remove all."""
         kept = (self._state, self._end) if has_checkpoint else ()
-        with refusals(self.folder):
+        with as_store_errors(self.folder):
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             removed = [path for path in self.folder.iterdir() if path not in kept]
             for path in removed:
@@ -64,22 +64,22 @@ class ScriptFiles:
         """Return the saved states, or an empty list. A damaged file may raise any exception."""
         if not self._state.exists():
             return []
-        with refusals(self._state), self._state.open("rb") as file:
+        with as_store_errors(self._state), self._state.open("rb") as file:
             return list(pickle.load(file))  # noqa: S301  only this device writes to its private folder
 
     def write_states(self, states: Sequence[bytes]) -> None:
         self._make_folder()
         atomic_write(self._state, lambda sink: pickle.dump(states, sink))
 
-    def read_end(self, total_rounds: int) -> End:
+    def read_end(self, total_rounds: int) -> ScriptEndRecord:
         """Return the saved end. A script that the last round has stopped continues if rounds were added."""
-        end = read_record(self._end, End) or End()
-        return end if end.has_loop_ended or end.total_rounds == total_rounds else End()
+        end = read_record(self._end, ScriptEndRecord) or ScriptEndRecord()
+        return end if end.has_loop_ended or end.total_rounds == total_rounds else ScriptEndRecord()
 
-    def write_end(self, end: End) -> None:
+    def write_end(self, end: ScriptEndRecord) -> None:
         self._make_folder()
         write_record(self._end, end)
 
     def _make_folder(self) -> None:
-        with refusals(self.folder):
+        with as_store_errors(self.folder):
             self.folder.mkdir(mode=0o700, exist_ok=True)  # the user may delete it at any time

@@ -11,19 +11,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from aggregation.param_space import is_frozen
-from peer.train.models.layout import thawing_in, unwrapped
+from peer.train.models.layout import unfreezable_parameters, unwrapped
 from peer.train.models.master_weights import MasterWeights
-from peer.train.script.trainers import (
-    Evaluate,
-    LoopState,
-    RankCommand,
-    Site,
-    bare,
-    evaluating,
-)
+from peer.train.script.trainers import Evaluate, LoopState, RankCommand, ScriptProcess, evaluating, unwrap_model
 
 
-class Leader(Site):
+class LeaderRank(ScriptProcess):
     """Rank 0 of a multi-process script. Its trainer uses a CPU twin of the model, because no rank has all shards."""
 
     def __init__(self, model: nn.Module, state: LoopState, unfreezes: bool | None) -> None:
@@ -34,14 +27,14 @@ class Leader(Site):
         frozen = {name for name, tensor in self.model.named_parameters() if is_frozen(tensor)}
         self._moving = {name: tensor for name, tensor in whole.items() if self._group.thaws or name not in frozen}
 
-    def judged(self, evaluate: Evaluate) -> Evaluate:
+    def evaluated(self, evaluate: Evaluate) -> Evaluate:
 
-        def judge(_twin: nn.Module) -> float:
-            self._group.send(RankCommand.JUDGE)
+        def evaluate_on_ranks(_twin: nn.Module) -> float:
+            self._group.send(RankCommand.EVALUATE)
             self._group.scatter(self._moving)
-            return self._group.judge(evaluate)
+            return self._group.evaluate_on_ranks(evaluate)
 
-        return judge
+        return evaluate_on_ranks
 
     def broadcast(self, command: RankCommand) -> None:
         self._group.send(command)
@@ -75,7 +68,7 @@ class Leader(Site):
         return True
 
 
-class Follower:
+class FollowerRank:
     """Any rank other than 0."""
 
     def __init__(self, model: nn.Module, evaluate: Evaluate | None, state: LoopState, unfreezes: bool | None) -> None:
@@ -86,7 +79,7 @@ class Follower:
         self._evaluate = evaluate
 
     def follow(self) -> RankCommand:
-        """Run the commands of rank 0 until one is `GO_ON`, `START`, `OVER` or `LEAVE`. Return that command."""
+        """Run the commands of rank 0 until one is `CONTINUE`, `START`, `OVER` or `LEAVE`. Return that command."""
         while True:
             command = self._group.receive()
             if command is RankCommand.GIVE:
@@ -96,10 +89,10 @@ class Follower:
                 self._group.gather_states(self.state)
             elif command is RankCommand.RESUME:
                 self.state.load(self._group.scatter_states(None))
-            elif command is RankCommand.JUDGE:
+            elif command is RankCommand.EVALUATE:
                 self._group.scatter({})
                 if self._evaluate is not None:
-                    self._group.judge(self._evaluate)
+                    self._group.evaluate_on_ranks(self._evaluate)
             else:
                 if command in (RankCommand.START, RankCommand.OVER):
                     self._group.scatter({})
@@ -116,8 +109,8 @@ class _Group:
     def __init__(self, model: nn.Module, unfreezes: bool | None) -> None:
         from torch.distributed.fsdp import FSDPModule
 
-        self.model = bare(model)
-        self.thaws = bool(thawing_in(self.model, unfreezes))
+        self.model = unwrap_model(model)
+        self.thaws = bool(unfreezable_parameters(self.model, unfreezes))
         self.is_sharded = any(isinstance(layer, FSDPModule) for layer in self.model.modules())
         # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
         self._commands = dist.new_group(backend="gloo", timeout=timedelta(days=365))
@@ -169,7 +162,7 @@ class _Group:
                 layer.reshard()
 
     @torch.no_grad()
-    def judge(self, evaluate: Evaluate) -> float:
+    def evaluate_on_ranks(self, evaluate: Evaluate) -> float:
         with evaluating(self.model):
             return float(evaluate(self.model))
 

@@ -37,33 +37,33 @@ from peer.errors import ConfigError, StoreError, TrainerError
 from peer.results.metrics import name_of
 from peer.train.client import protocol
 from peer.train.client.process import SOCKET_VARIABLE
-from peer.train.client.requests import Opened
+from peer.train.client.requests import TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights
-from peer.train.models.watch import MixWatch
-from peer.train.script.files import End, ScriptFiles, script_hash
-from peer.train.script.ranks import Follower, Leader
+from peer.train.models.watch import OverwriteMonitor
+from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
+from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.trainers import (
     Evaluate,
     LoopState,
     RankCommand,
     Script,
-    Scripted,
-    Site,
+    ScriptProcess,
+    ScriptTrainer,
     Stateful,
-    is_shared,
+    is_distributed,
     new_script_trainer,
 )
 from peer.train.trainer.checkpoint import heartbeats
-from peer.train.trainer.worker import Channel, InterruptedCommand, Service, end_with_daemon, leave
+from peer.train.trainer.worker import CommandServer, DaemonChannel, InterruptedCommand, end_with_daemon, leave
 
 
 class RoundsOver(SystemExit):
     """Raised when all rounds are done. It ends the script, or the `with` block of its swarm."""
 
 
-class Joined:
+class ScriptSession:
     """A script's handle on its swarm. This base class only counts steps, and is used when there is no daemon."""
 
     def __init__(self, state: LoopState) -> None:
@@ -91,28 +91,28 @@ class Joined:
         return isinstance(error, RoundsOver)
 
 
-class Member(Joined):
+class LeaderSession(ScriptSession):
     """The handle of a script that a daemon has started.
 
     If the script has run its last lines in an earlier process, the constructor answers the daemon and never returns.
     """
 
-    def __init__(self, script: Script, site: Site, connection: socket.socket) -> None:
+    def __init__(self, script: Script, site: ScriptProcess, connection: socket.socket) -> None:
         super().__init__(site.state)
         self._site = site
-        self._has_ranks = is_shared()
+        self._has_ranks = is_distributed()
         model = script.model if script.original is None else script.original
-        self._masters, self._mixes = MasterWeights(model), MixWatch(model)
-        self._channel = Channel(connection)
+        self._masters, self._mixes = MasterWeights(model), OverwriteMonitor(model)
+        self._channel = DaemonChannel(connection)
         # torch raises RuntimeError if another rank has ended. The launcher then reports the real cause.
         fatal = (RuntimeError,) if self._has_ranks else ()
-        self._service = Service(self._channel, partial(self._new_trainer, script), fatal, self._resume)
+        self._service = CommandServer(self._channel, partial(self._new_trainer, script), fatal, self._resume)
         self._commands = self._channel.commands()
         self._pending: protocol.Command | None = None  # the command that waits for the current local steps
         self._is_over = False  # the script may run its last lines
         self._has_exited = False  # it has run them
         self._has_failed = False  # it has exited with an error
-        self._saved_steps, self._saved_end = 0, End()
+        self._saved_steps, self._saved_end = 0, ScriptEndRecord()
         self._watch_exit()
         self._channel.progress("joining")
         self._answer()
@@ -150,7 +150,7 @@ class Member(Joined):
             self._service.attempt(command, partial(_raise, error))
         else:
             if not is_needed:
-                self._site.broadcast(RankCommand.GO_ON)
+                self._site.broadcast(RankCommand.CONTINUE)
                 return
             self._masters.note_trained()
             self._mixes.note_trained()
@@ -161,7 +161,7 @@ class Member(Joined):
 
     def _end_loop(self, command: protocol.Command, *, is_current: bool) -> None:
         """Answer `command` with the steps so far. Discard them unless the site's model `is_current`."""
-        assert isinstance(command, protocol.Do), "no other command waits for local steps"
+        assert isinstance(command, protocol.RunRequest), "no other command waits for local steps"
         if not self.steps:
             raise TrainerError(
                 "the script's loop has ended without a step: call swarm.step(loss) after optimizer.step()"
@@ -188,7 +188,7 @@ class Member(Joined):
         """Give all processes of the script the final model, which discards any step since the last round."""
         self._trainer.show()
         self._site.broadcast(RankCommand.OVER)
-        self._site = Site(self._site.model, self._state)  # the other ranks may exit now
+        self._site = ScriptProcess(self._site.model, self._state)  # the other ranks may exit now
 
     def _answer(self) -> None:
         """Answer the daemon until it requests local steps, or until the script may run its last lines."""
@@ -197,11 +197,11 @@ class Member(Joined):
             command = next(self._commands, None)
             if command is None or isinstance(command, protocol.Close):
                 self._leave()
-            if isinstance(command, protocol.Over):
+            if isinstance(command, protocol.EndTraining):
                 self._checkpoint()
                 self._is_over = True
                 continue
-            if isinstance(command, protocol.Do):
+            if isinstance(command, protocol.RunRequest):
                 begins = self._service.attempt(command, partial(self._trainer.begin, command.request))
                 if begins is None:
                     continue
@@ -238,8 +238,8 @@ class Member(Joined):
             return
         _flush_files()
         is_current = command is not None and self._site.update_alone()
-        self._site, self._has_exited = Site(self._site.model, self._state), True
-        self._trainer.note_exit(can_judge=not self._has_ranks)
+        self._site, self._has_exited = ScriptProcess(self._site.model, self._state), True
+        self._trainer.note_exit(can_evaluate=not self._has_ranks)
         if command is None:
             self._checkpoint()
         else:
@@ -252,7 +252,7 @@ class Member(Joined):
         self._site.broadcast(RankCommand.LEAVE)
         leave()
 
-    def _resume(self, opened: Opened) -> None:
+    def _resume(self, opened: TrainerOpened) -> None:
         """Continue where an earlier process of this script has stopped."""
         config, notice = self._trainer.config, self._channel.notice
         files = self._files = ScriptFiles(config.folder, script_hash())
@@ -286,7 +286,7 @@ class Member(Joined):
         """Save the script's state beside a checkpoint of the model."""
         trainer = self._trainer
         has_exited = self._has_exited and not self._has_failed
-        end = End(trainer.has_loop_ended, has_exited, trainer.config.total_rounds, self.steps)
+        end = ScriptEndRecord(trainer.has_loop_ended, has_exited, trainer.config.total_rounds, self.steps)
         try:
             with heartbeats(self._channel.progress, "saving"):
                 if self.steps != self._saved_steps and not (self._has_exited or self._is_over):
@@ -299,22 +299,22 @@ class Member(Joined):
             self._channel.notice("script_not_saved", str(error))
 
     @property
-    def _trainer(self) -> Scripted:
+    def _trainer(self) -> ScriptTrainer:
         trainer = self._service.trainer
         assert trainer is not None, "it is open before anything else"
         return trainer
 
-    def _new_trainer(self, script: Script, config: TrainConfig) -> Scripted:
+    def _new_trainer(self, script: Script, config: TrainConfig) -> ScriptTrainer:
         channel = self._channel
         trainer = new_script_trainer(config, script, on_progress=channel.progress, on_notice=channel.notice)
         trainer.is_hurried, trainer.on_checkpoint = channel.is_hurried, self._save
         return trainer
 
 
-class Companion(Joined):
+class FollowerSession(ScriptSession):
     """The handle of a script on any rank other than 0."""
 
-    def __init__(self, follower: Follower) -> None:
+    def __init__(self, follower: FollowerRank) -> None:
         super().__init__(follower.state)
         self._follower = follower
         self._is_over = False
@@ -345,30 +345,30 @@ def join_swarm(
     *,
     by_epochs: bool = False,
     unfreezes: bool | None = None,
-) -> Joined:
+) -> ScriptSession:
     """Implement `murmuration.join`."""
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
     state = LoopState(keep)
     has_daemon = SOCKET_VARIABLE in os.environ
-    if not (_has_leader_daemon(has_daemon) if is_shared() else has_daemon):
+    if not (_has_leader_daemon(has_daemon) if is_distributed() else has_daemon):
         warnings.warn(f"training alone; in a swarm: murmuration run DIR -- python {sys.argv[0]}", stacklevel=3)
-        return Joined(state)
+        return ScriptSession(state)
     if not has_daemon:  # a rank on another machine; it ends when its connection to rank 0 does
-        return Companion(Follower(model, evaluate, state, unfreezes))
+        return FollowerSession(FollowerRank(model, evaluate, state, unfreezes))
     connection = _take_socket()
     end_with_daemon(connection)
-    if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_shared():
+    if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not is_distributed():
         raise TrainerError("call torch.distributed.init_process_group before murmuration.join")
-    site = Site(model, state)
-    if is_shared():
+    site = ScriptProcess(model, state)
+    if is_distributed():
         if dist.get_rank() > 0:
-            return Companion(Follower(model, evaluate, state, unfreezes))
-        site = Leader(model, state, unfreezes)
-    judged = None if evaluate is None else site.judged(evaluate)
-    original = model if is_shared() else None
-    script = Script(site.model, samples, judged, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
-    return Member(script, site, connection)
+            return FollowerSession(FollowerRank(model, evaluate, state, unfreezes))
+        site = LeaderRank(model, state, unfreezes)
+    evaluated = None if evaluate is None else site.evaluated(evaluate)
+    original = model if is_distributed() else None
+    script = Script(site.model, samples, evaluated, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
+    return LeaderSession(script, site, connection)
 
 
 def _has_leader_daemon(has_daemon: bool) -> bool:

@@ -34,19 +34,30 @@ from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
 from peer.errors import ConfigError, TrainerError
-from peer.results.metrics import ACCURACY, HELD_OUT, Measured
-from peer.train.client.requests import AnyRequest, GoOn, Mix, Mixed, Opened, Saved, Slot, Train, Trained, TrainFrom
+from peer.results.metrics import ACCURACY, HELD_OUT, EvaluationResult
+from peer.train.client.requests import (
+    AnyRequest,
+    ContinueSteps,
+    Mix,
+    Mixed,
+    SavedCheckpoint,
+    Slot,
+    SnapshotWritten,
+    Train,
+    TrainerOpened,
+    TrainFrom,
+)
 from peer.train.client.settings import TrainConfig
-from peer.train.models.layout import space_of, thawing_in
+from peer.train.models.layout import space_of, unfreezable_parameters
 from peer.train.models.local_state import LocalState
-from peer.train.models.watch import FrozenWatch, named
+from peer.train.models.watch import FrozenMonitor, named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ProgressHook, ignore
 from peer.train.team.plugins import run_plugins
-from peer.train.trainer.checkpoint import CheckpointWriter, State, load_checkpoint
+from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
 from peer.train.trainer.events import EventTrainer, PairTrainer, PushTrainer
 from peer.train.trainer.kinds import trainer_kind
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.slices import Slices
+from peer.train.trainer.slices import SlicedWork
 from peer.train.trainer.stream import StreamTrainer
 
 Evaluate = Callable[[nn.Module], float]
@@ -56,10 +67,10 @@ Evaluate = Callable[[nn.Module], float]
 class RankCommand(IntEnum):
     """The commands that rank 0 broadcasts to the other processes of a script."""
 
-    GO_ON = 0  # run the next step
+    CONTINUE = 0  # run the next step
     START = 1  # receive the model from rank 0, then run the next step
     GIVE = 2  # send the model's shards to rank 0
-    JUDGE = 3  # receive the model and evaluate it
+    EVALUATE = 3  # receive the model and evaluate it
     OVER = 4  # receive the final model and leave the loop
     LEAVE = 5  # exit
     SAVE = 6  # send the `LoopState` to rank 0
@@ -95,11 +106,11 @@ class LoopState:
         self.steps = steps
 
 
-class Site:
+class ScriptProcess:
     """The process of a single-process script. The trainer reads and writes `model`."""
 
     def __init__(self, model: nn.Module, state: LoopState) -> None:
-        self.model = bare(model)
+        self.model = unwrap_model(model)
         self.state = state
 
     def dump_states(self) -> list[bytes]:
@@ -115,25 +126,25 @@ class Site:
         """Bring `model` up to date without the script's other processes. Return False if that is impossible."""
         return True
 
-    def judged(self, evaluate: Evaluate) -> Evaluate:
+    def evaluated(self, evaluate: Evaluate) -> Evaluate:
         """Wrap `evaluate` so that it runs in evaluation mode and returns a float."""
 
-        def judge(model: nn.Module) -> float:
+        def evaluator(model: nn.Module) -> float:
             with evaluating(model):
                 return float(evaluate(model))
 
-        return judge
+        return evaluator
 
     def broadcast(self, command: RankCommand) -> None:
         """Make all processes of the script run a command. A single process has nothing to do."""
 
 
-def is_shared() -> bool:
+def is_distributed() -> bool:
     """Return whether several processes train this script's model."""
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
 
 
-def bare(model: nn.Module) -> nn.Module:
+def unwrap_model(model: nn.Module) -> nn.Module:
     """Remove the wrappers of DDP and `torch.compile`, so that tensor names match those on other devices."""
     while True:
         if isinstance(model, DistributedDataParallel):
@@ -205,33 +216,33 @@ class ScriptLoop(GradientOracle):
         if self._evaluate is None:
             return Accuracy(None)
         try:
-            value = self.judged(x)
+            value = self.evaluated(x)
         except Exception:
             if not self.has_exited:
                 raise
-            self.stop_judging()
+            self.stop_evaluating()
             return Accuracy(None)
-        return Accuracy(None, Measured(data=HELD_OUT, samples=0, metric=self._metric, value=value))
+        return Accuracy(None, EvaluationResult(data=HELD_OUT, samples=0, metric=self._metric, value=value))
 
-    def judge(self, rng: torch.Generator) -> ScriptJudge:  # noqa: ARG002  the script chooses its samples
-        return ScriptJudge(self)
+    def evaluator(self, rng: torch.Generator) -> ScriptEvaluator:  # noqa: ARG002  the script chooses its samples
+        return ScriptEvaluator(self)
 
     @torch.no_grad()
-    def judged(self, x: Tensor) -> float:
+    def evaluated(self, x: Tensor) -> float:
         """Return the script's score for the model `x` [D]. Raises `TrainerError` if it has no `evaluate`."""
         if self._evaluate is None:
             raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
         self._space.unflatten_(self._model, x)
         return self._evaluate(self._model)
 
-    def stop_judging(self) -> None:
+    def stop_evaluating(self) -> None:
         self._evaluate = None
 
     def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:  # noqa: ARG002  the interface
         raise TrainerError("the swarm's method needs gradients, which a script does not provide; choose another")
 
 
-class ScriptJudge:
+class ScriptEvaluator:
     """`aggregation.neighbourhood.Evaluator` for one node, based on the script's `evaluate`."""
 
     def __init__(self, loop: ScriptLoop) -> None:
@@ -239,13 +250,13 @@ class ScriptJudge:
 
     def loss(self, models: Tensor) -> Tensor:
         """Return -log of each model's score: [1, M, D] -> [1, M]."""
-        return -torch.tensor([[self._loop.judged(x_D) for x_D in models[0]]], dtype=torch.float64).log()
+        return -torch.tensor([[self._loop.evaluated(x_D) for x_D in models[0]]], dtype=torch.float64).log()
 
     def per_class_f1(self, models: Tensor) -> Tensor:  # noqa: ARG002  the interface
         raise TrainerError("the swarm's method judges models class by class, which a script does not")
 
 
-class Scripted(Trainer):
+class ScriptTrainer(Trainer):
     """A trainer whose local steps run in a script. It is also a mixin for the other trainer classes.
 
     `on_checkpoint()` is called with each checkpoint, so that the script's state can be saved too.
@@ -274,14 +285,14 @@ class Scripted(Trainer):
         """Load the model that the local steps of `request` start from. Return False if it needs no steps."""
         match request:
             case TrainFrom(path=path, round=round, site=site):
-                self._copy, self._site = None, site
+                self._state_copy, self._site = None, site
                 self._x.copy_(self._mean([path]))
                 self._state.begin(round)
             case Mix(next_round=next_round) if next_round == self._state.round:
                 return False  # already mixed, see `Trainer.mix`
             case Train(round=round, site=site) | Mix(round=round, site=site):
                 self._site = site
-                self._go_to(round)
+                self._advance_to_round(round)
             case _:
                 return False
         if self.has_loop_ended:
@@ -319,11 +330,11 @@ class Scripted(Trainer):
     def end_loop(self) -> None:
         self.has_loop_ended = True
 
-    def note_exit(self, *, can_judge: bool) -> None:
+    def note_exit(self, *, can_evaluate: bool) -> None:
         """Note that the script has run its last lines. Errors of its `evaluate` no longer count."""
         self._loop.has_exited = True
-        if not can_judge:
-            self._loop.stop_judging()
+        if not can_evaluate:
+            self._loop.stop_evaluating()
 
     def checkpoint(self) -> None:
         """Write a checkpoint now, unless that would lose local steps. Raises `StoreError`."""
@@ -333,18 +344,18 @@ class Scripted(Trainer):
         super().close()
         self.on_checkpoint()
 
-    def _save_if_due(self) -> Saved | None:
-        if not self._saving.is_due(self._state, is_over=self._is_merging(self._state.round)):
-            return self._saving.settled() or (self._saving.status() if self.has_loop_ended else None)
+    def _save_if_due(self) -> SavedCheckpoint | None:
+        if not self._checkpoints.is_due(self._state, is_over=self._is_merging(self._state.round)):
+            return self._checkpoints.settled() or (self._checkpoints.status() if self.has_loop_ended else None)
         saved = super()._save_if_due()
         if self._script.has_parts or self.has_loop_ended:  # the script's files must not be ahead of the model
-            saved = self._saving.settled() or saved
+            saved = self._checkpoints.settled() or saved
         if saved is None or not saved.error:
             self.on_checkpoint()
         return saved
 
-    def go_on(self, config: TrainConfig) -> Opened:
-        opened = super().go_on(config)
+    def reconfigure(self, config: TrainConfig) -> TrainerOpened:
+        opened = super().reconfigure(config)
         self._method = replace(self._method, step=self._loop)
         return opened
 
@@ -353,7 +364,7 @@ class Scripted(Trainer):
 
     def drop(self) -> None:
         """Undo the script's steps of this round."""
-        self._saving.wait()  # the checkpoint thread may still read `_before`
+        self._checkpoints.wait()  # the checkpoint thread may still read `_before`
         self._state.restore(self._before)
 
     def show(self) -> None:
@@ -373,7 +384,7 @@ class Scripted(Trainer):
             )
         return mixed
 
-    def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> Trained:  # noqa: ARG002  see `begin`
+    def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> SnapshotWritten:  # noqa: ARG002  see `begin`
         return self.train(round, site)
 
     def _prepare(self) -> None:
@@ -388,12 +399,12 @@ class Scripted(Trainer):
         config, unfreezes = self._config, self._script.unfreezes
         if unfreezes is None and config.layout == "written":
             unfreezes = False
-        thawing = thawing_in(model, unfreezes)
+        thawing = unfreezable_parameters(model, unfreezes)
         if unfreezes and thawing and any(parameter.requires_grad for parameter in model.parameters()):
             self._frozen_space = space_of(model, config)
         return space_of(model, config, thawing)
 
-    def _new_watch(self) -> FrozenWatch:
+    def _new_watch(self) -> FrozenMonitor:
         script = self._script
         return self._watch_on(script.model if script.original is None else script.original, UNFREEZES)
 
@@ -418,7 +429,7 @@ class Scripted(Trainer):
         snapshot = saving.newest()
         if snapshot is None:
             return False
-        before = State(Store(x=space.flatten(model)[None]), LocalState(model, space))
+        before = TrainerState(Store(x=space.flatten(model)[None]), LocalState(model, space))
         load_checkpoint(snapshot, before)
         space.unflatten_(model, before.store["x"][0])
         self._space.flatten(model, out=self._x)
@@ -432,18 +443,18 @@ class Scripted(Trainer):
         self._method = replace(self._method, step=self._loop)
         return self._loop
 
-    def _before_steps(self) -> State:
+    def _before_steps(self) -> TrainerState:
         return self._before
 
 
-class _Remainder(Slices):
+class _Remainder(SlicedWork):
     """Runs the trainer's work after a script's last local step. The script itself has done the steps in slices."""
 
     def __init__(self, work: Callable[[], None], is_due: Callable[[], bool]) -> None:
         super().__init__(work)
         self._is_due = is_due
 
-    def go_on(self, budget_s: float) -> bool:  # noqa: ARG002  the script has used up the budget
+    def run_for(self, budget_s: float) -> bool:  # noqa: ARG002  the script has used up the budget
         """Run the work if it is due. Return whether it is done."""
         if not self.is_done and self._is_due():
             self._work()
@@ -457,20 +468,20 @@ class _Remainder(Slices):
         return 0.0
 
 
-class ScriptedEvents(Scripted, EventTrainer):
+class ScriptEventTrainer(ScriptTrainer, EventTrainer):
     """Runs a script's local steps in slices. Exchanges may use its model between the slices."""
 
     _paused: Tensor | None = None  # the script's model [D] while the script is paused
     _until = 0.0
 
     def begin(self, request: AnyRequest) -> bool:
-        if not isinstance(request, GoOn) or self._are_steps_done:
+        if not isinstance(request, ContinueSteps) or self._are_steps_done:
             return False
         if self.has_loop_ended:
             self._loop.num_steps = 0
             return False
         self._until = time.monotonic() + request.budget_s
-        assert self._begun is not None, "`Begin` came before"
+        assert self._begun is not None, "`BeginSteps` came before"
         if self._paused is None:
             self._loop.begin_at(self._begun[1]["x"][0])
         else:
@@ -490,7 +501,7 @@ class ScriptedEvents(Scripted, EventTrainer):
         if self._begun is None:
             self.close()
 
-    def _sliced(self, work: Callable[[], None]) -> Slices:
+    def _sliced(self, work: Callable[[], None]) -> SlicedWork:
         self._paused = None
         return _Remainder(work, lambda: self.has_done_steps)
 
@@ -499,15 +510,15 @@ class ScriptedEvents(Scripted, EventTrainer):
         return self._slices is None or self._slices.is_done
 
 
-class ScriptedPairs(ScriptedEvents, PairTrainer):
+class ScriptPairTrainer(ScriptEventTrainer, PairTrainer):
     """A script whose device exchanges in pairs."""
 
 
-class ScriptedPushes(ScriptedEvents, PushTrainer):
+class ScriptPushTrainer(ScriptEventTrainer, PushTrainer):
     """A script whose device gives shares of its model away."""
 
 
-class ScriptedStreams(Scripted, StreamTrainer):
+class ScriptStreamTrainer(ScriptTrainer, StreamTrainer):
     """A script whose device sends differences of its model."""
 
     def _build_model(self) -> None:
@@ -518,16 +529,16 @@ class ScriptedStreams(Scripted, StreamTrainer):
         return self._first
 
 
-_KINDS: dict[type[Trainer], type[Scripted]] = {
-    Trainer: Scripted,
-    PairTrainer: ScriptedPairs,
-    PushTrainer: ScriptedPushes,
-    StreamTrainer: ScriptedStreams,
+_KINDS: dict[type[Trainer], type[ScriptTrainer]] = {
+    Trainer: ScriptTrainer,
+    PairTrainer: ScriptPairTrainer,
+    PushTrainer: ScriptPushTrainer,
+    StreamTrainer: ScriptStreamTrainer,
 }
 
 
 def new_script_trainer(
     config: TrainConfig, script: Script, *, on_progress: ProgressHook, on_notice: NoticeHook
-) -> Scripted:
+) -> ScriptTrainer:
     """Return an unopened trainer whose local steps run in `script`."""
     return _KINDS[trainer_kind(config)](config, script, on_progress=on_progress, on_notice=on_notice)

@@ -24,17 +24,17 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import rows_rng
 from peer.errors import TrainerError
-from peer.results.audits import Attempt, Audited
+from peer.results.audits import AttackResult, AuditResult
 from peer.train.data.splits import is_indexable, split_data
 from peer.train.local_task import LocalTask
 from peer.train.oracles.base import Batches
 from peer.train.stored.model import as_local
-from peer.train.tasks.table.model import Blend, Columns
+from peer.train.tasks.table.model import Blend, ColumnEncoder
 from peer.train.tasks.table.network import NetworkBlend
 from peer.train.trainer.rounds import Trainer
 
 
-class Message(NamedTuple):
+class ObservedUpdate(NamedTuple):
     """The model [D] before a round, and after it as the neighbours decode it."""
 
     before: Tensor
@@ -44,7 +44,7 @@ class Message(NamedTuple):
     lr: float
 
 
-class Samples(NamedTuple):
+class AuditSamples(NamedTuple):
     """A batch of the `num_seen` samples that a round has trained on, and `others` that it has not, if there are any."""
 
     batch: Any
@@ -58,7 +58,7 @@ class DryRunTrainer(Trainer):
     It works in a separate folder, on a copy of the device's newest checkpoint. Call `open` first.
     """
 
-    def message(self) -> Message:
+    def message(self) -> ObservedUpdate:
         """Run the local steps of the next round, and return the message."""
         per_round = self._config.gossip_steps
         round = -(-self._state.round // per_round) * per_round
@@ -67,19 +67,19 @@ class DryRunTrainer(Trainer):
             raise TrainerError(f"algorithm {self._config.algorithm.name!r} sends no models, so it cannot be audited")
         before, steps = self._x.cpu().clone(), self._state.steps
         trained = self.train(round)
-        received = self._message.unpack(self._form.read([trained.path], before).models)["x"]
+        received = self._message.unpack(self._format.read([trained.path], before).models)["x"]
         sent = received.slot(0, slice(0, self._space.width), before.device)[0].clone()
         lr = float(self._ctx(round, degree=0).lr[0])
-        return Message(before, sent, round // per_round, trained.steps - steps, lr)
+        return ObservedUpdate(before, sent, round // per_round, trained.steps - steps, lr)
 
-    def samples(self, message: Message, most: int) -> Samples:
+    def samples(self, message: ObservedUpdate, most: int) -> AuditSamples:
         """Return at most `most` of the samples that produced `message`."""
         seen = self._numbers(message)
         some = seen[torch.linspace(0, len(seen) - 1, min(most, len(seen))).long()]
         task = self._task
         if not isinstance(task, LocalTask):
             train, test = self._public_sets(task)
-            return Samples((train.inputs[some].cpu(), train.targets[some].cpu()), len(seen), (test.inputs.cpu(),))
+            return AuditSamples((train.inputs[some].cpu(), train.targets[some].cpu()), len(seen), (test.inputs.cpu(),))
         sets = split_data(task, self._config.data, self._config.folder)
         if not is_indexable(sets.train):
             raise TrainerError("data() returns a stream: audits need to know the samples of a round")
@@ -87,7 +87,7 @@ class DryRunTrainer(Trainer):
         if others is not None:
             is_there = is_indexable(others) and len(others)
             others = task.collate([others[place] for place in range(min(most, len(others)))]) if is_there else None
-        return Samples(task.collate([sets.train[place] for place in some.tolist()]), len(seen), others)
+        return AuditSamples(task.collate([sets.train[place] for place in some.tolist()]), len(seen), others)
 
     def model(self) -> tuple[nn.Module, ParamSpace, LocalTask]:
         """Return the model in evaluation mode on the CPU, its layout and its task. Do not train after this."""
@@ -96,7 +96,7 @@ class DryRunTrainer(Trainer):
     def _is_merging(self, round: int) -> bool:  # noqa: ARG002  an audit needs local steps, even after the last round
         return False
 
-    def _numbers(self, message: Message) -> Tensor:
+    def _numbers(self, message: ObservedUpdate) -> Tensor:
         """Return the sorted indices, int64 [N], of the samples in the local steps."""
         if not message.steps:
             raise TrainerError("this device has no data to learn from, so its messages reveal nothing")
@@ -112,17 +112,17 @@ class DryRunTrainer(Trainer):
         return numbers
 
 
-MOST_SAMPLES = 256
+MAX_SAMPLES = 256
 """The most samples in one search. A larger search is slow and finds only mixtures."""
 
-MOST_ITERATIONS, LEAST_ITERATIONS = 400, 40
+MAX_ITERATIONS, MIN_ITERATIONS = 400, 40
 RESTARTS = 2
-MOST_WORDS = 40
+MAX_WORDS = 40
 SEARCHES = ("dlg", "sme")
 OnStep = Callable[[str, float], None]  # (attack, its progress from 0 to 1)
 
 
-class Subject(NamedTuple):
+class AuditedModel(NamedTuple):
     """A model in evaluation mode with its layout and its task."""
 
     model: nn.Module
@@ -131,18 +131,18 @@ class Subject(NamedTuple):
     is_private: bool
 
 
-class Pairs(NamedTuple):
+class Reconstructions(NamedTuple):
     """Samples and their reconstructions, both [N, ...], best first. `errors` is [N]. `columns` is set for a table."""
 
     truth: Tensor
     found: Tensor
     errors: Tensor
-    columns: Columns | None = None
+    columns: ColumnEncoder | None = None
 
 
 def audit(
-    subject: Subject, message: Message, samples: Samples, *, seconds: float, on_step: OnStep
-) -> tuple[Audited, Pairs | None]:
+    subject: AuditedModel, message: ObservedUpdate, samples: AuditSamples, *, seconds: float, on_step: OnStep
+) -> tuple[AuditResult, Reconstructions | None]:
     """Attack `message` for about `seconds`. Raises `TrainerError` if audits do not support this task."""
     if isinstance(samples.batch, Mapping):
         return _words(subject, message, samples), None
@@ -154,14 +154,14 @@ def audit(
     attack = _Attack(subject, message, view, on_step)
     exposure, reports = attack.run(attack.exposure(view.seen(inputs), labels, others), seconds)
     report = min(reports.values(), key=lambda report: float(report.mse.mean()) / max(report.baseline, 1e-30))
-    found = Audited(
+    found = AuditResult(
         kind=view.kind(exposure.inputs),
         round=message.round,
         steps=message.steps,
         samples=samples.num_seen,
         searched=len(exposure.inputs),
         attempts=tuple(
-            Attempt(name=name, error=float(one.mse.mean()), closest=float(one.mse.min()), by_chance=one.baseline)
+            AttackResult(name=name, error=float(one.mse.mean()), closest=float(one.mse.min()), by_chance=one.baseline)
             for name, one in reports.items()
         ),
         error=float(report.mse.mean()),
@@ -169,11 +169,11 @@ def audit(
         is_private=subject.is_private,
     )
     best_first = report.mse.argsort()
-    pairs = Pairs(exposure.inputs[best_first], report.found[best_first], report.mse[best_first], view.columns)
+    pairs = Reconstructions(exposure.inputs[best_first], report.found[best_first], report.mse[best_first], view.columns)
     return found, pairs
 
 
-def _words(subject: Subject, message: Message, samples: Samples) -> Audited:
+def _words(subject: AuditedModel, message: ObservedUpdate, samples: AuditSamples) -> AuditResult:
     """Guess the words in the data: those whose embedding rows changed most in the round."""
     table = next((s for s in subject.space.segments if s.kind == "embedding" and not s.is_frozen), None)
     if table is None:
@@ -186,8 +186,8 @@ def _words(subject: Subject, message: Message, samples: Samples) -> Audited:
     named = moved_V.topk(len(there)).indices
     right = named[torch.isin(named, there) & (moved_V[named] > 0)]
     processor = subject.task.processor
-    words = () if processor is None else tuple(processor.decode([int(word)]).strip() for word in right[:MOST_WORDS])
-    return Audited(
+    words = () if processor is None else tuple(processor.decode([int(word)]).strip() for word in right[:MAX_WORDS])
+    return AuditResult(
         kind="text",
         round=message.round,
         steps=message.steps,
@@ -215,7 +215,7 @@ class _NetworkParts(nn.Module):
     def __init__(self, blend: NetworkBlend) -> None:
         super().__init__()
         self.blend = blend
-        self.columns = Columns(blend.num_numbers, blend.sizes).eval()
+        self.columns = ColumnEncoder(blend.num_numbers, blend.sizes).eval()
         self.columns.norm = blend.columns.norm
 
     def forward(self, inputs: Tensor) -> Tensor:
@@ -241,12 +241,15 @@ class _NetworkParts(nn.Module):
 
 
 class _View:
-    """The part of the model whose inputs are continuous and can be searched. For a table, it starts after `Columns`."""
+    """The part of the model whose inputs are continuous and can be searched.
 
-    def __init__(self, subject: Subject, sent: Tensor) -> None:
+    For a table, it starts after `ColumnEncoder`.
+    """
+
+    def __init__(self, subject: AuditedModel, sent: Tensor) -> None:
         subject.space.unflatten_(subject.model, sent)
         first = subject.model[0] if isinstance(subject.model, nn.Sequential) else None
-        self.columns = first if isinstance(first, Columns) else None
+        self.columns = first if isinstance(first, ColumnEncoder) else None
         self.net = subject.model
         self._prefix = ""  # of the model's tensors in `net`
         if self.columns is not None:
@@ -274,7 +277,7 @@ class _View:
         return _At(self.net, {self._prefix + name: tensor for name, tensor in tensors.items()})
 
     def kind(self, inputs: Tensor) -> Any:
-        """Return the value for `Audited.kind`."""
+        """Return the value for `AuditResult.kind`."""
         if self.columns is not None:
             return "table"
         return "image" if as_images(inputs) is not None else "numbers"
@@ -303,7 +306,7 @@ class _At:
 class _Attack:
     """Runs all attacks on one message."""
 
-    def __init__(self, subject: Subject, message: Message, view: _View, on_step: OnStep) -> None:
+    def __init__(self, subject: AuditedModel, message: ObservedUpdate, view: _View, on_step: OnStep) -> None:
         self._subject, self._message, self._view, self._on_step = subject, message, view, on_step
         self._name, self._calls, self._iterations = "", 0, 1
         rng = rows_rng(0, "audit", ["me"], [message.round])
@@ -355,8 +358,8 @@ class _Attack:
             began = time.monotonic()
             self._search(SEARCHES[0], exposure, 1, seconds)
             iterations = int(seconds / ((time.monotonic() - began) / 2))
-            if iterations >= LEAST_ITERATIONS:
-                return exposure, min(iterations, MOST_ITERATIONS)
+            if iterations >= MIN_ITERATIONS:
+                return exposure, min(iterations, MAX_ITERATIONS)
             if len(exposure.inputs) == 1:
                 return exposure, 0
             some = torch.arange(0, len(exposure.inputs), 2)
@@ -370,7 +373,9 @@ class _Attack:
         return audit.run(exposure, self._subject.space, self._ctx)
 
 
-def readable(pairs: Pairs, params: Mapping[str, Any], most: int) -> tuple[list[str], list[list[str]], list[list[str]]]:
+def readable(
+    pairs: Reconstructions, params: Mapping[str, Any], most: int
+) -> tuple[list[str], list[list[str]], list[list[str]]]:
     """Return a table's column names, its best rows, and their reconstructions, all as text."""
     assert pairs.columns is not None
     numbers = [*params.get("numbers", ()), *params.get("dates", ())]

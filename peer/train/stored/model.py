@@ -24,26 +24,26 @@ from aggregation.codecs import registry as codecs
 from aggregation.method import Composition, ModelCodec
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
-from aggregation.store import MessageForm
+from aggregation.store import MessageLayout
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.errors import IntegrityError, TrainerError
-from peer.results.metrics import ACCURACY, COMMON, HELD_OUT, Measured
-from peer.store.snapshots import Snapshot, committed, verify_file
-from peer.train.data.loaders import batches_of, even_picks, is_float64, moved, picked_loader, stream_loader
+from peer.results.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
+from peer.store.snapshots import StoredSnapshot, committed, verify_file
+from peer.train.data.loaders import batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device
 from peer.train.data.splits import is_indexable, split_data, unwrapped
-from peer.train.evaluation.measuring import Measuring, mixed_picks, samples_at_once, sees_whole_set
-from peer.train.evaluation.micro_batches import computing_in_pieces
+from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
+from peer.train.evaluation.micro_batches import micro_batching
 from peer.train.hardware.devices import choose_device, device_for
 from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, size_of
 from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
-from peer.train.oracles.base import MAX_JUDGED_SAMPLES
+from peer.train.oracles.base import MAX_EVAL_SAMPLES
 from peer.train.task import Task, tasks
-from peer.train.team.task_files import located
+from peer.train.team.task_files import with_absolute_paths
 from peer.train.trainer.checkpoint import LOCAL, MIXED, SORTED, STORE
 from peer.train.trainer.optimizer_state import moments_of
-from peer.train.trainer.snapshots import SnapshotForm, snapshot_form
+from peer.train.trainer.snapshots import SnapshotFormat, snapshot_form
 
 
 class PublicSet(LocalTask):
@@ -107,26 +107,26 @@ class StoredModel(NamedTuple):
         return self._replace(model=self.model.to(device), device=device)
 
 
-class Given(NamedTuple):
+class GivenSnapshot(NamedTuple):
     """A snapshot file from any member."""
 
     path: Path
     round: int | None = None
 
 
-def load_model(peer: PeerFile, swarm: SwarmFile, given: Given | None = None) -> StoredModel:
+def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = None) -> StoredModel:
     """Return this device's newest model, or the one in `given`, in evaluation mode on the CPU.
 
     A snapshot lacks counters and personal layers, so these come from the newest local checkpoint. Raises `TrainerError`
     if there is no model. Exceptions from the team's code propagate.
     """
-    piece = located(swarm.task, peer.swarm.file.parent)
-    task = as_local(tasks.build(piece.name, piece.params), piece.name)
+    spec = with_absolute_paths(swarm.task, peer.swarm.file.parent)
+    task = as_local(tasks.build(spec.name, spec.params), spec.name)
     task.own_columns = peer.data.column_map
     with torch_seeded(derived_seed(swarm.seed, swarm_id(swarm), "", 0, "model")):  # as on every device
         model = task.model()
     space = space_of(model, swarm.method)
-    round = _Loading(peer, swarm, task, model, space).load(given)
+    round = _WeightLoader(peer, swarm, task, model, space).load(given)
     return StoredModel(task, model.eval(), space, round)
 
 
@@ -145,7 +145,7 @@ def load_moments(peer: PeerFile, swarm: SwarmFile) -> dict[str, Tensor]:
     raise TrainerError(f"{folder}: no checkpoint yet; `murmuration run` saves one after its first round")
 
 
-class _Loading:
+class _WeightLoader:
     """Loads stored weights into `model`."""
 
     def __init__(self, peer: PeerFile, swarm: SwarmFile, task: LocalTask, model: nn.Module, space: ParamSpace) -> None:
@@ -153,7 +153,7 @@ class _Loading:
         self._data = peer.data
         self._swarm, self._task, self._model, self._space = swarm, task, model, space
 
-    def load(self, given: Given | None) -> int | None:
+    def load(self, given: GivenSnapshot | None) -> int | None:
         """Load `given` or the newest model, and return its round."""
         if given is None:
             found = self._load_newest(with_snapshots=True)
@@ -163,7 +163,7 @@ class _Loading:
         self._take_snapshot(given.path)
         return given.round
 
-    def _load_newest(self, *, with_snapshots: bool) -> Snapshot | None:
+    def _load_newest(self, *, with_snapshots: bool) -> StoredSnapshot | None:
         """Load the newest valid file and return it, or None if there is none."""
         for _ in range(TRIES):
             found = list(self._candidates(with_snapshots=with_snapshots))
@@ -178,14 +178,14 @@ class _Loading:
                 break
         return None
 
-    def _candidates(self, *, with_snapshots: bool) -> Iterator[Snapshot]:
+    def _candidates(self, *, with_snapshots: bool) -> Iterator[StoredSnapshot]:
         """Yield the files in order of preference: checkpoints from the newest, then snapshots.
 
         Local steps bias a model towards the local data. Snapshots contain them, and so do some checkpoints of earlier
         versions. So a checkpoint from before the steps is preferred.
         """
         found = committed(self._folder) if self._folder.exists() else []
-        if not with_snapshots or not self._form.is_whole:
+        if not with_snapshots or not self._format.is_whole:
             found = [stored for stored in found if stored.header.kind == "checkpoint"]
         yield from sorted(
             found,
@@ -193,7 +193,7 @@ class _Loading:
             reverse=True,
         )
 
-    def _take(self, stored: Snapshot) -> None:
+    def _take(self, stored: StoredSnapshot) -> None:
         if stored.header.swarm != swarm_id(self._swarm).hex():
             raise TrainerError(f"{self._folder} holds the model of another swarm than {self._swarm.name!r}")
         if stored.header.space != self._space.space_hash.hex():
@@ -225,7 +225,7 @@ class _Loading:
         samples = split_data(self._task, self._data).train
         if not is_indexable(samples):
             return None
-        batch = self._task.collate([samples[place] for place in range(min(len(samples), MAX_JUDGED_SAMPLES))])
+        batch = self._task.collate([samples[place] for place in range(min(len(samples), MAX_EVAL_SAMPLES))])
         losses = []
         for order in (x, x[places]):
             self._space.unflatten_(self._model.eval(), order)
@@ -234,7 +234,7 @@ class _Loading:
 
     def _take_snapshot(self, path: Path) -> None:
         """Load a snapshot, and the tensors that it lacks from the newest checkpoint."""
-        form = self._form
+        form = self._format
         if not form.is_whole:
             raise TrainerError("snapshots of this swarm hold no whole model; only checkpoints do")
         if not path.is_file():
@@ -258,12 +258,12 @@ class _Loading:
             )
 
     @property
-    def _form(self) -> SnapshotForm:
-        piece = self._swarm.method.codec
-        codec = None if piece is None else ModelCodec(codecs.build(piece.name, piece.params), self._space)
+    def _format(self) -> SnapshotFormat:
+        spec = self._swarm.method.codec
+        codec = None if spec is None else ModelCodec(codecs.build(spec.name, spec.params), self._space)
         algorithm = self._swarm.method.algorithm
         channels = algorithms.build(algorithm.name, algorithm.params).channels
-        return snapshot_form(codec, MessageForm(channels, self._space))
+        return snapshot_form(codec, MessageLayout(channels, self._space))
 
 
 def _is_trained(tensor: Tensor) -> bool:
@@ -292,7 +292,7 @@ def in_order(
     else:
         batches = islice(batches_of(stream_loader(samples, batch_size, collate)), -(-at_most // batch_size))
     for batch in batches:
-        yield moved(batch, stored.device, keeps_float64=is_float64(stored.model))
+        yield to_device(batch, stored.device, keeps_float64=is_float64(stored.model))
         on_batch(size_of(batch))
 
 
@@ -308,7 +308,7 @@ def usual_sets(task: LocalTask, settings: DataSettings, folder: Path) -> Iterato
 
 
 @torch.no_grad()
-def measured(
+def evaluate_set(
     stored: StoredModel,
     samples: Any,
     name: str,
@@ -316,16 +316,16 @@ def measured(
     *,
     at_most: int = sys.maxsize,
     on_batch: Callable[[int], None] = lambda _: None,
-) -> Measured:
+) -> EvaluationResult:
     """Evaluate a model on the set `samples`, whose display name is `name`. `at_most` is as in `in_order`."""
     task, model = stored.task, stored.model
     part = 0
     if sees_whole_set(task):
         for batch in in_order(stored, samples, batch_size, lambda _: None, batch_size):
             part = min(at_most, samples_at_once(task, model, batch))
-    measuring = Measuring(task, by_class=True)
+    measuring = MetricAccumulator(task, by_class=True)
     for batch in in_order(stored, samples, batch_size, on_batch, at_most, part):
-        with computing_in_pieces(model, batch_size):
+        with micro_batching(model, batch_size):
             measuring.add(measuring.look(model, batch))
     found = measuring.found(name)
     if found is None:

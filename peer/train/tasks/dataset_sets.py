@@ -21,8 +21,8 @@ from peer.config.column_map import key
 from peer.errors import TrainerError
 from peer.train.readers.public_sets import (
     FORMS,
+    ColumnSamples,
     Rows,
-    Samples,
     Splits,
     cifar_splits,
     hub_splits,
@@ -52,7 +52,7 @@ def built_model(kind: str, shape: tuple[int, ...], num_classes: int, hidden: int
     return nn.Sequential(nn.Linear(math.prod(shape), units), nn.ReLU(), nn.Linear(units, num_classes))
 
 
-def seeing(inputs: Tensor, model: nn.Module) -> nn.Module:
+def with_input_layer(inputs: Tensor, model: nn.Module) -> nn.Module:
     """Prepend the layer that converts `inputs` for a team's model: images to floats, and texts to int64."""
     return model if inputs.is_floating_point() else nn.Sequential(Pixels() if inputs.ndim == 4 else Letters(), model)
 
@@ -114,7 +114,7 @@ LABELS = (*TARGETS, "character", "fine_label")  # column names in well-known set
 _SPLIT_SEED = 1998
 
 
-class Sets(NamedTuple):
+class DatasetSplits(NamedTuple):
     """The data of a task. `persons` [N] is the owner of each training sample, if the set has owners."""
 
     train: Data
@@ -128,7 +128,7 @@ class Sets(NamedTuple):
         return f"{len(self.train.targets):,} samples{of} to train on, {len(self.test.targets):,} to test on"
 
 
-def read_sets(config: DatasetTask.Config) -> Sets:
+def read_sets(config: DatasetTask.Config) -> DatasetSplits:
     """Load a data set. Raises `ConfigError` or `TrainerError` if it does not match `config`."""
     source = config.hub or config.path
     splits = hub_splits(config.hub, config.subset, config.revision) if config.hub else splits_in(Path(config.path))
@@ -149,14 +149,16 @@ def read_sets(config: DatasetTask.Config) -> Sets:
     train = _data(splits.train, texts, labels[0], rows, config)
     if splits.test is not None:
         tested = np.arange(len(labels[1]))
-        return Sets(train, _data(splits.test, texts, labels[1], tested, config), _at(owners, rows), len(classes))
+        return DatasetSplits(
+            train, _data(splits.test, texts, labels[1], tested, config), _at(owners, rows), len(classes)
+        )
     # RandomState gives the same numbers in every version of numpy, so all devices get the same split.
     order = np.random.RandomState(_SPLIT_SEED).permutation(len(rows))
     num_tests = max(1, round(len(rows) * config.test_share))
     if num_tests == len(rows):
         raise TrainerError(f"{source}: a single sample cannot be split into training and test set")
     tested, kept = np.sort(order[:num_tests]), np.sort(order[num_tests:])
-    return Sets(_taken(train, kept), _taken(train, tested), _at(owners, rows[kept]), len(classes))
+    return DatasetSplits(_taken(train, kept), _taken(train, tested), _at(owners, rows[kept]), len(classes))
 
 
 def splits_in(path: Path) -> Splits:
@@ -192,7 +194,9 @@ def _of_persons(owners: NDArray[np.int64] | None, count: int, num_samples: int) 
     return np.flatnonzero(np.isin(owners, np.argsort(-sizes, kind="stable")[:count]))
 
 
-def _data(samples: Samples, column: str, labels: NDArray[np.int64], rows: Rows, config: DatasetTask.Config) -> Data:
+def _data(
+    samples: ColumnSamples, column: str, labels: NDArray[np.int64], rows: Rows, config: DatasetTask.Config
+) -> Data:
     inputs = torch.from_numpy(np.ascontiguousarray(samples.inputs(column, rows)))
     if config.model == "perceptron" and inputs.dtype == torch.uint8:
         inputs = inputs.flatten(1).float() / 255.0

@@ -16,7 +16,7 @@ from peer.results.metrics import Sums, name_of
 from peer.train.failures import describe_error
 from peer.train.local_task import LocalConfig, LocalTask, Score, size_of, targets_of
 from peer.train.team.modules import Modules
-from peer.train.team.running import TeamFile, task_module
+from peer.train.team.running import UserFile, task_module
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -61,7 +61,7 @@ class FileTask(LocalTask):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self._module = task_module(TeamFile(Path(config.file), config.sha256, config.modules), NEEDED, config.params)
+        self._module = task_module(UserFile(Path(config.file), config.sha256, config.modules), NEEDED, config.params)
         self._gives_answers: bool | None = None
         self._needs_training_mode = False
         self.classes = tuple(map(str, getattr(self._module, "classes", ())))

@@ -14,7 +14,7 @@ from peer.train.local_task import Ask
 if TYPE_CHECKING:
     from torch import nn
 
-    from peer.train.readers.profile import Profile
+    from peer.train.readers.profile import ColumnProfile
 
 
 MAX_NAMED = 20  # classes in one message
@@ -55,7 +55,7 @@ def ask_column(
     raise ConfigError(f"there is no column {answer!r} to choose; choose one of: {listed(columns)}")
 
 
-def ask_texts(ask: Ask, path: str, columns: Iterable[Profile]) -> str:
+def ask_texts(ask: Ask, path: str, columns: Iterable[ColumnProfile]) -> str:
     """Prompt for the text column of the table in `path`. Raises `ConfigError` if there is none."""
     worded = [column for column in columns if column.content in ("text", "categories")]
     names = [column.name for column in worded]

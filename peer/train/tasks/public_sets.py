@@ -15,7 +15,7 @@ from peer.errors import TrainerError
 from peer.train.local_task import FileHash, StartFile, note, started
 from peer.train.task import Data
 from peer.train.team.modules import Modules
-from peer.train.team.running import TeamFile, task_module
+from peer.train.team.running import UserFile, task_module
 
 if TYPE_CHECKING:
     from numpy import float32, int64
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from peer.train.readers.public_sets import Pairs
-    from peer.train.tasks.dataset_sets import Sets
+    from peer.train.tasks.dataset_sets import DatasetSplits
 
 
 class ClassTask(ABC):
@@ -294,13 +294,13 @@ class DatasetTask(ClassTask):
         self._config = config
 
     def model(self) -> nn.Module:
-        from peer.train.tasks.dataset_sets import built_model, seeing
+        from peer.train.tasks.dataset_sets import built_model, with_input_layer
 
         sets, config = self._sets, self._config
         if config.file:
-            file = TeamFile(Path(config.file), config.sha256, config.modules)
+            file = UserFile(Path(config.file), config.sha256, config.modules)
             own = task_module(file, ("model",), config.params).model(**config.params)
-            name, model = Path(config.file).name, seeing(sets.train.inputs, own)
+            name, model = Path(config.file).name, with_input_layer(sets.train.inputs, own)
         else:
             name = self._kind
             model = built_model(name, sets.train.inputs.shape[1:], sets.num_classes, config.hidden)
@@ -313,7 +313,7 @@ class DatasetTask(ClassTask):
         if not self._config.file:
             shape = tuple(inputs.shape[1:])
             return f"built_model({self._kind!r}, {shape}, {self._sets.num_classes}, {self._config.hidden})"
-        layer = "Pixels" if inputs.ndim == 4 else "Letters"  # as in `seeing`
+        layer = "Pixels" if inputs.ndim == 4 else "Letters"  # as in `with_input_layer`
         return team if inputs.is_floating_point() else f"nn.Sequential({layer}(), {team})"
 
     def _load(self) -> tuple[Data, Data]:
@@ -324,7 +324,7 @@ class DatasetTask(ClassTask):
         return self._sets.persons
 
     @cached_property
-    def _sets(self) -> Sets:
+    def _sets(self) -> DatasetSplits:
         from peer.train.tasks.dataset_sets import read_sets
 
         return read_sets(self._config)

@@ -23,8 +23,8 @@ from peer.train.team.modules import PACKAGE, code_hash, hashes_of, import_name, 
 MODULE = "murmuration_task_"  # prefix of the module names of team files
 
 
-class TeamFile(NamedTuple):
-    """The arguments of `run_team_file` that run the same code in another process."""
+class UserFile(NamedTuple):
+    """The arguments of `run_user_file` that run the same code in another process."""
 
     path: Path
     sha256: str
@@ -69,16 +69,16 @@ class _Importer(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
 
 _importer = _Importer()
-_files: dict[str, TeamFile] = {}  # each team file that has run, by module name
+_files: dict[str, UserFile] = {}  # each team file that has run, by module name
 
 
-def files_named_in(pickled: bytes) -> list[TeamFile]:
+def files_named_in(pickled: bytes) -> list[UserFile]:
     """Return the team files whose classes or functions, or those of their modules, may occur in a pickle."""
     named = [file for name, file in _files.items() if name.encode() in pickled and not file.modules]
     return named + [file for file in _files.values() if file.modules][-1:]
 
 
-def run_team_file(path: Path, sha256: str, modules: Mapping[str, str] = MappingProxyType({})) -> ModuleType:
+def run_user_file(path: Path, sha256: str, modules: Mapping[str, str] = MappingProxyType({})) -> ModuleType:
     """Run a team's Python file as a module, once per process. Exceptions from the file propagate.
 
     It may import `modules`, which have these hashes. Without `sha256`, it may import any module beside it. The module's
@@ -87,7 +87,7 @@ def run_team_file(path: Path, sha256: str, modules: Mapping[str, str] = MappingP
     content = read_hashed(path, sha256)
     contents = {name: read_hashed(path.parent / name, its_hash) for name, its_hash in modules.items()}
     contents = contents if sha256 else modules_beside(path)
-    file = TeamFile(path.absolute(), hashlib.sha256(content).hexdigest(), hashes_of(contents))
+    file = UserFile(path.absolute(), hashlib.sha256(content).hexdigest(), hashes_of(contents))
     name = f"{MODULE}{code_hash(file.sha256, file.modules)[:16]}"
     is_newest = name in sys.modules and name == next((one for one in reversed(_files) if _files[one].modules), None)
     if contents and not is_newest:
@@ -113,9 +113,9 @@ def _run(source: _Source, module: ModuleType) -> None:
     exec(code, module.__dict__)  # noqa: S102  the team's code, which this device's operator has accepted
 
 
-def task_module(file: TeamFile, needed: Sequence[str], params: Mapping[str, Any]) -> ModuleType:
+def task_module(file: UserFile, needed: Sequence[str], params: Mapping[str, Any]) -> ModuleType:
     """Run a team file. Raises `TrainerError` unless it has the functions `needed` and its `model` accepts `params`."""
-    module = run_team_file(*file)
+    module = run_user_file(*file)
     for name in needed:
         if not callable(getattr(module, name, None)):
             raise TrainerError(f"{file.path}: has no function {name}(); a task needs {' and '.join(needed)}")

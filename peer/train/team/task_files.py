@@ -27,9 +27,9 @@ from peer.train.task import tasks
 from peer.train.team.modules import NAME as MODULE_NAME
 from peer.train.team.modules import code_hash, import_name
 from peer.version import VERSION
-from topology.errors import PieceError
+from topology.errors import ComponentError
 from topology.nesting import parse_toml
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 HASHES = {"file": "sha256", "test": "test_sha256", "public": "public_sha256", "start": "start_sha256"}
 """Task parameter that names a file -> the parameter with its hash."""
@@ -71,7 +71,7 @@ class TaskFile(NamedTuple):
         return MAX_BYTES["file" if self.is_code else self.parameter]
 
 
-def task_files(task: Piece) -> Iterator[TaskFile]:
+def task_files(task: ComponentSpec) -> Iterator[TaskFile]:
     """Yield the files that `task` names. For a task from another package, only files with a hash count."""
     for parameter, its_hash in HASHES.items():
         name = task.params.get(parameter)
@@ -82,33 +82,33 @@ def task_files(task: Piece) -> Iterator[TaskFile]:
         yield TaskFile(MODULES, str(folder / name), sha256)
 
 
-def modules_of(task: Piece) -> dict[str, str]:
+def modules_of(task: ComponentSpec) -> dict[str, str]:
     """Return the hash of each module that the task's Python file imports from its folder."""
     modules = task.params.get(MODULES) if tasks.is_builtin(task.name) and task.params.get("file") else None
     return {str(name): str(sha256) for name, sha256 in modules.items()} if isinstance(modules, dict) else {}
 
 
-def code_of_task(task: Piece) -> TaskFile | None:
+def code_of_task(task: ComponentSpec) -> TaskFile | None:
     """Return the task's Python file with the hash that users trust, which also covers its modules."""
     file = next((file for file in task_files(task) if file.is_code), None)
     return None if file is None else file._replace(sha256=code_hash(file.sha256, modules_of(task)))
 
 
-def located(task: Piece, folder: Path) -> Piece:
+def with_absolute_paths(task: ComponentSpec, folder: Path) -> ComponentSpec:
     """Return `task` with absolute paths for its files and a local pretrained model. `folder` has the swarm file."""
     paths = {file.parameter: str(file.path_in(folder)) for file in task_files(task) if file.parameter != MODULES}
     model = folder / Path(str(task.params.get(MODEL, ""))).expanduser()
     if MODEL in task.params and model.is_dir():
         paths[MODEL] = str(model.absolute())
-    return Piece(task.name, {**task.params, **paths}) if paths else task
+    return ComponentSpec(task.name, {**task.params, **paths}) if paths else task
 
 
-def content_to_send(task: Piece, folder: Path) -> tuple[bytes, ...]:
+def content_to_send(task: ComponentSpec, folder: Path) -> tuple[bytes, ...]:
     """Return the content of each file for a new member, or b"" for one that is too large, missing or changed."""
-    return tuple(_sound_content(file, file.path_in(folder)) for file in task_files(task))
+    return tuple(_verified_content(file, file.path_in(folder)) for file in task_files(task))
 
 
-def _sound_content(file: TaskFile, path: Path) -> bytes:
+def _verified_content(file: TaskFile, path: Path) -> bytes:
     try:
         if path.stat().st_size > file.max_bytes:
             return b""
@@ -165,7 +165,7 @@ def consent_needed(peer: PeerFile, swarm: SwarmFile) -> str:
     return f"consent to run {file.name}: murmuration run {shlex.quote(str(folder))} --trust {file.sha256[:MIN_PREFIX]}"
 
 
-def is_meant(file: TaskFile, given: str) -> bool:
+def matches_hash_prefix(file: TaskFile, given: str) -> bool:
     """Return whether the hash of `file` begins with `given`. Raises `ConfigError` if `given` is malformed or short."""
     digits = given.strip().lower().rstrip("….")
     if len(digits) < MIN_PREFIX or set(digits) - set("0123456789abcdef"):
@@ -263,18 +263,18 @@ def check_local_data(peer: PeerFile, swarm: SwarmFile, path: Path) -> None:
         _check_data(peer, path)
 
 
-def reads_local_data(task: Piece) -> bool:
+def reads_local_data(task: ComponentSpec) -> bool:
     """Return whether the task reads local files on each device. An unknown task gives False.
 
     This imports the task. So the daemon does not call it for a task from another package, which may import torch.
     """
     try:
         return issubclass(tasks.piece(task.name), LocalTask)
-    except PieceError:  # which `check_pieces` explains
+    except ComponentError:  # which `check_pieces` explains
         return False
 
 
-def check_packages(task: Piece, folder: Path) -> None:
+def check_packages(task: ComponentSpec, folder: Path) -> None:
     """Raise `ConfigError` if the task's Python files in `folder` need packages that are not installed."""
     paths = [file.path_in(folder) for file in task_files(task) if file.is_code]
     own = {import_name(name).partition(".")[0] for name in modules_of(task)}
@@ -312,11 +312,11 @@ def _check_data(peer: PeerFile, path: Path) -> None:
     if peer.data.path is None:
         raise ConfigError(f"{path}: data.path is missing; write the file or folder with this device's data")
     for setting, given in (("path", peer.data.path), ("test", peer.data.test)):
-        if given is not None and not is_there(given):
+        if given is not None and not path_exists(given):
             raise UnavailableError(f"{path}: data.{setting}: {given}: no such file or folder")
 
 
-def is_there(data: Path) -> bool:
+def path_exists(data: Path) -> bool:
     """Return whether a file or folder has this name, or matches this pattern."""
     data, _ = split_part(data.absolute())
     return data.exists() or any(Path(data.anchor).glob(str(data.relative_to(data.anchor))))

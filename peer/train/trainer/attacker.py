@@ -16,7 +16,7 @@ from aggregation.store import Store
 from peer.config.peer_file import AttackerSettings
 from peer.core.messages import PeerId
 from peer.identity import public_key_of
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 KEPT = 8
 """Models that an attacker remembers if each exchange brings at most one. This is about a small neighbourhood."""
@@ -29,7 +29,7 @@ class Attacker:
     neighbours, so it uses their latest models as the whole honest population.
     """
 
-    def __init__(self, piece: Piece, settings: AttackerSettings) -> None:
+    def __init__(self, piece: ComponentSpec, settings: AttackerSettings) -> None:
         self._attack = attacks.build(piece.name, piece.params)
         self._accomplices = {public_key_of(PeerId(peer)) for peer in settings.accomplices}
         self._state = Store(x=torch.zeros(1 + len(self._accomplices), 1))

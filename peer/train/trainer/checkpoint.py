@@ -30,9 +30,9 @@ from aggregation.store import Store
 from peer.errors import StoreError, TrainerError
 from peer.store.content_folder import MAX_BYTES
 from peer.store.dag import chunk_bytes_for
-from peer.store.snapshots import Origin, Snapshot, SnapshotStore
+from peer.store.snapshots import Origin, SnapshotStore, StoredSnapshot
 from peer.store.tensor_file import TensorFile
-from peer.train.client.requests import Saved
+from peer.train.client.requests import SavedCheckpoint
 from peer.train.client.settings import TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.local_state import LocalState
@@ -76,7 +76,7 @@ _ALONE = "trainer.alone"
 
 
 @dataclass
-class State:
+class TrainerState:
     """A trainer's state. `local` is the model's `LocalState`, or a copy of it. Every tensor in `store` has one row."""
 
     store: Store
@@ -94,7 +94,7 @@ class State:
         self.trained = trained
         self.mixed = None
 
-    def copy(self, into: State | None = None, *, mapped: Store | None = None) -> State:
+    def copy(self, into: TrainerState | None = None, *, mapped: Store | None = None) -> TrainerState:
         """Return a copy that later steps do not change. It shares the parameters that are not exchanged.
 
         Local steps start with a copy, so this also records the copied model as `mixed`. `into` is an old copy whose
@@ -106,16 +106,18 @@ class State:
         local = {name: t if isinstance(t, nn.Parameter) else t.clone() for name, t in self.local.items()}
         if not self.trained and self.round:
             self.mixed = store["x"]
-        return State(store, local, self.round, self.steps, self.trained, self.loss, None, self.is_alone, bool(mapped))
+        return TrainerState(
+            store, local, self.round, self.steps, self.trained, self.loss, None, self.is_alone, bool(mapped)
+        )
 
-    def restore(self, before: State) -> None:
+    def restore(self, before: TrainerState) -> None:
         """Return to a state from `copy`. That copy must not be used again."""
         self.store = before.store.copied() if before.is_mapped else before.store
         self.restore_local(before)
         self.round, self.steps, self.trained, self.loss = before.round, before.steps, before.trained, before.loss
         self.mixed, self.is_alone = before.mixed, before.is_alone
 
-    def restore_local(self, before: State) -> None:
+    def restore_local(self, before: TrainerState) -> None:
         """Restore only the tensors that are not exchanged."""
         assert isinstance(self.local, LocalState), "a copy is never restored"
         self.local.load(before.local)
@@ -127,7 +129,7 @@ def _copied(tensor: Tensor, old: Tensor | None) -> Tensor:
     return old.copy_(tensor)
 
 
-def checkpoint_file(state: State) -> TensorFile:
+def checkpoint_file(state: TrainerState) -> TensorFile:
     """Return the content of a checkpoint; `state` must not change until it is written."""
     tensors = {STORE + name: tensor for name, tensor in state.store.items()}
     tensors |= {LOCAL + name: tensor for name, tensor in state.local.items()}
@@ -140,16 +142,16 @@ def checkpoint_file(state: State) -> TensorFile:
     return tensor_file(tensors)
 
 
-def _is_large(state: State) -> bool:
+def _is_large(state: TrainerState) -> bool:
     """Return whether a copy of `state` would take much main memory."""
     return _size_bytes(state) >= LARGE_STATE_BYTES
 
 
-def _size_bytes(state: State) -> int:
+def _size_bytes(state: TrainerState) -> int:
     return sum(tensor.nbytes for tensor in state.store.values())
 
 
-def load_checkpoint(snapshot: Snapshot, state: State) -> bool:
+def load_checkpoint(snapshot: StoredSnapshot, state: TrainerState) -> bool:
     """Load `snapshot` into a fresh `state`, and return whether it has the `SORTED` mark.
 
     Raises `TrainerError` if it belongs to another model.
@@ -167,12 +169,12 @@ def load_checkpoint(snapshot: Snapshot, state: State) -> bool:
     mixed = tensors[MIXED].clone() if MIXED in tensors else None
     loss = float(tensors[_LOSS])
     state.restore(
-        State(Store(store), local, header.round, header.steps, header.trained, loss, mixed, _ALONE in tensors)
+        TrainerState(Store(store), local, header.round, header.steps, header.trained, loss, mixed, _ALONE in tensors)
     )
     return SORTED in tensors
 
 
-class Place(NamedTuple):
+class CheckpointId(NamedTuple):
     """Identifies the state in a checkpoint."""
 
     round: int = 0
@@ -194,7 +196,7 @@ class CheckpointWriter:
 
     def __init__(self, config: TrainConfig, space: bytes, *, on_progress: ProgressHook, on_notice: NoticeHook) -> None:
         self.clock: Callable[[], float] = time.monotonic
-        self.saved = self.saved_before = Place()  # the newest checkpoint on disk, and the one before it
+        self.saved = self.saved_before = CheckpointId()  # the newest checkpoint on disk, and the one before it
         self._config = config
         self._space = space
         self._on_progress = on_progress
@@ -217,9 +219,9 @@ class CheckpointWriter:
         self._begun_s = -math.inf  # when the last checkpoint was started
         self._written_s = -math.inf  # when the newest checkpoint was completed
 
-    def newest(self) -> Snapshot | None:
+    def newest(self) -> StoredSnapshot | None:
         """Return the newest valid checkpoint. Raises `TrainerError` if it belongs to another swarm or model."""
-        found = self._snapshots.newest_sound("checkpoint")
+        found = self._snapshots.newest_intact("checkpoint")
         if found is None:
             return None
         if found.header.swarm != self._config.swarm.hex():
@@ -229,11 +231,11 @@ class CheckpointWriter:
                 f"{found.path} does not fit the task's model; has its code or a package changed? "
                 f"To discard the saved model, delete {self._config.folder}"
             )
-        self.saved = Place(found.header.round, found.header.trained)
+        self.saved = CheckpointId(found.header.round, found.header.trained)
         self._written_s = self.clock() - max(0.0, time.time() - found.path.stat().st_mtime)
         return found
 
-    def write_snapshot(self, content: TensorFile, state: State) -> Snapshot:
+    def write_snapshot(self, content: TensorFile, state: TrainerState) -> StoredSnapshot:
         """Write a snapshot and hash its chunks. It goes to the memory folder if it fits, and to disk otherwise."""
         origin, chunk_bytes = self._origin(state), chunk_bytes_for(content.size_bytes)
         with heartbeats(self._on_progress, "writing"):
@@ -242,7 +244,7 @@ class CheckpointWriter:
                     return self._in_memory.commit("snapshot", content, origin, chunk_bytes=chunk_bytes)
             return self._snapshots.commit("snapshot", content, origin, chunk_bytes=chunk_bytes)
 
-    def copy(self, state: State, into: State | None) -> State:
+    def copy(self, state: TrainerState, into: TrainerState | None) -> TrainerState:
         """Return `state.copy(into)`. The copy of a large state in main memory is a file, if the disk has room.
 
         The copy is rarely read, so it need not double the memory of the state. A file that is replaced within seconds
@@ -254,7 +256,7 @@ class CheckpointWriter:
                     return state.copy(mapped=copy_to_file(state.store, self._config.folder))
         return state.copy(into)
 
-    def begin_with_copy(self, state: State, into: State | None, num_changes: int) -> State:
+    def begin_with_copy(self, state: TrainerState, into: TrainerState | None, num_changes: int) -> TrainerState:
         """Start a checkpoint, and return a copy as `copy` does. `state` may change at once. Never raises for the disk.
 
         Long rounds each have a checkpoint. It serves as their copy, so a large state is written once a round.
@@ -270,12 +272,12 @@ class CheckpointWriter:
                 except OSError:
                     return state.copy(into)
                 finally:
-                    self._start(draft.commit, Place(state.round, state.trained, num_changes))
+                    self._start(draft.commit, CheckpointId(state.round, state.trained, num_changes))
         copy = self.copy(state, into)
         self.begin(copy, num_changes)
         return copy
 
-    def is_due(self, state: State, *, is_over: bool) -> bool:
+    def is_due(self, state: TrainerState, *, is_over: bool) -> bool:
         """Return whether `state`, at the start of a round, needs a checkpoint.
 
         After the last round (`is_over`) every new state needs one, because it may be the final state.
@@ -286,13 +288,13 @@ class CheckpointWriter:
         has_time = self.clock() - self._begun_s >= config.train.checkpoint_every_s
         return has_time and state.round - self.saved.round >= config.checkpoint_every_rounds * config.gossip_steps
 
-    def begin(self, state: State, num_changes: int = 0) -> None:
+    def begin(self, state: TrainerState, num_changes: int = 0) -> None:
         """Start a thread that writes a checkpoint. `state` must not change until `wait` returns. Never raises."""
         self.wait()
         commit = partial(self._snapshots.commit, "checkpoint", checkpoint_file(state), self._origin(state))
-        self._start(commit, Place(state.round, state.trained, num_changes))
+        self._start(commit, CheckpointId(state.round, state.trained, num_changes))
 
-    def _start(self, commit: Callable[[], Snapshot], place: Place) -> None:
+    def _start(self, commit: Callable[[], StoredSnapshot], place: CheckpointId) -> None:
         self._begun_s = self.clock()
 
         def write() -> None:
@@ -313,16 +315,16 @@ class CheckpointWriter:
             with heartbeats(self._on_progress, "saving"):
                 self._thread.join()
 
-    def settled(self) -> Saved | None:
+    def settled(self) -> SavedCheckpoint | None:
         """Wait for the last started checkpoint, and return its result once. Later calls return None."""
         self.wait()
         thread, self._thread = self._thread, None
         return None if thread is None else self.status()
 
-    def status(self) -> Saved:
+    def status(self) -> SavedCheckpoint:
         """Return the newest checkpoint on disk, and the error of the last write."""
         age_s = self.clock() - self._written_s
-        return Saved(self.saved.round, self._error, age_s if math.isfinite(age_s) else 0.0)
+        return SavedCheckpoint(self.saved.round, self._error, age_s if math.isfinite(age_s) else 0.0)
 
-    def _origin(self, state: State) -> Origin:
+    def _origin(self, state: TrainerState) -> Origin:
         return Origin(self._config.swarm, self._space, state.round, state.steps, state.trained)

@@ -24,20 +24,30 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.push_sum import PushSum
 from aggregation.errors import PacketError
 from aggregation.method import ChannelCodec
-from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, Rows
+from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, VectorValues
 from aggregation.sites import Weighting
 from aggregation.store import Delivery, Store
-from peer.atomic import Written, atomic_write
+from peer.atomic import FileDigest, atomic_write
 from peer.core.messages import Digest
 from peer.errors import StoreError, TrainerError
-from peer.store.content_folder import refusals
+from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
 from peer.train.client import requests
-from peer.train.client.requests import Compared, Evaluated, Finished, Frozen, Handlers, Opened, Saved, Standing, Verdict
+from peer.train.client.requests import (
+    ComputedChange,
+    Evaluated,
+    Handlers,
+    OutgoingFile,
+    SavedCheckpoint,
+    SnapshotVerdict,
+    StepsFinished,
+    TrainerAck,
+    TrainerOpened,
+)
 from peer.train.tensors import map_packet, norm, packet_layout, tensor_file
 from peer.train.trainer.checkpoint import heartbeats
 from peer.train.trainer.slices import SlicedTrainer
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 NUM_CHANGES = "trainer.changes"  # store key: the number of the newest change in the state
 MAX_UNSAVED = 64  # this number of unsaved changes triggers a checkpoint
@@ -52,22 +62,22 @@ class EventTrainer(SlicedTrainer):
 
     _at: float | None = None
 
-    def open(self) -> Opened:
+    def open(self) -> TrainerOpened:
         """Open the trainer, and keep the files of earlier exchanges."""
         self._folder = self._config.folder / "exchanges"
         self._count = itertools.count()
         opened = super().open()
         self._channels = ChannelCodec(self._model_codec(), self._method.algorithm.channels, self._space)
         self._layout = packet_layout(self._channels.fields)
-        with refusals(self._folder):
+        with as_store_errors(self._folder):
             self._folder.mkdir(mode=0o700, exist_ok=True)
         return msgspec.structs.replace(opened, model_bytes=self._layout.size_bytes)
 
     def handlers(self) -> Handlers:
         return super().handlers() | {
-            requests.Begin: self._begin_steps,
-            requests.GoOn: self._do_steps,
-            requests.Finish: self._finish,
+            requests.BeginSteps: self._begin_steps,
+            requests.ContinueSteps: self._do_steps,
+            requests.FinishSteps: self._finish,
             requests.Evaluate: lambda: Evaluated(self._accuracy()),
             requests.Adapt: self._adapt,
         }
@@ -76,26 +86,26 @@ class EventTrainer(SlicedTrainer):
         self._drop_slices()
         self._save()
 
-    def _verdict(self, path: Path) -> Verdict:
+    def _verdict(self, path: Path) -> SnapshotVerdict:
         if reason := self._layout.check(path):
-            return Verdict(reason)
+            return SnapshotVerdict(reason)
         try:
             message = self._vectors(path)
         except PacketError:  # codecs accept only finite numbers
-            return Verdict("not_finite")
+            return SnapshotVerdict("not_finite")
         return self._check_message(message)
 
     @abstractmethod
-    def _check_message(self, message: Mapping[str, Tensor]) -> Verdict: ...
+    def _check_message(self, message: Mapping[str, Tensor]) -> SnapshotVerdict: ...
 
-    def _write_message(self, sent: Mapping[str, Tensor], ctx: Ctx) -> Frozen:
+    def _write_message(self, sent: Mapping[str, Tensor], ctx: Ctx) -> OutgoingFile:
         """Encode and write a message that has a vector [1, W] for each channel."""
         path = self._folder / f"{next(self._count)}{_VECTORS}"
         tensors = self._channels.encode(sent, ctx)
         written = self._write(path, {name: tensor[0] for name, tensor in tensors.items()})
-        return Frozen(path, written.size_bytes, written.chunks)
+        return OutgoingFile(path, written.size_bytes, written.chunks)
 
-    def _write(self, path: Path, tensors: Mapping[str, Tensor]) -> Written:
+    def _write(self, path: Path, tensors: Mapping[str, Tensor]) -> FileDigest:
         """Write a file and hash its chunks. The daemon syncs it to disk."""
         content = tensor_file(tensors)
         chunk_bytes = chunk_bytes_for(content.size_bytes)
@@ -107,20 +117,20 @@ class EventTrainer(SlicedTrainer):
         packet = map_packet(path, self._channels.fields, self._space.width, self._layout)
         return self._channels.decode(packet.fields)
 
-    def _begin_steps(self, round: int, at: float, site: Weighting) -> Standing:
+    def _begin_steps(self, round: int, at: float, site: Weighting) -> TrainerAck:
         self._drop_slices()  # the caller has abandoned any earlier steps
         self._site = site
         self._state.begin(round)
         self._advance_to(at)
         self._begin_slices(round)
-        return self._standing()
+        return self._ack()
 
-    def _do_steps(self, budget_s: float) -> Standing:
-        return self._standing(is_done=self._slices is None or self._slices.go_on(budget_s))
+    def _do_steps(self, budget_s: float) -> TrainerAck:
+        return self._ack(is_done=self._slices is None or self._slices.run_for(budget_s))
 
-    def _finish(self, at: float) -> Finished | Standing:
+    def _finish(self, at: float) -> StepsFinished | TrainerAck:
         if self._begun is None or self._slices is None or not self._slices.is_done:
-            return self._standing(is_known=False)
+            return self._ack(is_known=False)
         (before, after), self._begun, self._slices = self._begun, None, None
         state = self._state
         self._advance_to(at)
@@ -134,7 +144,7 @@ class EventTrainer(SlicedTrainer):
             state.loss = math.nan
         state.begin(state.round + 1)
         accuracy = self._accuracy()
-        return Finished(
+        return StepsFinished(
             state.round,
             state.steps,
             state.loss,
@@ -149,9 +159,9 @@ class EventTrainer(SlicedTrainer):
     def _apply_steps(self, before: Store, after: Store) -> None:
         """Apply the local steps that led from `before` to `after` to the state."""
 
-    def _adapt(self, algorithm: Piece) -> Standing:
+    def _adapt(self, algorithm: ComponentSpec) -> TrainerAck:
         self._method = replace(self._method, algorithm=algorithms.build(algorithm.name, algorithm.params))
-        return self._standing()
+        return self._ack()
 
     def _advance_to(self, at: float) -> Ctx:
         """Advance the algorithm to time `at`. Time does not pass while the trainer is stopped."""
@@ -164,13 +174,13 @@ class EventTrainer(SlicedTrainer):
     def _ctx_at(self, at: float) -> Ctx:
         return replace(self._ctx(self._state.round, degree=1), now=torch.tensor([at], dtype=torch.float64))
 
-    def _save_if_due(self) -> Saved | None:
+    def _save_if_due(self) -> SavedCheckpoint | None:
         saved = super()._save_if_due()
-        self._copy = None  # sliced steps make another copy, so free this one after the write
+        self._state_copy = None  # sliced steps make another copy, so free this one after the write
         return saved
 
     def _save_if_many(self) -> None:
-        if self._num_changes - self._saving.saved.num_changes >= MAX_UNSAVED:
+        if self._num_changes - self._checkpoints.saved.num_changes >= MAX_UNSAVED:
             with contextlib.suppress(StoreError):  # the next change tries again
                 self._save()
 
@@ -181,10 +191,10 @@ class EventTrainer(SlicedTrainer):
 
     @property
     def _num_safe(self) -> int:
-        return self._saving.saved_before.num_changes
+        return self._checkpoints.saved_before.num_changes
 
-    def _standing(self, *, is_done: bool = True, is_known: bool = True) -> Standing:
-        return Standing(is_done, self._num_safe, is_known)
+    def _ack(self, *, is_done: bool = True, is_known: bool = True) -> TrainerAck:
+        return TrainerAck(is_done, self._num_safe, is_known)
 
 
 _CHANGE = ".change"
@@ -199,26 +209,26 @@ class PairTrainer(EventTrainer):
     steps     F ← copy of the state at their start;   F' ← local steps on F;   state ← state + (F' − F)
     """
 
-    def open(self) -> Opened:
+    def open(self) -> TrainerOpened:
         self._frozen: dict[str, Store] = {}
         return super().open()
 
     def handlers(self) -> Handlers:
         return super().handlers() | {
-            requests.Freeze: self._freeze,
-            requests.Compare: self._compare,
-            requests.Apply: self._apply,
-            requests.Keep: self._keep,
+            requests.FreezeState: self._freeze,
+            requests.ComputeChange: self._compare,
+            requests.ApplyChanges: self._apply,
+            requests.KeepExchanges: self._keep,
         }
 
-    def _check_message(self, message: Mapping[str, Tensor]) -> Verdict:
+    def _check_message(self, message: Mapping[str, Tensor]) -> SnapshotVerdict:
         vectors = [vector[0] for vector in message.values()]
         if not all(math.isfinite(norm(vector)) for vector in vectors):
-            return Verdict("not_finite")
+            return SnapshotVerdict("not_finite")
         largest = max(norm(vector, self._space.parameters) for vector in vectors)
-        return Verdict("norm_too_large" if largest > self._norm_cap else "")
+        return SnapshotVerdict("norm_too_large" if largest > self._norm_cap else "")
 
-    def _freeze(self, name: str, at: float) -> Frozen:
+    def _freeze(self, name: str, at: float) -> OutgoingFile:
         ctx = self._advance_to(at)
         copy = self._frozen[name] = self._state.store.copied()
         sent = self._method.outbox(copy, ctx, torch.tensor([1]))
@@ -226,10 +236,10 @@ class PairTrainer(EventTrainer):
             sent = {channel: self._attacker.sent(channel, vector, ctx) for channel, vector in sent.items()}
         return self._write_message(sent, ctx)
 
-    def _compare(self, name: str, theirs: Path) -> Compared:
+    def _compare(self, name: str, theirs: Path) -> ComputedChange:
         before = self._frozen.get(name)
         if before is None:
-            return Compared(None)
+            return ComputedChange(None)
         after = before.copied()
         meta = Meta.of(torch.ones(1, 1, dtype=torch.bool))
         inbox = Inbox(meta, {channel: Dense(v[:, None]) for channel, v in self._vectors(theirs).items()})
@@ -242,9 +252,9 @@ class PairTrainer(EventTrainer):
         path = self._folder / (name + _CHANGE)
         self._write(path, moved)
         del self._frozen[name]
-        return Compared(path)
+        return ComputedChange(path)
 
-    def _apply(self, changes: Sequence[requests.Change]) -> Standing:
+    def _apply(self, changes: Sequence[requests.ExchangeChange]) -> TrainerAck:
         for change in changes:
             if change.number > self._num_changes:
                 self._advance_to(change.at)
@@ -259,17 +269,17 @@ class PairTrainer(EventTrainer):
                 self._state.store.add(Store(moved))
                 self._state.store[NUM_CHANGES] = torch.tensor([change.number])
         self._save_if_many()
-        return self._standing()
+        return self._ack()
 
-    def _keep(self, names: Sequence[str]) -> Standing:
+    def _keep(self, names: Sequence[str]) -> TrainerAck:
         kept = set(names)
         for name in set(self._frozen) - kept:
             del self._frozen[name]
-        with refusals(self._folder):
+        with as_store_errors(self._folder):
             for path in list(self._folder.iterdir()):
                 if path.suffix == _CHANGE and path.stem not in kept:
                     path.unlink()
-        return self._standing()
+        return self._ack()
 
     def _apply_steps(self, before: Store, after: Store) -> None:
         self._state.store.add(after.changes_since(before))
@@ -290,31 +300,31 @@ class PushTrainer(EventTrainer):
     """
 
     def handlers(self) -> Handlers:
-        return super().handlers() | {requests.Split: self._split, requests.HandOver: self._hand_over}
+        return super().handlers() | {requests.SplitShares: self._split, requests.ApplyHandovers: self._hand_over}
 
-    def _check_message(self, message: Mapping[str, Tensor]) -> Verdict:
+    def _check_message(self, message: Mapping[str, Tensor]) -> SnapshotVerdict:
         """Check a received share: its weight, and the norm of the model that it represents."""
         mass, weight = norm(message["z"][0], self._space.parameters), float(message["pw"])
         if not (math.isfinite(norm(message["z"][0])) and math.isfinite(weight)):
-            return Verdict("not_finite")
+            return SnapshotVerdict("not_finite")
         if not 0 < weight <= self._config.max_members:
-            return Verdict("bad_weight")
-        return Verdict("norm_too_large" if mass > self._norm_cap * weight else "")
+            return SnapshotVerdict("bad_weight")
+        return SnapshotVerdict("norm_too_large" if mass > self._norm_cap * weight else "")
 
-    def _split(self, count: int, at: float) -> Frozen:
+    def _split(self, count: int, at: float) -> OutgoingFile:
         ctx = self._advance_to(at)
         share = self._method.outbox(self._state.store.copied(), ctx, torch.tensor([count]))
         if self._attacker is not None:
             share["z"] = share["pw"] * self._attacker.sent("x", share["z"] / share["pw"], ctx)
         return self._write_message(share, ctx)
 
-    def _hand_over(self, changes: Sequence[requests.Handover], files: Mapping[Digest, Path]) -> Standing:
+    def _hand_over(self, changes: Sequence[requests.Handover], files: Mapping[Digest, Path]) -> TrainerAck:
         for change in changes:
             if change.number > self._num_changes:
                 self._do_change(change, files)
                 self._state.store[NUM_CHANGES] = torch.tensor([change.number])
         self._save_if_many()
-        return self._standing()
+        return self._ack()
 
     def _do_change(self, change: requests.Handover, files: Mapping[Digest, Path]) -> None:
         store, algorithm, ctx = self._state.store, self._method.algorithm, self._advance_to(change.at)
@@ -323,9 +333,11 @@ class PushTrainer(EventTrainer):
                 algorithm.refund(store, channel.name, share[channel.name])
         if taken := self._shares(change.taken, files):
             if self._attacker is not None:
-                self._attacker.observe("x", Rows([(share["z"] / share["pw"])[0] for share in taken], self._space.width))
+                self._attacker.observe(
+                    "x", VectorValues([(share["z"] / share["pw"])[0] for share in taken], self._space.width)
+                )
             values = {
-                channel.name: Rows([share[channel.name][0] for share in taken], channel.width(self._space))
+                channel.name: VectorValues([share[channel.name][0] for share in taken], channel.width(self._space))
                 for channel in algorithm.channels
             }
             self._method.mix(store, Inbox(Meta.of(torch.ones(1, len(taken), dtype=torch.bool)), values), ctx)

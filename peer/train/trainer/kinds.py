@@ -14,8 +14,8 @@ from peer.train.trainer.events import PairTrainer, PushTrainer
 from peer.train.trainer.overlap import OverlapTrainer
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.stream import StreamTrainer
-from topology.errors import PieceError
-from topology.registry import Piece
+from topology.errors import ComponentError
+from topology.registry import ComponentSpec
 
 _BY_EVENTS: dict[str, type[Trainer]] = {"pairs": PairTrainer, "pushes": PushTrainer}
 
@@ -34,10 +34,10 @@ def trainer_kind(config: TrainConfig) -> type[Trainer]:
     return StreamTrainer if _sends_differences(config.algorithm) else Trainer
 
 
-def _sends_differences(algorithm: Piece) -> bool:
+def _sends_differences(algorithm: ComponentSpec) -> bool:
     try:
         return public_copy_alone(algorithms.build(algorithm.name, algorithm.params).channels)
-    except PieceError:  # `open` reports the error
+    except ComponentError:  # `open` reports the error
         return False
 
 

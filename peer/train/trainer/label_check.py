@@ -16,12 +16,12 @@ from dataclasses import dataclass
 
 import torch
 
-from aggregation.contribution import Agreement, agreement, filled, suspect_labels
+from aggregation.contribution import LabelAgreement, agreement, filled, suspect_labels
 from aggregation.neighbourhood import Neighbourhood
 from peer.core.messages import Manifest, PeerId
 from peer.identity import peer_id_of
 from peer.store.incarnation import SEQ_PER_INCARNATION
-from peer.train.client.requests import LabelDoubts
+from peer.train.client.requests import LabelSuspects
 from peer.train.oracles.local import LocalOracle
 
 EARLY, LATE = 2, 5
@@ -31,7 +31,7 @@ The first model may know only one class. A new member's early models reflect the
 memorised their device's wrong labels, but not those of this device. So late models judge the local labels, and early
 models judge the neighbours' labels.
 """
-MOST_NEIGHBOURS = 64  # the number of neighbours that are remembered
+MAX_NEIGHBOURS = 64  # the number of neighbours that are remembered
 
 
 @dataclass
@@ -39,8 +39,8 @@ class _Neighbour:
     start: int  # the daemon's incarnation; the labels may have been corrected before a restart
     is_newcomer: bool  # it started from another member's model
     num_models: int = 0
-    early: Agreement | None = None
-    late: Agreement | None = None
+    early: LabelAgreement | None = None
+    late: LabelAgreement | None = None
 
 
 class LabelCheck:
@@ -50,7 +50,7 @@ class LabelCheck:
         self._oracle = oracle
         self._neighbours: dict[PeerId, _Neighbour] = {}
         self._has_classes = True  # False once the samples have shown several labels each, as texts and masks have
-        self.doubts = LabelDoubts()
+        self.suspects = LabelSuspects()
 
     def look(self, neighbours: Neighbourhood, manifests: Sequence[Manifest], rng: torch.Generator) -> None:
         """Check the models that are due, and update `suspect_labels`. Other models cost nothing."""
@@ -58,7 +58,7 @@ class LabelCheck:
         due = [(slot, one) for slot, one in enumerate(met) if one.num_models in (EARLY, LATE)]
         if not due or not self._has_classes or self._oracle.is_stream:  # training needs all samples of a stream
             return
-        batches = self._oracle.judged(rng)
+        batches = self._oracle.evaluation_batches(rng)
         if not all(self._oracle.at(filled(neighbours, due[0][0])[0], self._oracle.task.gives_answers, batches[:1])):
             self._has_classes = False
             return
@@ -69,16 +69,16 @@ class LabelCheck:
             if one.num_models == EARLY and not one.is_newcomer:
                 one.early = one.late
         if all(one.num_models >= LATE for one in met):  # the first few neighbours may all be wrong
-            self.doubts = self._judged()
+            self.suspects = self._find_suspects()
 
-    def _judged(self) -> LabelDoubts:
+    def _find_suspects(self) -> LabelSuspects:
         late = {peer: one.late for peer, one in self._neighbours.items() if one.late is not None}
         early = {peer: one.early for peer, one in self._neighbours.items() if one.early and one.early.contradicts}
         found = late if suspect_labels(late)[0] else {**late, **early}
         own, members = suspect_labels(late)[0], suspect_labels(found)[1]
         classes = next((one.classes for one in found.values() if one.contradicts), ()) if own or members else ()
         names = self._oracle.task.classes
-        return LabelDoubts(own, members, tuple(names[c] if c < len(names) else str(c) for c in classes))
+        return LabelSuspects(own, members, tuple(names[c] if c < len(names) else str(c) for c in classes))
 
     def _meet(self, manifest: Manifest) -> _Neighbour:
         """Count this model, and return the record of its author."""
@@ -88,12 +88,12 @@ class LabelCheck:
             known = _Neighbour(start, is_newcomer=manifest.round > 0)
         known.num_models += 1
         self._neighbours[peer] = known  # now the most recent entry
-        if len(self._neighbours) > MOST_NEIGHBOURS:
+        if len(self._neighbours) > MAX_NEIGHBOURS:
             del self._neighbours[next(iter(self._neighbours))]
         return known
 
 
-def _agreement(answers: list[tuple[torch.Tensor, torch.Tensor]]) -> Agreement | None:
+def _agreement(answers: list[tuple[torch.Tensor, torch.Tensor]]) -> LabelAgreement | None:
     if not answers or answers[0][1].ndim != 1:
         return None
     scores, labels = (torch.cat(parts).cpu() for parts in zip(*answers, strict=True))

@@ -17,27 +17,27 @@ import torch
 from torch import Tensor, nn
 
 from aggregation.codecs import registry as codecs
-from aggregation.contribution import judging
+from aggregation.contribution import with_scoring
 from aggregation.errors import NeedsError
 from aggregation.method import Composition, ModelCodec
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, rows_rng, torch_seeded
 from aggregation.sites import Weighting
-from aggregation.store import MessageForm, Store, fits_one_row
+from aggregation.store import MessageLayout, Store, fits_one_row
 from peer.errors import StoreError, TrainerError
 from peer.native import speed_up_mixing
 from peer.status.device import DataStatus
 from peer.train.client.requests import Reloaded
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import own_share, public_numbers
-from peer.train.data.splits import Split, split_data
+from peer.train.data.splits import SavedSplit, split_data
 from peer.train.failures import describe_error
 from peer.train.hardware.devices import choose_device, device_for
 from peer.train.local_task import LocalTask
 from peer.train.models.layout import space_of, written_names
 from peer.train.models.local_state import LocalState
-from peer.train.models.watch import FrozenWatch, named
+from peer.train.models.watch import FrozenMonitor, named
 from peer.train.oracles.base import (
     GradientOracle,
     ModelOracle,
@@ -57,16 +57,19 @@ from peer.train.readers.changes import stamps_of, version_of, written_stamps
 from peer.train.task import Data, Task, tasks
 from peer.train.team.plugins import run_plugins
 from peer.train.trainer.attacker import Attacker
-from peer.train.trainer.checkpoint import State
+from peer.train.trainer.checkpoint import TrainerState
 from peer.train.trainer.optimizer_state import moments_of, start_moments
-from peer.train.trainer.pace import Pace
+from peer.train.trainer.pace import StepPacer
 from peer.train.trainer.privacy import PrivateRounds, check_statistics
 from peer.train.trainer.prototypes import ClassSums
 from peer.train.trainer.snapshots import snapshot_form
 
 
 class Learner:
-    """A device's model, data, method and state. `_prepare`, `_build_pieces` and `_build_model` build them in turn."""
+    """A device's model, data, method and state.
+
+    `_prepare`, `_build_components` and `_build_model` build them in turn.
+    """
 
     _has_own_model = True  # False: a training script also writes to the module
 
@@ -77,8 +80,8 @@ class Learner:
         self.clock: Callable[[], float] = time.monotonic  # times the local steps
         self._config = config
         self._site = Weighting()  # from the newest request that has local steps or a mix
-        self._heartbeat = on_progress  # for work other than local steps, which `Pace` must not slow down
-        self._on_progress = Pace(config.train.step_s, on_progress) if config.train.step_s else on_progress
+        self._heartbeat = on_progress  # for work other than local steps, which `StepPacer` must not slow down
+        self._on_progress = StepPacer(config.train.step_s, on_progress) if config.train.step_s else on_progress
         self._on_notice = on_notice
 
     def _prepare(self) -> None:
@@ -96,7 +99,7 @@ class Learner:
         if why := speed_up_mixing():
             self._on_notice("mixing_is_slower", f"mixing gives the same results but takes longer: {why}")
 
-    def _build_pieces(self) -> None:
+    def _build_components(self) -> None:
         config = self._config
         self._method = Composition(
             algorithm=config.algorithm,
@@ -107,7 +110,7 @@ class Learner:
             step_count=config.step_count,
             gossip_steps=config.gossip_steps,
         ).build(config.total_rounds, may_keep_best=config.may_keep_best)
-        self._method = judging(self._method, config.contribution, config.contribution_every)
+        self._method = with_scoring(self._method, config.contribution, config.contribution_every)
         self._check_channels()
         self._public_spec = self._method.algorithm.public
         attack = config.attacker.attack
@@ -149,9 +152,9 @@ class Learner:
                 self._space.take_trained_(x, self._new_model())
         self._local = LocalState(model, self._space)
         self._watch = self._new_watch()
-        self._state = State(Store(x=x.unsqueeze(0)), self._local)
-        self._message = MessageForm(self._method.algorithm.channels, self._space)
-        self._form = snapshot_form(self._model_codec(), self._message)
+        self._state = TrainerState(Store(x=x.unsqueeze(0)), self._local)
+        self._message = MessageLayout(self._method.algorithm.channels, self._space)
+        self._format = snapshot_form(self._model_codec(), self._message)
         self._init_state(0)
         names = moments_of(self._method.step, self._method.outer)
         self._state.store.update(start_moments(names, self._config.task, self._space))
@@ -161,7 +164,7 @@ class Learner:
         self._oracle = oracle
         self._embedded = ClassSums(self._model, self._space, oracle) if self._method.algorithm.embeds else None
         self._data = DataStatus(samples=oracle.num_samples)
-        self._saved_split: Split | None = None
+        self._saved_split: SavedSplit | None = None
         if isinstance(oracle, LocalOracle):
             self._saved_split = oracle.split.of_version(version)
             self._data = DataStatus(
@@ -175,7 +178,7 @@ class Learner:
     def _save_split(self) -> None:
         """Save which samples are held out. A full disk is only reported, because small models can train without one."""
         try:
-            if self._saved_split is not None and self._saved_split != Split.read(self._config.folder):
+            if self._saved_split is not None and self._saved_split != SavedSplit.read(self._config.folder):
                 self._saved_split.write(self._config.folder)
         except StoreError as error:
             self._on_notice("split_not_saved", str(error))
@@ -208,17 +211,17 @@ class Learner:
     def _space_of(self, model: nn.Module) -> ParamSpace:
         return space_of(model, self._config)
 
-    def _new_watch(self) -> FrozenWatch | None:
+    def _new_watch(self) -> FrozenMonitor | None:
         """Return the check of a team's model. Built-in models need none."""
         name = self._config.task.name
         if tasks.is_builtin(name) and name != "file":
             return None
         return self._watch_on(self._model, "let model() return them unfrozen, in a new swarm")
 
-    def _watch_on(self, model: nn.Module, remedy: str) -> FrozenWatch:
+    def _watch_on(self, model: nn.Module, remedy: str) -> FrozenMonitor:
         in_space = {segment.name for segment in self._space.segments}
         exchanged = {name for name, written in written_names(self._model).items() if written in in_space}
-        return FrozenWatch(model, self._space, exchanged, remedy)
+        return FrozenMonitor(model, self._space, exchanged, remedy)
 
     def _check_model(self) -> None:
         """Check the model after local steps. Raises `ConfigError` if they have trained tensors that no member mixes."""
@@ -279,7 +282,7 @@ class Learner:
 
     def _init_state(self, round: int) -> None:
         self._method.init(self._state.store, self._ctx(round, degree=0))
-        self._form.init(self._state.store)
+        self._format.init(self._state.store)
 
     def _private_rounds(self) -> PrivateRounds | None:
         config = self._config

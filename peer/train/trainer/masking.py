@@ -14,11 +14,11 @@ from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 from torch import Tensor
 
-from peer.atomic import Sink, Written, atomic_write
+from peer.atomic import FileDigest, HashingWriter, atomic_write
 from peer.core.merge.group import MAX_GROUP
 from peer.core.merge.secret_member import Masks
 from peer.errors import TrainerError
-from peer.store.content_folder import refusals
+from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
 from peer.train.tensors import PIECE_ENTRIES
 
@@ -47,17 +47,17 @@ class _Streams:
                 change(numbers, mask, out=numbers)
 
 
-def write_masked(path: Path, x: Tensor, masks: Masks) -> Written | None:
+def write_masked(path: Path, x: Tensor, masks: Masks) -> FileDigest | None:
     """Write the model `x` [D] with masks. Return None, and write nothing, if an entry is too large or NaN.
 
     Raises `StoreError` if the write fails.
     """
-    if not all(bool((piece.abs() < LARGEST).all()) for piece in _pieces(x)):
+    if not all(bool((piece.abs() < LARGEST).all()) for piece in _chunks(x)):
         return None
     streams = _Streams(masks)
 
-    def write(sink: Sink) -> None:
-        for piece in _pieces(x):
+    def write(sink: HashingWriter) -> None:
+        for piece in _chunks(x):
             numbers = np.rint(piece.double().cpu().numpy() / UNIT).astype("<i8").view("<u8")
             streams.apply(numbers)
             sink.write(numbers.data)
@@ -72,9 +72,9 @@ def mean_without(paths: Sequence[Path], masks: Masks, mean: Tensor) -> None:
     Raises `StoreError` if a read fails, and `TrainerError` if a file is too short.
     """
     streams = _Streams(masks)
-    with contextlib.ExitStack() as stack, refusals(paths[0].parent):
+    with contextlib.ExitStack() as stack, as_store_errors(paths[0].parent):
         files = [stack.enter_context(path.open("rb", buffering=0)) for path in paths]
-        for piece in _pieces(mean):
+        for piece in _chunks(mean):
             total, one = np.zeros(len(piece), "<u8"), np.empty(len(piece), "<u8")
             for path, file in zip(paths, files, strict=True):
                 if file.readinto(one.view(np.uint8).data) != one.nbytes:
@@ -84,7 +84,7 @@ def mean_without(paths: Sequence[Path], masks: Masks, mean: Tensor) -> None:
             piece.copy_(torch.from_numpy(total.view("<i8") * (UNIT / len(paths))))
 
 
-def _pieces(x: Tensor) -> Iterator[Tensor]:
+def _chunks(x: Tensor) -> Iterator[Tensor]:
     return (x[start : start + PIECE_ENTRIES] for start in range(0, len(x), PIECE_ENTRIES))
 
 

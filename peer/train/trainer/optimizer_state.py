@@ -22,7 +22,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.store import Store
 from peer.errors import TrainerError
 from peer.train.task import tasks
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def moments_of(step: object, outer: object) -> tuple[str, ...]:
@@ -51,7 +51,7 @@ def mean_moments(space: ParamSpace, stores: Iterable[Mapping[str, Tensor]]) -> d
     return tensors
 
 
-def start_moments(names: Iterable[str], task: Piece, space: ParamSpace, num_nodes: int = 1) -> Store:
+def start_moments(names: Iterable[str], task: ComponentSpec, space: ParamSpace, num_nodes: int = 1) -> Store:
     """Return `num_nodes` copies of the moments `names` in the task's start file. The task has verified that file.
 
     An optimizer starts again if the file lacks any of its moments for any parameter. Raises `TrainerError`.

@@ -9,13 +9,13 @@ import torch
 from aggregation.sites import Weighting
 from aggregation.store import Store
 from peer.train.client import requests
-from peer.train.client.requests import Handlers, Standing
-from peer.train.trainer.checkpoint import State
+from peer.train.client.requests import Handlers, TrainerAck
+from peer.train.trainer.checkpoint import TrainerState
 from peer.train.trainer.slices import SlicedTrainer
 
 
 class OverlapTrainer(SlicedTrainer):
-    """Runs the next round's local steps (`Begin`, `GoOn`) while the current round's models are in transit.
+    """Runs the next round's local steps while the current round's models are in transit.
 
         y                the model as sent; the next local steps lead from y to z
         m                y mixed with the models that have arrived meanwhile
@@ -27,23 +27,23 @@ class OverlapTrainer(SlicedTrainer):
     _round = -1  # of the local steps that have begun
 
     def handlers(self) -> Handlers:
-        return super().handlers() | {requests.Begin: self._begin_steps, requests.GoOn: self._do_steps}
+        return super().handlers() | {requests.BeginSteps: self._begin_steps, requests.ContinueSteps: self._do_steps}
 
     def close(self) -> None:
         self._drop_slices()
         super().close()
 
-    def _begin_steps(self, round: int, at: float, site: Weighting) -> Standing:  # noqa: ARG002  rounds have no `at`
+    def _begin_steps(self, round: int, at: float, site: Weighting) -> TrainerAck:  # noqa: ARG002  rounds have no `at`
         """Begin the local steps of `round` before the previous round is mixed."""
         self._drop_slices()
         self._round, self._site = round, site
         self._begin_slices(round)
-        return Standing(is_done=False)
+        return TrainerAck(is_done=False)
 
-    def _do_steps(self, budget_s: float) -> Standing:
-        return Standing(is_done=self._slices is None or self._slices.go_on(budget_s))
+    def _do_steps(self, budget_s: float) -> TrainerAck:
+        return TrainerAck(is_done=self._slices is None or self._slices.run_for(budget_s))
 
-    def _before_steps(self) -> State:
+    def _before_steps(self) -> TrainerState:
         before = super()._before_steps()
         if self._begun is not None:
             before.local = self._begun[0].local
@@ -54,7 +54,7 @@ class OverlapTrainer(SlicedTrainer):
             self._drop_slices()
             return super()._steps_of(round)
         try:
-            while not self._slices.go_on(math.inf):  # a hurry request ends a slice early, so repeat
+            while not self._slices.run_for(math.inf):  # a hurry request ends a slice early, so repeat
                 pass
         except BaseException:
             self._drop_slices()

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
-from aggregation.privacy import NOISE_PER_DISTANCE, Noise
+from aggregation.privacy import NOISE_PER_DISTANCE, GaussianMechanism
 from aggregation.selectors import frozen_layers
 from peer.config.components import COUNT_FILE
 from peer.config.swarm_file import PrivacySettings
@@ -19,7 +19,7 @@ from peer.status.device import PrivacyStatus
 from peer.store.record import read_record, write_record
 
 
-class _Count(msgspec.Struct, frozen=True, array_like=True):
+class _PrivateRoundCount(msgspec.Struct, frozen=True, array_like=True):
     rounds: int = 0
     newest: bytes = b""
 
@@ -34,9 +34,9 @@ class PrivateRounds:
 
     def __init__(self, settings: PrivacySettings, secret: bytes, folder: Path, *, at_least: int) -> None:
         self._settings = settings
-        self._noise = Noise(settings.clip, settings.noise, secret)
+        self._noise = GaussianMechanism(settings.clip, settings.noise, secret)
         self._path = folder / COUNT_FILE
-        self._count = read_record(self._path, _Count) or _Count(at_least)
+        self._count = read_record(self._path, _PrivateRoundCount) or _PrivateRoundCount(at_least)
 
     def hide(self, x0: Tensor, x: Tensor, ctx: Ctx) -> None:
         """Clip the update from `x0` to `x`, both [1, D], add noise to it in place, and count the round.
@@ -45,7 +45,7 @@ class PrivateRounds:
         """
         (name,) = self._noise.hide(x0, x, ctx, [0])
         if name != self._count.newest:
-            count = _Count(self._count.rounds + 1, name)
+            count = _PrivateRoundCount(self._count.rounds + 1, name)
             write_record(self._path, count)
             self._count = count
 

@@ -34,7 +34,7 @@ from torch import Tensor, nn
 from aggregation.algorithms import Algorithm
 from aggregation.algorithms import registry as algorithms
 from aggregation.best_model import rounds_without_progress
-from aggregation.contribution import standings
+from aggregation.contribution import slot_reputations
 from aggregation.neighbourhood import Ctx, Inbox, Meta, block
 from aggregation.seeding import derived_seed, peer_number, rows_rng
 from aggregation.sites import UNWEIGHTED, Weighting
@@ -44,23 +44,23 @@ from aggregation.store import Store
 from aggregation.vector_pool import empty_like
 from peer.core.merge.secret_member import Masks
 from peer.core.messages import Manifest, PeerId
-from peer.core.rounds.influence import Weighed
+from peer.core.rounds.influence import ModelWeight
 from peer.errors import StoreError, TrainerError
 from peer.identity import peer_id_of
 from peer.results.metrics import ACCURACY
 from peer.train.client import requests
 from peer.train.client.requests import (
     A,
-    Frozen,
     Handlers,
     Masked,
     Mixed,
-    Opened,
-    Saved,
+    OutgoingFile,
+    SavedCheckpoint,
     Slot,
-    Standing,
-    Trained,
-    Verdict,
+    SnapshotVerdict,
+    SnapshotWritten,
+    TrainerAck,
+    TrainerOpened,
 )
 from peer.train.client.settings import TrainConfig
 from peer.train.hardware.devices import has_float64
@@ -70,11 +70,11 @@ from peer.train.models.layout import described
 from peer.train.models.watch import named
 from peer.train.oracles.local import LocalOracle
 from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
-from peer.train.trainer.checkpoint import CheckpointWriter, Place, State, heartbeats, load_checkpoint
+from peer.train.trainer.checkpoint import CheckpointId, CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.label_check import LabelCheck
 from peer.train.trainer.learner import Learner
 from peer.train.trainer.masking import mean_without, write_masked
-from peer.train.trainer.snapshots import PublicCopy, Received
+from peer.train.trainer.snapshots import PublicCopyFormat, ReceivedMessages
 
 if TYPE_CHECKING:
     from peer.train.oracles.gain import TableGain
@@ -101,18 +101,18 @@ class Trainer(Learner):
     events.
     """
 
-    _normed: _Norm | None = None
-    _copy: State | None = None  # a copy of the current state, if one was made for a checkpoint
-    _spare: State | None = None  # an outdated copy whose memory can be reused
+    _cached_norm: _Norm | None = None
+    _state_copy: TrainerState | None = None  # a copy of the current state, if one was made for a checkpoint
+    _reusable_buffer: TrainerState | None = None  # an outdated copy whose memory can be reused
     _rate: float | None = None  # the learning rate of the last local steps
     _unmixed: tuple[int, float] | None = None  # the round and the accuracy of the last evaluation before mixing
     _table_gain: TableGain | None = None
     _is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
 
-    def open(self) -> Opened:
+    def open(self) -> TrainerOpened:
         """Build the model, load the data, and resume from the newest checkpoint. Raises `TrainerError`."""
         self._prepare()
-        self._build_pieces()
+        self._build_components()
         self._build_model()
         self._state.is_alone = self._can_measure_others  # a checkpoint overrides this
         try:
@@ -134,23 +134,23 @@ class Trainer(Learner):
             gc.collect()  # frees the earlier samples, and ends their loader processes
         return answer
 
-    def go_on(self, config: TrainConfig) -> Opened:
-        """Switch to `config` and keep the state. `peer.train.client.settings.can_take_on` must allow the change."""
-        self._saving.wait()
+    def reconfigure(self, config: TrainConfig) -> TrainerOpened:
+        """Switch to `config` and keep the state. `peer.train.client.settings.can_reconfigure` must allow the change."""
+        self._checkpoints.wait()
         were_over = self._is_merging(self._state.round)
         self._config = config
         if were_over:
             self._begin(self._state.round)  # so that local steps resume if rounds were added
-        self._build_pieces()
+        self._build_components()
         return self._opened(resumed=bool(self._state.round or self._state.steps))
 
-    def _opened(self, *, resumed: bool) -> Opened:
+    def _opened(self, *, resumed: bool) -> TrainerOpened:
         accuracy = self._accuracy()
         found = self._measured.common or self._measured.own
-        return Opened(
+        return TrainerOpened(
             space=self._space.space_hash,
             width=self._space.width,
-            model_bytes=self._form.size_bytes,
+            model_bytes=self._format.size_bytes,
             samples=self._oracle.num_samples,
             round=self._state.round,
             steps=self._state.steps,
@@ -158,16 +158,16 @@ class Trainer(Learner):
             resumed=resumed,
             accuracy=accuracy,
             metric=ACCURACY if found is None else found.metric,
-            is_whole=self._form.is_whole,
+            is_whole=self._format.is_whole,
             own_accuracy=self._own_accuracy,
             has_common_test=self._has_common_test,
             privacy=None if self._privacy is None else self._privacy.status(),
-            saved=self._saving.status() if resumed and self._saving.saved != Place() else None,
+            saved=self._checkpoints.status() if resumed and self._checkpoints.saved != CheckpointId() else None,
             data=self._data,
             layout=described(self._model, self._space),
         )
 
-    def train(self, round: int, site: Weighting = UNWEIGHTED) -> Trained:
+    def train(self, round: int, site: Weighting = UNWEIGHTED) -> SnapshotWritten:
         """Run the local steps of `round`, unless they are done, and write a snapshot.
 
         A due checkpoint of the round's start is on disk when this returns, so the snapshot can be reproduced.
@@ -175,7 +175,7 @@ class Trainer(Learner):
         self._site = site
         self._train_once(round)
         trained = self._written(*self._outgoing(), self._unmixed_accuracy(round // self._config.gossip_steps))
-        return msgspec.structs.replace(trained, saved=self._saving.settled())
+        return msgspec.structs.replace(trained, saved=self._checkpoints.settled())
 
     def _unmixed_accuracy(self, round: int) -> float:
         """Evaluate the model after its local steps if that is due, or else return the last such result."""
@@ -184,27 +184,27 @@ class Trainer(Learner):
             self._unmixed = round, self._accuracy()
         return self._unmixed[1]
 
-    def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> Trained:
+    def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> SnapshotWritten:
         """Load the model in `path`, then do the same as `train`."""
-        self._copy = None
+        self._state_copy = None
         self._x.copy_(self._mean([path]))
         self._state.begin(round)
         return self.train(round, site)
 
-    def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> Trained:
+    def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> SnapshotWritten:
         """Write the mean of the models in `paths` as a snapshot. Without `weights` it is uniform."""
         mean = self._mean(paths, weights)
         return self._written(mean.unsqueeze(0), self._ctx(self._state.round, 0), self._accuracy(mean))
 
-    def snapshot(self) -> Trained:
+    def snapshot(self) -> SnapshotWritten:
         """Write a snapshot of the current model."""
         return self._written(*self._outgoing(), self._accuracy())
 
-    def _written(self, x: Tensor, ctx: Ctx, accuracy: float) -> Trained:
+    def _written(self, x: Tensor, ctx: Ctx, accuracy: float) -> SnapshotWritten:
         """Write the message `x` [1, W] as a snapshot."""
         x = self._forged(x, ctx)
-        snapshot = self._saving.write_snapshot(self._form.written(self._state.store, x, ctx), self._state)
-        return Trained(
+        snapshot = self._checkpoints.write_snapshot(self._format.written(self._state.store, x, ctx), self._state)
+        return SnapshotWritten(
             path=snapshot.path,
             sha256=bytes.fromhex(snapshot.header.sha256),
             size_bytes=snapshot.header.size_bytes,
@@ -218,12 +218,12 @@ class Trainer(Learner):
             learning_rate=self._rate,
         )
 
-    def measure(self, path: Path) -> requests.Score:
+    def measure(self, path: Path) -> requests.SnapshotScore:
         """Check the snapshot in `path`, and evaluate it on the held-out data."""
         if not self._can_measure_others or self.admit(path).reason:
-            return requests.Score()
+            return requests.SnapshotScore()
         own = self._oracle.accuracy(self._mean([path])).own
-        return requests.Score(None if own is None else own.sums)
+        return requests.SnapshotScore(None if own is None else own.sums)
 
     def compare_with_alone(self) -> requests.Gain:
         """Compare the table model of the last mix with the best one that this site could train alone."""
@@ -241,8 +241,10 @@ class Trainer(Learner):
         """Whether a snapshot is its author's exact model, and measuring it can neither disturb training nor leak."""
         config = self._config
         is_plain = config.protocol == "rounds" and not (config.overlap or config.hides_data)
-        is_shared = self._form.is_whole and not any(t.is_floating_point() for t in self._state.local.values())
-        is_exact = not isinstance(self._form, PublicCopy) and (config.codec is None or config.codec.name in EXACT)
+        is_shared = self._format.is_whole and not any(t.is_floating_point() for t in self._state.local.values())
+        is_exact = not isinstance(self._format, PublicCopyFormat) and (
+            config.codec is None or config.codec.name in EXACT
+        )
         return is_plain and is_shared and is_exact and self._has_own_model and isinstance(self._oracle, LocalOracle)
 
     def _forged(self, x: Tensor, ctx: Ctx) -> Tensor:
@@ -259,24 +261,24 @@ class Trainer(Learner):
             written = write_masked(path, self._forged(*self._outgoing())[0], masks)
         return Masked(None) if written is None else Masked(path, written.chunks)
 
-    def unmask(self, paths: Sequence[Path], masks: Masks) -> Frozen:
+    def unmask(self, paths: Sequence[Path], masks: Masks) -> OutgoingFile:
         """Write the mean of masked models as a snapshot."""
         mean = torch.empty(self._space.width)
         with heartbeats(self._heartbeat, "unmasking"):
             mean_without(paths, masks, mean)
-        content = self._form.written(self._state.store, mean.unsqueeze(0), self._ctx(self._state.round, 0))
-        snapshot = self._saving.write_snapshot(content, self._state)
-        return Frozen(snapshot.path, snapshot.header.size_bytes, snapshot.chunks)
+        content = self._format.written(self._state.store, mean.unsqueeze(0), self._ctx(self._state.round, 0))
+        snapshot = self._checkpoints.write_snapshot(content, self._state)
+        return OutgoingFile(snapshot.path, snapshot.header.size_bytes, snapshot.chunks)
 
-    def admit(self, path: Path, manifest: Manifest | None = None) -> Verdict:
-        """Check a received file. Invalid content gives a `Verdict` with a reason, never an exception."""
+    def admit(self, path: Path, manifest: Manifest | None = None) -> SnapshotVerdict:
+        """Check a received file. Invalid content gives a `SnapshotVerdict` with a reason, never an exception."""
         del manifest  # the daemon has checked its signature, swarm, space, age and hash
         with heartbeats(self._heartbeat, "looking at a model"):
             return self._verdict(path)
 
-    def _verdict(self, path: Path) -> Verdict:
-        reason, received = self._form.look(path, self._space)
-        return Verdict(reason or ("norm_too_large" if received > self._norm_cap else ""))
+    def _verdict(self, path: Path) -> SnapshotVerdict:
+        reason, received = self._format.look(path, self._space)
+        return SnapshotVerdict(reason or ("norm_too_large" if received > self._norm_cap else ""))
 
     @property
     def _norm_cap(self) -> float:
@@ -287,9 +289,9 @@ class Trainer(Learner):
     def _own_norm(self) -> float:
         """The norm of the model's parameters, cached until they change."""
         x = self._state.store["x"]
-        if self._normed is None or self._normed.of() is not x or self._normed.version != x._version:
-            self._normed = _Norm(weakref.ref(x), x._version, norm(self._x, self._space.parameters))
-        return self._normed.value
+        if self._cached_norm is None or self._cached_norm.of() is not x or self._cached_norm.version != x._version:
+            self._cached_norm = _Norm(weakref.ref(x), x._version, norm(self._x, self._space.parameters))
+        return self._cached_norm.value
 
     def mix(
         self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
@@ -305,7 +307,7 @@ class Trainer(Learner):
         self._train_once(round)  # does nothing, unless the trainer has crashed since `train`
         slots = sorted(slots, key=lambda slot: slot.manifest.author)  # the sum must not depend on the order of arrival
         own = self._x
-        received = self._form.read([slot.path for slot in slots], own)
+        received = self._format.read([slot.path for slot in slots], own)
         channels = self._message.unpack(received.models)
         if self._attacker is not None:
             for name, vectors in channels.items():
@@ -313,7 +315,7 @@ class Trainer(Learner):
         with heartbeats(self._heartbeat, "comparing models"):
             apart = _mean_distance(own, received, self._space.parameters) if self._message.has_model else 0.0
         disagreement = apart / max(self._own_norm, torch.finfo(own.dtype).tiny)
-        self._form.note_sent(self._state.store, *self._outgoing())
+        self._format.note_sent(self._state.store, *self._outgoing())
         catching_up = self._is_behind or next_round > round + 1
         weights = self._mix(round, degree, slots, received, catching_up=catching_up)
         heard_enough = len(weights) == len(slots)
@@ -332,8 +334,8 @@ class Trainer(Learner):
             saved=self._save_if_due(),
             heard_enough=heard_enough,
             own_accuracy=self._own_accuracy,
-            standings=self._standings(slots),
-            label_doubts=requests.LabelDoubts() if self._labels is None else self._labels.doubts,
+            standings=self._reputations(slots),
+            label_doubts=requests.LabelSuspects() if self._labels is None else self._labels.suspects,
             rounds_without_progress=rounds_without_progress(self._state.store),
         )
 
@@ -349,18 +351,18 @@ class Trainer(Learner):
         self._state.is_alone = False
         self._begin(round)
         self._init_state(round)
-        self._copy = None
-        self._saving.begin(self._state, self._num_changes)
+        self._state_copy = None
+        self._checkpoints.begin(self._state, self._num_changes)
         return Mixed(
             round=round,
             num_mixed=1,
             accuracy=self._accuracy(),
             disagreement=0.0,
-            saved=self._saving.settled(),
+            saved=self._checkpoints.settled(),
             own_accuracy=self._own_accuracy,
         )
 
-    def do(self, request: requests.Request[A]) -> A:
+    def do(self, request: requests.TrainerRequest[A]) -> A:
         """Answer `request`. Raises `TrainerError` if this protocol does not use such requests."""
         handler = self.handlers().get(type(request))
         if handler is None:
@@ -372,12 +374,12 @@ class Trainer(Learner):
         """Return the handler for each type of request. Subclasses add the requests of their protocol."""
         return {
             requests.Train: self.train,
-            requests.Admit: self.admit,
+            requests.CheckSnapshot: self.admit,
             requests.Mix: self.mix,
             requests.Adopt: self.adopt,
             requests.TrainFrom: self.train_from,
-            requests.Average: self.average,
-            requests.Snapshot: self.snapshot,
+            requests.AverageModels: self.average,
+            requests.WriteSnapshot: self.snapshot,
             requests.Measure: self.measure,
             requests.CompareWithAlone: self.compare_with_alone,
             requests.CountLabels: lambda: requests.LabelCounts(self._oracle.label_counts()),
@@ -387,23 +389,23 @@ class Trainer(Learner):
             requests.Reload: self.reload,
         }
 
-    def save(self) -> Standing:
+    def save(self) -> TrainerAck:
         """Write a checkpoint now. The trainer stays usable."""
         self.close()
-        return Standing()
+        return TrainerAck()
 
     def close(self) -> None:
         """Write a checkpoint, unless the newest one is up to date. Raises `StoreError`."""
-        self._saving.wait()
-        if self._saving.saved[:2] != (self._state.round, self._state.trained):
+        self._checkpoints.wait()
+        if self._checkpoints.saved[:2] != (self._state.round, self._state.trained):
             self._save()
 
     def _mean(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> Tensor:
         """Return the mean [D] of the models in `paths`, as `mean_of` computes it."""
-        if not self._form.is_whole:
+        if not self._format.is_whole:
             raise TrainerError("this swarm sends only parts of models, so a device cannot begin with one")
         mean = empty_like(self._x)
-        models = self._message.unpack(self._form.read(paths, self._x).models)["x"]
+        models = self._message.unpack(self._format.read(paths, self._x).models)["x"]
         if self._attacker is not None:
             self._attacker.observe("x", models)
         for start in range(0, len(mean), PIECE_ENTRIES):
@@ -414,8 +416,10 @@ class Trainer(Learner):
     def _resume(self) -> bool:
         """Load the newest valid checkpoint. Return whether there is one."""
         space = self._space.space_hash
-        self._saving = CheckpointWriter(self._config, space, on_progress=self._heartbeat, on_notice=self._on_notice)
-        snapshot = self._saving.newest()
+        self._checkpoints = CheckpointWriter(
+            self._config, space, on_progress=self._heartbeat, on_notice=self._on_notice
+        )
+        snapshot = self._checkpoints.newest()
         if snapshot is not None and not load_checkpoint(snapshot, self._state):
             self._sort_inputs()
         return snapshot is not None
@@ -430,8 +434,8 @@ class Trainer(Learner):
         places = task.sorted_places(config.task.params, self._space) if isinstance(task, LocalTask) else None
         if places is None or config.privacy.is_on:  # the choice depends on local data, and noise would not hide it
             return
-        judge = self._oracle.judge(self._ctx(self._state.round, degree=0).rng(0, "order of inputs"))
-        as_it_is, sorted_ = judge.loss(torch.stack([self._x, self._x[places]])[None])[0].tolist()
+        evaluator = self._oracle.evaluator(self._ctx(self._state.round, degree=0).rng(0, "order of inputs"))
+        as_it_is, sorted_ = evaluator.loss(torch.stack([self._x, self._x[places]])[None])[0].tolist()
         if as_it_is <= sorted_:
             return
         for name, tensor in self._state.store.items():
@@ -440,8 +444,8 @@ class Trainer(Learner):
 
     def _save(self) -> None:
         """Write a checkpoint and wait for it. Raises `StoreError`."""
-        self._saving.begin(self._state, self._num_changes)
-        if (saved := self._saving.settled()) and saved.error:
+        self._checkpoints.begin(self._state, self._num_changes)
+        if (saved := self._checkpoints.settled()) and saved.error:
             raise StoreError(saved.error)
 
     @property
@@ -449,23 +453,25 @@ class Trainer(Learner):
         """The number of changes in the state. Only asynchronous protocols have any."""
         return 0
 
-    def _save_if_due(self) -> Saved | None:
+    def _save_if_due(self) -> SavedCheckpoint | None:
         """Start a checkpoint if one is due, and return the result of the previous one.
 
         The next local steps need a copy of the state anyway, so a thread writes that copy while they run. The copy
         lacks layers that a script trains but does not exchange. With such layers, this waits for the write.
         """
-        saved, is_over = self._saving.settled(), self._is_merging(self._state.round)
-        if not self._saving.is_due(self._state, is_over=is_over):
+        saved, is_over = self._checkpoints.settled(), self._is_merging(self._state.round)
+        if not self._checkpoints.is_due(self._state, is_over=is_over):
             return saved
         has_moving_layers = not self._has_own_model and any(
             isinstance(tensor, nn.Parameter) for tensor in self._state.local.values()
         )
         if is_over or self._state.trained or has_moving_layers:
-            self._saving.begin(self._state, self._num_changes)
-            return self._saving.settled()
-        self._copy = self._saving.begin_with_copy(self._state, self._copy or self._spare, self._num_changes)
-        self._spare = None
+            self._checkpoints.begin(self._state, self._num_changes)
+            return self._checkpoints.settled()
+        self._state_copy = self._checkpoints.begin_with_copy(
+            self._state, self._state_copy or self._reusable_buffer, self._num_changes
+        )
+        self._reusable_buffer = None
         return saved
 
     def _begin(self, round: int) -> None:
@@ -477,16 +483,20 @@ class Trainer(Learner):
         config = self._config
         return 0 < config.total_rounds * config.gossip_steps <= round
 
-    def _go_to(self, round: int) -> None:
+    def _advance_to_round(self, round: int) -> None:
         state, steps = self._state, self._config.gossip_steps
         if round != state.round:  # the trainer has crashed since the checkpoint, and the daemon has continued
             self._is_behind = round > state.round + steps
             was_trained = state.trained and round // steps == state.round // steps
             state.begin(round, trained=was_trained or self._is_merging(round))
 
-    def _before_steps(self) -> State:
+    def _before_steps(self) -> TrainerState:
         """Return a copy of the state, to restore if the local steps fail."""
-        before, self._copy, self._spare = self._copy or self._saving.copy(self._state, self._spare), None, None
+        before, self._state_copy, self._reusable_buffer = (
+            self._state_copy or self._checkpoints.copy(self._state, self._reusable_buffer),
+            None,
+            None,
+        )
         before.begin(self._state.round, trained=self._state.trained)
         if before.is_mapped:  # the local steps of a large model need the most memory
             trim_heap()
@@ -494,7 +504,7 @@ class Trainer(Learner):
 
     def _train_once(self, round: int) -> None:
         """Run the local steps of `round`, unless they are done. Undo them if they fail or diverge."""
-        self._go_to(round)
+        self._advance_to_round(round)
         state = self._state
         if state.trained:
             return
@@ -507,18 +517,18 @@ class Trainer(Learner):
                 wrong = [one.name for one in self._space.segments if not self._x[one.span].isfinite().all()]
                 detail = f"round {round}: the model is not finite; its steps are undone ({named(wrong)})"
                 self._on_notice("training_diverged", detail)
-                self._saving.wait()
+                self._checkpoints.wait()
                 state.restore(before)
                 state.loss = math.nan
             if self._privacy is not None and num_steps:
                 self._privacy.hide(before.store["x"], state.store["x"], self._ctx(round, degree=0))
         except BaseException:
-            self._saving.wait()  # the checkpoint thread may still read `before`
+            self._checkpoints.wait()  # the checkpoint thread may still read `before`
             state.restore(before)
             raise
         state.trained = True
         if state.store is not before.store and not before.is_mapped:
-            self._spare = before
+            self._reusable_buffer = before
 
     def _steps_of(self, round: int) -> tuple[float, int]:
         """Apply the local steps of `round` to the state. Return their mean loss and their number."""
@@ -585,8 +595,8 @@ class Trainer(Learner):
         return sent
 
     def _mix(
-        self, round: int, degree: int, slots: Sequence[Slot], received: Received, *, catching_up: bool
-    ) -> dict[PeerId, Weighed]:
+        self, round: int, degree: int, slots: Sequence[Slot], received: ReceivedMessages, *, catching_up: bool
+    ) -> dict[PeerId, ModelWeight]:
         """Apply the mixing rule, and return the weights. With too few models for its guarantee, there are none."""
         ctx = self._ctx(round, degree)
         manifests = [slot.manifest for slot in slots]
@@ -599,21 +609,23 @@ class Trainer(Learner):
             samples=[m.samples for m in manifests],
             origin_version=[m.seq for m in manifests],
         )
-        self._notice_view([manifest.author for manifest in manifests], ctx)
-        # A judge reads local data without noise, so private swarms have none.
-        judge = None if self._privacy else self._oracle.judge(ctx.rng(0, "samples to judge by"))
+        self._check_view([manifest.author for manifest in manifests], ctx)
+        # An evaluator reads local data without noise, so private swarms have none.
+        evaluator = None if self._privacy else self._oracle.evaluator(ctx.rng(0, "samples to judge by"))
         arrived = {} if received.arrived is None else {"x": received.arrived}
         inbox = Inbox(meta, self._message.unpack(received.models), arrived)
         if self._labels is not None and slots:
-            neighbours = inbox.hood("x", self._state.store["x"])
+            neighbours = inbox.neighbourhood("x", self._state.store["x"])
             self._labels.look(neighbours, manifests, ctx.rng(0, "samples to compare labels by"))
             if self._device.type == "cpu":  # the module has borrowed a neighbour's model, and mixing needs that memory
                 self._space.unflatten_(self._model, self._x)
         last = (round + 1) % self._config.gossip_steps == 0 and not self._is_merging(round)
-        given = self._method.mix(self._state.store, inbox, replace(ctx, eval=judge), last=last, catching_up=catching_up)
+        given = self._method.mix(
+            self._state.store, inbox, replace(ctx, eval=evaluator), last=last, catching_up=catching_up
+        )
         if not self._method.has_enough_models(meta).all():
             return {}
-        return dict(zip(authors, map(Weighed, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
+        return dict(zip(authors, map(ModelWeight, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
 
     def _label_check(self) -> LabelCheck | None:
         """Return the check for wrong labels. It needs local data, models in the messages, and no privacy noise."""
@@ -622,15 +634,17 @@ class Trainer(Learner):
         has_models = self._message.has_model and not is_rare and self._privacy is None
         return LabelCheck(oracle) if isinstance(oracle, LocalOracle) and has_models else None
 
-    def _standings(self, slots: Sequence[Slot]) -> dict[PeerId, float]:
+    def _reputations(self, slots: Sequence[Slot]) -> dict[PeerId, float]:
         """Return the contribution score of each author in `slots` that has one."""
         if self._method.ledger is None or not slots:
             return {}
         authors = [peer_id_of(slot.manifest.author) for slot in slots]
-        found = standings(self._state.store, Meta.single([peer_number(author) for author in authors]))[0].tolist()
+        found = slot_reputations(self._state.store, Meta.single([peer_number(author) for author in authors]))[
+            0
+        ].tolist()
         return {author: one for author, one in zip(authors, found, strict=True) if not math.isnan(one)}
 
-    def _notice_view(self, authors: Sequence[bytes], ctx: Ctx) -> None:
+    def _check_view(self, authors: Sequence[bytes], ctx: Ctx) -> None:
         """Call the algorithm's `on_view` if the neighbours differ from those of the previous exchange."""
         algorithm = self._method.algorithm
         if type(algorithm).on_view is Algorithm.on_view:
@@ -642,7 +656,7 @@ class Trainer(Learner):
             algorithm.on_view(self._state.store, ctx)
 
 
-def _mean_distance(own: Tensor, received: Received, parameters: Sequence[slice]) -> float:
+def _mean_distance(own: Tensor, received: ReceivedMessages, parameters: Sequence[slice]) -> float:
     """Return the mean distance between `own` and the received models, or 0 if there are none."""
     finite = [distance for distance in distances(own, received.models, parameters) if math.isfinite(distance)]
     return sum(finite) / len(finite) if finite else 0.0

@@ -10,22 +10,22 @@ import torch
 
 from aggregation.store import Store
 from peer.train.client import requests
-from peer.train.client.requests import Opened
+from peer.train.client.requests import TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.oracles.base import NoticeHook, ProgressHook
-from peer.train.trainer.checkpoint import State
+from peer.train.trainer.checkpoint import TrainerState
 from peer.train.trainer.rounds import Trainer
 
 
-class Dropped(BaseException):
+class SliceCancelled(BaseException):
     """Raised inside sliced work to cancel it."""
 
 
-class Slices:
+class SlicedWork:
     """Runs `work` in time slices. `work` calls `pause` wherever it may be interrupted.
 
-    The work has a thread, but runs only while the caller waits in `go_on`. So the two never run concurrently, and the
-    result does not depend on where the work was paused.
+    The work has a thread, but runs only while the caller waits in `reconfigure`. So the two never run concurrently, and
+    the result does not depend on where the work was paused.
     """
 
     def __init__(self, work: Callable[[], None]) -> None:
@@ -38,7 +38,7 @@ class Slices:
         self.is_done = False
         self._thread = threading.Thread(target=self._run, name="slices", daemon=True)
 
-    def go_on(self, budget_s: float) -> bool:
+    def run_for(self, budget_s: float) -> bool:
         """Run until the first `pause` after `budget_s`. Return whether the work is done, or raise its exception."""
         if not self.is_done:
             self._until = time.monotonic() + budget_s
@@ -68,7 +68,7 @@ class Slices:
         self._stop.release()
         self._go.acquire()
         if self._is_dropped:
-            raise Dropped
+            raise SliceCancelled
         return time.monotonic() - began
 
     def _run(self) -> None:
@@ -76,7 +76,7 @@ class Slices:
         try:
             self._work()
             self.is_done = True
-        except Dropped:
+        except SliceCancelled:
             return
         except BaseException as error:
             self._error = error
@@ -90,15 +90,17 @@ class SlicedTrainer(Trainer):
     def __init__(self, config: TrainConfig, *, on_progress: ProgressHook, on_notice: NoticeHook) -> None:
         super().__init__(config, on_progress=self._note_progress, on_notice=on_notice)
         self._heartbeat = on_progress
-        self._slices: Slices | None = None
-        self._begun: tuple[State, Store] | None = None  # the state before the running local steps, and their store
+        self._slices: SlicedWork | None = None
+        self._begun: tuple[TrainerState, Store] | None = (
+            None  # the state before the running local steps, and their store
+        )
         self._done: tuple[float, int] = (0.0, 0)  # their mean loss and their number
         self._paused_s = 0.0  # total length of the pauses
 
-    def go_on(self, config: TrainConfig) -> Opened:
+    def reconfigure(self, config: TrainConfig) -> TrainerOpened:
         """Drop unfinished local steps, so that they are repeated with the new settings."""
         self._drop_slices()
-        return super().go_on(config)
+        return super().reconfigure(config)
 
     def reload(self, version: str) -> requests.Reloaded:
         """Drop unfinished local steps, so that they are repeated with the new data."""
@@ -123,12 +125,12 @@ class SlicedTrainer(Trainer):
             self._state.restore_local(self._begun[0])
         self._slices = self._begun = None
 
-    def _sliced(self, work: Callable[[], None]) -> Slices:
+    def _sliced(self, work: Callable[[], None]) -> SlicedWork:
         def in_thread() -> None:
             torch.set_num_threads(self._config.train.threads)  # this setting is per thread
             work()
 
-        return Slices(in_thread)
+        return SlicedWork(in_thread)
 
     def _note_progress(self, stage: str, done: int, total: int) -> None:
         self._heartbeat(stage, done, total)

@@ -24,11 +24,11 @@ from aggregation.codecs.base import Codec, Field, Packet
 from aggregation.codecs.packing import pack_bits, packed_bytes, unpack_bits
 from aggregation.errors import PacketError
 from aggregation.method import ModelCodec
-from aggregation.neighbourhood import Ctx, Rows, Values
+from aggregation.neighbourhood import Ctx, Values, VectorValues
 from aggregation.param_space import ParamSpace
-from aggregation.store import Channel, MessageForm, Store
+from aggregation.store import Channel, MessageLayout, Store
 from peer.errors import TrainerError
-from peer.store.tensor_file import Layout, TensorFile, snapshot_layout
+from peer.store.tensor_file import FileLayout, TensorFile, snapshot_layout
 from peer.train.tensors import (
     EncodedSnapshots,
     Snapshots,
@@ -43,7 +43,7 @@ from peer.train.tensors import (
 )
 
 
-class Received(NamedTuple):
+class ReceivedMessages(NamedTuple):
     """The messages of one mix. `arrived` [1, K, W] marks the entries that were sent, and None means all.
 
     An entry that was not sent has the receiver's value.
@@ -53,11 +53,11 @@ class Received(NamedTuple):
     arrived: Tensor | None
 
 
-class SnapshotForm(ABC):
+class SnapshotFormat(ABC):
     """The snapshot format of one swarm."""
 
     size_bytes: int
-    sizes_bytes: tuple[int, ...]  # for each of `MessageForm.levels`; the last one is `size_bytes`
+    sizes_bytes: tuple[int, ...]  # for each of `MessageLayout.levels`; the last one is `size_bytes`
     is_whole: bool  # a snapshot contains the whole model, so a new member can start from one
 
     def init(self, st: Store) -> None:  # noqa: B027  optional
@@ -75,20 +75,20 @@ class SnapshotForm(ABC):
         """Check a received file. Return the reason to reject it, or "", and the norm of its parameters."""
 
     @abstractmethod
-    def read(self, paths: Sequence[Path], own: Tensor) -> Received:
+    def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:
         """Read files that passed `look`. `own` [D] is the receiver's model. Raises `TrainerError`."""
 
 
-def snapshot_form(codec: ModelCodec | None, message: MessageForm) -> SnapshotForm:
+def snapshot_form(codec: ModelCodec | None, message: MessageLayout) -> SnapshotFormat:
     """Return the format for `message`. `codec` applies only to messages that are a single model."""
     if not message.is_model:
-        return Several(message)
+        return MultiChannelFormat(message)
     if codec is None:
-        return Plain(message.width)
-    return Pieced(codec) if codec.by_piece else Encoded(codec)
+        return PlainFormat(message.width)
+    return ChunkedCodecFormat(codec) if codec.by_piece else CodecFormat(codec)
 
 
-class Plain(SnapshotForm):
+class PlainFormat(SnapshotFormat):
     """One float32 tensor, `x`."""
 
     is_whole = True
@@ -107,9 +107,9 @@ class Plain(SnapshotForm):
             return reason, 0.0
         return check_model(map_snapshot(path, self._width), space)
 
-    def read(self, paths: Sequence[Path], own: Tensor) -> Received:  # noqa: ARG002  the protocol
+    def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:  # noqa: ARG002  the protocol
         _check_unchanged(paths, self._layout)
-        return Received(Snapshots(paths, self._width), None)
+        return ReceivedMessages(Snapshots(paths, self._width), None)
 
 
 class _Part(NamedTuple):
@@ -117,16 +117,16 @@ class _Part(NamedTuple):
 
     channels: tuple[Channel, ...]
     fields: list[Field]
-    layout: Layout
+    layout: FileLayout
 
 
-class Several(SnapshotForm):
+class MultiChannelFormat(SnapshotFormat):
     """A tensor for each channel: bits for masks and signs, int32 for ranks, uint8 for bytes, and otherwise float32.
 
     A file has the channels of one level of the message.
     """
 
-    def __init__(self, message: MessageForm) -> None:
+    def __init__(self, message: MessageLayout) -> None:
         self._message = message
         cuts = [dict(zip(message.lengths, one, strict=True)) for one in product(*message.lengths.values())]
         self._parts = [self._part(channels, lengths) for channels in message.levels for lengths in cuts]
@@ -177,7 +177,7 @@ class Several(SnapshotForm):
             return "not_finite", 0.0
         return check_message(row, self._message, space)
 
-    def read(self, paths: Sequence[Path], own: Tensor) -> Received:
+    def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:
         rows = []
         for path in paths:
             part, reason = self._part_in(path)
@@ -187,7 +187,7 @@ class Several(SnapshotForm):
                 rows.append(self._row(path, part).to(own.device))
             except PacketError as error:
                 raise _changed(path, str(error)) from error
-        return Received(Rows(rows, self._message.width), None)
+        return ReceivedMessages(VectorValues(rows, self._message.width), None)
 
     def _part_in(self, path: Path) -> tuple[_Part, str]:
         """Return the level that a file matches, and the reason to reject it, or ""."""
@@ -223,7 +223,7 @@ def _field(channel: Channel, span: slice) -> Field:
     return Field(channel.name, "float32", (width,))
 
 
-class Encoded(SnapshotForm):
+class CodecFormat(SnapshotFormat):
     """The tensors of a codec."""
 
     def __init__(self, codec: ModelCodec) -> None:
@@ -255,7 +255,7 @@ class Encoded(SnapshotForm):
             return "bad_file", 0.0
         return check_model(values[0], space)
 
-    def read(self, paths: Sequence[Path], own: Tensor) -> Received:
+    def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:
         models, arrived = [], []
         for path in paths:
             values, sent = self._decoded(path, own.device)
@@ -264,7 +264,7 @@ class Encoded(SnapshotForm):
                 arrived.append(sent)
             models.append(values[0])
         cov = torch.stack(arrived, dim=1) if arrived else None
-        return Received(Rows(models, self._codec.width), cov)
+        return ReceivedMessages(VectorValues(models, self._codec.width), cov)
 
     def _decoded(self, path: Path, device: torch.device) -> tuple[Tensor, Tensor | None]:
         _check_unchanged([path], self._layout)
@@ -276,7 +276,7 @@ class Encoded(SnapshotForm):
         return values.to(device), None if sent is None else sent.to(device)
 
 
-class Pieced(Encoded):
+class ChunkedCodecFormat(CodecFormat):
     """The tensors of a codec that decodes in pieces, so mixing reads the mapped files directly."""
 
     def look(self, path: Path, space: ParamSpace) -> tuple[str, float]:
@@ -284,16 +284,16 @@ class Pieced(Encoded):
             return reason, 0.0
         return check_model(EncodedSnapshots([path], self._codec, self._layout), space)
 
-    def read(self, paths: Sequence[Path], own: Tensor) -> Received:  # noqa: ARG002  the protocol
+    def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:  # noqa: ARG002  the protocol
         _check_unchanged(paths, self._layout)
-        return Received(EncodedSnapshots(paths, self._codec, self._layout), None)
+        return ReceivedMessages(EncodedSnapshots(paths, self._codec, self._layout), None)
 
 
 def _is_finite(packet: Packet) -> bool:
     return all(bool(t.isfinite().all()) for t in packet.fields.values() if t.is_floating_point())
 
 
-def _check_unchanged(paths: Sequence[Path], layout: Layout) -> None:
+def _check_unchanged(paths: Sequence[Path], layout: FileLayout) -> None:
     for path in paths:
         if reason := layout.check(path):
             raise _changed(path, reason)
@@ -303,14 +303,14 @@ def _changed(path: Path, reason: str) -> TrainerError:
     return TrainerError(f"{path} was admitted, but is now {reason}")
 
 
-class PublicCopy(SnapshotForm):
+class PublicCopyFormat(SnapshotFormat):
     """Snapshots that are the public copy x̂ [W] of a message. C is the codec.
 
     local       x̂' = x̂ + C(x − x̂)               written whole, and as the packet C(x − x̂)
     neighbour   x̂_j' = x̂_j + decoded packets    the same sum in the same order, so the same bytes
     """
 
-    def __init__(self, algorithm: PublicCopies, codec: Codec, message: MessageForm) -> None:
+    def __init__(self, algorithm: PublicCopies, codec: Codec, message: MessageLayout) -> None:
         self._algorithm = algorithm
         self._codec = codec
         self._width = message.width
@@ -348,7 +348,7 @@ class PublicCopy(SnapshotForm):
     def look(self, path: Path, space: ParamSpace) -> tuple[str, float]:
         return self._whole.look(path, space)
 
-    def read(self, paths: Sequence[Path], own: Tensor) -> Received:
+    def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:
         return self._whole.read(paths, own)
 
     def follow(self, copy: Path, steps: Sequence[Path], space: ParamSpace) -> str:

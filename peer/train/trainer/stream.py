@@ -15,15 +15,15 @@ from aggregation.algorithms.base import PublicCopies
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store, public_copy_alone
 from aggregation.wrappers import contraction_of
-from peer.atomic import Disk, Sink, atomic_write
+from peer.atomic import Disk, HashingWriter, atomic_write
 from peer.errors import TrainerError
-from peer.store.content_folder import refusals
+from peer.store.content_folder import as_store_errors
 from peer.store.tensor_file import TensorFile
 from peer.train.client import requests
-from peer.train.client.requests import Difference, Followed, Handlers, Opened, Standing, Trained
+from peer.train.client.requests import CopyUpdated, DifferenceFile, Handlers, SnapshotWritten, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.rounds import Trainer
-from peer.train.trainer.snapshots import PublicCopy
+from peer.train.trainer.snapshots import PublicCopyFormat
 
 _SUFFIX = ".safetensors"
 
@@ -32,68 +32,68 @@ class StreamTrainer(Trainer):
     """A trainer for algorithms whose members keep a public copy of each neighbour's model.
 
     Its snapshot is the public copy. With each snapshot it writes the difference from the previous one, and neighbours
-    fetch only that. The neighbours' copies stay on disk until `Keep` drops them.
+    fetch only that. The neighbours' copies stay on disk until `KeepExchanges` drops them.
     """
 
-    _form: PublicCopy
+    _format: PublicCopyFormat
 
-    def open(self) -> Opened:
+    def open(self) -> TrainerOpened:
         self._folder = self._config.folder / "public-copies"
-        with refusals(self._folder):
+        with as_store_errors(self._folder):
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         return self._with_initial(super().open())
 
-    def go_on(self, config: TrainConfig) -> Opened:
-        return self._with_initial(super().go_on(config))
+    def reconfigure(self, config: TrainConfig) -> TrainerOpened:
+        return self._with_initial(super().reconfigure(config))
 
-    def _with_initial(self, opened: Opened) -> Opened:
+    def _with_initial(self, opened: TrainerOpened) -> TrainerOpened:
         return msgspec.structs.replace(opened, initial=_content_hash(self._first_copy()))
 
     def handlers(self) -> Handlers:
-        return super().handlers() | {requests.Follow: self._follow, requests.Keep: self._keep}
+        return super().handlers() | {requests.UpdateCopy: self._follow, requests.KeepExchanges: self._keep}
 
-    def _follow(self, name: str, base: Path | None, steps: Sequence[Path]) -> Followed:
+    def _follow(self, name: str, base: Path | None, steps: Sequence[Path]) -> CopyUpdated:
         """Bring a neighbour's public copy up to date."""
         path = self._folder / (name + _SUFFIX)
         if base is None:
             atomic_write(path, self._first_copy().write, durable=False)
         else:
-            with refusals(path):
+            with as_store_errors(path):
                 shutil.copyfile(base, path)
-        reason = self._form.follow(path, steps, self._space) or self.admit(path).reason
-        return Followed(path, b"" if reason else _file_hash(path), reason)
+        reason = self._format.follow(path, steps, self._space) or self.admit(path).reason
+        return CopyUpdated(path, b"" if reason else _file_hash(path), reason)
 
-    def _keep(self, names: Sequence[str]) -> Standing:
-        with refusals(self._folder):
+    def _keep(self, names: Sequence[str]) -> TrainerAck:
+        with as_store_errors(self._folder):
             for path in list(self._folder.iterdir()):
                 if path.name.removesuffix(_SUFFIX) not in names:
                     path.unlink()
-        return Standing()
+        return TrainerAck()
 
-    def _written(self, x: Tensor, ctx: Ctx, accuracy: float) -> Trained:
+    def _written(self, x: Tensor, ctx: Ctx, accuracy: float) -> SnapshotWritten:
         hat, _ = self._algorithm.snapshot(self._state.store)
-        base = _content_hash(self._form.file_of(hat, ctx))
+        base = _content_hash(self._format.file_of(hat, ctx))
         trained = super()._written(x, ctx, accuracy)
-        assert self._form.difference is not None
+        assert self._format.difference is not None
         path = self._folder / "own.difference"
-        atomic_write(path, self._form.difference.write, durable=False)
-        difference = Difference(path, self._form.difference.size_bytes, base, _file_hash(trained.path))
+        atomic_write(path, self._format.difference.write, durable=False)
+        difference = DifferenceFile(path, self._format.difference.size_bytes, base, _file_hash(trained.path))
         return msgspec.structs.replace(trained, difference=difference)
 
-    def _sent(self, ctx: Ctx) -> Tensor:  # noqa: ARG002  `PublicCopy` encodes it
+    def _sent(self, ctx: Ctx) -> Tensor:  # noqa: ARG002  `PublicCopyFormat` encodes it
         return self._algorithm.followed(self._state.store)
 
     def _build_model(self) -> None:
         super()._build_model()
         store, codec = self._state.store, self._algorithm.codec(self._ctx(0, degree=0))
         contraction_of(codec, self._algorithm.followed(store), self._config.algorithm.name)  # fails now, not in a round
-        self._form = PublicCopy(self._algorithm, codec, self._message)
-        self._form.init(store)
+        self._format = PublicCopyFormat(self._algorithm, codec, self._message)
+        self._format.init(store)
 
     def _first_copy(self) -> TensorFile:
         """Return the initial public copy, which is the same on all members."""
         first = Store(x=self._initial().unsqueeze(0))
-        return self._form.file_of(self._algorithm.followed(first), self._ctx(0, degree=0))
+        return self._format.file_of(self._algorithm.followed(first), self._ctx(0, degree=0))
 
     def _initial(self) -> Tensor:
         """Return the initial model [D]."""
@@ -114,12 +114,12 @@ class _NullDisk(Disk):
 
 
 def _file_hash(path: Path) -> bytes:
-    with refusals(path), path.open("rb") as file:
+    with as_store_errors(path), path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").digest()
 
 
 def _content_hash(content: TensorFile) -> bytes:
     """Return the SHA-256 of `content` without writing a file."""
-    sink = Sink(_NullDisk(), -1)
+    sink = HashingWriter(_NullDisk(), -1)
     content.write(sink)
     return sink.written().sha256

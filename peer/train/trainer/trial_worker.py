@@ -8,19 +8,19 @@ import msgspec
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import PublicCopies
-from aggregation.store import MessageForm
+from aggregation.store import MessageLayout
 from peer.train.client import protocol
 from peer.train.client.settings import TrainConfig
 from peer.train.client.trial import Trial, TrialRequest, batch_size_for
 from peer.train.data.splits import split_data
-from peer.train.failures import describe_error, traceback_of_team
+from peer.train.failures import describe_error, user_traceback
 from peer.train.local_task import LocalTask
 from peer.train.oracles.base import GradientOracle
 from peer.train.oracles.local import LocalOracle
 from peer.train.tensors import packet_layout
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import snapshot_form
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 class TrialTrainer(Trainer):
@@ -33,7 +33,9 @@ class TrialTrainer(Trainer):
         self._algorithm = config.algorithm
         self._fits_batches, self._has_own_batches = fits_batches, False
         super().__init__(
-            msgspec.structs.replace(config, algorithm=Piece("gossip")), on_progress=self._note, on_notice=self._notice
+            msgspec.structs.replace(config, algorithm=ComponentSpec("gossip")),
+            on_progress=self._note,
+            on_notice=self._notice,
         )
         self.stage = ""
         self._step_times: list[float] = []
@@ -85,21 +87,21 @@ class TrialTrainer(Trainer):
     def _mean_bytes(self) -> tuple[tuple[int, int], ...]:
         """Return `Trial.mean_bytes`. Many algorithms send their largest channels rarely, or only in a warm-up."""
         algorithm = algorithms.build(self._algorithm.name, self._algorithm.params)
-        message = MessageForm(algorithm.channels, self._space)
+        message = MessageLayout(algorithm.channels, self._space)
         if isinstance(algorithm, PublicCopies):
             return ((0, packet_layout(algorithm.codec(self._ctx(0, degree=0)).layout(message.width)).size_bytes),)
         return () if message.is_model else message.means(snapshot_form(None, message).sizes_bytes)
 
     def _message_bytes(self) -> int:
         channels = algorithms.build(self._algorithm.name, self._algorithm.params).channels
-        return snapshot_form(self._model_codec(), MessageForm(channels, self._space)).size_bytes
+        return snapshot_form(self._model_codec(), MessageLayout(channels, self._space)).size_bytes
 
 
-def report_on(request: TrialRequest) -> protocol.Done | protocol.Failed:
+def report_on(request: TrialRequest) -> protocol.CommandDone | protocol.CommandFailed:
     """Run a trial, and return its result or the cause of its failure."""
     tryout = TrialTrainer(request.config, fits_batches=request.fits_batches)
     try:
-        return protocol.Done(1, protocol.encode_result(tryout.result()))
+        return protocol.CommandDone(1, protocol.encode_result(tryout.result()))
     except Exception as error:  # the team's code may raise anything
         message = f"{describe_error(error)}{tryout.stage and f', while {tryout.stage}'}"[: protocol.MAX_TEXT]
-        return protocol.Failed(1, message, traceback=traceback_of_team(error, protocol.MAX_TEXT))
+        return protocol.CommandFailed(1, message, traceback=user_traceback(error, protocol.MAX_TEXT))

@@ -29,14 +29,14 @@ from typing import TYPE_CHECKING, Generic, NoReturn, TypeVar
 import msgspec
 
 from peer.errors import ConfigError, StoreError
-from peer.imports import import_structlog, lasting_objects
+from peer.imports import import_structlog, long_lived_objects
 from peer.train.client import protocol
 from peer.train.client.prewarming import environment_for
 from peer.train.client.trial import TrialRequest
 from peer.train.failures import describe_error, traceback_tail
 
 if TYPE_CHECKING:
-    from peer.train.client.requests import Opened
+    from peer.train.client.requests import TrainerOpened
     from peer.train.client.settings import TrainConfig
     from peer.train.trainer.rounds import Trainer
 
@@ -50,7 +50,7 @@ class InterruptedCommand(Exception):  # noqa: N818  not an error
     """The daemon has stopped waiting for the answer and has sent another command, usually `Close`."""
 
 
-class Channel:
+class DaemonChannel:
     """The worker's blocking end of the socket pair."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -59,7 +59,7 @@ class Channel:
         self._next_progress_at = 0.0
         self._stage = ""
         self._in_command = False
-        self._frames = protocol.Frames()
+        self._frames = protocol.FrameDecoder()
         self._waiting: deque[protocol.AnyCommand] = deque()
         self._is_hurried = False
 
@@ -92,12 +92,12 @@ class Channel:
         is_hurried, self._is_hurried = self._is_hurried, False
         return is_hurried
 
-    def send(self, report: protocol.Report) -> None:
+    def send(self, report: protocol.WorkerMessage) -> None:
         with self._sending:
             self._socket.sendall(protocol.encode_frame(report))
 
     def notice(self, event: str, detail: str) -> None:
-        self.send(protocol.Notice(event, detail[: protocol.MAX_TEXT]))
+        self.send(protocol.WorkerNotice(event, detail[: protocol.MAX_TEXT]))
 
     def progress(self, stage: str, done: int = 0, total: int = 0) -> None:
         """Send a heartbeat, at most one per `PROGRESS_INTERVAL_S` and stage. Raises `InterruptedCommand`."""
@@ -106,10 +106,10 @@ class Channel:
             return
         self._stage = stage
         self._next_progress_at = now + PROGRESS_INTERVAL_S
-        self.send(protocol.Progress(stage, done, total))
+        self.send(protocol.CommandProgress(stage, done, total))
         if self._in_command:
             self._poll()
-            if not all(isinstance(command, protocol.Over) for command in self._waiting):
+            if not all(isinstance(command, protocol.EndTraining) for command in self._waiting):
                 raise InterruptedCommand
 
 
@@ -120,10 +120,10 @@ def main(arguments: list[str]) -> int:
     connection.set_inheritable(False)
     temporary: list[Path] = []
     end_with_daemon(connection, temporary)
-    channel = Channel(connection)
+    channel = DaemonChannel(connection)
     try:
         if len(arguments) > 1:
-            _start_as_spare(channel, int(arguments[1]), temporary)
+            _start_prewarmed(channel, int(arguments[1]), temporary)
         _serve(channel)
     except (BrokenPipeError, ConnectionResetError):
         return 0  # the daemon has ended while we were answering
@@ -160,7 +160,7 @@ def _wait_and_end(fd: int, temporary: Sequence[Path]) -> None:
     os._exit(1)
 
 
-class Service(Generic[T]):
+class CommandServer(Generic[T]):
     """Answers the daemon's commands. The first command creates the trainer with `new_trainer`.
 
     Exceptions of the types in `fatal` are not reported. They end this process. `on_open` is called once, when the
@@ -169,10 +169,10 @@ class Service(Generic[T]):
 
     def __init__(
         self,
-        channel: Channel,
+        channel: DaemonChannel,
         new_trainer: Callable[[TrainConfig], T],
         fatal: tuple[type[Exception], ...] = (),
-        on_open: Callable[[Opened], None] = lambda _: None,
+        on_open: Callable[[TrainerOpened], None] = lambda _: None,
     ) -> None:
         self.trainer: T | None = None  # set when it is open
         self._channel = channel
@@ -184,7 +184,7 @@ class Service(Generic[T]):
         """Run `command` and send the answer, unless the daemon has stopped waiting for it."""
         result = self.attempt(command, partial(self._result, command))
         if result is not None:
-            self._channel.send(protocol.Done(command.id, protocol.encode_result(result)))
+            self._channel.send(protocol.CommandDone(command.id, protocol.encode_result(result)))
 
     def attempt(self, command: protocol.Command, operation: Callable[[], R]) -> R | None:
         """Return the result of `operation`. If it fails, report that as the answer to `command` and return None."""
@@ -195,12 +195,12 @@ class Service(Generic[T]):
         except self._fatal:
             raise
         except StoreError as error:
-            failed = protocol.Failed(command.id, describe_error(error)[: protocol.MAX_TEXT], is_disk=True)
+            failed = protocol.CommandFailed(command.id, describe_error(error)[: protocol.MAX_TEXT], is_disk=True)
         except ConfigError as error:
-            failed = protocol.Failed(command.id, describe_error(error)[: protocol.MAX_TEXT], is_unfit=True)
+            failed = protocol.CommandFailed(command.id, describe_error(error)[: protocol.MAX_TEXT], is_unfit=True)
         except Exception as error:  # the team's code may raise anything; the daemon then ends this process
             message = describe_error(error)[: protocol.MAX_TEXT]
-            failed = protocol.Failed(command.id, message, traceback=traceback_tail(error, protocol.MAX_TEXT))
+            failed = protocol.CommandFailed(command.id, message, traceback=traceback_tail(error, protocol.MAX_TEXT))
         self._channel.send(failed)
         return None
 
@@ -214,16 +214,16 @@ class Service(Generic[T]):
                 self._channel.notice("checkpoint_not_saved", str(error))
 
     def _result(self, command: protocol.Command) -> msgspec.Struct:
-        if isinstance(command, protocol.Open) and self.trainer is not None:
-            return self.trainer.go_on(command.config)
-        if isinstance(command, protocol.Open):
+        if isinstance(command, protocol.OpenTrainer) and self.trainer is not None:
+            return self.trainer.reconfigure(command.config)
+        if isinstance(command, protocol.OpenTrainer):
             opening = self._new_trainer(command.config)
             opened = opening.open()
             self.trainer = opening
             self._on_open(opened)
             return opened
         assert self.trainer is not None, "the first command is Open"
-        assert isinstance(command, protocol.Do), f"no answer to {command!r}"
+        assert isinstance(command, protocol.RunRequest), f"no answer to {command!r}"
         answer: msgspec.Struct = self.trainer.do(command.request)
         return answer
 
@@ -232,7 +232,7 @@ class Service(Generic[T]):
 def _import_torch() -> Exception | None:
     """Import torch and the trainer. Return the error, if any, because a second attempt would fail in another way."""
     try:
-        with lasting_objects():
+        with long_lived_objects():
             import_structlog()
             importlib.import_module("peer.train.trainer.kinds")
     except Exception as error:  # a broken installation may raise anything
@@ -240,7 +240,7 @@ def _import_torch() -> Exception | None:
     return None
 
 
-def _start_as_spare(channel: Channel, terminal: int, temporary: list[Path]) -> None:
+def _start_prewarmed(channel: DaemonChannel, terminal: int, temporary: list[Path]) -> None:
     """Import torch, and run the trial on standard input if there is one. Its folder is in `temporary` meanwhile."""
     os.set_inheritable(terminal, False)
     _import_torch()
@@ -258,9 +258,9 @@ def _start_as_spare(channel: Channel, terminal: int, temporary: list[Path]) -> N
         os.close(terminal)
 
 
-def _tried(request: TrialRequest) -> protocol.Report:
+def _tried(request: TrialRequest) -> protocol.WorkerMessage:
     if (error := _import_torch()) is not None:
-        return protocol.Failed(1, describe_error(error)[: protocol.MAX_TEXT])
+        return protocol.CommandFailed(1, describe_error(error)[: protocol.MAX_TEXT])
     from peer.train.trainer.trial_worker import report_on
 
     return report_on(request)
@@ -273,18 +273,18 @@ def _print_to(descriptor: int) -> None:
     os.close(descriptor)
 
 
-def _serve(channel: Channel) -> None:
-    service = Service(channel, partial(_new_trainer, channel))
+def _serve(channel: DaemonChannel) -> None:
+    service = CommandServer(channel, partial(_new_trainer, channel))
     channel.progress("starting")
     for command in channel.commands():
         if isinstance(command, protocol.Close):
             service.close()
             return
-        if not isinstance(command, protocol.Over):
+        if not isinstance(command, protocol.EndTraining):
             service.answer(command)
 
 
-def _new_trainer(channel: Channel, config: TrainConfig) -> Trainer:
+def _new_trainer(channel: DaemonChannel, config: TrainConfig) -> Trainer:
     os.environ.update(environment_for(config.train.threads))
     if (error := _import_torch()) is not None:
         raise error

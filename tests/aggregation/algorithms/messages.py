@@ -6,7 +6,7 @@ from aggregation.algorithms import registry
 from aggregation.method import Method
 from aggregation.mixers import registry as mixers
 from aggregation.neighbourhood import Gathered, Inbox, Meta
-from aggregation.store import MessageForm
+from aggregation.store import MessageLayout
 from tests.aggregation.algorithms.swarm import Swarm
 
 
@@ -17,7 +17,7 @@ class Sending(Swarm):
         super().__init__(W, "gossip", **options)
         self.algorithm = kind(kind.Config(**params)) if isinstance(kind, type) else registry.build(kind, params)
         self.rules = {channel.name: mixers.build("linear") for channel in self.algorithm.channels}
-        self.form = MessageForm(self.algorithm.channels, self.ctx().space)
+        self.form = MessageLayout(self.algorithm.channels, self.ctx().space)
         self.store["x"][:] = self.store["x"][0].clone()
         self.method().init(self.store, self.ctx())
 

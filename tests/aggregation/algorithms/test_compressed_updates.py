@@ -6,12 +6,12 @@ import torch
 
 from aggregation.algorithms.compressed_updates import DeepGradientCompression, OneBitAdam
 from aggregation.errors import ConditionError
-from aggregation.store import MessageForm
+from aggregation.store import MessageLayout
 from peer.train.trainer.snapshots import snapshot_form
 from tests.aggregation.algorithms.messages import Sending, complete
 from tests.aggregation.algorithms.swarm import WIDTH
 from tests.conformance.cases import space
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 N = 4
 
@@ -34,7 +34,7 @@ def are_equal(swarm):
 
 def sizes(algorithm, exchanges, width=100_000):
     """Return the bytes per parameter of the snapshots in these exchanges."""
-    form = MessageForm(algorithm.channels, space(width))
+    form = MessageLayout(algorithm.channels, space(width))
     files = snapshot_form(None, form)
     assert files.size_bytes == max(files.sizes_bytes)
     return [files.sizes_bytes[form.level(exchange, 0)] / width for exchange in exchanges]
@@ -138,7 +138,7 @@ def test_a_peer_that_missed_the_warm_up_waits_for_model_and_variance():
 
 def test_one_bit_adam_rejects_a_second_optimizer():
     with pytest.raises(ConditionError, match="use step 'sgd'"):
-        adam().algorithm.require(Piece("adam"), None)
+        adam().algorithm.require(ComponentSpec("adam"), None)
 
 
 @pytest.mark.parametrize("make", [dgc, adam])

@@ -20,7 +20,7 @@ from tests.conformance.algorithm_runs import Swarm as LossySwarm
 from tests.conformance.codec_checks import SPACE as CODEC_SPACE
 from tests.conformance.codec_checks import context, vectors
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # DES-LOC: what is averaged when, and what becomes of a coordinate that only others have learned.
 
@@ -76,7 +76,7 @@ def test_periods_and_steps_that_do_not_fit_are_refused():
     with pytest.raises(BadParameterError, match="must divide the other"):
         registry.build("des-loc", {"mean_every": 2, "squares_every": 3})
     with pytest.raises(ConditionError, match="local step 'adam'"):
-        registry.build("des-loc").require(Piece("sgd"), None)
+        registry.build("des-loc").require(ComponentSpec("sgd"), None)
 
 
 def test_what_a_neighbour_calls_squares_is_never_negative():

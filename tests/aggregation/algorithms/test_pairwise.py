@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from aggregation.algorithms import registry
 from aggregation.algorithms.base import Pattern
-from aggregation.algorithms.pairwise import STATE, asks_for_graph, fitted
+from aggregation.algorithms.pairwise import STATE, asks_for_graph, fit_to_graph
 from aggregation.mixers import registry as mixers
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta
 from aggregation.store import Delivery, Store
@@ -20,7 +20,7 @@ from tests.conformance.cases import space
 from tests.conformance.codec_checks import SPACE, context
 from tests.topology.test_spectra import cycle
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 from topology.spectra import chi
 
 # AD-PSGD and A²CiD²: exchanges of two.
@@ -177,16 +177,16 @@ def test_where_the_graph_is_complete_the_momentum_does_nothing():
 
 
 def test_momentum_is_fitted_to_a_graph_when_it_is_known():
-    unfitted = Piece("acid")
+    unfitted = ComponentSpec("acid")
     plain = registry.build(unfitted.name, unfitted.params).config
     assert (plain.eta, plain.alpha_tilde) == (0.0, 0.5)
     assert asks_for_graph(unfitted)
     graph = cycle(8)
-    fit = fitted(unfitted, graph, 1.0, is_optimal=False)
+    fit = fit_to_graph(unfitted, graph, 1.0, is_optimal=False)
     assert fit.algorithm.params == RING8, "each is in two edges, which are used half a time each"
     assert fit.least_of(graph.nodes[0]) == 0.0, "it does not diverge"
     assert registry.build("acid", fit.algorithm.params).config.alpha_tilde == pytest.approx(0.988, abs=0.001)
-    assert fitted(fit.algorithm, graph, 9.0, is_optimal=False).algorithm == fit.algorithm, "what was given stays"
+    assert fit_to_graph(fit.algorithm, graph, 9.0, is_optimal=False).algorithm == fit.algorithm, "what was given stays"
     with pytest.raises(BadParameterError, match="both chi1 and chi2, or neither"):
         registry.check("acid", {"chi1": 1.0})
 

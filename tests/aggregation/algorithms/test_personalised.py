@@ -20,7 +20,7 @@ from aggregation.store import Store
 from tests.conformance.cases import Bowl, case
 from tests.conformance.codec_checks import context, vectors
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 # Cautious collaboration against its formulas with plain lists, and what it is for.
 
@@ -210,9 +210,9 @@ def test_rates_differ_at_first_and_scale_the_gradient():
 
 def test_what_it_would_do_nothing_for_is_refused():
     with pytest.raises(ConditionError, match="'adam'"):
-        registry.build("pbt").require(Piece("adam"), None)
+        registry.build("pbt").require(ComponentSpec("adam"), None)
     with pytest.raises(ConditionError, match="outer"):
-        registry.build("pbt").require(Piece("sgd"), Piece("diloco"))
+        registry.build("pbt").require(ComponentSpec("sgd"), ComponentSpec("diloco"))
 
 
 # Knowledge fusion against its formulas with plain lists, and what it promises.
@@ -694,6 +694,6 @@ def test_what_it_needs_is_said_in_one_line():
     with pytest.raises(NeedsError, match="embedded"):
         algorithm.outbox(store, replace(ctx(range(NODES)), embedded=None), None)
     with pytest.raises(ConditionError, match="exact as they are"):
-        algorithm.require(Piece("sgd"), Piece("slowmo"))
+        algorithm.require(ComponentSpec("sgd"), ComponentSpec("slowmo"))
     with pytest.raises(SpaceError, match="no linear layer"):
         algorithm.channels[0].width(ParamSpace([Segment("kernel", 0, (2, 2, 2), "weight")]))

@@ -8,13 +8,13 @@ import torch
 
 from aggregation.algorithms import registry
 from aggregation.algorithms.progress import ERROR, HAS_MEAN, MEAN, RANKS, RoundedFactors, mean_rank
-from aggregation.codecs.composite import sparing_buffers
+from aggregation.codecs.composite import with_exact_buffers
 from aggregation.method import Composition
 from aggregation.neighbourhood import Gathered, Inbox, Meta
 from aggregation.param_space import ParamSpace, Segment
-from aggregation.store import MessageForm, Store
+from aggregation.store import MessageLayout, Store
 from tests.conformance.codec_checks import context, vectors
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 NODES, WIDTH, STEPS, LR = 3, 24 * 32 + 8, 4, 0.1
 SPACE = ParamSpace(
@@ -34,7 +34,9 @@ class Swarm:
     """Three peers on a complete graph, with the losses ½‖x − target‖²."""
 
     def __init__(self, name="shared-progress", outer=None, **params):
-        self.method = Composition(algorithm=Piece(name, params), weights=Piece("uniform"), outer=outer).build()
+        self.method = Composition(
+            algorithm=ComponentSpec(name, params), weights=ComponentSpec("uniform"), outer=outer
+        ).build()
         self.st = Store(x=START.repeat(NODES, 1))
         self.method.init(self.st, CTX)
 
@@ -70,7 +72,7 @@ def test_with_overlap_the_outer_step_gets_the_progress_of_the_round_before():
     """Algorithm 2 of DiLoCoX without compression, with torch's Nesterov momentum as the outer optimizer."""
     anchor = START[0, TRAINED].clone()
     outer = torch.optim.SGD([anchor], lr=0.3, momentum=0.8, nesterov=True)
-    swarm = Swarm(outer=Piece("diloco", {"lr": 0.3, "momentum": 0.8}))
+    swarm = Swarm(outer=ComponentSpec("diloco", {"lr": 0.3, "momentum": 0.8}))
     late = -progress_from(anchor).mean(dim=0)
     swarm.train()
     for t in range(6):
@@ -85,7 +87,7 @@ def test_with_overlap_the_outer_step_gets_the_progress_of_the_round_before():
 
 
 def test_the_mix_of_models_builds_no_outer_momentum():
-    swarm = Swarm(outer=Piece("diloco"))
+    swarm = Swarm(outer=ComponentSpec("diloco"))
     swarm.st["x"][0, TRAINED] += 3.0
     swarm.mix(swarm.sent(has_model=True))
     assert_all_have(swarm.st, START[0, TRAINED] + 1.0)
@@ -208,7 +210,7 @@ def test_rank_and_local_steps_follow_the_window_two_rounds_later():
         swarm.st[MEAN][:, :768] = (pattern * (torch.arange(32) < rank)).flatten()
         swarm.st[HAS_MEAN] = torch.ones(NODES, dtype=torch.bool)
         algorithm.finish(swarm.st, ctx)
-    sizes = [1 + sparing_buffers(RoundedFactors(r, 8), SPACE).num_bytes(WIDTH) for r in (6, 6, 6, 3, 2, 1, 3, 5)]
+    sizes = [1 + with_exact_buffers(RoundedFactors(r, 8), SPACE).num_bytes(WIDTH) for r in (6, 6, 6, 3, 2, 1, 3, 5)]
     assert lengths == sizes
     assert steps == [math.ceil(100 * size / sizes[0]) for size in sizes]
 
@@ -226,6 +228,6 @@ def test_peers_with_different_ranks_read_each_other():
 
 
 def test_most_messages_of_dilocox_have_no_model():
-    form = MessageForm(registry.build("dilocox").channels, SPACE)
+    form = MessageLayout(registry.build("dilocox").channels, SPACE)
     with_model = [t for t in range(120) if "x" in [channel.name for channel in form.levels[form.level(t, 120)]]]
     assert with_model == [49, 99, 119]

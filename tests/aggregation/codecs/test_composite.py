@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aggregation.codecs import registry
-from aggregation.codecs.composite import choose, sparing_buffers
+from aggregation.codecs.composite import choose, with_exact_buffers
 from aggregation.errors import PacketError, ShapeError
 from aggregation.param_space import ParamSpace, Segment
 from tests.conformance import codec_checks as checks
@@ -116,7 +116,7 @@ ONLY = ParamSpace([Segment("mean", 0, (5,), "buffer")])
 @pytest.mark.parametrize("name", registry.names())
 def test_buffers_are_exact_and_the_rest_is_the_codecs(name):
     codec, v = registry.build(name), vectors(3, 77)
-    spared = sparing_buffers(codec, MIXED)
+    spared = with_exact_buffers(codec, MIXED)
     packet = spared.encode(v, context(3))
     values, sent = spared.decode(spared.packet_from(packet.to_bytes(), 77, rows=3))
     trained = torch.cat([torch.arange(60), torch.arange(65, 72)])
@@ -133,8 +133,8 @@ def test_buffers_are_exact_and_the_rest_is_the_codecs(name):
 
 def test_a_model_without_buffers_has_the_codec_itself_and_one_of_buffers_only_has_none():
     codec = registry.build("top-k")
-    assert type(sparing_buffers(codec, checks.SPACE)) is type(codec)
-    only = sparing_buffers(codec, ONLY)
+    assert type(with_exact_buffers(codec, checks.SPACE)) is type(codec)
+    only = with_exact_buffers(codec, ONLY)
     v = vectors(2, 5)
     assert torch.equal(only.decode(only.encode(v, context(2)))[0], v)
     assert only.delta(5) == 1.0

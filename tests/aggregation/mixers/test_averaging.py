@@ -18,7 +18,7 @@ from aggregation.param_space import ParamSpace, Segment
 from aggregation.weights import registry as weights_registry
 from aggregation.weights.base import weigh
 from tests.conformance.cases import case, space
-from topology.errors import BadParameterError, PieceError
+from topology.errors import BadParameterError, ComponentError
 
 # The mean over who sent a coordinate: a plain twin, and how it differs from leaving the weight with oneself.
 
@@ -56,10 +56,10 @@ def test_coverage_mean_the_plain_twin_gives_the_same(seed, fraction):
 
 def test_complete_messages_are_averaged_as_by_linear():
     c = case()
-    expected = registry.build("linear")(c.hood(), c.ctx)
-    torch.testing.assert_close(MEAN(c.hood(), c.ctx), expected, rtol=0, atol=1e-6)
+    expected = registry.build("linear")(c.neighbourhood(), c.ctx)
+    torch.testing.assert_close(MEAN(c.neighbourhood(), c.ctx), expected, rtol=0, atol=1e-6)
     everything = torch.ones(c.v.shape, dtype=torch.bool)
-    assert torch.equal(MEAN(Neighbourhood.dense(c.own, c.v, c.meta, everything), c.ctx), MEAN(c.hood(), c.ctx))
+    assert torch.equal(MEAN(Neighbourhood.dense(c.own, c.v, c.meta, everything), c.ctx), MEAN(c.neighbourhood(), c.ctx))
 
 
 def test_what_nobody_sent_stays_as_it_is_to_the_bit():
@@ -295,7 +295,7 @@ def test_behind_a_selecting_rule_average_and_target_are_of_the_selected():
 
 @pytest.mark.parametrize("rule", [{}, {"name": "median"}, {"name": "nna", "g": 2}, {"name": "typo"}])
 def test_a_rule_that_cannot_be_used_is_refused_when_settings_are_read(rule):
-    with pytest.raises(PieceError):
+    with pytest.raises(ComponentError):
         registry.check("variance-corrected", {"rule": rule})
 
 
@@ -329,11 +329,11 @@ def test_weights_that_do_not_count_do_not_count():
 
 def test_pieces_of_the_width_change_no_more_than_rounding():
     c = case(width=101)
-    whole = registry.build("variance-corrected")(c.hood(), c.ctx)
+    whole = registry.build("variance-corrected")(c.neighbourhood(), c.ctx)
     for entries in (1, 13, 64):
         mixer = VarianceCorrected(VarianceCorrected.Config())
         mixer.chunk_entries = entries
-        torch.testing.assert_close(mixer(c.hood(), c.ctx), whole, rtol=1e-6, atol=1e-7)
+        torch.testing.assert_close(mixer(c.neighbourhood(), c.ctx), whole, rtol=1e-6, atol=1e-7)
 
 
 def test_what_did_not_arrive_counts_as_ones_own():
@@ -566,13 +566,13 @@ def test_a_message_of_which_a_part_is_missing_counts_as_not_heard():
     mixed = MIXER(Neighbourhood.dense(c.own, c.v, c.meta, cov), c.ctx)
     c.meta.ok[-1, 2] = False
     c.meta.w[-1, 2] = 0
-    assert torch.equal(mixed, MIXER(c.hood(), c.ctx))
+    assert torch.equal(mixed, MIXER(c.neighbourhood(), c.ctx))
 
 
 def test_a_space_without_adapters_is_refused():
     c = case(width=9)
     with pytest.raises(SpaceError, match="lora"):
-        MIXER(c.hood(), c.ctx)
+        MIXER(c.neighbourhood(), c.ctx)
     wide = [Segment("lora_a", 0, (4, 3), "lora_a"), Segment("lora_b", 12, (5, 4), "lora_b")]
     with pytest.raises(SpaceError, match="with r <= in"):
         _ = ParamSpace(wide).adapters

@@ -9,7 +9,7 @@ from aggregation.mixers.aggregate import aggregate
 from aggregation.mixers.averaging import Linear
 from aggregation.mixers.base import CoefMixer, FullMixer
 from aggregation.mixers.stats import stats_of
-from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood, Rows
+from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood, VectorValues
 from tests.aggregation.mixers.one_node import NO_CONTEXT
 from tests.conformance.cases import case, space
 from tests.conformance.test_mixers import Nearest
@@ -106,7 +106,7 @@ def test_every_product_is_counted_once_whatever_the_blocks(nodes, slots):
 def test_losses_are_those_of_each_slot_and_memory_is_one_model_per_node():
     c, judge = case(), SquaredNorm()
     c.v[~c.meta.ok] = torch.nan
-    s = stats_of(c.hood(), frozenset({"loss"}), with_eval(c, judge))
+    s = stats_of(c.neighbourhood(), frozenset({"loss"}), with_eval(c, judge))
     assert all(models.shape == (5, 1, 101) for models in judge.asked)
     assert all(torch.isfinite(models).all() for models in judge.asked)
     assert len(judge.asked) == 5
@@ -127,7 +127,7 @@ def test_a_partial_model_is_judged_with_own_entries_in_its_gaps():
 def test_slots_that_nobody_shortlists_are_not_judged():
     c, judge = case(nodes=1, heard=1.0), SquaredNorm()
     distances = (c.v - c.own[:, None]).norm(dim=2)[0]
-    mixed = BestOfTheNearest()(c.hood(), with_eval(c, judge))
+    mixed = BestOfTheNearest()(c.neighbourhood(), with_eval(c, judge))
     assert len(judge.asked) == 2
     nearest = c.v[:, distances.argmin()]
     assert torch.equal(judge.asked[1][:, 0], nearest)
@@ -141,7 +141,7 @@ def test_a_loss_that_is_no_number_is_the_worst_of_all():
             return torch.full(models.shape[:2], torch.nan)
 
     c = case()
-    assert torch.isinf(stats_of(c.hood(), frozenset({"loss"}), with_eval(c, Broken())).loss).all()
+    assert torch.isinf(stats_of(c.neighbourhood(), frozenset({"loss"}), with_eval(c, Broken())).loss).all()
 
 
 def test_an_evaluator_that_is_missing_or_wrong_is_named():
@@ -151,9 +151,9 @@ def test_an_evaluator_that_is_missing_or_wrong_is_named():
 
     c = case()
     with pytest.raises(NeedsError, match=r"'loss'.*evaluator"):
-        Best()(c.hood(), with_eval(c, None))
+        Best()(c.neighbourhood(), with_eval(c, None))
     with pytest.raises(ShapeError, match=r"\(5, 1\), got \(5, 2\)"):
-        Best()(c.hood(), with_eval(c, OneTooMany()))
+        Best()(c.neighbourhood(), with_eval(c, OneTooMany()))
 
 
 @pytest.mark.parametrize("rule", [Linear, Nearest])
@@ -162,11 +162,11 @@ def test_what_is_not_finite_is_named_by_node_and_peer(rule, poison):
     c = case(heard=1.0)
     c.v[3, 2, 77] = poison
     with pytest.raises(NotFiniteError, match=r"slot 2 \(peer 14\) of node 3"):
-        rule(None)(c.hood(), c.ctx)
+        rule(None)(c.neighbourhood(), c.ctx)
     c = case(heard=1.0)
     c.own[1, 5] = poison
     with pytest.raises(NotFiniteError, match="own vector of node 1"):
-        rule(None)(c.hood(), c.ctx)
+        rule(None)(c.neighbourhood(), c.ctx)
 
 
 def test_a_sum_that_overflows_is_not_mistaken_for_a_bad_vector():
@@ -183,7 +183,7 @@ def test_dtypes_that_do_not_fit_are_named():
     with pytest.raises(ShapeError, match=r"floating dtype, got torch\.int64"):
         Linear(None)(Neighbourhood.dense(c.own.long(), c.v.long(), c.meta), c.ctx)
     with pytest.raises(ShapeError, match="one dtype"):
-        Rows([c.own[0], c.own[1].double()], 101)
+        VectorValues([c.own[0], c.own[1].double()], 101)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -240,7 +240,7 @@ def test_a_full_rule_drops_slots_with_gaps_unless_it_is_partial():
     assert kept.cov is None
     assert torch.equal(kept.meta.w, c.meta.w * expected)
     assert Partial().usable(h) is h
-    assert Everything().usable(c.hood()).cov is None
+    assert Everything().usable(c.neighbourhood()).cov is None
 
 
 class NeedsThree(Linear):
@@ -296,6 +296,6 @@ def test_a_composition_asks_for_no_more_than_its_parts_read(pre, rule, needs):
     c = case(heard=1.0)
     mixer = registry.build("premixed", {"pre": pre, "rule": {"name": rule}})
     assert mixer.needs == needs
-    mixed = mixer(c.hood(), c.ctx)
+    mixed = mixer(c.neighbourhood(), c.ctx)
     mixer.needs = EVERYTHING
-    torch.testing.assert_close(mixer(c.hood(), c.ctx), mixed, rtol=0, atol=1e-6)
+    torch.testing.assert_close(mixer(c.neighbourhood(), c.ctx), mixed, rtol=0, atol=1e-6)

@@ -285,7 +285,7 @@ def test_no_more_models_are_evaluated_than_asked_for():
 def test_who_is_drawn_depends_on_the_node_and_the_peers_not_on_the_batch():
     mixer = registry.build("bristle", {"candidates": 2})
     c = case()
-    whole = mixer(c.hood(), c.ctx)
+    whole = mixer(c.neighbourhood(), c.ctx)
     for b in range(len(c.own)):
         assert torch.allclose(mixer(*c.single(b)), whole[b : b + 1], rtol=0, atol=1e-6)
     order = torch.tensor([2, 0, 3, 1])
@@ -297,13 +297,13 @@ def test_what_it_needs():
     c = case()
     mixer = registry.build("bristle")
     with pytest.raises(NeedsError, match="evaluator"):
-        mixer(c.hood(), dataclasses.replace(c.ctx, eval=None))
+        mixer(c.neighbourhood(), dataclasses.replace(c.ctx, eval=None))
     no_head = context_with_space([Segment("all", 0, (101,), "weight")], 5)
     with pytest.raises(SpaceError, match="head"):
-        mixer(c.hood(), dataclasses.replace(no_head, eval=BiasIsScore()))
+        mixer(c.neighbourhood(), dataclasses.replace(no_head, eval=BiasIsScore()))
     other = context_with_space([Segment("all", 0, (94,), "weight"), Segment("head", 94, (7,), "head")], 5)
     with pytest.raises(SpaceError, match="classes"):
-        mixer(c.hood(), dataclasses.replace(other, eval=BiasIsScore()))
+        mixer(c.neighbourhood(), dataclasses.replace(other, eval=BiasIsScore()))
 
 
 @pytest.mark.parametrize(

@@ -134,7 +134,7 @@ def test_the_order_of_slots_changes_no_bit():
     c = case(heard=1.0)
     order = torch.tensor([2, 0, 3, 1])
     moved = MEDIAN(Neighbourhood.dense(c.own, c.v[:, order], c.meta.slots(order)), c.ctx)
-    assert torch.equal(moved, MEDIAN(c.hood(), c.ctx))
+    assert torch.equal(moved, MEDIAN(c.neighbourhood(), c.ctx))
 
 
 def test_too_few_neighbours():
@@ -148,7 +148,7 @@ def test_what_is_not_finite_is_not_trimmed_in_silence(poison):
     c = case(heard=1.0)
     c.v[1, 2, 3] = poison
     with pytest.raises(NotFiniteError, match=r"slot 2 .* of node 1"):
-        MEDIAN(c.hood(), c.ctx)
+        MEDIAN(c.neighbourhood(), c.ctx)
 
 
 def test_float64_stays_float64():
@@ -210,7 +210,7 @@ def test_kept_weights_are_the_shares_of_the_coordinates_in_which_a_slot_is_the_m
 
 def test_too_few_for_f_leaves_the_median_of_who_is_there():
     c = case(heard=0.5)
-    assert torch.equal(trimmed(9)(c.hood(), c.ctx), registry.build("median")(c.hood(), c.ctx))
+    assert torch.equal(trimmed(9)(c.neighbourhood(), c.ctx), registry.build("median")(c.neighbourhood(), c.ctx))
 
 
 def test_conditions():

@@ -11,7 +11,7 @@ from aggregation.mixers.aggregate import aggregate
 from aggregation.mixers.base import combine
 from aggregation.mixers.coordinates import Median
 from aggregation.mixers.stats import BLOCK, stats_of
-from aggregation.neighbourhood import Dense, Gathered, Meta, Neighbourhood, Rows
+from aggregation.neighbourhood import Dense, Gathered, Meta, Neighbourhood, VectorValues
 from peer.native import MIXING
 from tests.aggregation.mixers.one_node import NO_CONTEXT
 
@@ -22,7 +22,7 @@ class InPieces(Dense):
     """Stands for values in files: the C code must read a subclass through `slot`."""
 
 
-class Mapped(Rows):
+class Mapped(VectorValues):
     """Stands for snapshots, which release their pages in `slot`."""
 
     reads = 0
@@ -60,7 +60,7 @@ def hood(kind, b, k, w, *, gaps=False):
         "gathered": Gathered(x_NW, ids_BK),
         "dense": Dense(x_NW[ids_BK]),
         "pieces": InPieces(x_NW[ids_BK]),
-        "rows": Rows(list(x_NW[ids_BK[0]]), w),
+        "rows": VectorValues(list(x_NW[ids_BK[0]]), w),
         "mapped": Mapped(list(x_NW[ids_BK[0]]), w),
     }
     return Neighbourhood(x_NW[:b], values[kind], meta)

@@ -401,10 +401,10 @@ def test_nodes_that_are_new_and_nodes_that_are_not_go_together():
     mixer(Neighbourhood.dense(sub["x"], c.v[old] + 1, c.meta.rows(old)), c.ctx.rows(old), sub)
     store.put(old, sub)
     apart = [store.take(torch.tensor([b])) for b in range(5)]
-    together = mixer(c.hood(), c.ctx, store)
+    together = mixer(c.neighbourhood(), c.ctx, store)
     for b, alone in enumerate(apart):
         row = torch.tensor([b])
-        single = mixer(c.hood().rows(row), c.ctx.rows(row), alone)
+        single = mixer(c.neighbourhood().rows(row), c.ctx.rows(row), alone)
         torch.testing.assert_close(single, together[b : b + 1], rtol=0, atol=1e-6)
     assert store["update_clustering.num_mixes"].tolist() == [1, 2, 1, 1, 2]
 
@@ -413,7 +413,7 @@ def test_the_anchor_is_not_the_model_that_training_changes_in_place():
     mixer = registry.build("update-clustering", {"pace": 1.0})
     c = case(width=4)
     store = Store(x=c.own.clone())
-    store["x"] = mixer(c.hood(), c.ctx, store)
+    store["x"] = mixer(c.neighbourhood(), c.ctx, store)
     mixed = store["x"].clone()
     store["x"] += 100
     torch.testing.assert_close(store["update_clustering.anchor"], mixed)

@@ -11,13 +11,13 @@ from aggregation.steps import check_schedule, registry
 from tests.train.samples import changed
 from tests.train.team import opened, team
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 PAIRS = "def data(path): return pairs()"
 COSINE = {"lr": 0.5, "schedule": "cosine", "warmup": 3, "final": 0.1}
 
 
-def rates(step: Piece, total: int, count: int = 0) -> list[float]:
+def rates(step: ComponentSpec, total: int, count: int = 0) -> list[float]:
     return Composition(step=step).build(total).step.rate(torch.arange(count or total)).tolist()
 
 
@@ -37,28 +37,30 @@ def test_each_step_has_the_rates_of_the_schedulers_of_torch(name, schedule):
         both.step()
     params = {**COSINE, "schedule": schedule}
     params = {"step": {"name": "adam", **params}} if name == "growing-batches" else params
-    assert rates(Piece(name, params), 20) == pytest.approx(expected)
+    assert rates(ComponentSpec(name, params), 20) == pytest.approx(expected)
 
 
 def test_a_warm_up_needs_no_last_round():
-    assert rates(Piece("sgd", {"lr": 0.3, "warmup": 2}), 0, 4) == pytest.approx([0.1, 0.2, 0.3, 0.3])
+    assert rates(ComponentSpec("sgd", {"lr": 0.3, "warmup": 2}), 0, 4) == pytest.approx([0.1, 0.2, 0.3, 0.3])
 
 
 @pytest.mark.parametrize("total", [0, 12, 1000])
 def test_a_schedule_with_a_length_keeps_its_final_rate_in_added_rounds(total):
-    step = Piece("sgd", {**COSINE, "rounds": 10})
-    assert rates(step, total, 12) == pytest.approx([*rates(Piece("sgd", COSINE), 10), 0.05, 0.05])
+    step = ComponentSpec("sgd", {**COSINE, "rounds": 10})
+    assert rates(step, total, 12) == pytest.approx([*rates(ComponentSpec("sgd", COSINE), 10), 0.05, 0.05])
 
 
 @pytest.mark.parametrize(("total", "says"), [(0, "set rounds.total"), (4, "has 4 in all and warmup = 3")])
-@pytest.mark.parametrize("step", [Piece("sgd", COSINE), Piece("growing-batches", {"step": {"name": "sgd", **COSINE}})])
+@pytest.mark.parametrize(
+    "step", [ComponentSpec("sgd", COSINE), ComponentSpec("growing-batches", {"step": {"name": "sgd", **COSINE}})]
+)
 def test_a_schedule_that_cannot_fall_is_rejected(step, total, says):
     with pytest.raises(BadParameterError, match=says):
         check_schedule(step, total)
 
 
 def test_a_trainer_follows_the_schedule_through_a_restart_new_settings_and_added_rounds(tmp_path):
-    step = Piece("sgd", COSINE)
+    step = ComponentSpec("sgd", COSINE)
     config = team(tmp_path / "stopped", PAIRS, step=step, total_rounds=8)
 
     def used(trainer, rounds):
@@ -77,8 +79,8 @@ def test_a_trainer_follows_the_schedule_through_a_restart_new_settings_and_added
     assert used(trainer, range(5, 8)) == rates(step, 8)[5:]
     assert torch.equal(trainer._x, unbroken._x)
 
-    trainer.go_on(changed(config, total_rounds=12))
+    trainer.reconfigure(changed(config, total_rounds=12))
     assert used(trainer, range(8, 10)) == rates(step, 12)[8:10]
-    slower = Piece("sgd", {**COSINE, "lr": 0.1})
-    trainer.go_on(changed(config, total_rounds=12, step=slower))
+    slower = ComponentSpec("sgd", {**COSINE, "lr": 0.1})
+    trainer.reconfigure(changed(config, total_rounds=12, step=slower))
     assert used(trainer, range(10, 12)) == pytest.approx([rates(step, 12)[10] / 5, 0.01])

@@ -11,7 +11,7 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rng, rows_rng
 from aggregation.steps import registry
-from aggregation.steps.variants import climbed
+from aggregation.steps.variants import ascent_point
 from aggregation.store import Store
 from tests.aggregation.steps.rounds import START, TARGETS, Quartics, assert_close, ctx, decayed, gradient, run, twin
 from topology.errors import BadParameterError
@@ -74,8 +74,8 @@ def test_statistics_move_once_per_batch():
 
 def test_a_zero_gradient_climbs_nowhere():
     x = torch.tensor(START)
-    assert torch.equal(climbed(x, torch.zeros_like(x), 0.5), x)
-    assert torch.equal(climbed(x, torch.zeros_like(x), 0.5, adaptive=True), x)
+    assert torch.equal(ascent_point(x, torch.zeros_like(x), 0.5), x)
+    assert torch.equal(ascent_point(x, torch.zeros_like(x), 0.5, adaptive=True), x)
 
 
 @pytest.mark.parametrize("adaptive", [False, True])
@@ -83,7 +83,7 @@ def test_the_climb_has_length_rho_and_raises_the_loss_most(adaptive):
     """Of all points within the ball (in units of |x| when adaptive) a linear loss is largest at the climbed one."""
     x, g = torch.tensor(START, dtype=torch.float64), torch.tensor(TARGETS, dtype=torch.float64) + 1
     unit = x.abs() if adaptive else torch.ones_like(x)
-    epsilon = climbed(x, g, 0.5, adaptive=adaptive) - x
+    epsilon = ascent_point(x, g, 0.5, adaptive=adaptive) - x
     torch.testing.assert_close((epsilon / unit).norm(dim=1), torch.tensor([0.5, 0.5], dtype=torch.float64))
     others = torch.randn(200, *x.shape, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     others = 0.5 * unit * others / others.norm(dim=2, keepdim=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from peer import identity
-from peer.cli.device.backup import packed
+from peer.cli.device.backup import pack_backup
 from peer.cli.device.leave import STATE_FILES, _delete
 from peer.cli.main import EXIT_CONFIG
 from peer.config.peer_file import LogSettings, PeerFile, StoreSettings
@@ -72,7 +72,7 @@ def test_a_restored_device_knows_which_rounds_it_gave_away(ada: Path, says: Says
 
 def test_an_older_backup_is_as_old_as_its_file(ada: Path, says: Says) -> None:
     files = ("identity.key", "membership.json", "peer.toml", "swarm.toml")
-    Path("file").write_bytes(packed({name: (ada / name).read_bytes() for name in files}, None))
+    Path("file").write_bytes(pack_backup({name: (ada / name).read_bytes() for name in files}, None))
     os.utime("file", (0, time.time() - 1e6))
     says("restore", "file", "new")
     assert 9e5 < backup_age_s(Path("new/state")) < 2e6
@@ -83,13 +83,13 @@ def test_what_is_no_backup(ada: Path, says: Says, monkeypatch: pytest.MonkeyPatc
     says("backup", "ada", "sealed", "--passphrase")
     sealed = Path("sealed").read_bytes()
     key = (ada / "identity.key").read_bytes()
-    whole = packed({"identity.key": b"", "peer.toml": b"", "x": " ".join(map(str, range(20_000))).encode()}, None)
+    whole = pack_backup({"identity.key": b"", "peer.toml": b"", "x": " ".join(map(str, range(20_000))).encode()}, None)
     for content in (
         b"",
         b"hello",
         sealed[:-1],
         sealed.partition(b"\n\n")[0] + b"\n\n",
-        packed({"identity.key": key}, None),
+        pack_backup({"identity.key": key}, None),
         whole[:20_000] + b"\xff" * 100 + whole[20_100:],
         whole[:-8] + b"\0" * 8,
     ):

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peer.cli.device.doctor import held_by_others, lines, who_answers
+from peer.cli.device.doctor import held_by_others, lines, probe_addresses
 from peer.cli.main import exit_code_of
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import swarm_id
@@ -42,7 +42,7 @@ def test_a_running_daemon_that_is_well(
 ) -> None:
     its_id = swarm_id(read_swarm_file(device / "swarm.toml")).hex()
     status = msgspec.structs.replace(PUBLIC, swarm_id=its_id)
-    monkeypatch.setattr("peer.control.client.ask", lambda _socket, _path: msgspec.json.encode(status))
+    monkeypatch.setattr("peer.control.client.http_get", lambda _socket, _path: msgspec.json.encode(status))
     monkeypatch.setattr("peer.net.transport.own_ips", lambda: ("25.1.0.7",))
     assert exit_code_of(["doctor", str(device)]) == 0
     out = capsys.readouterr().out
@@ -61,7 +61,7 @@ def test_a_daemon_that_hangs_is_not_taken_for_a_stopped_one(
     def ask(_socket: Path, _path: str) -> bytes:
         raise NoAnswerError("the daemon did not answer within 5 s")
 
-    monkeypatch.setattr("peer.control.client.ask", ask)
+    monkeypatch.setattr("peer.control.client.http_get", ask)
     monkeypatch.setattr("peer.cli.device.doctor.held_by_others", lambda addresses: tuple(addresses))  # by the daemon
     assert exit_code_of(["doctor", str(device)]) == 1
     out = capsys.readouterr().out
@@ -96,7 +96,7 @@ def test_bootstrap_addresses_are_tried() -> None:
         answering = f"/ip4/127.0.0.1/tcp/{there.getsockname()[1]}/p2p/x"
         silent = f"/ip4/127.0.0.1/tcp/{away.getsockname()[1]}"
         skipped = ["/ip4/127.0.0.1/udp/1/quic-v1", "/ip4/1.2.3.4/tcp/1/p2p/r/p2p-circuit/p2p/x", "/ip4/127.0.0.1/tcp/x"]
-        assert who_answers([answering, silent, *skipped]) == ((answering,), (silent,))
+        assert probe_addresses([answering, silent, *skipped]) == ((answering,), (silent,))
 
 
 def test_own_addresses_include_loopback() -> None:
@@ -144,5 +144,5 @@ def test_a_read_only_folder_is_noticed(
 def test_a_changed_swarm_file_beside_a_running_daemon(
     device: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peer.control.client.ask", lambda _socket, _path: msgspec.json.encode(PUBLIC))
+    monkeypatch.setattr("peer.control.client.http_get", lambda _socket, _path: msgspec.json.encode(PUBLIC))
     assert mentions(found_by_doctor(device, capsys)["swarm file"], "changed since … started")

@@ -9,13 +9,13 @@ import pytest
 
 from peer.cli.model.audit import meaning
 from peer.config.swarm_file import MethodSettings, PrivacySettings
-from peer.results.audits import Audited
+from peer.results.audits import AuditResult
 from tests.cli.trained_device import file_task, make_device, trained
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 ONE_SAMPLE = MethodSettings(local_steps=1, batch_size=1)
-DIGITS = Piece("digits-mlp", {"hidden": 8})
+DIGITS = ComponentSpec("digits-mlp", {"hidden": 8})
 WORDS = """
 import torch
 from types import SimpleNamespace
@@ -68,7 +68,7 @@ def test_a_single_sample_comes_back_as_it_is(says):
 
 
 def test_samples_of_all_local_steps_are_counted_where_a_rule_changes_their_number(says):
-    count = Piece("between", {"least": 3})
+    count = ComponentSpec("between", {"least": 3})
     make_device(Path("one"), DIGITS, method=MethodSettings(local_steps=1, batch_size=1, step_count=count))
     found = audited(says, "one")
     assert (found["steps"], found["samples"]) == (3, 3)
@@ -94,7 +94,7 @@ def test_rows_of_a_table_are_shown_side_by_side(says):
     rows = "".join(f"{20 + i},{'fm'[i % 2]},{i % 3 // 2}\n" for i in range(200))
     Path("ill.csv").write_text(f"age,sex,ill\n{rows}")
     params = {"target": "ill", "classes": ["0", "1"], "numbers": ["age"], "categories": {"sex": ["f", "m"]}}
-    make_device(Path("clinic"), Piece("table", params), data=Path("ill.csv").absolute(), method=ONE_SAMPLE)
+    make_device(Path("clinic"), ComponentSpec("table", params), data=Path("ill.csv").absolute(), method=ONE_SAMPLE)
     lines = [line.split() for line in says("audit", "clinic", "--seconds", "1").splitlines()]
     assert ["age", "sex"] in lines
     (real,), (rebuilt,) = ([line[1:] for line in lines if line[:1] == [name]] for name in ("row", "rebuilt"))
@@ -111,7 +111,7 @@ def test_the_table_model_of_new_swarms_is_audited_although_numbers_are_missing(s
         "spares": 8,
         "with_linear": True,
     }
-    make_device(Path("clinic"), Piece("table", params), data=Path("ill.csv").absolute(), method=ONE_SAMPLE)
+    make_device(Path("clinic"), ComponentSpec("table", params), data=Path("ill.csv").absolute(), method=ONE_SAMPLE)
     lines = [line.split() for line in says("audit", "clinic", "--seconds", "1").splitlines()]
     assert ["age", "weight", "blood", "sex"] in lines
     (real,), (rebuilt,) = ([line[1:] for line in lines if line[:1] == [name]] for name in ("row", "rebuilt"))
@@ -141,7 +141,7 @@ def test_words_of_texts_are_named(says):
 
 
 def test_where_audits_do_not_carry_one_line_says_so(says):
-    make_device(Path("copies"), DIGITS, method=MethodSettings(algorithm=Piece("choco")))
+    make_device(Path("copies"), DIGITS, method=MethodSettings(algorithm=ComponentSpec("choco")))
     assert "algorithm 'choco' sends something else" in says("audit", "copies", code=2)
 
 
@@ -154,7 +154,7 @@ def test_where_audits_do_not_carry_one_line_says_so(says):
     ],
 )
 def test_what_the_figures_mean(error, is_private, says):
-    found = Audited(
+    found = AuditResult(
         kind="image", round=1, steps=1, samples=1, searched=1, error=error, by_chance=0.1, is_private=is_private
     )
     assert re.search(says, meaning(found))

@@ -21,8 +21,8 @@ from peer.config.peer_file import ControlSettings
 from peer.control.handlers import content_routes
 from peer.control.server import serve_control
 from peer.errors import IntegrityError
-from peer.status.content import Fetched, ModelRow, Progress, row_of
-from peer.status.prometheus import Metrics
+from peer.status.content import CallProgress, FetchResult, ModelRow, row_of
+from peer.status.prometheus import DaemonMetrics
 from peer.store.content import ContentStore
 from peer.store.content_index import PROVIDED
 from peer.store.ownership import only_one_daemon
@@ -159,7 +159,9 @@ def test_a_damaged_file_is_not_handed_out(device: Path, says: Says, tmp_path: Pa
 
 def test_a_file_that_changes_while_it_is_copied_is_not_handed_out(tmp_path: Path) -> None:
     (tmp_path / "stored").write_bytes(b"other")
-    fetched = Fetched(cid="", path=str(tmp_path / "stored"), size_bytes=5, sha256=hashlib.sha256(b"bytes").hexdigest())
+    fetched = FetchResult(
+        cid="", path=str(tmp_path / "stored"), size_bytes=5, sha256=hashlib.sha256(b"bytes").hexdigest()
+    )
     (tmp_path / "out").write_bytes(b"old")
     with pytest.raises(IntegrityError, match=r"has changed since"):
         copy_out(fetched, tmp_path / "out")
@@ -190,7 +192,7 @@ async def with_daemon(device: Path, work: Callable[[ContentStore, FakeNetwork], 
         serve = partial(serve_control, owner_routes=content_routes(network, store))
         with trio.fail_after(GUARD_S):
             async with trio.open_nursery() as nursery:
-                await nursery.start(serve, settings, a_status, Metrics())
+                await nursery.start(serve, settings, a_status, DaemonMetrics())
                 await trio.to_thread.run_sync(work, store, network)
                 nursery.cancel_scope.cancel()
 
@@ -205,7 +207,7 @@ async def test_through_the_daemon_the_words_are_the_same(device: Path, says: Say
         assert says("store", "pin", cid, device) == f"{cid}: pinned for operator, provided\n"
         assert says("store", "unpin", cid, device) == f"{cid}: not pinned\n"
         assert says("store", "verify", device) == "1 files, 4.0 kB, 0 damaged\n"
-        network.answer = Fetched(cid=cid, path=str(stored.path), size_bytes=3996)
+        network.answer = FetchResult(cid=cid, path=str(stored.path), size_bytes=3996)
         assert says("fetch", cid, device, "-o", "out").strip() == "out"
         assert Path("out").read_bytes() == content(1)
         *told, last = map(json.loads, says("fetch", cid, device, "--json").splitlines())
@@ -225,13 +227,13 @@ async def test_through_the_daemon_the_words_are_the_same(device: Path, says: Say
 
 async def test_progress_arrives_while_the_daemon_works(device: Path) -> None:
     def work(store: ContentStore, network: FakeNetwork) -> None:
-        network.progress = [Progress(done_bytes=10, total_bytes=20, providers=2)]
-        told: list[Progress] = []
+        network.progress = [CallProgress(done_bytes=10, total_bytes=20, providers=2)]
+        told: list[CallProgress] = []
 
         class EnoughError(Exception):
             pass
 
-        def stop(progress: Progress) -> None:
+        def stop(progress: CallProgress) -> None:
             if progress.total_bytes:
                 told.append(progress)
                 raise EnoughError
@@ -246,8 +248,8 @@ async def test_progress_arrives_while_the_daemon_works(device: Path) -> None:
 def test_a_bar_obeys_no_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     for is_shown in (True, False):
         with progress_bar("fetching", is_shown=is_shown) as show:
-            show(Progress(done_bytes=1, total_bytes=0, what="looking[bold]\x1b[2J"))
-            show(Progress(done_bytes=1, total_bytes=2, providers=3))
+            show(CallProgress(done_bytes=1, total_bytes=0, what="looking[bold]\x1b[2J"))
+            show(CallProgress(done_bytes=1, total_bytes=2, providers=3))
         printed = capsys.readouterr()
         assert printed.out == ""
         assert "\x1b" not in printed.err

@@ -20,15 +20,15 @@ from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
 from peer.cli.model.commands import device_in
 from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.learning.trainer_setup import note_secret_mean
-from peer.results.metrics import ClassRow, Measured
+from peer.results.metrics import ClassRow, EvaluationResult
 from peer.status.device import CommonStatus
 from peer.store.content_index import EXCHANGE, newest_for
-from peer.train.export.card import Facts, _readme
+from peer.train.export.card import Provenance, _readme
 from peer.train.tensors import learned_values
 from tests.cli.model.test_content import Says, says, store_of
 from tests.cli.trained_device import file_task, make_device, output_of, trained
 from tests.control.a_status import a_status
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 __all__ = ["says"]
 
@@ -95,9 +95,9 @@ def test_a_folder_says_how_it_is_loaded(
     assert says("export", folder, "-o", tmp_path / "out", "--as", form) == f"{tmp_path / 'out'}  {form}, round 2\n"
     names = {path.name for path in (tmp_path / "out").iterdir()}
     assert names == {"README.md", "murmuration.json", "team.py", file}
-    facts = json.loads((tmp_path / "out" / "murmuration.json").read_text())
-    assert (facts["swarm"], facts["round"], facts["classes"]) == ("clinic", 2, ["no", "yes"])
-    assert facts["measured"][0]["metric"] == "accuracy"
+    provenance = json.loads((tmp_path / "out" / "murmuration.json").read_text())
+    assert (provenance["swarm"], provenance["round"], provenance["classes"]) == ("clinic", 2, ["no", "yes"])
+    assert provenance["measured"][0]["metric"] == "accuracy"
     model = loaded_by_readme(tmp_path / "out", monkeypatch)["model"]
     assert torch.equal(model(ROWS), expected)
     assert model.last.weight.dtype == torch.bfloat16
@@ -126,12 +126,12 @@ def test_an_export_is_as_good_as_its_device_with_batch_normalisation(
 ) -> None:
     """After one round, the running statistics are still nearly those of the new model: they fit no data."""
     folder, out = tmp_path / "clinic", tmp_path / "out"
-    method = MethodSettings(step=Piece("adam", {"lr": 0.02}))
+    method = MethodSettings(step=ComponentSpec("adam", {"lr": 0.02}))
     trained(make_device(folder, file_task(folder, SITE), data=tmp_path, method=method))
     told = json.loads(says("evaluate", folder, tmp_path, "--json"))
     says("export", folder, "-o", out)
-    facts = json.loads((out / "murmuration.json").read_text())
-    assert facts["statistics"] == "local"
+    provenance = json.loads((out / "murmuration.json").read_text())
+    assert provenance["statistics"] == "local"
     assert "update_bn(batches, model)" in (out / "README.md").read_text()
     model = loaded_by_readme(out, monkeypatch)["model"]
     rows, labels = runpy.run_path(str(folder / "team.py"))["data"](tmp_path).tensors
@@ -165,8 +165,10 @@ def test_the_readme_has_the_figure_of_all_members(device, says: Says, tmp_path: 
 def test_the_readme_has_no_auc_of_a_few_samples(healthy: int, is_shown: bool) -> None:
     sizes = {"no": healthy, "yes": 90}
     rows = tuple(ClassRow(name=name, samples=size, precision=1.0, recall=1.0, f1=1.0) for name, size in sizes.items())
-    found = Measured(data="held-out data", samples=90 + healthy, metric="accuracy", value=0.9, classes=rows, auc=0.11)
-    readme = _readme(Facts(swarm="heart", swarm_id="", round=1, form="onnx", measured=(found,)), [])
+    found = EvaluationResult(
+        data="held-out data", samples=90 + healthy, metric="accuracy", value=0.9, classes=rows, auc=0.11
+    )
+    readme = _readme(Provenance(swarm="heart", swarm_id="", round=1, form="onnx", measured=(found,)), [])
     assert ("AUC" in readme) == is_shown
 
 
@@ -207,7 +209,7 @@ def test_one_file_has_the_tensors_by_name(device: tuple[Path, torch.Tensor], say
 
 
 def test_a_bundled_task_loads_with_torch_alone(says: Says, tmp_path: Path) -> None:
-    config = make_device(tmp_path / "digits", Piece("digits-mlp", {"hidden": 8}))
+    config = make_device(tmp_path / "digits", ComponentSpec("digits-mlp", {"hidden": 8}))
     trainer = trained(config)
     says("export", tmp_path / "digits", "-o", tmp_path / "out")
     net = nn.Sequential(nn.Linear(64, 8), nn.ReLU(), nn.Linear(8, 10))
@@ -218,7 +220,9 @@ def test_a_bundled_task_loads_with_torch_alone(says: Says, tmp_path: Path) -> No
 
 def test_a_model_out_of_the_store_or_a_file(says: Says, tmp_path: Path) -> None:
     """What `fetch` writes is a nameless vector; it says how it becomes a model."""
-    own, other = (make_device(tmp_path / name, Piece("digits-mlp", {"hidden": 8}), seed=3) for name in ("own", "other"))
+    own, other = (
+        make_device(tmp_path / name, ComponentSpec("digits-mlp", {"hidden": 8}), seed=3) for name in ("own", "other")
+    )
     trainer = trained(other)
     trainer.train(1)
     with store_of(tmp_path / "own") as store:
@@ -238,7 +242,9 @@ def test_a_model_out_of_the_store_or_a_file(says: Says, tmp_path: Path) -> None:
 def test_a_device_without_checkpoints(says: Says, tmp_path: Path) -> None:
     """Members that are sampled keep the newest average of any of them."""
     folder = tmp_path / "digits"
-    trainer = trained(make_device(folder, Piece("digits-mlp", {"hidden": 8}), protocol=Piece("modest")), rounds=0)
+    trainer = trained(
+        make_device(folder, ComponentSpec("digits-mlp", {"hidden": 8}), protocol=ComponentSpec("modest")), rounds=0
+    )
     assert "no model yet" in says("export", folder, "-o", tmp_path / "model.pt", code=EXIT_FAILED)
     trainer.train(0)
     with store_of(folder) as store:
@@ -249,12 +255,12 @@ def test_a_device_without_checkpoints(says: Says, tmp_path: Path) -> None:
 
 
 def test_a_script_has_its_model_itself(says: Says, tmp_path: Path) -> None:
-    make_device(tmp_path, Piece("script"))
+    make_device(tmp_path, ComponentSpec("script"))
     assert "torch.save(model.state_dict(), 'model.pt')" in says("export", tmp_path, "-o", "x", code=EXIT_CONFIG)
 
 
 def test_fetching_a_model_tells_how_to_use_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    make_device(tmp_path, Piece("digits-mlp"))
+    make_device(tmp_path, ComponentSpec("digits-mlp"))
     (tmp_path / "file").write_bytes(b"1")
     with store_of(tmp_path) as store:
         model = store.add_file(tmp_path / "file", partial(msgspec.structs.replace, kind="snapshot"), in_place=False).cid
@@ -302,9 +308,9 @@ def test_a_model_before_the_secret_merge_is_not_that_of_all_members(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder, out = tmp_path / "digits", tmp_path / "out"
-    secret = Piece("rounds", {"group": True, "secret": True})
+    secret = ComponentSpec("rounds", {"group": True, "secret": True})
     rounds = RoundSettings(total=2, start_members=3)
-    trained(make_device(folder, Piece("digits-mlp", {"hidden": 4}), protocol=secret, rounds=rounds), rounds=2)
+    trained(make_device(folder, ComponentSpec("digits-mlp", {"hidden": 4}), protocol=secret, rounds=rounds), rounds=2)
     device = device_in(folder, None, None)
     for merged, is_of_all in ((None, False), (1, False), (2, True)):
         if merged is not None:
@@ -317,8 +323,10 @@ def test_a_model_before_the_secret_merge_is_not_that_of_all_members(
 
 def test_a_model_of_which_a_part_travels_is_whole(says: Says, tmp_path: Path) -> None:
     """Under a codec that sends a part, and with a layer that stays here, only the checkpoint has all."""
-    method = MethodSettings(selector=Piece("head", {"layers": ["2"]}), codec=Piece("random-k", {"ratio": 0.3}))
-    trainer = trained(make_device(tmp_path / "digits", Piece("digits-mlp", {"hidden": 8}), method=method))
+    method = MethodSettings(
+        selector=ComponentSpec("head", {"layers": ["2"]}), codec=ComponentSpec("random-k", {"ratio": 0.3})
+    )
+    trainer = trained(make_device(tmp_path / "digits", ComponentSpec("digits-mlp", {"hidden": 8}), method=method))
     snapshot = trainer.snapshot().path
     says("export", tmp_path / "digits", "-o", tmp_path / "model.pt")
     net = nn.Sequential(nn.Linear(64, 8), nn.ReLU(), nn.Linear(8, 10))

@@ -20,7 +20,7 @@ from peer.train.trainer.rounds import Trainer
 from tests.cli.model.test_content import Says, says
 from tests.cli.trained_device import file_task, make_device, output_of, trained
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 __all__ = ["says"]
 
@@ -165,7 +165,7 @@ def test_how_good_it_is_class_by_class(device: tuple[Path, Trainer], says: Says,
 
 def test_without_a_file_the_usual_sets_are_named(device: tuple[Path, Trainer], says: Says, tmp_path: Path) -> None:
     assert "held out here (" in says("evaluate", device[0])
-    trained(make_device(tmp_path / "digits", Piece("digits-mlp", {"hidden": 4})))
+    trained(make_device(tmp_path / "digits", ComponentSpec("digits-mlp", {"hidden": 4})))
     assert "on the common test set (497 samples)" in says("evaluate", tmp_path / "digits")
     refused = says("evaluate", tmp_path / "digits", tmp_path / "own.csv", code=EXIT_FAILED)
     assert mentions(refused, "'digits-mlp' … reads no files")
@@ -188,7 +188,7 @@ def test_a_table_as_people_save_it(says: Says, tmp_path: Path, monkeypatch: pyte
         + "".join(f"{n},{'red' if n % 2 else 'blue'},{'=A' if n > 9 else 'b'}\n" for n in range(20))
     )
     params = {"target": "Kind", "classes": ["=A", "b"], "numbers": ["Size"], "categories": {"Colour": ["red", "blue"]}}
-    trained(make_device(tmp_path / "shop", Piece("table", params), data=own), rounds=3)
+    trained(make_device(tmp_path / "shop", ComponentSpec("table", params), data=own), rounds=3)
     clean, odd = tmp_path / "clean.csv", tmp_path / "odd.csv"
     clean.write_text("Size,Colour,Kind\n1.5,red,b\n19,blue,=A\n,red,b\n3,green,b\n")
     odd.write_bytes("\ufeff colour ; SIZE \r\nred;1,5\r\n\r\n Blue ;19\r\nred;\r\ngreen;3\r\n;\r\n".encode())
@@ -209,7 +209,9 @@ def test_a_table_gives_each_probability_and_copies_ids_as_they_are(says: Says, t
     own.write_text("size,kind\n" + "".join(f"{n},{'abc'[n % 3]}\n" for n in range(20)))
     params = {"target": "kind", "classes": ["a", "b", "c"], "numbers": ["size"]}
     trained(
-        make_device(tmp_path / "shop", Piece("table", params), data=own, method=MethodSettings(site_weights="rows")),
+        make_device(
+            tmp_path / "shop", ComponentSpec("table", params), data=own, method=MethodSettings(site_weights="rows")
+        ),
         rounds=1,
     )
     ids = ["007", "", "=1+1", "a,b", *map(str, range(3000))]  # more than one batch

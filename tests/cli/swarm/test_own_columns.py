@@ -10,15 +10,15 @@ import pytest
 from PIL import Image
 
 from peer.cli.swarm import join
-from peer.cli.swarm.join import _settle_data, columns_given, fitted
+from peer.cli.swarm.join import _settle_data, columns_given, map_columns
 from peer.cli.terminal import peer_file_in
 from peer.config.column_map import SAME, ColumnMap
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.template import peer_toml
 from peer.errors import ConfigError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-TASK = Piece("table", {"target": "ill", "classes": ["no", "yes"], "numbers": ["age", "weight"]})
+TASK = ComponentSpec("table", {"target": "ill", "classes": ["no", "yes"], "numbers": ["age", "weight"]})
 
 
 def table(folder: Path, heading: str, word: str = "yes") -> Path:
@@ -28,7 +28,7 @@ def table(folder: Path, heading: str, word: str = "yes") -> Path:
 
 
 def test_what_is_clear_is_taken_and_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    found = fitted(TASK, table(tmp_path, "Age (years),weight,ill", "TRUE"), SAME)
+    found = map_columns(TASK, table(tmp_path, "Age (years),weight,ill", "TRUE"), SAME)
     assert found == ColumnMap({"age": "Age (years)"}, {"ill": {"TRUE": "yes"}})
     assert capsys.readouterr().out == "column  age is 'Age (years)' here\nword    'TRUE' in ill is 'yes'\n"
 
@@ -48,16 +48,18 @@ def test_what_is_clear_is_taken_and_reported(tmp_path: Path, capsys: pytest.Capt
 )
 def test_without_a_terminal_the_error_says_what_to_type(tmp_path: Path, heading: str, word: str, line: str) -> None:
     with pytest.raises(ConfigError, match=line):
-        fitted(TASK, table(tmp_path, heading, word), SAME)
+        map_columns(TASK, table(tmp_path, heading, word), SAME)
 
 
 def test_the_advice_for_an_unknown_class_works(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     data = table(tmp_path, "age,weight,ill", "not sure\n40,80,maybe")
     with pytest.raises(ConfigError) as caught:
-        fitted(TASK, data, SAME)
+        map_columns(TASK, data, SAME)
     assert "--add-class 'not sure'" in capsys.readouterr().err
     values = shlex.split(str(caught.value).split("`")[1])[1::2]
-    assert fitted(TASK, data, columns_given(SAME, (), tuple(values))).values == {"ill": {"not sure": "", "maybe": ""}}
+    assert map_columns(TASK, data, columns_given(SAME, (), tuple(values))).values == {
+        "ill": {"not sure": "", "maybe": ""}
+    }
 
 
 def test_images_of_an_unknown_class_are_found_without_the_model(tmp_path: Path) -> None:
@@ -65,8 +67,8 @@ def test_images_of_an_unknown_class_are_found_without_the_model(tmp_path: Path) 
         (tmp_path / name).mkdir()
         Image.new("RGB", (4, 4)).save(tmp_path / name / "a.png")
     with pytest.raises(ConfigError, match="--add-class 'red fox' -y"):
-        fitted(Piece("images", {"classes": ["cat", "dog"]}), tmp_path, SAME)
-    assert fitted(Piece("images", {"classes": ["cat", "red fox"]}), tmp_path, SAME) == SAME
+        map_columns(ComponentSpec("images", {"classes": ["cat", "dog"]}), tmp_path, SAME)
+    assert map_columns(ComponentSpec("images", {"classes": ["cat", "red fox"]}), tmp_path, SAME) == SAME
 
 
 def test_on_a_terminal_the_owner_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,7 +80,7 @@ def test_on_a_terminal_the_owner_is_asked(tmp_path: Path, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(join, "is_terminal", lambda: True)
     monkeypatch.setattr(click, "prompt", answer)
-    found = fitted(TASK, table(tmp_path, "patient age,kilos,ill", "maybe"), SAME)
+    found = map_columns(TASK, table(tmp_path, "patient age,kilos,ill", "maybe"), SAME)
     assert found == ColumnMap({"age": "patient age", "weight": ""}, {"ill": {"maybe": "yes"}})
     assert len(questions) == 3
 

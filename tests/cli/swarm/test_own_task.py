@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from aggregation.algorithms import registry as algorithms
-from aggregation.store import MessageForm
+from aggregation.store import MessageLayout
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
 from peer.cli.model.commands import device_in
 from peer.cli.swarm.chosen_task import ChosenTask
@@ -22,7 +22,7 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
-from peer.planning.fitting import settings_after, suited
+from peer.planning.fitting import adapt_defaults, settings_after
 from peer.train.client.settings import TrainConfig
 from peer.train.client.trial import Trial
 from peer.train.task import tasks
@@ -35,7 +35,7 @@ from tests.cli.conftest import Says
 from tests.cli.trained_device import trained
 from tests.train.samples import digits
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def test_a_swarm_is_founded_with_a_file(clinic: Says) -> None:
@@ -49,7 +49,10 @@ def test_a_swarm_is_founded_with_a_file(clinic: Says) -> None:
         "test.csv",
     )
     assert (swarm.task.params["sha256"], swarm.task.params["params"]) == (SHA256, {"hidden": 8})
-    assert (swarm.method.selector, swarm.method.step) == (Piece("trained"), Piece("adam", {"lr": 0.001}))
+    assert (swarm.method.selector, swarm.method.step) == (
+        ComponentSpec("trained"),
+        ComponentSpec("adam", {"lr": 0.001}),
+    )
     assert swarm.limits.model_max_bytes == 1024**2
     assert device.data.path == Path("patients.csv").absolute()
     assert device.train.trusts == (SHA256,)
@@ -155,7 +158,7 @@ def test_a_founder_that_only_relays_needs_no_data(clinic: Says) -> None:
     assert Path("clinic/patients.py").exists()
 
 
-SWARM = SwarmFile(name="x", task=Piece("file", {"file": "x.py"}))
+SWARM = SwarmFile(name="x", task=ComponentSpec("file", {"file": "x.py"}))
 TRIAL = Trial(
     samples=3200,
     is_stream=False,
@@ -186,20 +189,20 @@ def test_a_model_fits_the_limit_for_models() -> None:
 
 def test_large_models_are_sent_in_half_precision_where_the_method_allows_it() -> None:
     large = msgspec.structs.replace(TRIAL, trained=10_000_000)
-    assert settings_after(SWARM, large).method.codec == Piece("half")
+    assert settings_after(SWARM, large).method.codec == ComponentSpec("half")
     assert after(trained=9_999_999).method.codec is None
-    for changes in ({"codec": Piece("identity")}, {"algorithm": Piece("choco")}):
+    for changes in ({"codec": ComponentSpec("identity")}, {"algorithm": ComponentSpec("choco")}):
         chosen = msgspec.structs.replace(SWARM, method=msgspec.structs.replace(SWARM.method, **changes))
         assert settings_after(chosen, large).method.codec == changes.get("codec")
 
 
 def test_large_models_go_to_one_neighbour_a_round_unless_something_else_was_chosen() -> None:
     large = msgspec.structs.replace(TRIAL, trained=10_000_000)
-    assert settings_after(SWARM, large).sampler == Piece("graph-matching")
-    assert after(trained=9_999_999).sampler == SWARM.sampler == Piece("static")
-    robust = msgspec.structs.replace(SWARM.method, mixer=Piece("nna", {"f": 1}))
-    for changes in ({"topology": Piece("ring")}, {"method": robust}, {"recipe": "diloco"}):
-        assert settings_after(msgspec.structs.replace(SWARM, **changes), large).sampler == Piece("static")
+    assert settings_after(SWARM, large).sampler == ComponentSpec("graph-matching")
+    assert after(trained=9_999_999).sampler == SWARM.sampler == ComponentSpec("static")
+    robust = msgspec.structs.replace(SWARM.method, mixer=ComponentSpec("nna", {"f": 1}))
+    for changes in ({"topology": ComponentSpec("ring")}, {"method": robust}, {"recipe": "diloco"}):
+        assert settings_after(msgspec.structs.replace(SWARM, **changes), large).sampler == ComponentSpec("static")
 
 
 def test_the_founder_hears_what_travels(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -212,8 +215,8 @@ def test_the_founder_hears_what_travels(monkeypatch: pytest.MonkeyPatch, capsys:
 
 def test_what_a_public_task_says_of_its_data_holds(tmp_path: Path) -> None:
     """It is tried for the size of its model alone."""
-    assert not wants_trial(ChosenTask(Piece("digits-mlp")))
-    assert wants_trial(ChosenTask(Piece("digits-mlp", {"hidden": 5})))
+    assert not wants_trial(ChosenTask(ComponentSpec("digits-mlp")))
+    assert wants_trial(ChosenTask(ComponentSpec("digits-mlp", {"hidden": 5})))
     trial = TrialTrainer(digits(tmp_path, local_steps=2)).result()
     assert (trial.is_public, trial.samples, trial.parameters) == (True, 325, 1210)
     assert settings_after(SWARM, trial).method == SWARM.method
@@ -238,40 +241,42 @@ def test_few_samples_make_enough_steps(samples: int, step_s: float, batch_size: 
     assert (own.batch_size, own.local_epochs) == (32, 1), "the team's own loader says it"
 
 
-TEXTS = SwarmFile(name="x", task=Piece("text", {"classes": ["a", "b"]}))
+TEXTS = SwarmFile(name="x", task=ComponentSpec("text", {"classes": ["a", "b"]}))
 
 
 def texts_after(**changes: object) -> MethodSettings:
-    return settings_after(suited(TEXTS, TEXTS.task), msgspec.structs.replace(TRIAL, **changes)).method
+    return settings_after(adapt_defaults(TEXTS, TEXTS.task), msgspec.structs.replace(TRIAL, **changes)).method
 
 
 def test_rounds_of_pretrained_models_are_short() -> None:
     """Else devices that know different classes drift apart."""
     assert texts_after().step_count == tasks.piece("text").few_steps  # type: ignore[union-attr]
-    whole = Piece("text", {"train": "all"})
-    assert suited(TEXTS, whole).method.step_count == Piece("between", {"least": 10, "most": 200}), "exchanges cost more"
-    for changes in ({"local_steps": 7}, {"step_count": Piece("qsr")}, {"algorithm": Piece("choco")}):
+    whole = ComponentSpec("text", {"train": "all"})
+    assert adapt_defaults(TEXTS, whole).method.step_count == ComponentSpec("between", {"least": 10, "most": 200}), (
+        "exchanges cost more"
+    )
+    for changes in ({"local_steps": 7}, {"step_count": ComponentSpec("qsr")}, {"algorithm": ComponentSpec("choco")}):
         chosen = msgspec.structs.replace(TEXTS, method=MethodSettings(**changes))
-        assert suited(chosen, TEXTS.task).method.step_count == changes.get("step_count")
-    assert suited(SWARM, SWARM.task).method.step_count is None
+        assert adapt_defaults(chosen, TEXTS.task).method.step_count == changes.get("step_count")
+    assert adapt_defaults(SWARM, SWARM.task).method.step_count is None
 
 
 def test_slow_steps_lower_the_number_of_them() -> None:
     """A round takes ten minutes at most."""
     for step_s, steps in ((60.0, 10), (100.0, 6), (2000.0, 1)):
-        assert texts_after(step_s=step_s).step_count == Piece("between", {"least": steps, "most": steps})
+        assert texts_after(step_s=step_s).step_count == ComponentSpec("between", {"least": steps, "most": steps})
 
 
 def test_the_founder_sets_the_period_of_arrival_groups() -> None:
-    method = MethodSettings(local_steps=100, step_count=Piece("compass", {"least_share": 0.5}))
+    method = MethodSettings(local_steps=100, step_count=ComponentSpec("compass", {"least_share": 0.5}))
     trial = msgspec.structs.replace(TRIAL, step_s=0.5, model_bytes=500_000)
     timed = settings_after(msgspec.structs.replace(SWARM, method=method), trial)
-    assert timed.method.step_count == Piece("compass", {"least_share": 0.5, "round_s": 50.0})
+    assert timed.method.step_count == ComponentSpec("compass", {"least_share": 0.5, "round_s": 50.0})
     assert timed.rounds.deadline_s == 12.0
 
 
 def test_the_deadline_is_for_devices_with_more_data() -> None:
-    whole = suited(TEXTS, Piece("text", {"train": "all"}))
+    whole = adapt_defaults(TEXTS, ComponentSpec("text", {"train": "all"}))
     few = settings_after(whole, msgspec.structs.replace(TRIAL, samples=100, step_s=1.0))
     assert few.rounds.deadline_s == 600.0, "three times 200 steps"
 
@@ -292,7 +297,7 @@ def test_batches_of_the_teams_own_loader_hold_whatever_their_size(clinic: Says) 
 
 
 def test_old_tasks_are_exchanged_as_before() -> None:
-    assert suited(SWARM, Piece("digits-mlp")).method == MethodSettings()
+    assert adapt_defaults(SWARM, ComponentSpec("digits-mlp")).method == MethodSettings()
 
 
 def config_in(folder: str) -> TrainConfig:
@@ -341,9 +346,9 @@ def test_a_table_gets_the_founders_rounded_scales(clinic: Says) -> None:
 
 @pytest.mark.parametrize("name", ["dilocox", "dgc", "one-bit-adam", "vra-dgt", "des-loc", "distributed-lion"])
 def test_the_traffic_counts_rare_channels_and_warm_ups(name: str, tmp_path: Path) -> None:
-    tryout = TrialTrainer(digits(tmp_path, algorithm=Piece(name), local_steps=2))
+    tryout = TrialTrainer(digits(tmp_path, algorithm=ComponentSpec(name), local_steps=2))
     trial = tryout.result()
-    message = MessageForm(algorithms.build(name).channels, tryout._space)
+    message = MessageLayout(algorithms.build(name).channels, tryout._space)
     sizes = snapshot_form(None, message).sizes_bytes
     sent = sum(sizes[message.level(exchange, 0)] for exchange in range(6000))
     assert trial.bytes_in(6000) == pytest.approx(sent, rel=0.02)
@@ -351,7 +356,7 @@ def test_the_traffic_counts_rare_channels_and_warm_ups(name: str, tmp_path: Path
 
 
 def test_the_traffic_of_public_copies_is_that_of_their_differences(tmp_path: Path) -> None:
-    config = digits(tmp_path / "real", algorithm=Piece("choco"), local_steps=2)
+    config = digits(tmp_path / "real", algorithm=ComponentSpec("choco"), local_steps=2)
     trial = TrialTrainer(msgspec.structs.replace(config, folder=tmp_path / "trial")).result()
     assert trial.bytes_in(1) == trained(config).snapshot().difference.size_bytes
 
@@ -455,7 +460,7 @@ def test_parameters_answer_the_questions_of_a_task(clinic: Says) -> None:
     clinic(
         "swarm", "new", "ward", "--data", "rows.csv", "--param", "target=Kind", "--param", "hidden=[4]", "-y", *LISTEN
     )
-    assert read_swarm_file(Path("ward/swarm.toml")).task == Piece(
+    assert read_swarm_file(Path("ward/swarm.toml")).task == ComponentSpec(
         "table",
         {
             "target": "kind",

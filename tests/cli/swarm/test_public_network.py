@@ -7,12 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peer.admission.tickets import DAY_S, MAX_VALID_S, note_secret, places_of
+from peer.admission.tickets import DAY_S, MAX_VALID_S, member_addresses, note_secret
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED
 from peer.cli.tickets import warning_about
 from peer.config.reading import read_peer_file
 from peer.config.template import change_setting
-from peer.core.admission.messages import Place
+from peer.core.admission.messages import MemberAddress
 from peer.core.admission.ticket import PublicEntry, Ticket, read_ticket, ticket_text
 from peer.errors import NetError
 from peer.identity import Identity
@@ -89,9 +89,9 @@ def test_all_open_tickets_need_few_notes() -> None:
 def test_a_ticket_has_the_address_that_works_or_a_warning() -> None:
     lan, circuit = "/ip4/192.168.1.2/tcp/1", f"/ip4/192.0.2.1/tcp/1/p2p/{ANNA.peer_id}/p2p-circuit"
     published = [f"{way}/p2p/{ANNA.peer_id}" for way in (lan, "/ip4/192.168.1.2/udp/1/quic-v1", circuit)]
-    places = places_of({ANNA.peer_id: published})
-    assert places == (Place(ANNA.public_key, (lan, circuit)),)
+    places = member_addresses({ANNA.peer_id: published})
+    assert places == (MemberAddress(ANNA.public_key, (lan, circuit)),)
     assert not warning_about(Ticket(bytes(32), "birds", places))
-    at_home = Ticket(bytes(32), "birds", places_of({ANNA.peer_id: published[:2]}))
+    at_home = Ticket(bytes(32), "birds", member_addresses({ANNA.peer_id: published[:2]}))
     assert "Only devices in this network" in warning_about(at_home)
     assert not warning_about(msgspec.structs.replace(at_home, public=PublicEntry()))

@@ -12,21 +12,21 @@ import pytest
 
 from peer.admission.keyring import read_card
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED
-from peer.cli.swarm.chosen_task import succeeding
+from peer.cli.swarm.chosen_task import successor_settings
 from peer.cli.swarm.commands import _shown
 from peer.cli.swarm.join import _make_settings
 from peer.cli.tickets import show_code, ticket_in
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import canonical, example_swarm, swarm_id
 from peer.control.calls import MembershipResult
-from peer.core.admission.messages import Place, Welcome
+from peer.core.admission.messages import JoinAccepted, MemberAddress
 from peer.core.admission.ticket import Ticket, read_ticket, ticket_text
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.planning.fitting import with_method
 from tests.cli.conftest import Says
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/40404")
 
@@ -62,17 +62,17 @@ def test_the_founder_is_asked_and_can_take_what_is_proposed(says: Says) -> None:
     asked = says("swarm", "new", "ada", *LISTEN, given="birds\n\ndfedsam\nopen\n")
     assert "Who may join" in asked
     swarm = read_swarm_file(Path("ada/swarm.toml"))
-    assert (swarm.name, swarm.task, swarm.method.step.name) == ("birds", Piece("digits-mlp"), "sam")
+    assert (swarm.name, swarm.task, swarm.method.step.name) == ("birds", ComponentSpec("digits-mlp"), "sam")
     assert swarm.membership.admission == "open"
     assert not Path("ada/membership.json").exists(), "an open swarm has no secret"
 
 
 def test_only_protocols_that_can_rest_get_patience() -> None:
     for method, patience in (("modest", 0), ("prototypes", 5)):
-        assert with_method(method, Piece("digits-mlp")).rounds.patience == patience
-    old, modest = (with_method(method, Piece("digits-mlp")) for method in ("d-psgd", "modest"))
-    assert succeeding(old, old.task, modest).rounds.patience == 0
-    assert succeeding(old, old.task, None).rounds.patience == 200
+        assert with_method(method, ComponentSpec("digits-mlp")).rounds.patience == patience
+    old, modest = (with_method(method, ComponentSpec("digits-mlp")) for method in ("d-psgd", "modest"))
+    assert successor_settings(old, old.task, modest).rounds.patience == 0
+    assert successor_settings(old, old.task, None).rounds.patience == 200
 
 
 def test_by_default_a_device_listens_at_one_port_for_good(says: Says) -> None:
@@ -106,7 +106,7 @@ def ticket(says: Says) -> str:
 
 
 def test_no_ticket_speaks_to_the_terminal(says: Says) -> None:
-    found = Ticket(bytes(32), "\x1b[2Jbirds\nexpires never", (Place(bytes(32), ("/dns4/\x1b]0;x\x07",)),))
+    found = Ticket(bytes(32), "\x1b[2Jbirds\nexpires never", (MemberAddress(bytes(32), ("/dns4/\x1b]0;x\x07",)),))
     shown = says("swarm", "show", ticket_text(found))
     assert shown.replace("\n", "").isprintable()
     assert r"\x1b[2Jbirds\nexpires never" in shown
@@ -116,7 +116,7 @@ def test_a_ticket_without_a_daemon(ticket: str, says: Says) -> None:
     found = read_ticket(ticket)
     founder = Identity.load(Path("ada/identity.key"))
     assert found.swarm == swarm_id(read_swarm_file(Path("ada/swarm.toml")))
-    assert found.places == (Place(founder.public_key, (LISTEN[1],)),)
+    assert found.places == (MemberAddress(founder.public_key, (LISTEN[1],)),)
     shown = says("swarm", "show", ticket)
     assert "2 devices" in shown
     assert founder.peer_id in shown
@@ -146,7 +146,7 @@ def test_a_new_device_is_named_after_its_folder_and_host(says: Says, monkeypatch
 
 def test_join_names_a_new_device_and_a_copy(says: Says, monkeypatch: pytest.MonkeyPatch) -> None:
     swarm = example_swarm()
-    monkeypatch.setattr("peer.cli.swarm.join._admitted", lambda *_, **__: ((Welcome(canonical(swarm)), ()), swarm))
+    monkeypatch.setattr("peer.cli.swarm.join._admitted", lambda *_, **__: ((JoinAccepted(canonical(swarm)), ()), swarm))
     monkeypatch.setattr("socket.gethostname", lambda: "pi")
     monkeypatch.setattr("peer.cli.init.is_terminal", lambda: True)
     join = ("join", ticket_text(Ticket(swarm_id(swarm), "digits", ())), "--no-run", *LISTEN)
@@ -239,7 +239,7 @@ def test_a_member_that_says_nonsense_of_itself_spoils_no_settings(tmp_path: Path
     """Who admits passes on where others say that they are."""
     swarm, member = example_swarm(), Identity(b"m" * 32)
     said = ("nonsense", "", "/" + "a" * 255, "/ip4/192.0.2.1/tcp/1\n", '/ip4/192.0.2.1/tcp/1"]', "/ip4/192.0.2.1/tcp/1")
-    welcome = Welcome(canonical(swarm), places=(Place(member.public_key, said),))
+    welcome = JoinAccepted(canonical(swarm), places=(MemberAddress(member.public_key, said),))
     _make_settings(tmp_path, Ticket(swarm_id(swarm), "birds", ()), welcome, swarm, (LISTEN[1],), trains=False, name="")
     found = read_peer_file(tmp_path / "peer.toml").swarm.bootstrap
     assert [address.partition("/p2p/")[0] for address in found] == [
@@ -259,7 +259,7 @@ def test_a_terminal_does_not_obey_changed_settings() -> None:
     assert _shown("method.\x1b[2J", 1) == "method.\\x1b[2J = 1"
 
 
-TICKET = Ticket(bytes(range(32)), "north", (Place(bytes(32), ("/ip4/192.0.2.1/tcp/4001",)),), secret=bytes(32))
+TICKET = Ticket(bytes(range(32)), "north", (MemberAddress(bytes(32), ("/ip4/192.0.2.1/tcp/4001",)),), secret=bytes(32))
 WORD = ticket_text(TICKET)
 LINES = textwrap.fill(WORD, 40)
 PASTED = {

@@ -17,8 +17,8 @@ from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
 from peer.train.task import tasks
 from peer.train.team.modules import modules_beside
-from peer.train.team.running import files_named_in, run_team_file
-from peer.train.team.task_files import check_local_data, content_to_send, located, untrusted_file
+from peer.train.team.running import files_named_in, run_user_file
+from peer.train.team.task_files import check_local_data, content_to_send, untrusted_file, with_absolute_paths
 from tests.cli.clinic import FOUND, SHA256, SOURCE, write_modules
 from tests.cli.conftest import Says
 from tests.cli.model.test_export import loaded_by_readme
@@ -40,7 +40,7 @@ def test_the_modules_that_are_imported_reach_a_new_member(founded: str) -> None:
     _check_files(Path("bob"), swarm)
     _keep_files(Path("bob"), swarm, content_to_send(swarm.task, Path("clinic")))
     assert sorted(str(path.relative_to("bob")) for path in Path("bob").rglob("*.py")) == [*NAMES, "patients.py"]
-    task = located(swarm.task, Path("bob"))
+    task = with_absolute_paths(swarm.task, Path("bob"))
     assert tasks.build(task.name, task.params).model().out_features == 2
 
 
@@ -64,7 +64,7 @@ def test_a_changed_module_does_not_run() -> None:
     Path("clinic/clinic_sizes.py").write_text("CLASSES = 3\n")
     with pytest.raises(ConfigError, match=r"clinic_sizes\.py: has changed"):
         check_local_data(read_peer_file(settings), swarm, settings)
-    task = located(swarm.task, Path("clinic"))
+    task = with_absolute_paths(swarm.task, Path("clinic"))
     with pytest.raises(TrainerError, match=r"clinic_sizes\.py: has changed"):
         tasks.build(task.name, task.params)
 
@@ -86,9 +86,9 @@ def test_a_package_that_a_module_lacks_is_named(clinic: Says) -> None:
 
 def test_another_version_of_a_module_replaces_the_first_in_one_process(tmp_path: Path) -> None:
     write_modules(tmp_path)
-    assert run_team_file(tmp_path / "patients.py", "").model().out_features == 2
+    assert run_user_file(tmp_path / "patients.py", "").model().out_features == 2
     (tmp_path / "clinic_sizes.py").write_text("CLASSES = 3\n")
-    model = run_team_file(tmp_path / "patients.py", "").model()
+    model = run_user_file(tmp_path / "patients.py", "").model()
     assert model.out_features == 3
     (file,) = files_named_in(pickle.dumps(model))  # a loader process runs it before it unpickles
     assert (file.path, list(file.modules)) == (tmp_path / "patients.py", NAMES)
@@ -102,7 +102,7 @@ def test_a_module_replaces_neither_the_standard_library_nor_an_imported_package(
     import torch
 
     with pytest.raises(TrainerError, match="the package torch has the same name"):
-        run_team_file(tmp_path / "task.py", "")
+        run_user_file(tmp_path / "task.py", "")
     assert sys.modules["torch"] is torch
 
 

@@ -28,7 +28,7 @@ from peer.core.wire import LinkMessage
 from peer.identity import Identity
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import MessageReader, send_message
-from peer.net.links import Links, LinkUp, Received
+from peer.net.links import Links, LinkUp, MessageReceived
 from peer.net.transport import Stream
 from tests.conformance.delivery.worlds import KINDS, NAMES, World
 from tests.core.lossy_world import Shell
@@ -173,7 +173,7 @@ class Crossing:
         """Return a message as it arrives."""
         if isinstance(message, LinkMessage):
             assert self._links[sender].send(self._ids[to], message)
-            while not isinstance(event := await self._links[to].events.receive(), Received):
+            while not isinstance(event := await self._links[to].events.receive(), MessageReceived):
                 pass
             return event.message
         stream = await self._transports[sender].open_stream(self._ids[to], ASIDE)

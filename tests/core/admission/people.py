@@ -8,8 +8,8 @@ from itertools import pairwise
 import msgspec
 
 from peer.core.admission.grants import AdmissionRules, Invitation, proof_text
-from peer.core.admission.messages import Knock
-from peer.core.admission.policy import Decision, Gatekeeper, Judge, Statements
+from peer.core.admission.messages import JoinRequest
+from peer.core.admission.policy import AdmissionPolicy, JoinDecision, JoinHandler, Statements
 from peer.core.messages import Grant, Grants, PeerId
 from peer.identity import Identity, peer_id_of, verify
 
@@ -23,7 +23,7 @@ def person(name: str) -> Identity:
 FOUNDER = person("founder")
 
 
-def charter(policy: str = "invite", *, members_invite: bool = False) -> AdmissionRules:
+def rules(policy: str = "invite", *, members_invite: bool = False) -> AdmissionRules:
     return AdmissionRules(SWARM, policy, FOUNDER.public_key, members_invite)  # type: ignore[arg-type]  # a word of a test
 
 
@@ -47,7 +47,7 @@ class Member:
     """A member with its judge, its gatekeeper, and what it has written down."""
 
     identity: Identity
-    charter: AdmissionRules
+    rules: AdmissionRules
     grants: Grants = ()
     bans: set[PeerId] = field(default_factory=set)
     admitted: dict[tuple[bytes, PeerId], int] = field(default_factory=dict)
@@ -57,9 +57,9 @@ class Member:
     named: dict[PeerId, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.judge = Judge(self.charter, verify=verify, peer_id_of=peer_id_of, own=self.identity.peer_id)
-        self.gatekeeper = Gatekeeper(
-            self.judge,
+        self.policy = AdmissionPolicy(self.rules, verify=verify, peer_id_of=peer_id_of, own=self.identity.peer_id)
+        self.gatekeeper = JoinHandler(
+            self.policy,
             self.identity.public_key,
             sign=self.identity.sign,
             own_grants=lambda: self.grants,
@@ -81,16 +81,18 @@ class Member:
     def read(self, *members: Member, liars: tuple[PeerId, ...] = ()) -> None:
         """Read the documents of these, and the own one."""
         documents = {member.identity.peer_id: member.statements for member in (self, *members)}
-        self.judge.read(documents, documents, liars)
+        self.policy.read(documents, documents, liars)
 
     def knocked(
         self, newcomer: Identity, invited: Invitation | None = None, key: Identity | None = None, *, at: int = 1
-    ) -> Decision:
+    ) -> JoinDecision:
         """Decide on an honest question, and write down an admission."""
         proof = b""
         if key is not None:
             proof = key.sign(proof_text(SWARM, newcomer.public_key, self.identity.public_key))
-        decision = self.gatekeeper.decide(Knock(SWARM, invited, proof), newcomer.public_key, (), now_s=1000.0, at=at)
+        decision = self.gatekeeper.decide(
+            JoinRequest(SWARM, invited, proof), newcomer.public_key, (), now_s=1000.0, at=at
+        )
         if decision.use is not None:
             self.admitted[decision.use.invitation, newcomer.peer_id] = at
             if self.grants:
@@ -98,4 +100,4 @@ class Member:
         return decision
 
     def faults(self, grants_of: dict[Identity, Grants]) -> dict[PeerId, str]:
-        return {one.peer_id: self.judge.fault_of(one.public_key, grants) for one, grants in grants_of.items()}
+        return {one.peer_id: self.policy.rejection_reason(one.public_key, grants) for one, grants in grants_of.items()}

@@ -7,23 +7,29 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from peer.admission.tickets import places_of
-from peer.core.admission.discovery_keys import FOUND_S, MAX_KEYS, DoorKey, found_by, replaced
-from peer.core.admission.grants import fault_in_chain, may_invite
-from peer.core.admission.messages import Place
-from peer.core.admission.rejections import FAULTS, OTHER_CAUSES, explain_rejection
+from peer.admission.tickets import member_addresses
+from peer.core.admission.discovery_keys import (
+    MAX_KEYS,
+    OLD_KEY_ANNOUNCE_S,
+    DiscoveryKey,
+    announced_keys,
+    with_current_key,
+)
+from peer.core.admission.grants import chain_rejection, may_invite
+from peer.core.admission.messages import MemberAddress
+from peer.core.admission.rejections import OTHER_CAUSES, REJECTION_REASONS, explain_rejection
 from peer.core.admission.ticket import PREFIX, Ticket, TicketError, read_ticket, ticket_text
 from peer.core.messages import Grants, PeerId
 from peer.identity import Identity, verify
 from tests.wording import mentions
 
-from .people import FOUNDER, SWARM, chain, charter, granted, invitation, person
+from .people import FOUNDER, SWARM, chain, granted, invitation, person, rules
 
 ANN, BOB, CAT, DAN, EVE = (person(name) for name in ("ann", "bob", "cat", "dan", "eve"))
 
 
 def fault(member: Identity, grants: Grants, *, members_invite: bool = False) -> str:
-    return fault_in_chain(charter(members_invite=members_invite), member.public_key, grants, verify)
+    return chain_rejection(rules(members_invite=members_invite), member.public_key, grants, verify)
 
 
 def test_chains_that_hold() -> None:
@@ -59,25 +65,25 @@ def test_chains_that_do_not_hold(member: Identity, grants: Grants, expected: str
 
 def test_a_grant_holds_in_one_swarm_only() -> None:
     grants = chain(FOUNDER, ANN)
-    elsewhere = charter()
+    elsewhere = rules()
     moved = type(elsewhere)(b"t" * 32, elsewhere.policy, elsewhere.founder)
-    assert fault_in_chain(moved, ANN.public_key, grants, verify) == "bad_signature"
+    assert chain_rejection(moved, ANN.public_key, grants, verify) == "bad_signature"
     assert SWARM not in msgspec.msgpack.encode(grants)
 
 
 def test_who_may_invite() -> None:
     plain, deep = chain(FOUNDER, ANN, may_invite=False), chain(FOUNDER, ANN, BOB, CAT, DAN)
-    assert may_invite(charter(), FOUNDER.public_key, ())
-    assert not may_invite(charter(), ANN.public_key, plain)
-    assert may_invite(charter(members_invite=True), ANN.public_key, plain)
-    assert may_invite(charter(), ANN.public_key, (granted(FOUNDER, ANN, may_invite=True),))
-    assert not may_invite(charter(members_invite=True), DAN.public_key, deep), "nobody below could be a member"
+    assert may_invite(rules(), FOUNDER.public_key, ())
+    assert not may_invite(rules(), ANN.public_key, plain)
+    assert may_invite(rules(members_invite=True), ANN.public_key, plain)
+    assert may_invite(rules(), ANN.public_key, (granted(FOUNDER, ANN, may_invite=True),))
+    assert not may_invite(rules(members_invite=True), DAN.public_key, deep), "nobody below could be a member"
 
 
 # A ticket survives being copied, and says so when it did not.
 
 KEY = person("key of an invitation")
-PLACES = (Place(FOUNDER.public_key, ("/ip4/192.0.2.1/tcp/4001",)),)
+PLACES = (MemberAddress(FOUNDER.public_key, ("/ip4/192.0.2.1/tcp/4001",)),)
 TICKET = Ticket(SWARM, "digits", PLACES, invitation(FOUNDER, KEY), KEY.seed)
 TEXT = ticket_text(TICKET)
 
@@ -92,7 +98,7 @@ def test_there_and_back() -> None:
 def test_members_with_long_addresses_leave_a_ticket_readable() -> None:
     long = tuple(chr(0x10000 + number) * 256 for number in range(8))
     members = {person(f"member {number}").peer_id: (*long, "/ip4/192.0.2.1/tcp/4001") for number in range(8)}
-    ticket = Ticket(SWARM, "digits", places_of(members), invitation(FOUNDER, KEY), KEY.seed)
+    ticket = Ticket(SWARM, "digits", member_addresses(members), invitation(FOUNDER, KEY), KEY.seed)
     assert read_ticket(ticket_text(ticket)) == ticket
     assert {place.addresses for place in ticket.places} == {("/ip4/192.0.2.1/tcp/4001",)}
 
@@ -140,25 +146,25 @@ FIRST = b"0" * 32
 
 def test_the_first_key_is_kept_and_leads_to_founders_and_relays_for_good() -> None:
     """Version 0.1.0 knows no other."""
-    keys = (DoorKey(FIRST),)
-    assert found_by(keys, 0, by_sleepers=True) == (FIRST,)
+    keys = (DiscoveryKey(FIRST),)
+    assert announced_keys(keys, 0, by_sleepers=True) == (FIRST,)
     newer = [bytes([number]) * 32 for number in range(1, 2 * MAX_KEYS)]
     for number, key in enumerate(newer):
-        keys = replaced(keys, key, number * FOUND_S)
+        keys = with_current_key(keys, key, number * OLD_KEY_ANNOUNCE_S)
     assert len(keys) == MAX_KEYS
-    now_s = keys[0].since_s + FOUND_S - 1
-    assert found_by(keys, now_s, by_sleepers=True) == (newer[-1], newer[-2], FIRST)
-    assert found_by(keys, now_s + 1, by_sleepers=True) == (newer[-1], FIRST)
-    assert found_by(keys, now_s, by_sleepers=False) == (newer[-1],)
+    now_s = keys[0].since_s + OLD_KEY_ANNOUNCE_S - 1
+    assert announced_keys(keys, now_s, by_sleepers=True) == (newer[-1], newer[-2], FIRST)
+    assert announced_keys(keys, now_s + 1, by_sleepers=True) == (newer[-1], FIRST)
+    assert announced_keys(keys, now_s, by_sleepers=False) == (newer[-1],)
 
 
 # Whoever is refused reads why, and what to do.
 
 
-@pytest.mark.parametrize("fault", [*FAULTS, *OTHER_CAUSES])
+@pytest.mark.parametrize("fault", [*REJECTION_REASONS, *OTHER_CAUSES])
 def test_every_refusal_has_a_cause_and_a_next_step(fault: str) -> None:
     says, do = explain_rejection(fault, PeerId("12D3KooWann"), "/home/ann/birds")
-    assert {**FAULTS, **OTHER_CAUSES}[fault] in says
+    assert {**REJECTION_REASONS, **OTHER_CAUSES}[fault] in says
     assert "`murmuration " in do or "Install" in do
     assert says.endswith(".")
     assert do.endswith(".")

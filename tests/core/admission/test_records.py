@@ -8,7 +8,7 @@ from peer.core.membership.view import BadRecord, MembershipConfig, MembershipCor
 from peer.core.messages import PeerId, PeerRecord, Records
 from peer.identity import Identity, is_authentic, peer_id_of, signed, verify
 
-from .people import FOUNDER, SWARM, Member, chain, charter, person
+from .people import FOUNDER, SWARM, Member, chain, person, rules
 
 ANN, BOB = person("ann"), person("bob")
 
@@ -25,7 +25,7 @@ def core_of(member: Member) -> MembershipCore:
         rng=random.Random(1),
         now=0.0,
     )
-    core.fault_of = lambda record: member.judge.fault_of(record.author, record.grants)
+    core.rejection_reason = lambda record: member.policy.rejection_reason(record.author, record.grants)
     return core
 
 
@@ -41,21 +41,21 @@ def hears(core: MembershipCore, who: Identity, *path: Identity) -> list[Membersh
 
 
 def test_strangers_are_not_taken_in_and_who_speaks_of_them_is_not_blamed() -> None:
-    core = core_of(Member(FOUNDER, charter()))
+    core = core_of(Member(FOUNDER, rules()))
     hears(core, ANN)
     assert not [event for event in hears(core, BOB) if isinstance(event, BadRecord)]
     assert set(core.members()) == {FOUNDER.peer_id, ANN.peer_id}
 
 
 def test_a_banned_member_goes_and_does_not_come_back() -> None:
-    founder = Member(FOUNDER, charter())
+    founder = Member(FOUNDER, rules())
     core = core_of(founder)
     hears(core, ANN)
     hears(core, BOB, ANN)
-    assert core.reconsider() == []
+    assert core.evict_rejected() == []
     founder.bans = {ANN.peer_id}
     founder.read()
-    assert core.reconsider() == sorted([ANN.peer_id, BOB.peer_id]), "and whom it invited"
+    assert core.evict_rejected() == sorted([ANN.peer_id, BOB.peer_id]), "and whom it invited"
     assert core.next_event() == ViewChanged()
     assert set(core.members()) == {FOUNDER.peer_id}
     hears(core, ANN)

@@ -13,11 +13,11 @@ from peer.core.membership.swim import (
     MAX_ERRANDS_EACH,
     MAX_SCORE,
     Ack,
-    Awareness,
+    FailureDetector,
+    LocalHealth,
     Nack,
     Ping,
     PingFor,
-    Probing,
     Suspicion,
     Suspicions,
 )
@@ -54,11 +54,11 @@ class Table:
         return key(peer)
 
 
-def probing(*table: str) -> Probing:
-    return Probing(Table(*table), interval_s=100.0, timeout_s=1.0, num_helpers=2, rng=random.Random(1), now=0.0)
+def probing(*table: str) -> FailureDetector:
+    return FailureDetector(Table(*table), interval_s=100.0, timeout_s=1.0, num_helpers=2, rng=random.Random(1), now=0.0)
 
 
-def sent(pings: Probing) -> list[tuple[str, str]]:
+def sent(pings: FailureDetector) -> list[tuple[str, str]]:
     told, pings.outbox = pings.outbox, []
     return [(to, type(message).__name__) for to, message in told]
 
@@ -197,7 +197,7 @@ def test_time_to_refute_shrinks_with_each_confirmation() -> None:
 
 
 def test_health_is_bounded_and_stretches_time() -> None:
-    health = Awareness()
+    health = LocalHealth()
     health.add(-3)
     assert health.scale(2.0) == 2.0
     health.add(100)
@@ -208,7 +208,7 @@ def test_allowance_is_used_up_and_comes_back() -> None:
     allowances = PeerTokenBuckets(burst=2, per_s=1.0, max_peers=10)
     assert [allowances.take(A, 0.0) for _ in range(3)] == [True, True, False]
     assert allowances.take(A, 1.0)
-    allowances.fine(B, 5.0, 0.0)
+    allowances.penalize(B, 5.0, 0.0)
     assert not allowances.take(B, 2.9)
     assert allowances.take(B, 3.0)
     for number in range(100):

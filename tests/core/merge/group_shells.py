@@ -7,13 +7,13 @@ from fractions import Fraction
 
 from peer.core.merge.group import (
     FetchParts,
-    FreezeCopy,
+    FreezePart,
     GroupConfig,
     GroupCore,
+    GroupDecided,
     GroupJournal,
     GroupMisbehaved,
-    GroupSettled,
-    Part,
+    MergePart,
 )
 from peer.core.messages import Message, PeerId
 from peer.core.timers import Backoff
@@ -48,7 +48,7 @@ class GroupShell(Shell):
         self.world = world
         self.name = PeerId(name)
         self.config = config
-        self.disk: tuple[GroupJournal | None, Fraction, frozenset[bytes], tuple[tuple[int, tuple[Part, ...]], ...]]
+        self.disk: tuple[GroupJournal | None, Fraction, frozenset[bytes], tuple[tuple[int, tuple[MergePart, ...]], ...]]
         self.disk = (None, Fraction(value), frozenset(), ())
         self.misbehaved: list[GroupMisbehaved] = []
         self.start()
@@ -69,19 +69,19 @@ class GroupShell(Shell):
     def act(self) -> None:
         while (event := self.core.next_event()) is not None:
             match event:
-                case FreezeCopy():
+                case FreezePart():
                     self.held |= {str(self.value).encode()}
                     self.core.frozen(str(self.value).encode(), self.world.now)
                 case FetchParts(ballot=ballot, parts=parts):
                     self.core.fetched(ballot, self.fetch(parts), self.world.now)
-                case GroupSettled(epoch=epoch, parts=parts):
+                case GroupDecided(epoch=epoch, parts=parts):
                     assert not self.fetch(parts), "what was settled cannot be had"
                     self.settled += ((epoch, parts),)
                     self.value = sum((Fraction(part.vectors.decode()) for part in parts), Fraction(0)) / len(parts)
                 case GroupMisbehaved():
                     self.misbehaved.append(event)
 
-    def fetch(self, parts: Iterable[Part]) -> list[PeerId]:
+    def fetch(self, parts: Iterable[MergePart]) -> list[PeerId]:
         """Get what anybody who lives has; return whose parts nobody has."""
         there = {name for shell in self.world.shells.values() if not shell.is_dead for name in shell.held}
         self.held |= {part.vectors for part in parts} & there

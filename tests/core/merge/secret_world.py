@@ -20,21 +20,21 @@ import msgspec
 from peer.core.merge.secret import SecretMergeCore
 from peer.core.merge.secret_member import (
     SHARE_BYTES,
-    Answer,
-    Attempt,
     FetchModels,
-    GiveModel,
     Group,
-    Join,
     Keys,
+    MaskModel,
     Masks,
+    MergeAttempt,
     Merged,
-    Open,
-    Opened,
-    Question,
+    MergeReply,
+    MergeRequest,
+    ModelSet,
     SecretConfig,
     SecretJournal,
-    Value,
+    SignedKeys,
+    UnmaskRequest,
+    UnmaskShares,
     digest_of,
 )
 from peer.core.messages import Message, PeerId
@@ -70,10 +70,10 @@ class HashMasking:
     def is_signed(self, who: PeerId, kind: str, content: bytes, signature: bytes) -> bool:
         return signature == hashed(who, kind, content)
 
-    def own(self, attempt: Attempt) -> tuple[bytes, bytes]:
+    def own(self, attempt: MergeAttempt) -> tuple[bytes, bytes]:
         return tuple(hashed(use, self.seed, attempt)[:SHARE_BYTES] for use in ("key", "seed"))  # type: ignore[return-value]
 
-    def keys(self, attempt: Attempt) -> Keys:
+    def keys(self, attempt: MergeAttempt) -> Keys:
         key, seed = self.own(attempt)
         public = hashed("public", key)
         self.secrets[public] = key
@@ -101,7 +101,7 @@ class HashMasking:
             tuple(mask for who, mask in common.items() if who < self.who),
         )
 
-    def common(self, key: bytes, other: Join, group: Group, who: PeerId) -> bytes:
+    def common(self, key: bytes, other: SignedKeys, group: Group, who: PeerId) -> bytes:
         pair = sorted((key, self.secrets[other.keys.masks]))
         return hashed("common", pair, digest_of(group), sorted((who, other.who)))
 
@@ -109,7 +109,7 @@ class HashMasking:
         """All shares of a secret are the same here; with one wrong share the secret is wrong."""
         return shares[min(shares)] if len({*shares.values()}) == 1 else bytes(SHARE_BYTES)
 
-    def is_secret(self, join: Join, secret: bytes, *, is_seed: bool) -> bool:
+    def is_secret(self, join: SignedKeys, secret: bytes, *, is_seed: bool) -> bool:
         if is_seed:
             return hashed("commitment", join.who, secret) == join.keys.commitment
         return hashed("public", secret) == join.keys.masks
@@ -170,7 +170,7 @@ class Member:
 
     def hear(self, message: Message, sender: PeerId) -> None:
         self.core.receive_message(message, sender, self.world.now)
-        if isinstance(message, Question) and isinstance(message.body, Open):
+        if isinstance(message, MergeRequest) and isinstance(message.body, UnmaskRequest):
             self.asked = message.body
         self.act()
 
@@ -178,7 +178,7 @@ class Member:
         core, world = self.core, self.world
         while (event := core.next_event()) is not None:
             match event:
-                case GiveModel(group=group, masks=masks):
+                case MaskModel(group=group, masks=masks):
                     value = masked(self.model, masks)
                     name = hashed(self.who, group, value)
                     world.numbers[name] = value
@@ -195,13 +195,13 @@ class Member:
         if self.journal.group is not None:
             world.groups[digest_of(self.journal.group)] = self.journal.group
         for to, message in core.messages_to_send(world.now):
-            if isinstance(message, Answer) and isinstance(message.body, Opened):
+            if isinstance(message, MergeReply) and isinstance(message.body, UnmaskShares):
                 world.opened.add((self.who, self.vote(core)))
             world.send(self.who, to, message)
         if self.journal.has_opened and self.journal.vote is not None:
             world.opened.add((self.who, self.journal.vote))
 
-    def vote(self, core: SecretMergeCore) -> Value:
+    def vote(self, core: SecretMergeCore) -> ModelSet:
         vote = core.journal().vote
         assert vote is not None
         return vote
@@ -227,7 +227,7 @@ class World:
         self.numbers: dict[bytes, int] = {}  # masked models by name
         self.models: dict[tuple[bytes, PeerId], tuple[bytes, set[PeerId]]] = {}  # (group, owner) -> name, who has it
         self.groups: dict[bytes, Group] = {}
-        self.opened: set[tuple[PeerId, Value]] = set()
+        self.opened: set[tuple[PeerId, ModelSet]] = set()
 
     def online(self, who: PeerId) -> frozenset[PeerId]:
         seen = {peer for peer, at in self.starts.items() if max(at, self.meets.get((who, peer), 0.0)) <= self.now}
@@ -332,7 +332,7 @@ class Liar(SecretMergeCore):
         if hasattr(self, "world") and self._rng.uniform(0, 1) < self.world.rush:
             self._wakes_at = now
 
-    def _vote_for(self, value: Value) -> object:  # type: ignore[override]
+    def _vote_for(self, value: ModelSet) -> object:  # type: ignore[override]
         self._change(vote=None)
         return super()._vote_for(value)
 
@@ -353,7 +353,7 @@ class Liar(SecretMergeCore):
     def _start_phase(self, questions: Mapping[PeerId, object], now: float) -> bool:  # type: ignore[override]
         asked = next(iter(questions.values()))
         told = [asked]
-        if isinstance(asked, Value):  # a list for each member
+        if isinstance(asked, ModelSet):  # a list for each member
             sizes = range(min(self._least(self.world.groups[asked.group]), len(asked.models)), len(asked.models) + 1)
             for _ in "12":
                 some = self.rng.sample(asked.models, self.rng.choice(sizes))
@@ -362,24 +362,24 @@ class Liar(SecretMergeCore):
             told.append(msgspec.structs.replace(asked, joins=asked.joins[1:]))
         if len(told) > 1:
             questions = {who: self.rng.choice(told) for who in questions}
-        if isinstance(asked, Value | Group | Open):  # and pass over some
+        if isinstance(asked, ModelSet | Group | UnmaskRequest):  # and pass over some
             questions = {who: body for who, body in questions.items() if self.rng.random() < 0.95} or questions
         return super()._start_phase(questions, now)  # type: ignore[arg-type]
 
     def _advance(self, now: float, *, is_late: bool) -> None:
         """Ask all to open what they voted for, with the votes of all liars."""
         asked = next(iter(self._questions.values()))
-        if isinstance(asked, Value):
+        if isinstance(asked, ModelSet):
             group = self.world.groups[asked.group]
             for value in dict.fromkeys(self._questions.values()):
-                assert isinstance(value, Value)
+                assert isinstance(value, ModelSet)
                 signed = {who: hashed(who, "vote", digest_of(value)) for who in self.world.liars}
                 for who, vote in self._answers.items():
                     if self._questions[who] == value:
                         signed[who] = vote.signature  # type: ignore[attr-defined]
-                opening = Open(value, tuple(signed.get(who, b"") for who in group.members()))
+                opening = UnmaskRequest(value, tuple(signed.get(who, b"") for who in group.members()))
                 for who in self.rng.sample(group.members(), self.rng.randint(1, len(group.joins))):
-                    self._send(who, Question(MERGE, self._mine, opening))
+                    self._send(who, MergeRequest(MERGE, self._mine, opening))
             if self.rng.random() < 0.3:
                 self._questions = {}
                 self._wait(now)
@@ -396,13 +396,13 @@ class Liar(SecretMergeCore):
             self._answers = {**told}
         return super()._choose(listed, now)
 
-    def _send(self, to: PeerId, message: Question | Answer) -> None:
-        if isinstance(message, Answer):
+    def _send(self, to: PeerId, message: MergeRequest | MergeReply) -> None:
+        if isinstance(message, MergeReply):
             if self.rng.random() < 0.1:
                 return
-            if isinstance(message.body, Opened) and self.rng.random() < 0.3:
+            if isinstance(message.body, UnmaskShares) and self.rng.random() < 0.3:
                 lies = tuple(b"7" * SHARE_BYTES for _ in message.body.shares)
-                message = Answer(message.attempt, Opened(lies))
+                message = MergeReply(message.attempt, UnmaskShares(lies))
         super()._send(to, message)
 
 
@@ -416,8 +416,8 @@ class RandomWorld(World):
         has_liars, spread = draw.random() < 0.5, draw.choice([0.0, 3.0, 40.0])
         start_members = size if has_liars and spread else draw.choice([3, size])
         super().__init__(names, seed=seed, config=SecretConfig(start_members))
-        least, most_liars = self.config.threshold(size), self.config.most_liars(size)
-        self.liars = frozenset(self.names[: draw.randint(1, most_liars) if has_liars else 0])
+        least, max_byzantine = self.config.threshold(size), self.config.max_byzantine(size)
+        self.liars = frozenset(self.names[: draw.randint(1, max_byzantine) if has_liars else 0])
         num_curious = draw.choice([0, least - 2 - len(self.liars)]) if start_members == size else 0
         self.pool = self.liars | {*draw.sample(self.names[len(self.liars) : size], max(0, num_curious))}
         self.liar, self.rush = Liar, draw.choice([0.0, 0.05, 0.5])

@@ -11,16 +11,16 @@ import pytest
 
 from peer.core.merge.group import (
     FetchParts,
-    Gather,
     GroupConfig,
     GroupCore,
     GroupMessage,
     GroupMisbehaved,
-    Holds,
-    Joined,
-    Part,
-    Settled,
-    Together,
+    MergeDecided,
+    MergePart,
+    MergePrepare,
+    MergePromise,
+    MergeProposal,
+    MergeVote,
     group_of,
 )
 from peer.core.messages import Goodbye, PeerId
@@ -89,21 +89,27 @@ def test_in_a_calm_network_each_member_is_told_three_things() -> None:
     while made.flying:
         said.append(type(made.flying[0][2]))
         made.deliver(0)
-    assert {kind: said.count(kind) for kind in said} == {Gather: 3, Joined: 3, Together: 3, Holds: 3, Settled: 3}
+    assert {kind: said.count(kind) for kind in said} == {
+        MergePrepare: 3,
+        MergePromise: 3,
+        MergeProposal: 3,
+        MergeVote: 3,
+        MergeDecided: 3,
+    }
 
 
 def test_nobody_can_make_a_member_say_what_does_not_fit_the_wire() -> None:
     """Neither by the highest ballot that there is, nor by names that fill a frame."""
     names = ("a", "b", "c")
     group = group_of(0, names)
-    long = tuple(Part(PeerId(chr(0x10000 + n) * (64 if n else 61)), b"v" * 32) for n in range(222))
-    assert 0 <= MAX_FRAME_BYTES + LENGTH_BYTES - len(encode_frame(Together(group, 4, long))) < 40
+    long = tuple(MergePart(PeerId(chr(0x10000 + n) * (64 if n else 61)), b"v" * 32) for n in range(222))
+    assert 0 <= MAX_FRAME_BYTES + LENGTH_BYTES - len(encode_frame(MergeProposal(group, 4, long))) < 40
     hostile = (
-        Gather(group, 2**40, 0, names),
-        Together(group, 2**40, ()),
-        Together(group, 4, long),
-        Joined(group, 0, b"v", 1, long),
-        Gather(group, 7, 0, names),
+        MergePrepare(group, 2**40, 0, names),
+        MergeProposal(group, 2**40, ()),
+        MergeProposal(group, 4, long),
+        MergePromise(group, 0, b"v", 1, long),
+        MergePrepare(group, 7, 0, names),
     )
     core = GroupCore(CONFIG, PeerId("a"), rng=LossyWorld().rng, now=0.0)
     core.begin(0, names, 0.0)
@@ -119,7 +125,7 @@ def test_nobody_can_make_a_member_say_what_does_not_fit_the_wire() -> None:
     for _ in range(5):
         core.handle_timer(core.get_timer())
         said += core.messages_to_send(core.get_timer())
-    assert {Gather, Joined} <= {type(message) for _, message in said}
+    assert {MergePrepare, MergePromise} <= {type(message) for _, message in said}
     decoder = msgspec.msgpack.Decoder(GroupMessage)
     assert all(decoder.decode(encode_frame(message)[LENGTH_BYTES:]) == message for _, message in said)
 
@@ -135,7 +141,7 @@ def test_who_is_not_there_is_left_out() -> None:
 def test_who_died_before_anybody_had_its_part_is_left_out_by_the_next_ballot() -> None:
     made, shells = world(5)
     begin(shells)
-    deliver_until(made, Joined, shells[4])
+    deliver_until(made, MergePromise, shells[4])
     shells[4].die()
     made.calm(seconds=1.0, times=60)
     assert {parts_of(shell) for shell in shells[:4]} == {"abcd"}
@@ -144,7 +150,7 @@ def test_who_died_before_anybody_had_its_part_is_left_out_by_the_next_ballot() -
 def test_another_member_takes_over_when_the_holder_dies() -> None:
     made, shells = world(5)
     begin(shells)
-    deliver_one_round_of(made, Gather)
+    deliver_one_round_of(made, MergePrepare)
     shells[0].die()
     made.calm(seconds=1.0, times=200)
     assert {parts_of(shell) for shell in shells[1:]} == {"bcde"}
@@ -154,9 +160,9 @@ def test_what_a_majority_agreed_to_stays_though_the_holder_died_before_it_said_s
     """The part of the dead holder is in the result: the others have it."""
     made, shells = world(5)
     begin(shells)
-    deliver_until(made, Holds, shells[1])
-    while any(isinstance(message, Together) for _, _, message in made.flying):
-        deliver_one_round_of(made, Together)
+    deliver_until(made, MergeVote, shells[1])
+    while any(isinstance(message, MergeProposal) for _, _, message in made.flying):
+        deliver_one_round_of(made, MergeProposal)
     shells[0].die()
     made.calm(seconds=1.0, times=200)
     assert {parts_of(shell) for shell in shells[1:]} == {"abcde"}
@@ -248,14 +254,14 @@ def test_lies_are_noticed_and_strangers_are_not_heard() -> None:
     members = tuple(shell.name for shell in shells)
     group = group_of(0, members)
     core.receive_message(Goodbye(), a, 0.0)
-    core.receive_message(Gather(b"x" * 32, 0, 0, members), a, 0.0)
-    core.receive_message(Gather(group, 0, 0, members[::-1]), a, 0.0)
-    core.receive_message(Together(group, 1, ()), a, 0.0)  # ballot 1 is b's
+    core.receive_message(MergePrepare(b"x" * 32, 0, 0, members), a, 0.0)
+    core.receive_message(MergePrepare(group, 0, 0, members[::-1]), a, 0.0)
+    core.receive_message(MergeProposal(group, 1, ()), a, 0.0)  # ballot 1 is b's
     kinds = []
     while isinstance(event := core.next_event(), GroupMisbehaved):
         kinds.append(event.kind)
     assert kinds == ["unexpected_message", "wrong_group", "wrong_group", "ballot_of_another"]
-    core.receive_message(Settled(group, ()), PeerId("z"), 0.0)
+    core.receive_message(MergeDecided(group, ()), PeerId("z"), 0.0)
     assert core.journal().is_settled is False
     assert core.messages_to_send(0.0) == []
     assert b == core.own_id
@@ -265,7 +271,7 @@ def test_lies_are_noticed_and_strangers_are_not_heard() -> None:
 def test_a_copy_that_comes_when_all_is_over_begins_nothing() -> None:
     core = GroupCore(CONFIG, PeerId("a"), rng=LossyWorld().rng, now=0.0)
     core.begin(0, [PeerId("a"), PeerId("b")], 0.0)
-    core.receive_message(Settled(core.group, (Part(PeerId("b"), b"2"),)), PeerId("b"), 0.0)
+    core.receive_message(MergeDecided(core.group, (MergePart(PeerId("b"), b"2"),)), PeerId("b"), 0.0)
     core.frozen(b"1", 1.0)
     assert core.messages_to_send(1.0) == []
     assert core.get_timer() is None
@@ -368,7 +374,7 @@ def test_nobody_waits_for_who_is_known_to_be_gone() -> None:
     assert {parts_of(shell) for shell in shells if not shell.is_dead} == {"abce"}
 
 
-@pytest.mark.parametrize("kind", [Joined, Holds])
+@pytest.mark.parametrize("kind", [MergePromise, MergeVote])
 def test_another_member_takes_over_at_once_when_the_holder_is_known_to_be_gone(kind: type) -> None:
     made, shells = world(5)
     begin(shells)

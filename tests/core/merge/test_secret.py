@@ -8,24 +8,24 @@ import pytest
 from peer.core.merge.secret import SecretMergeCore
 from peer.core.merge.secret_member import (
     SHARE_BYTES,
-    Answer,
-    Attempt,
-    Boxes,
-    Given,
+    ForwardedShares,
     Group,
-    Joined,
-    Open,
-    Opened,
-    Question,
-    Result,
-    Sealed,
+    MaskedDigest,
+    MergeAttempt,
+    MergeReply,
+    MergeRequest,
+    MergeResult,
+    ModelSet,
+    SealedShares,
     SecretConfig,
     SecretJournal,
-    Start,
-    Unknown,
-    Value,
+    StartAttempt,
+    StartReply,
+    StillWorking,
+    UnknownMembers,
+    UnmaskRequest,
+    UnmaskShares,
     Vote,
-    Working,
     digest_of,
 )
 from peer.core.messages import Message, PeerId
@@ -42,7 +42,7 @@ def test_random_schedules_keep_all_promises(first: int) -> None:
     ("num", "least", "liars"), [(3, 3, 1), (4, 3, 1), (6, 5, 1), (7, 5, 2), (10, 7, 3), (12, 9, 3), (32, 22, 10)]
 )
 def test_more_than_two_thirds_must_take_part(num: int, least: int, liars: int) -> None:
-    assert (SecretConfig().threshold(num), SecretConfig().most_liars(num)) == (least, liars)
+    assert (SecretConfig().threshold(num), SecretConfig().max_byzantine(num)) == (least, liars)
 
 
 @pytest.mark.parametrize("num", [3, 4, 7, 10])
@@ -172,21 +172,23 @@ class Leader:
 
     def ask(self, body: object) -> object:
         """Ask the victim; return the body of its answer, None if there is none."""
-        attempt = Attempt(self.number, self.leader)
+        attempt = MergeAttempt(self.number, self.leader)
         core = self.member.core
-        core.receive_message(Question(MERGE, attempt, body), self.leader, self.world.now)  # type: ignore[arg-type]
+        core.receive_message(MergeRequest(MERGE, attempt, body), self.leader, self.world.now)  # type: ignore[arg-type]
         while (event := core.next_event()) is not None:
             if hasattr(event, "masks"):
                 core.given(event.group, hashed("model", event.group), self.world.now)  # type: ignore[union-attr]
-        answers = [said for to, said in core.messages_to_send(0.0) if to == self.leader and isinstance(said, Answer)]
+        answers = [
+            said for to, said in core.messages_to_send(0.0) if to == self.leader and isinstance(said, MergeReply)
+        ]
         return answers[0].body if answers else None
 
     def group(self, names: str = "", *, voted: bool = False) -> Group:
         """Begin a new attempt; return its group, in which these take part."""
         self.number += 1
-        attempt, listed = Attempt(self.number, self.leader), tuple(self.names)
-        joined = self.ask(Start(listed))
-        assert isinstance(joined, Joined)
+        attempt, listed = MergeAttempt(self.number, self.leader), tuple(self.names)
+        joined = self.ask(StartAttempt(listed))
+        assert isinstance(joined, StartReply)
         joins = []
         for name in (PeerId(name) for name in names or self.names):
             if name == self.member.who:
@@ -200,32 +202,32 @@ class Leader:
             joins.append(other._own_join(attempt, listed))
         return Group(attempt, listed, tuple(joins))
 
-    def boxes(self, group: Group) -> Boxes:
+    def boxes(self, group: Group) -> ForwardedShares:
         """Return the shares for the victim, with the signatures of all."""
         place, boxes, signatures = group.members().index(self.member.who), [], []
         sealed = self.member.core.journal().sealed
         for name in group.members():
             boxes.append((sealed if name == self.member.who else self.masking[name].boxes(group, 3))[place])
             signatures.append(hashed(name, "group", digest_of(group)))
-        return Boxes(tuple(boxes), tuple(signatures))
+        return ForwardedShares(tuple(boxes), tuple(signatures))
 
-    def value(self, group: Group, names: str) -> Value:
+    def value(self, group: Group, names: str) -> ModelSet:
         """Return a list of models, which all are there."""
         name, models = digest_of(group), []
         for who in map(PeerId, names):
             model = hashed("model", name) if who == self.member.who else hashed("model", name, who)
-            models.append(Given(who, model, hashed(who, "model", name + model)))
+            models.append(MaskedDigest(who, model, hashed(who, "model", name + model)))
             self.member.core.fetched(model, 0.0)
-        return Value(name, tuple(models))
+        return ModelSet(name, tuple(models))
 
-    def opening(self, group: Group, value: Value) -> Open:
-        return Open(value, tuple(hashed(who, "vote", digest_of(value)) for who in group.members()))
+    def opening(self, group: Group, value: ModelSet) -> UnmaskRequest:
+        return UnmaskRequest(value, tuple(hashed(who, "vote", digest_of(value)) for who in group.members()))
 
     def give(self, group: Group) -> None:
         """Have the victim give its model to a group."""
-        assert isinstance(self.ask(group), Sealed)
-        assert isinstance(self.ask(self.boxes(group)), Working)
-        assert isinstance(self.ask(self.boxes(group)), Given)
+        assert isinstance(self.ask(group), SealedShares)
+        assert isinstance(self.ask(self.boxes(group)), StillWorking)
+        assert isinstance(self.ask(self.boxes(group)), MaskedDigest)
 
 
 def test_an_honest_leader_gets_all_answers_and_the_same_ones_again() -> None:
@@ -234,10 +236,10 @@ def test_an_honest_leader_gets_all_answers_and_the_same_ones_again() -> None:
     leader.give(group)
     value = leader.value(group, "abcd")
     for asked, kind in (
-        (group, Sealed),
-        (leader.boxes(group), Given),
+        (group, SealedShares),
+        (leader.boxes(group), MaskedDigest),
         (value, Vote),
-        (leader.opening(group, value), Opened),
+        (leader.opening(group, value), UnmaskShares),
     ):
         answer = leader.ask(asked)
         assert isinstance(answer, kind)
@@ -252,8 +254,8 @@ def test_a_leader_cannot_choose_a_list_on_which_liars_are_the_majority() -> None
     leader.number = 1
     core = leader.member.core
     core.meet(leader.names[:4] + leader.names[7:], leader.names[4:7], leader.names, 0.0)
-    assert leader.ask(Start(tuple(leader.names[:4] + leader.names[7:]))) is None
-    assert isinstance(leader.ask(Start(tuple(leader.names))), Joined)
+    assert leader.ask(StartAttempt(tuple(leader.names[:4] + leader.names[7:]))) is None
+    assert isinstance(leader.ask(StartAttempt(tuple(leader.names))), StartReply)
 
 
 def test_one_member_more_or_less_on_a_list_fits_and_seven_of_ten_do_not() -> None:
@@ -267,7 +269,7 @@ def test_one_member_more_or_less_on_a_list_fits_and_seven_of_ten_do_not() -> Non
 def test_a_list_with_strangers_is_not_joined() -> None:
     leader = Leader()
     leader.number = 1
-    assert leader.ask(Start((*leader.names, PeerId("x")))) == Unknown((PeerId("x"),))
+    assert leader.ask(StartAttempt((*leader.names, PeerId("x")))) == UnknownMembers((PeerId("x"),))
 
 
 def test_a_member_votes_once_in_a_group_and_opens_only_for_that_list() -> None:
@@ -278,14 +280,16 @@ def test_a_member_votes_once_in_a_group_and_opens_only_for_that_list() -> None:
     assert isinstance(leader.ask(one), Vote)
     assert leader.ask(other) is None
     assert leader.ask(leader.opening(group, other)) is None
-    assert leader.ask(Open(one, (b"", b"", *leader.opening(group, one).votes[2:]))) is None  # two votes of three
-    assert isinstance(leader.ask(leader.opening(group, one)), Opened)
+    assert (
+        leader.ask(UnmaskRequest(one, (b"", b"", *leader.opening(group, one).votes[2:]))) is None
+    )  # two votes of three
+    assert isinstance(leader.ask(leader.opening(group, one)), UnmaskShares)
 
 
 def test_no_model_leaves_unless_all_have_signed_the_same_group() -> None:
     leader = Leader()
     group = leader.group()
-    assert isinstance(leader.ask(group), Sealed)
+    assert isinstance(leader.ask(group), SealedShares)
     boxes = leader.boxes(group)
     forged = (*boxes.signatures[:3], hashed(PeerId("d"), "group", b"another group"))
     assert leader.ask(msgspec.structs.replace(boxes, signatures=forged)) is None
@@ -295,7 +299,7 @@ def test_no_model_leaves_unless_all_have_signed_the_same_group() -> None:
 def test_a_second_group_in_an_attempt_is_not_signed() -> None:
     leader = Leader()
     group = leader.group()
-    assert isinstance(leader.ask(group), Sealed)
+    assert isinstance(leader.ask(group), SealedShares)
     assert leader.ask(msgspec.structs.replace(group, joins=group.joins[:3])) is None
 
 
@@ -315,7 +319,7 @@ def test_a_member_that_has_opened_shares_signs_nothing_new() -> None:
     leader = Leader()
     group = leader.group()
     leader.give(group)
-    assert isinstance(leader.ask(leader.opening(group, leader.value(group, "abcd"))), Opened)
+    assert isinstance(leader.ask(leader.opening(group, leader.value(group, "abcd"))), UnmaskShares)
     assert leader.ask(leader.group()) is None
 
 
@@ -325,20 +329,22 @@ def test_a_model_leaves_again_only_when_older_groups_are_closed() -> None:
     leader.give(leader.group())
     newer = leader.group("abcde", voted=True)  # f and g may still open the first group, where all may have voted
     assert leader.ask(newer) is None
-    assert isinstance(leader.ask(leader.group("abcdef", voted=True)), Sealed)  # g alone cannot
+    assert isinstance(leader.ask(leader.group("abcdef", voted=True)), SealedShares)  # g alone cannot
 
 
 def test_an_older_group_without_votes_is_closed() -> None:
     leader = Leader("abcdefg")
     leader.give(leader.group())
-    assert isinstance(leader.ask(leader.group("abcde")), Sealed)
+    assert isinstance(leader.ask(leader.group("abcde")), SealedShares)
 
 
 def test_wrong_shares_do_not_stop_an_honest_leader() -> None:
     class WrongShares(SecretMergeCore):
-        def _send(self, to: PeerId, message: Question | Answer) -> None:
-            if isinstance(message, Answer) and isinstance(message.body, Opened):
-                message = Answer(message.attempt, Opened(tuple(b"7" * SHARE_BYTES for _ in message.body.shares)))
+        def _send(self, to: PeerId, message: MergeRequest | MergeReply) -> None:
+            if isinstance(message, MergeReply) and isinstance(message.body, UnmaskShares):
+                message = MergeReply(
+                    message.attempt, UnmaskShares(tuple(b"7" * SHARE_BYTES for _ in message.body.shares))
+                )
             super()._send(to, message)
 
     world = World("abcdefg")
@@ -346,11 +352,11 @@ def test_wrong_shares_do_not_stop_an_honest_leader() -> None:
     assert world.run() == {(1111111, 7)}
 
 
-@pytest.mark.parametrize("kind", [Joined, Sealed, Given, Vote, Opened])
+@pytest.mark.parametrize("kind", [StartReply, SealedShares, MaskedDigest, Vote, UnmaskShares])
 def test_a_member_that_is_silent_in_one_phase_does_not_stop_the_others(kind: type) -> None:
     class Silent(SecretMergeCore):
-        def _send(self, to: PeerId, message: Question | Answer) -> None:
-            if not (isinstance(message, Answer) and isinstance(message.body, kind)):
+        def _send(self, to: PeerId, message: MergeRequest | MergeReply) -> None:
+            if not (isinstance(message, MergeReply) and isinstance(message.body, kind)):
                 super()._send(to, message)
 
     world = World("abcd")
@@ -366,7 +372,7 @@ def test_a_made_up_result_is_rejected() -> None:
     leader = Leader()
     names = [PeerId(name) for name in ("b", "x", "y")]
     masking = {name: HashMasking(name, hashed(name)) for name in names}
-    attempt, listed, joins = Attempt(1, names[0]), tuple(names), []
+    attempt, listed, joins = MergeAttempt(1, names[0]), tuple(names), []
     for name in names:
         core = SecretMergeCore(leader.world.config, name, masking[name], merge=MERGE, rng=leader.world.rng, now=0.0)
         joins.append(core._own_join(attempt, listed))
@@ -374,7 +380,7 @@ def test_a_made_up_result_is_rejected() -> None:
     leader.member.core.config = SecretConfig()
     value = leader.value(group, "bxy")
     secrets = tuple(masking[name].own(attempt)[1] for name in names)
-    leader.ask(Result(group, value, leader.opening(group, value).votes, secrets))
+    leader.ask(MergeResult(group, value, leader.opening(group, value).votes, secrets))
     assert leader.member.core.journal().result is None
 
 

@@ -1,7 +1,7 @@
 """One core, messages by hand: what the tests of single rules share."""
 
 from peer.core.messages import PeerId
-from peer.core.modest.messages import AggregateModels, ModelRef, Ping, Pong, TrainModel
+from peer.core.modest.messages import AggregateModels, ModelRef, ModestPing, ModestPong, TrainModel
 from tests.core.modest.harness import INITIAL, core, events, of_type
 
 ME = PeerId("me")
@@ -32,14 +32,14 @@ def started(number=5, **knobs):
 
 
 def pings(made, now=0.0):
-    return {to: message for to, message in made.messages_to_send(now) if isinstance(message, Ping)}
+    return {to: message for to, message in made.messages_to_send(now) if isinstance(message, ModestPing)}
 
 
 def answer(made, whom, found, now, *, round=0):
     """Let these candidates answer the pings they were sent."""
     for to, ping in found.items():
         if to in whom:
-            made.receive_message(Pong(round or ping.round, 0, ping.nonce), to, now)
+            made.receive_message(ModestPong(round or ping.round, 0, ping.nonce), to, now)
 
 
 def reach_everybody(made, now, *, silent=()):

@@ -10,16 +10,16 @@ from peer.core.modest.messages import (
     Advertise,
     AggAck,
     CancelTraining,
-    Ping,
-    Pong,
+    ModestPing,
+    ModestPong,
     ResultWanted,
     RoundProgress,
     SendModel,
-    Status,
     TrainModel,
     ViewDelta,
     ViewEntry,
     ViewRequest,
+    ViewStatus,
 )
 from tests.core.modest.by_hand import (
     after_training,
@@ -37,14 +37,14 @@ from tests.core.modest.harness import INITIAL, core, events, of_type
 
 def test_a_leave_is_applied_at_once():
     me = started()
-    me.receive_message(Advertise(1, 1, Status.LEAVE), PeerId("p1"), 0.0)
+    me.receive_message(Advertise(1, 1, ViewStatus.LEAVE), PeerId("p1"), 0.0)
     assert PeerId("p1") not in me.view.active(None)
 
 
 def test_a_join_waits_until_the_next_model_is_sent():
     me, order = after_training()
     found = pings(me)
-    me.receive_message(Advertise(0, 1, Status.JOIN), PeerId("new"), 0.0)
+    me.receive_message(Advertise(0, 1, ViewStatus.JOIN), PeerId("new"), 0.0)
     assert PeerId("new") not in me.view
     answer(me, order, found, 0.1)
     (sent,) = of_type(SendModel, events(me))
@@ -56,8 +56,8 @@ def test_a_join_waits_until_the_next_model_is_sent():
 def test_who_leaves_before_it_is_let_in_stays_out():
     me, order = after_training()
     found = pings(me)
-    me.receive_message(Advertise(0, 1, Status.JOIN), PeerId("new"), 0.0)
-    me.receive_message(Advertise(0, 2, Status.LEAVE), PeerId("new"), 0.0)
+    me.receive_message(Advertise(0, 1, ViewStatus.JOIN), PeerId("new"), 0.0)
+    me.receive_message(Advertise(0, 2, ViewStatus.LEAVE), PeerId("new"), 0.0)
     answer(me, order, found, 0.1)
     assert PeerId("new") not in me.view.active(None)
 
@@ -82,7 +82,7 @@ def test_who_comes_back_goes_on_from_the_newest_model_it_has():
 def test_members_that_the_swarm_knows_are_sampled_from_the_next_model_on():
     me, order = after_training()
     found = pings(me)
-    me.came([PeerId("new"), order[1]])
+    me.add_members([PeerId("new"), order[1]])
     assert PeerId("new") not in me.view
     answer(me, order, found, 0.1)
     assert PeerId("new") in me.view.active(5)
@@ -90,9 +90,9 @@ def test_members_that_the_swarm_knows_are_sampled_from_the_next_model_on():
 
 def test_members_that_the_swarm_has_lost_come_last_until_they_are_back():
     me = started(5, suspicion_s=300.0)
-    me.went([PeerId("p1"), PeerId("stranger")], 0.0)
+    me.suspect_members([PeerId("p1"), PeerId("stranger")], 0.0)
     assert me.suspects() == ["p1"]
-    me.came([PeerId("p1")])
+    me.add_members([PeerId("p1")])
     assert me.suspects() == []
 
 
@@ -126,14 +126,14 @@ def test_nobody_needs_a_second_model_of_one_sender_nor_of_a_round_that_is_closed
 
 def test_who_hears_that_the_rounds_are_over_asks_one_of_the_last_sample_after_the_other_for_the_result():
     me = started(12, sample_size=3, total_rounds=4, ping_timeout_s=1.0)
-    me.receive_message(Pong(5, 0, 0), PeerId("p0"), 0.0)
+    me.receive_message(ModestPong(5, 0, 0), PeerId("p0"), 0.0)
     me.messages_to_send(0.0)
     last = [peer for peer in me.view.ordered(5) if peer != me.own_id]
     asked = []
     for now in range(60):
         me.handle_timer(float(now))
         found = me.messages_to_send(float(now))
-        answer(me, last, {to: said for to, said in found if isinstance(said, Ping)}, float(now))
+        answer(me, last, {to: said for to, said in found if isinstance(said, ModestPing)}, float(now))
         asked += [to for to, said in found + me.messages_to_send(float(now)) if isinstance(said, ResultWanted)]
     assert asked == 2 * last[:3], "then it is given up"
     me.receive_model(aggregated(5, b"result"), (), last[0], 60.0)
@@ -158,8 +158,8 @@ def test_leaving_cancels_and_says_so():
     events(me)
     me.leave(1.0)
     assert events(me) == [CancelTraining(4)]
-    assert Advertise(4, 1, Status.LEAVE) in [message for _, message in me.messages_to_send(1.0)]
-    me.receive_message(Ping(4, 0, 1), PeerId("p0"), 2.0)
+    assert Advertise(4, 1, ViewStatus.LEAVE) in [message for _, message in me.messages_to_send(1.0)]
+    me.receive_message(ModestPing(4, 0, 1), PeerId("p0"), 2.0)
     me.receive_model(aggregated(5), (), PeerId("p0"), 2.0)
     me.trained(4, trained(4), 2.0)
     me.handle_timer(3.0)
@@ -176,7 +176,7 @@ def test_coming_back_trains_no_round_twice():
     events(me)
     me.receive_model(aggregated(4), (), PeerId("p0"), 3.0)
     assert not of_type(TrainModel, events(me))
-    assert (me.view.own.idx, me.view.own.status) == (2, Status.JOIN)
+    assert (me.view.own.idx, me.view.own.status) == (2, ViewStatus.JOIN)
 
 
 def test_an_aggregator_that_leaves_sends_its_participants_elsewhere():
@@ -197,15 +197,15 @@ def test_an_aggregator_that_leaves_sends_its_participants_elsewhere():
 
 def test_who_is_said_to_have_left_says_otherwise_but_not_all_the_time():
     me = started(12)
-    me.receive_message(ViewDelta((ViewEntry(me.own_id, 0, 3, Status.LEAVE),)), PeerId("p0"), 6.0)
+    me.receive_message(ViewDelta((ViewEntry(me.own_id, 0, 3, ViewStatus.LEAVE),)), PeerId("p0"), 6.0)
     assert len(of_type(Advertise, [message for _, message in me.messages_to_send(6.0)])) == 12
     for idx in range(4, 40, 2):
-        me.receive_message(ViewDelta((ViewEntry(me.own_id, 0, idx, Status.LEAVE),)), PeerId("p0"), 6.1)
+        me.receive_message(ViewDelta((ViewEntry(me.own_id, 0, idx, ViewStatus.LEAVE),)), PeerId("p0"), 6.1)
     assert me.messages_to_send(6.1) == []
     assert me.get_timer() == 11.0
     me.handle_timer(11.0)
     told = of_type(Advertise, [message for _, message in me.messages_to_send(11.0)])
-    assert {(message.idx, message.change) for message in told} == {(39, Status.JOIN)}
+    assert {(message.idx, message.change) for message in told} == {(39, ViewStatus.JOIN)}
 
 
 def test_the_whole_view_is_sent_on_request_in_parts_and_not_too_often():
@@ -222,9 +222,9 @@ def test_the_whole_view_is_sent_on_request_in_parts_and_not_too_often():
 
 def test_who_finds_itself_far_behind_asks_for_the_view():
     me = started(12)
-    me.receive_message(Ping(3, 0, 1), PeerId("p0"), 0.0)
+    me.receive_message(ModestPing(3, 0, 1), PeerId("p0"), 0.0)
     assert not of_type(ViewRequest, [message for _, message in me.messages_to_send(0.0)])
-    me.receive_message(Ping(90, 0, 1), PeerId("p1"), 0.0)
+    me.receive_message(ModestPing(90, 0, 1), PeerId("p1"), 0.0)
     assert PeerId("p1") in [to for to, message in me.messages_to_send(0.0) if isinstance(message, ViewRequest)]
 
 
@@ -232,17 +232,17 @@ def test_who_finds_itself_far_behind_asks_for_the_view():
 def test_who_missed_more_than_a_delta_holds_asks_for_the_view(number, round, asks):
     """13 peers are active in a round, and a delta has 256 entries: those of 19 rounds, or all."""
     me = started(number, sample_size=13)
-    me.receive_message(Ping(2, 0, 1), PeerId("p0"), 0.0)
+    me.receive_message(ModestPing(2, 0, 1), PeerId("p0"), 0.0)
     me.messages_to_send(0.0)
-    me.receive_message(Ping(round + 1, 0, 1), PeerId("p1"), 0.0)
+    me.receive_message(ModestPing(round + 1, 0, 1), PeerId("p1"), 0.0)
     requests = [to for to, message in me.messages_to_send(0.0) if isinstance(message, ViewRequest)]
     assert requests == [PeerId("p1")] * asks
 
 
 @pytest.mark.parametrize(("idx", "is_told"), [(2, True), (1, False), (3, False)])
 def test_who_takes_part_and_was_given_up_is_told(idx, is_told):
-    me, given_up = started(12), ViewEntry(PeerId("p0"), 0, 2, Status.LEAVE)
+    me, given_up = started(12), ViewEntry(PeerId("p0"), 0, 2, ViewStatus.LEAVE)
     me.receive_message(ViewDelta((given_up,)), PeerId("p1"), 0.0)
-    me.receive_message(Ping(1, idx, 1), PeerId("p0"), 0.0)
+    me.receive_message(ModestPing(1, idx, 1), PeerId("p0"), 0.0)
     told = [message.entries for _, message in me.messages_to_send(0.0) if isinstance(message, ViewDelta)]
     assert told == [(msgspec.structs.replace(given_up, last_round=1),)] * is_told

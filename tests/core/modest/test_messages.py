@@ -10,32 +10,32 @@ from peer.core.modest.messages import (
     MAX_ROUND,
     Advertise,
     AggAck,
-    Doubts,
-    HeaderSeen,
+    HeaderAck,
     ModelHeader,
     ModelRef,
     ModestMessage,
-    Ping,
-    Pong,
+    ModestPing,
+    ModestPong,
     ResultWanted,
-    Status,
+    SuspectedMembers,
     ViewDelta,
     ViewEntry,
     ViewRequest,
+    ViewStatus,
 )
 
-ENTRY = ViewEntry(PeerId("x"), 5, 3, Status.LEAVE)
+ENTRY = ViewEntry(PeerId("x"), 5, 3, ViewStatus.LEAVE)
 DECODER = msgspec.msgpack.Decoder(ModestMessage)
 MESSAGES = [
-    Ping(3, 1, 2**40),
-    Pong(3, 1, 2**40),
-    Advertise(3, 1, Status.LEAVE),
+    ModestPing(3, 1, 2**40),
+    ModestPong(3, 1, 2**40),
+    Advertise(3, 1, ViewStatus.LEAVE),
     AggAck(3, success=False),
-    Doubts((PeerId("x"),)),
+    SuspectedMembers((PeerId("x"),)),
     ViewRequest(b"d" * 16),
     ViewDelta((ENTRY,)),
     ModelHeader(ModelRef(3, "trained", PeerId("x"), b"h" * 32), (ENTRY,)),
-    HeaderSeen(b"h" * 32),
+    HeaderAck(b"h" * 32),
     ResultWanted(),
 ]
 
@@ -52,13 +52,13 @@ def test_the_samples_cover_every_message():
 @pytest.mark.parametrize(
     "message",
     [
-        Ping(MAX_ROUND + 1, 1, 1),
-        Ping(-1, 1, 1),
-        Pong(1, 2**53 + 1, 1),
+        ModestPing(MAX_ROUND + 1, 1, 1),
+        ModestPing(-1, 1, 1),
+        ModestPong(1, 2**53 + 1, 1),
         Advertise(1, 1, 7),
-        Doubts(tuple(PeerId("x") for _ in range(MAX_DOUBTS + 1))),
-        Doubts((PeerId("x" * 129),)),
-        Doubts((PeerId(""),)),
+        SuspectedMembers(tuple(PeerId("x") for _ in range(MAX_DOUBTS + 1))),
+        SuspectedMembers((PeerId("x" * 129),)),
+        SuspectedMembers((PeerId(""),)),
         ViewRequest(b"d" * 65),
         ViewDelta((ENTRY,) * (MAX_ENTRIES + 1)),
         ViewDelta((ViewEntry(PeerId("x"), -2),)),
@@ -73,10 +73,10 @@ def test_out_of_bounds_is_not_read(message):
 
 
 def test_a_full_delta_is_small():
-    entries = tuple(ViewEntry(PeerId(f"12D3KooW{n:044d}"), 10**6, 10, Status.JOIN) for n in range(MAX_ENTRIES))
+    entries = tuple(ViewEntry(PeerId(f"12D3KooW{n:044d}"), 10**6, 10, ViewStatus.JOIN) for n in range(MAX_ENTRIES))
     assert len(msgspec.msgpack.encode(ViewDelta(entries))) < 20_000
 
 
 def test_a_later_version_may_append_fields():
     longer = msgspec.msgpack.encode(["SamplePing", 3, 1, 9, "new"])
-    assert DECODER.decode(longer) == Ping(3, 1, 9)
+    assert DECODER.decode(longer) == ModestPing(3, 1, 9)

@@ -13,21 +13,21 @@ from peer.core.modest.messages import (
     AggAck,
     AggregateModels,
     CancelTraining,
-    Doubts,
-    HeaderSeen,
+    HeaderAck,
     ModelHeader,
     ModelRef,
     ModestConfig,
-    Ping,
-    Pong,
+    ModestPing,
+    ModestPong,
     RoundProgress,
     SampleServed,
     SendModel,
-    Status,
+    SuspectedMembers,
     TrainModel,
     ViewEntry,
+    ViewStatus,
 )
-from peer.core.modest.work import MAX_POOLS, TRANSITIONS, Deliveries, ModelInput, Training
+from peer.core.modest.work import MAX_POOLS, TRANSITIONS, Deliveries, ModelInput, TrainingState
 from tests.core.modest.by_hand import (
     ME,
     after_training,
@@ -44,7 +44,7 @@ from tests.core.modest.harness import INITIAL, core, events, names, of_type
 
 
 def test_every_state_has_an_answer_to_what_can_happen():
-    assert set(TRANSITIONS) == {(state, happened) for state in Training for happened in ModelInput}
+    assert set(TRANSITIONS) == {(state, happened) for state in TrainingState for happened in ModelInput}
 
 
 def test_bootstrap_the_first_sample_begins_from_the_common_model():
@@ -109,7 +109,7 @@ def test_an_older_round_is_ignored_but_its_view_is_merged():
 def test_a_round_behind_the_newest_model_is_not_started():
     """This peer has averaged round 9 without being in its sample: a late model of round 8 is of no use."""
     me = started(success_fraction=0.01)
-    me.receive_message(Ping(8, 0, 1), PeerId("p0"), 0.0)
+    me.receive_message(ModestPing(8, 0, 1), PeerId("p0"), 0.0)
     me.receive_model(trained(9), (), PeerId("p0"), 1.0)
     me.aggregated(9, aggregated(9), 1.0)
     events(me)
@@ -213,7 +213,7 @@ def test_a_round_far_ahead_is_not_believed():
     gather(me, 50, peers(3))
     assert me._pools.rounds() == []
     assert me.round_estimate == 1
-    me.receive_message(Ping(49, 0, 1), PeerId("p1"), 1.0)
+    me.receive_message(ModestPing(49, 0, 1), PeerId("p1"), 1.0)
     assert len(gather(me, 50, peers(3))) == 1, "a ping says first how far the others are"
 
 
@@ -244,17 +244,17 @@ def test_a_shrunken_swarm_expects_fewer_models_but_two_at_least():
 
 def test_both_sides_of_a_ping_learn_the_round():
     me = started()
-    me.receive_message(Ping(7, 0, 99), PeerId("p1"), 0.0)
-    assert me.messages_to_send(0.0) == [(PeerId("p1"), Pong(7, 0, 99))]
+    me.receive_message(ModestPing(7, 0, 99), PeerId("p1"), 0.0)
+    assert me.messages_to_send(0.0) == [(PeerId("p1"), ModestPong(7, 0, 99))]
     assert me.view.get(PeerId("p1")).last_round == 7
-    me.receive_message(Ping(3, 0, 98), PeerId("p2"), 0.0)
+    me.receive_message(ModestPing(3, 0, 98), PeerId("p2"), 0.0)
     assert me.view.get(PeerId("p2")).last_round == 7, "the larger of its round and what I know"
 
 
 def test_a_larger_index_in_a_ping_or_pong_means_joined_again():
-    for kind in (Ping, Pong):
+    for kind in (ModestPing, ModestPong):
         me = started()
-        me.receive_message(Advertise(1, 5, Status.LEAVE), PeerId("p1"), 0.0)
+        me.receive_message(Advertise(1, 5, ViewStatus.LEAVE), PeerId("p1"), 0.0)
         me.receive_message(kind(1, 5, 1), PeerId("p1"), 0.0)
         assert PeerId("p1") not in me.view.active(None)
         me.receive_message(kind(1, 6, 1), PeerId("p1"), 0.0)
@@ -264,10 +264,10 @@ def test_a_larger_index_in_a_ping_or_pong_means_joined_again():
 def test_a_pong_needs_the_nonce_of_its_ping():
     me, order = after_training(hedge=0)
     (ping,) = pings(me).values()
-    me.receive_message(Pong(4, 0, ping.nonce + 1), order[0], 0.1)
-    me.receive_message(Pong(4, 0, ping.nonce), order[1], 0.1)
+    me.receive_message(ModestPong(4, 0, ping.nonce + 1), order[0], 0.1)
+    me.receive_message(ModestPong(4, 0, ping.nonce), order[1], 0.1)
     assert not of_type(SendModel, events(me))
-    me.receive_message(Pong(4, 0, ping.nonce), order[0], 0.1)
+    me.receive_message(ModestPong(4, 0, ping.nonce), order[0], 0.1)
     assert [event.to for event in of_type(SendModel, events(me))] == order[:1]
 
 
@@ -302,7 +302,7 @@ def test_suspects_come_last_until_they_are_heard_or_it_is_forgotten():
         me.send_failed(first, trained(1), 0.0)
         now = 10.0
         if forget == "heard":
-            me.receive_message(Ping(1, 0, 1), first, 1.0)
+            me.receive_message(ModestPing(1, 0, 1), first, 1.0)
         elif forget == "later":
             now = 301.0
             me.handle_timer(now)
@@ -330,14 +330,14 @@ def test_when_the_others_are_used_up_one_batch_of_suspects_is_tried():
 def test_hearsay_changes_nobodys_order():
     me, order = after_training(suspicion_s=300.0)
     pings(me)
-    me.receive_message(Doubts(tuple(order[:3])), PeerId("p0"), 0.0)
+    me.receive_message(SuspectedMembers(tuple(order[:3])), PeerId("p0"), 0.0)
     me.receive_model(aggregated(5), (), PeerId("p0"), 1.0)
     me.trained(5, trained(5), 1.0)
     assert me.suspects() == []
     doubted = [peer for peer in order[:3] if peer != "p0"]
     assert me._searches._candidates(6, 1) == me.view.ordered(6)
     assert me._searches.open  # a search is under way
-    me.receive_message(Ping(1, 0, 1), doubted[0], 2.0)
+    me.receive_message(ModestPing(1, 0, 1), doubted[0], 2.0)
     assert doubted[0] not in me._suspicion.doubted
 
 
@@ -346,7 +346,7 @@ def test_suspects_are_named_to_those_a_model_is_sent_to():
     found = pings(me)
     me.send_failed(PeerId("p3"), trained(1), 0.0)
     answer(me, order, found, 0.1)
-    assert (order[0], Doubts((PeerId("p3"),))) in me.messages_to_send(0.1)
+    assert (order[0], SuspectedMembers((PeerId("p3"),))) in me.messages_to_send(0.1)
 
 
 def test_a_failed_transfer_goes_to_the_next_candidate():
@@ -411,15 +411,15 @@ def test_who_hears_of_progress_starts_nothing():
 
 def test_progress_puts_the_watchdog_off():
     me = started(12, watchdog_s=30.0)
-    me.receive_message(Ping(2, 0, 1), PeerId("p0"), 20.0)
+    me.receive_message(ModestPing(2, 0, 1), PeerId("p0"), 20.0)
     assert me.get_timer() >= 50.0
-    me.receive_message(Ping(2, 0, 2), PeerId("p1"), 40.0)
+    me.receive_message(ModestPing(2, 0, 2), PeerId("p1"), 40.0)
     assert me.get_timer() <= 20.0 + 45.0, "hearing the same again is no progress"
 
 
 def test_who_holds_an_old_model_waits_longer_and_then_goes_beyond_what_is_known():
     me = started(12, watchdog_s=30.0)
-    me.receive_message(Ping(9, 0, 1), PeerId("p0"), 0.0)
+    me.receive_message(ModestPing(9, 0, 1), PeerId("p0"), 0.0)
     me.messages_to_send(0.0)
     now, wakings = 0.0, 0
     while not (asked := pings(me, now)):
@@ -478,7 +478,7 @@ def test_a_message_of_another_protocol_is_counted_and_nothing_else():
 
 def test_the_highest_round_on_the_wire_does_no_harm():
     me = started(12, watchdog_s=30.0)
-    me.receive_message(Ping(MAX_ROUND, 0, 1), PeerId("p0"), 0.0)
+    me.receive_message(ModestPing(MAX_ROUND, 0, 1), PeerId("p0"), 0.0)
     me.receive_model(aggregated(MAX_ROUND), (), PeerId("p0"), 0.0)
     me.receive_model(aggregated(MAX_ROUND - 1), (), PeerId("p0"), 0.0)
     me.trained(MAX_ROUND - 1, trained(1), 1.0)
@@ -493,7 +493,7 @@ def test_no_round_comes_after_the_last_one_that_fits_the_wire():
     me = core("me", sample_size=1)
     me.start((), INITIAL, 0.0)
     me.receive_model(aggregated(MAX_ROUND - 3), (), PeerId("p0"), 1.0)
-    me.receive_message(Advertise(1, 9, Status.LEAVE), PeerId("p0"), 1.0)
+    me.receive_message(Advertise(1, 9, ViewStatus.LEAVE), PeerId("p0"), 1.0)
     rounds = []
     while len(rounds) < 9 and (event := me.next_event()) is not None:
         match event:
@@ -503,12 +503,12 @@ def test_no_round_comes_after_the_last_one_that_fits_the_wire():
             case AggregateModels(round=round):
                 me.aggregated(round, aggregated(round), 1.0)
     assert rounds[-3:] == [MAX_ROUND - 3, MAX_ROUND - 2, MAX_ROUND - 1]
-    me.receive_message(Ping(1, 0, 1), PeerId("p0"), 2.0)
+    me.receive_message(ModestPing(1, 0, 1), PeerId("p0"), 2.0)
     assert {message.round for _, message in me.messages_to_send(2.0)} <= {MAX_ROUND - 1, MAX_ROUND}
 
 
 @pytest.mark.parametrize(
-    ("knob", "value"),
+    ("setting", "value"),
     [
         ("sample_size", 0),
         ("aggregators", 65),
@@ -522,15 +522,15 @@ def test_no_round_comes_after_the_last_one_that_fits_the_wire():
         ("sample_size", 2.5),
     ],
 )
-def test_a_knob_out_of_bounds_is_refused_by_name(knob, value):
-    with pytest.raises(ValueError, match=f"modest: {knob} = {value}"):
-        ModestConfig(**{knob: value})
+def test_a_knob_out_of_bounds_is_refused_by_name(setting, value):
+    with pytest.raises(ValueError, match=f"modest: {setting} = {value}"):
+        ModestConfig(**{setting: value})
 
 
 def test_every_knob_is_documented():
     for name, hint in typing.get_type_hints(ModestConfig, include_extras=True).items():
-        (knob,) = hint.__metadata__
-        assert "Larger" in knob.description or "0:" in knob.description or "Costs" in knob.description, name
+        (setting,) = hint.__metadata__
+        assert "Larger" in setting.description or "0:" in setting.description or "Costs" in setting.description, name
 
 
 # Headers of models: who has seen them, and who is given up.
@@ -559,8 +559,8 @@ def test_who_has_seen_it_is_not_late_and_speaks_for_itself_only() -> None:
     deliveries = Deliveries(5.0)
     deliveries.begin(SendModel(A, model(1), ()), 0.0)
     deliveries.begin(SendModel(B, model(1), ()), 0.0)
-    deliveries.seen(HeaderSeen(b"model"), A)
-    deliveries.seen(HeaderSeen(b"another"), B)
+    deliveries.seen(HeaderAck(b"model"), A)
+    deliveries.seen(HeaderAck(b"another"), B)
     assert deliveries.late(9.0) == [(B, model(1))]
 
 

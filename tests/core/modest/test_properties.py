@@ -15,15 +15,15 @@ from peer.core.modest.messages import (
     Advertise,
     AggAck,
     AggregateModels,
-    Doubts,
     ModelRef,
-    Ping,
-    Pong,
-    Status,
+    ModestPing,
+    ModestPong,
+    SuspectedMembers,
     TrainModel,
     ViewDelta,
     ViewEntry,
     ViewRequest,
+    ViewStatus,
 )
 from peer.core.modest.view import MAX_UNDER_WAY
 from peer.core.modest.work import MAX_POOLS
@@ -70,14 +70,14 @@ def test_two_that_are_connected_go_on(number, dead, loss, duplication, reports_f
 ROUNDS = st.one_of(st.integers(0, 12), st.integers(0, MAX_ROUND))
 COUNTS = st.one_of(st.integers(0, 5), st.integers(0, 2**53))
 NAMES = st.sampled_from([PeerId(name) for name in ("me", "a", "b", "c", "d", "ghost", "phantom")])
-STATUSES = st.sampled_from(Status)
+STATUSES = st.sampled_from(ViewStatus)
 ENTRIES = st.lists(st.builds(ViewEntry, NAMES, st.integers(-1, MAX_ROUND), COUNTS, STATUSES), max_size=4).map(tuple)
 MESSAGES = st.one_of(
-    st.builds(Ping, ROUNDS, COUNTS, COUNTS),
-    st.builds(Pong, ROUNDS, COUNTS, COUNTS),
+    st.builds(ModestPing, ROUNDS, COUNTS, COUNTS),
+    st.builds(ModestPong, ROUNDS, COUNTS, COUNTS),
     st.builds(Advertise, ROUNDS, COUNTS, STATUSES),
     st.builds(AggAck, ROUNDS, success=st.booleans()),
-    st.builds(Doubts, st.lists(NAMES, max_size=4).map(tuple)),
+    st.builds(SuspectedMembers, st.lists(NAMES, max_size=4).map(tuple)),
     st.builds(ViewRequest, st.binary(max_size=16)),
     st.builds(ViewDelta, ENTRIES),
 )
@@ -109,7 +109,7 @@ def test_nothing_that_is_said_raises_or_fills_the_memory(steps, sample_size, hed
                 me.receive_message(detail, name, now)
             case "echo":
                 for to, ping in asked:
-                    me.receive_message(Pong(ping.round, 0, ping.nonce), to if detail else name, now)
+                    me.receive_message(ModestPong(ping.round, 0, ping.nonce), to if detail else name, now)
             case "model":
                 me.receive_model(*detail, name, now)
             case "fail":
@@ -134,7 +134,7 @@ def test_nothing_that_is_said_raises_or_fills_the_memory(steps, sample_size, hed
                     me.aggregated(event.round, ref, now)
         sent = me.messages_to_send(now)
         assert all(to != "me" for to, _ in sent)
-        asked = [(to, message) for to, message in sent if isinstance(message, Ping)]
+        asked = [(to, message) for to, message in sent if isinstance(message, ModestPing)]
         assert len(me.view) <= 5
         assert len(me._pools.rounds()) <= MAX_POOLS
         assert len(me.suspects()) <= 5

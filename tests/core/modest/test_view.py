@@ -10,8 +10,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peer.core.messages import PeerId
-from peer.core.modest.messages import MAX_ENTRIES, NO_ACTIVITY, Status, ViewEntry
-from peer.core.modest.view import MAX_UNDER_WAY, TRANSITIONS, ModestView, ProbeInput, ProbeState, Scan, ScanPace
+from peer.core.modest.messages import MAX_ENTRIES, NO_ACTIVITY, ViewEntry, ViewStatus
+from peer.core.modest.view import (
+    MAX_UNDER_WAY,
+    TRANSITIONS,
+    LivenessScan,
+    ModestView,
+    ProbeInput,
+    ProbeState,
+    ScanTiming,
+)
 from tests.core.modest.harness import config
 from topology.samplers import hash_order, hash_position
 
@@ -20,7 +28,7 @@ ENTRIES = st.builds(
     peer=st.sampled_from([PeerId(name) for name in "abcd"]),
     last_round=st.integers(NO_ACTIVITY, 6),
     idx=st.integers(0, 3),
-    status=st.sampled_from(Status),
+    status=st.sampled_from(ViewStatus),
 )
 TABLES = st.lists(ENTRIES, max_size=8)
 
@@ -32,7 +40,7 @@ def view(*tables, own_id="me", window=50, sample_size=10, max_members=100, **kno
     return made
 
 
-def entry(peer, last_round=0, idx=0, status=Status.JOIN):
+def entry(peer, last_round=0, idx=0, status=ViewStatus.JOIN):
     return ViewEntry(PeerId(peer), last_round, idx, status)
 
 
@@ -89,24 +97,24 @@ def test_nothing_is_remembered_of_strangers():
 
 def test_only_i_change_my_own_entry():
     mine = view(first_idx=2)
-    mine.merge([entry("me", 4, 1, Status.LEAVE)])
-    assert mine.own == entry("me", 4, 2, Status.JOIN)
-    mine.merge([entry("me", 4, 2, Status.LEAVE)])
-    assert mine.own == entry("me", 4, 3, Status.JOIN), "refuted with a larger index"
-    mine.change_own(Status.LEAVE)
-    mine.merge([entry("me", 4, 9, Status.JOIN)])
-    mine.change_own(Status.JOIN)
-    assert mine.own == entry("me", 4, 10, Status.JOIN)
+    mine.merge([entry("me", 4, 1, ViewStatus.LEAVE)])
+    assert mine.own == entry("me", 4, 2, ViewStatus.JOIN)
+    mine.merge([entry("me", 4, 2, ViewStatus.LEAVE)])
+    assert mine.own == entry("me", 4, 3, ViewStatus.JOIN), "refuted with a larger index"
+    mine.change_own(ViewStatus.LEAVE)
+    mine.merge([entry("me", 4, 9, ViewStatus.JOIN)])
+    mine.change_own(ViewStatus.JOIN)
+    assert mine.own == entry("me", 4, 10, ViewStatus.JOIN)
 
 
 def test_an_index_at_its_bound_stays_in_it():
-    mine = view([entry("me", 0, 2**53, Status.LEAVE)])
-    mine.change_own(Status.JOIN)
+    mine = view([entry("me", 0, 2**53, ViewStatus.LEAVE)])
+    mine.change_own(ViewStatus.JOIN)
     assert mine.own.idx == 2**53
 
 
 def test_a_full_view_lets_newcomers_in_only_for_those_who_are_gone():
-    full = view([entry("a", 9), entry("gone", 9, 1, Status.LEAVE), entry("old", 1)], window=5, max_members=4)
+    full = view([entry("a", 9), entry("gone", 9, 1, ViewStatus.LEAVE), entry("old", 1)], window=5, max_members=4)
     full.merge([entry("late", 3)])
     assert "late" not in full, "inactive itself"
     full.merge([entry("b", 9)])
@@ -182,7 +190,7 @@ def test_the_silent_are_given_up_where_only_a_large_window_keeps_them(sample_siz
     seen = view([entry("a", 0), entry("b", 9), entry("c", 10)], window=5, sample_size=sample_size)
     seen.active(10)
     seen.give_up([PeerId("a"), PeerId("b"), PeerId("stranger")])
-    assert seen.get(PeerId("a")) == entry("a", 0, 0, Status.LEAVE if goes else Status.JOIN)
+    assert seen.get(PeerId("a")) == entry("a", 0, 0, ViewStatus.LEAVE if goes else ViewStatus.JOIN)
     assert seen.get(PeerId("b")) == entry("b", 9)
     assert "stranger" not in seen
 
@@ -199,8 +207,8 @@ P = CANDIDATES
 
 
 def scan(wanted=2, *, hedge=0, candidates=CANDIDATES, own_id="me", timeout_s=5.0, doubted=()):
-    pace = ScanPace(hedge=hedge, reping_s=1.0, timeout_s=timeout_s)
-    return Scan(wanted, candidates, own_id=PeerId(own_id), nonce=7, pace=pace, doubted=doubted)
+    pace = ScanTiming(hedge=hedge, reping_s=1.0, timeout_s=timeout_s)
+    return LivenessScan(wanted, candidates, own_id=PeerId(own_id), nonce=7, pace=pace, doubted=doubted)
 
 
 def test_every_state_has_an_answer_to_what_can_happen():
@@ -339,7 +347,7 @@ KEEPS_LOCAL = "equal index, other direction"  # the one merge in which the autho
 
 
 def entries_of(table):
-    return [ViewEntry(PeerId(peer), last, idx, Status[status]) for peer, (last, (idx, status)) in table.items()]
+    return [ViewEntry(PeerId(peer), last, idx, ViewStatus[status]) for peer, (last, (idx, status)) in table.items()]
 
 
 def view_of(table, *, own_id="nobody", window=50):
@@ -382,7 +390,7 @@ def test_active_set(round):
     view = ModestView(
         PeerId("me"), activity_window=golden["inactivity_threshold"], sample_size=10, max_members=100, first_idx=3
     )
-    view.change_own(Status.LEAVE)
+    view.change_own(ViewStatus.LEAVE)
     view.merge(entries_of(golden["view"]))
     assert view.own == entries_of(golden["view"])[0]
     number = None if round == "None" else int(round.partition("_")[0])
@@ -405,8 +413,8 @@ def test_merging_in_any_order_gives_one_view(order):
 
 def search(candidates, wanted, dead):
     """Return the live ones and how many candidates were pinged, when the dead are passed over one by one."""
-    pace = ScanPace(hedge=0, reping_s=1.0, timeout_s=5.0)
-    scan = Scan(wanted, candidates, own_id=PeerId("nobody"), nonce=1, pace=pace)
+    pace = ScanTiming(hedge=0, reping_s=1.0, timeout_s=5.0)
+    scan = LivenessScan(wanted, candidates, own_id=PeerId("nobody"), nonce=1, pace=pace)
     now, pinged = 0.0, []
     while scan.result() is None:
         opened = scan.advance(now)

@@ -15,18 +15,18 @@ from peer.core.pairs.messages import (
     Accept,
     Busy,
     Commit,
+    CommitAck,
     Committed,
-    Done,
     ExchangeId,
-    FreezeCopy,
+    FreezeVectors,
+    OutcomeQuery,
     PairConfig,
+    PairInput,
     PairMisbehaved,
+    PairState,
     Propose,
-    Query,
-    Stage,
-    Step,
 )
-from peer.core.pairs.protocol import MAX_LIVES, MAX_OWED, NONCES_PER_LIFE, PairCore, Postponed
+from peer.core.pairs.protocol import MAX_LIVES, MAX_OWED, NONCES_PER_LIFE, PairCore, PostponedExchanges
 from peer.core.timers import Backoff
 from tests.core.harness import manifest
 
@@ -48,7 +48,7 @@ def events(one):
 def proposed(one, to=B, now=0.0, vectors=b"mine"):
     """Have `one` propose to `to`; return the nonce."""
     key = one.propose(to, now)
-    assert events(one) == [FreezeCopy(key, to)]
+    assert events(one) == [FreezeVectors(key, to)]
     assert one.frozen(key, vectors, now)
     assert one.messages_to_send(now) == [(to, Propose(key.nonce, vectors))]
     return key.nonce
@@ -57,7 +57,7 @@ def proposed(one, to=B, now=0.0, vectors=b"mine"):
 def prepared(one, by=A, nonce=7, now=0.0, vectors=b"mine"):
     """Have `one` accept a proposal of `by`."""
     one.receive_message(Propose(nonce, b"theirs"), by, now)
-    assert events(one) == [FreezeCopy(ExchangeId(by, nonce), by, b"theirs")]
+    assert events(one) == [FreezeVectors(ExchangeId(by, nonce), by, b"theirs")]
     assert one.frozen(ExchangeId(by, nonce), vectors, now)
     assert one.messages_to_send(now) == [(by, Accept(nonce, vectors))]
 
@@ -72,8 +72,8 @@ def test_an_exchange_from_proposal_to_done():
     assert a.messages_to_send(1.0) == [(B, Commit(nonce))]
     b.receive_message(Commit(nonce), A, 2.0)
     assert events(b) == [Committed(ExchangeId(A, nonce), A, b"mine", b"theirs")]
-    assert b.messages_to_send(2.0) == [(A, Done(nonce))]
-    a.receive_message(Done(nonce), B, 3.0)
+    assert b.messages_to_send(2.0) == [(A, CommitAck(nonce))]
+    a.receive_message(CommitAck(nonce), B, 3.0)
     assert (a.get_timer(), b.get_timer()) == (None, None)
     assert (a.journal().unconfirmed, b.journal().prepared) == ((), ())
 
@@ -90,7 +90,7 @@ def test_a_commit_is_repeated_until_done_and_answered_without_being_applied_agai
         assert a.messages_to_send(now) == [(B, Commit(nonce))]
     for _ in range(2):
         b.receive_message(Commit(nonce), A, now)
-        assert b.messages_to_send(now) == [(A, Done(nonce))]
+        assert b.messages_to_send(now) == [(A, CommitAck(nonce))]
     assert len(events(b)) == 1
 
 
@@ -119,7 +119,7 @@ def test_whoever_accepted_asks_and_asks_and_never_decides():
     assert now == 20.0
     while now < 1e6:
         b.handle_timer(now)
-        assert b.messages_to_send(now) == [(A, Query(7))]
+        assert b.messages_to_send(now) == [(A, OutcomeQuery(7))]
         asked, now = asked + 1, b.get_timer()
     assert asked > 1000
     assert events(b) == []
@@ -134,9 +134,9 @@ def test_a_query_is_answered_with_what_the_initiator_knows(committed):
     if committed:
         a.receive_message(Accept(nonce, b"yours"), B, 0.0)
         a.messages_to_send(0.0)
-    a.receive_message(Query(nonce), B, 1.0)
+    a.receive_message(OutcomeQuery(nonce), B, 1.0)
     assert a.messages_to_send(1.0) == [(B, Commit(nonce) if committed else Abort(nonce))]
-    a.receive_message(Query(12345), C, 1.0)
+    a.receive_message(OutcomeQuery(12345), C, 1.0)
     assert a.messages_to_send(1.0) == [(C, Abort(12345))]
 
 
@@ -159,7 +159,7 @@ def test_a_newer_proposal_tells_that_the_older_one_is_off():
     b.receive_message(Propose(8, b"newer"), A, 1.0)
     assert events(b) == [
         Aborted(ExchangeId(A, 7), A, b"mine", b"theirs"),
-        FreezeCopy(ExchangeId(A, 8), A, b"newer"),
+        FreezeVectors(ExchangeId(A, 8), A, b"newer"),
     ]
 
 
@@ -209,7 +209,7 @@ def test_nothing_new_is_proposed_to_whom_a_commit_is_open_and_not_to_too_many():
     a.receive_message(Accept(nonce, b"yours"), B, 0.0)
     assert a.propose(B, 0.0) is None
     assert a.propose(C, 0.0) is None
-    a.receive_message(Done(nonce), B, 0.0)
+    a.receive_message(CommitAck(nonce), B, 0.0)
     assert a.propose(B, 0.0) is not None
 
 
@@ -224,7 +224,7 @@ def test_what_was_committed_and_what_was_accepted_survive_a_crash_and_a_proposal
     assert events(a) == []  # it was applied before the crash
     b = core(B, life=2, journal=b.journal(), now=50.0)
     b.handle_timer(50.0)
-    assert b.messages_to_send(50.0) == [(A, Query(nonce))]
+    assert b.messages_to_send(50.0) == [(A, OutcomeQuery(nonce))]
     b.receive_message(Commit(nonce), A, 51.0)
     assert events(b) == [Committed(ExchangeId(A, nonce), A, b"mine", b"theirs")]
     second = proposed(a, to=C)
@@ -302,7 +302,7 @@ def test_what_no_network_explains_is_misbehaviour(lie, sender, kind):
 def test_strangers_settle_nothing():
     a = core()
     nonce = proposed(a)
-    for message in (Busy(nonce), Query(nonce), Abort(nonce), Done(nonce), Commit(nonce)):
+    for message in (Busy(nonce), OutcomeQuery(nonce), Abort(nonce), CommitAck(nonce), Commit(nonce)):
         a.receive_message(message, C, 1.0)
     assert events(a) == []
     a.receive_message(Accept(nonce, b"yours"), B, 1.0)
@@ -311,8 +311,8 @@ def test_strangers_settle_nothing():
 
 def test_the_tables_end_where_nothing_is_left():
     for table in (INITIATOR, RESPONDER):
-        assert all(stage is not Stage.OVER for stage, _ in table)
-    assert (Stage.PREPARED, Step.COMMIT) not in INITIATOR
+        assert all(stage is not PairState.OVER for stage, _ in table)
+    assert (PairState.PREPARED, PairInput.COMMIT) not in INITIATOR
 
 
 def test_lives_are_numbered_so_that_nonces_fit():
@@ -331,7 +331,7 @@ def test_a_partner_that_was_at_work_when_its_time_was_over_is_given_more_the_nex
     events(a), a.messages_to_send(26.0)
     nonce = proposed(a, now=30.0)
     a.answered(Accept(nonce, b"yours"), B, 45.0)
-    a.receive_message(Query(nonce), B, 50.0)
+    a.receive_message(OutcomeQuery(nonce), B, 50.0)
     assert (events(a), a.messages_to_send(50.0), a.get_timer()) == ([], [], 95.0), "its vectors are on their way"
     a.handle_timer(95.0)
     assert a.patience.with_partner(B) == 130.0, "they take longer than that, too"
@@ -346,8 +346,8 @@ def test_a_partner_that_was_at_work_when_its_time_was_over_is_given_more_the_nex
 # Exchanges that are due while somebody is busy: none is forgotten, and nobody is pressed.
 
 
-def owed(*peers: PeerId) -> Postponed:
-    made = Postponed(Backoff(1.0, 8.0), random.Random(1))
+def owed(*peers: PeerId) -> PostponedExchanges:
+    made = PostponedExchanges(Backoff(1.0, 8.0), random.Random(1))
     assert all(map(made.add, peers))
     return made
 

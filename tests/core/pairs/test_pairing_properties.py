@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 from peer.core.messages import PeerId
-from peer.core.pairs.messages import Aborted, Committed, ExchangeId, FreezeCopy, PairConfig, PairMisbehaved
+from peer.core.pairs.messages import Aborted, Committed, ExchangeId, FreezeVectors, PairConfig, PairMisbehaved
 from peer.core.pairs.protocol import PairCore
 from peer.core.timers import Backoff
 from tests.core.lossy_machine import LinkedMachine
@@ -53,7 +53,7 @@ class PairShell(Shell):
     def act(self) -> None:
         while (event := self.core.next_event()) is not None:
             match event:
-                case FreezeCopy():
+                case FreezeVectors():
                     if self.world.rng.random() < 0.1:
                         self.core.abandon(event.id, self.world.now)
                     else:

@@ -11,11 +11,11 @@ from peer.core.messages import PeerId
 from peer.core.replication.chains import (
     START,
     Accepted,
-    BehindOurselves,
+    EntryHeader,
     Envelope,
     Forked,
-    Header,
     Misbehaved,
+    OwnChainStale,
     ReplicaConfig,
     Superseded,
 )
@@ -35,7 +35,7 @@ def signed(entry: Envelope) -> Envelope:
     return msgspec.structs.replace(entry, signature=hashlib.sha512(entry.signed_part()).digest())
 
 
-def is_authentic(entry: Envelope | Header) -> bool:
+def is_authentic(entry: Envelope | EntryHeader) -> bool:
     return entry.signature == hashlib.sha512(entry.signed_part()).digest()
 
 
@@ -89,8 +89,8 @@ class Replica(Shell):
         self.name = PeerId(name)
         self.config = config
         self.journal: dict[bytes, list[Envelope]] = {}
-        self.forks: list[tuple[Header, Header]] = []
-        self.disk: tuple[dict[bytes, list[Envelope]], list[tuple[Header, Header]]] = ({}, [])
+        self.forks: list[tuple[EntryHeader, EntryHeader]] = []
+        self.disk: tuple[dict[bytes, list[Envelope]], list[tuple[EntryHeader, EntryHeader]]] = ({}, [])
         self.misbehaved: list[Misbehaved] = []
         self.behind: list[int] = []
         self.members = set(world.members)  # as this peer sees it
@@ -129,7 +129,7 @@ class Replica(Shell):
                     self.forks.append((first, second))
                 case Misbehaved():
                     self.misbehaved.append(event)
-                case BehindOurselves(seq):
+                case OwnChainStale(seq):
                     self.behind.append(seq)
 
     def save(self) -> None:
@@ -143,7 +143,7 @@ class Replica(Shell):
             is_checkpoint = self.core.is_checkpoint_due
         if is_checkpoint:
             body = b",".join([*self.documents.of.get(own, []), body])
-        made = entry(self.name, seq + 1, previous, at=self.clock.tell(), is_checkpoint=is_checkpoint, body=body)
+        made = entry(self.name, seq + 1, previous, at=self.clock.timestamp(), is_checkpoint=is_checkpoint, body=body)
         assert not self.documents.apply(made)
         self.journal[own] = [made] if is_checkpoint else [*self.journal.get(own, []), made]
         self.save()

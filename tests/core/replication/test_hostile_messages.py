@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from peer.core.hybrid_clock import LOGICAL_BITS
 from peer.core.messages import Message, PeerId
-from peer.core.reconciliation import CHAINS, KEY_BYTES, Buckets, Compare, Heads, key_of, version_of
+from peer.core.reconciliation import CHAINS, KEY_BYTES, Buckets, Heads, RootDigest, key_of, version_of
 from peer.core.replication.chains import MAX_BODY_BYTES, MAX_ENTRIES, START, Entries, Fork, Pull
 from peer.core.replication.gossip import BURST_BYTES, BYTES_PER_S, MAX_OFFERS
 from tests.core.replication.swarm import Replica, Swarm, chain, entry, key
@@ -120,9 +120,9 @@ def test_a_made_up_proof_accuses_its_sender(swarm: Swarm) -> None:
 def test_an_entry_from_the_future_waits_for_its_time_and_moves_no_clock(swarm: Swarm) -> None:
     hour_ms = 3_600_000
     late = entry("e", at=swarm["b"].wall_ms() + hour_ms << LOGICAL_BITS)
-    before = swarm["b"].clock.tell()
+    before = swarm["b"].clock.timestamp()
     assert say(swarm["b"], Entries((late,))) == []
-    assert swarm["b"].clock.tell() == before + 1
+    assert swarm["b"].clock.timestamp() == before + 1
     assert "e" not in swarm["b"].heads
     swarm.now += hour_ms / 1000
     say(swarm["b"], Entries((late,)))
@@ -204,7 +204,7 @@ def test_offers_are_bounded(swarm: Swarm) -> None:
         victim.core.receive_message(Heads(CHAINS, b"".join(heads)), EVE, swarm.now)
     sent = victim.core.messages_to_send(swarm.now)
     assert len(sent) == 1, "one question at a time"
-    assert len(victim.core._pulling._offers[EVE]) <= MAX_OFFERS
+    assert len(victim.core._pull_scheduler._offers[EVE]) <= MAX_OFFERS
 
 
 def test_many_questions_get_few_answers(swarm: Swarm) -> None:
@@ -214,9 +214,9 @@ def test_many_questions_get_few_answers(swarm: Swarm) -> None:
         victim.core.receive_message(everything, EVE, swarm.now)
     answers = [message for to, message in victim.core.messages_to_send(swarm.now) if to == EVE]
     assert len(answers) == 1
-    victim.core.receive_message(Compare(CHAINS, b"x" * 8), EVE, swarm.now)
+    victim.core.receive_message(RootDigest(CHAINS, b"x" * 8), EVE, swarm.now)
     for _ in range(1000):
-        victim.core.receive_message(Compare(CHAINS, b"x" * 8), EVE, swarm.now)
+        victim.core.receive_message(RootDigest(CHAINS, b"x" * 8), EVE, swarm.now)
     assert len(victim.core.messages_to_send(swarm.now)) < 200
 
 
@@ -237,7 +237,7 @@ forged_entries = st.builds(
 entries = own_entries | forged_entries
 headers = entries.map(lambda made: made.header())
 messages = st.one_of(
-    st.builds(Compare, st.integers(0, 3), st.binary(min_size=8, max_size=8)),
+    st.builds(RootDigest, st.integers(0, 3), st.binary(min_size=8, max_size=8)),
     st.builds(Buckets, st.just(CHAINS), st.one_of(bits, st.binary(min_size=512, max_size=512))),
     st.builds(Heads, st.just(CHAINS), bits, st.binary(max_size=8), st.booleans()),
     st.builds(Pull, bits),

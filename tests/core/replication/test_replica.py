@@ -11,10 +11,10 @@ from peer.core.replication.chains import (
     MAX_TAIL_BYTES,
     MAX_TAIL_ENTRIES,
     Chain,
+    ChainPosition,
     Entries,
     Envelope,
-    Place,
-    is_proof,
+    proves_fork,
 )
 from tests.core.replication.swarm import Swarm, entry, key
 from tests.core.replication.swarm import chain as entries_of
@@ -148,7 +148,7 @@ def test_after_a_partition_of_days_sixteen_peers_agree_again(loss: float) -> Non
 def held(entries: list[Envelope]) -> Chain:
     chain = Chain()
     for one in entries:
-        assert chain.place(one) is Place.NEXT
+        assert chain.place(one) is ChainPosition.NEXT
         assert not chain.refuses(one)
         chain.append(one)
     return chain
@@ -160,40 +160,40 @@ CHECKPOINT = entry("a", 6, STORY[-1].digest(), is_checkpoint=True)
 
 def test_each_entry_has_its_place() -> None:
     chain = held(STORY[:3])
-    assert chain.place(STORY[3]) is Place.NEXT
-    assert chain.place(STORY[4]) is Place.AFTER_GAP
-    assert {chain.place(old) for old in STORY[:3]} == {Place.KNOWN}
-    assert chain.place(CHECKPOINT) is Place.NEXT, "a checkpoint holds all before it"
-    assert chain.place(entry("a", 4, STORY[1].digest())) is Place.FORK
-    assert chain.place(entry("a", 2, STORY[0].digest(), body=b"other")) is Place.FORK
+    assert chain.place(STORY[3]) is ChainPosition.NEXT
+    assert chain.place(STORY[4]) is ChainPosition.AFTER_GAP
+    assert {chain.place(old) for old in STORY[:3]} == {ChainPosition.KNOWN}
+    assert chain.place(CHECKPOINT) is ChainPosition.NEXT, "a checkpoint holds all before it"
+    assert chain.place(entry("a", 4, STORY[1].digest())) is ChainPosition.FORK
+    assert chain.place(entry("a", 2, STORY[0].digest(), body=b"other")) is ChainPosition.FORK
 
 
 def test_a_checkpoint_takes_the_place_of_all_before_it() -> None:
     chain = held([*STORY, CHECKPOINT])
     assert chain.entries == [CHECKPOINT]
-    assert chain.place(STORY[2]) is Place.OLD
+    assert chain.place(STORY[2]) is ChainPosition.OLD
 
 
 def test_a_chain_begins_at_its_start_or_at_a_checkpoint() -> None:
-    assert Chain().place(STORY[0]) is Place.NEXT
-    assert Chain().place(STORY[1]) is Place.AFTER_GAP
-    assert Chain().place(CHECKPOINT) is Place.NEXT
+    assert Chain().place(STORY[0]) is ChainPosition.NEXT
+    assert Chain().place(STORY[1]) is ChainPosition.AFTER_GAP
+    assert Chain().place(CHECKPOINT) is ChainPosition.NEXT
 
 
 @pytest.mark.parametrize("at", range(1, 4))
 def test_the_two_sides_of_a_fork_are_proof_wherever_it_is(at: int) -> None:
     chain = held(STORY[:3])
     fork = entry("a", at + 1, STORY[at - 1].digest(), body=b"other") if at < 3 else entry("a", 4, b"x" * 32)
-    assert chain.place(fork) is Place.FORK
+    assert chain.place(fork) is ChainPosition.FORK
     beside = chain.beside(fork)
-    assert is_proof(beside.header(), fork.header())
+    assert proves_fork(beside.header(), fork.header())
 
 
 def test_an_honest_chain_proves_nothing() -> None:
     headers = [one.header() for one in (*STORY, CHECKPOINT)]
-    assert not any(is_proof(first, second) for first in headers for second in headers)
+    assert not any(proves_fork(first, second) for first in headers for second in headers)
     other = msgspec.structs.replace(headers[2], author=b"b" * 32)
-    assert not is_proof(headers[2], other)
+    assert not proves_fork(headers[2], other)
 
 
 def test_another_replica_gets_what_it_lacks() -> None:

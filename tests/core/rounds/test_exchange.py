@@ -5,7 +5,18 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from peer.core.messages import Goodbye, Hello, Manifest, Model, Offer, PeerId, Records, Refuse, Seen, Want
+from peer.core.messages import (
+    FileHeader,
+    FileRefused,
+    FileRequest,
+    Goodbye,
+    Hello,
+    Manifest,
+    Offer,
+    OfferAck,
+    PeerId,
+    Records,
+)
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.feeds import MAX_OUTSIDERS, TRANSITIONS, FeedInput, FeedState
 from peer.core.rounds.snapshots import CheckModel, ExchangeCounts, ModelDropped, RoundReady
@@ -24,10 +35,10 @@ def neighbour_of(*peers: PeerId, **knobs: object) -> ExchangeCore:
     return receiver
 
 
-def request(receiver: ExchangeCore, offered: Manifest) -> Want:
+def request(receiver: ExchangeCore, offered: Manifest) -> FileRequest:
     """Let `a` offer a snapshot; return the request for it."""
     receiver.receive_message(Offer(offered), A, 0.0)
-    (want,) = [m for _, m in receiver.messages_to_send(0.0) if isinstance(m, Want)]
+    (want,) = [m for _, m in receiver.messages_to_send(0.0) if isinstance(m, FileRequest)]
     return want
 
 
@@ -101,7 +112,7 @@ def test_a_round_with_nothing_to_mix_waits_for_what_is_on_its_way(comes: bool) -
     assert receiver.closes_at is not None
     assert receiver.closes_at > 200.0
     if comes:
-        receiver.receive_message(Model(want.request_id, large.sha256, large.size_bytes), A, 200.0)
+        receiver.receive_message(FileHeader(want.request_id, large.sha256, large.size_bytes), A, 200.0)
         receiver.checked(A, large, "", 200.0)
     else:
         receiver.fetch_failed(A, want.request_id, 200.0)
@@ -196,10 +207,10 @@ def test_offer_that_has_to_queue_is_answered_by_seen_and_asked_for_later() -> No
     receiver.receive_message(Offer(manifest("a")), A, 0.0)
     receiver.receive_message(Offer(manifest("b")), B, 0.0)
     sent = receiver.messages_to_send(0.0)
-    assert [(to, type(message)) for to, message in sent] == [(A, Want), (B, Seen)]
-    (want,) = [message for _, message in sent if isinstance(message, Want)]
+    assert [(to, type(message)) for to, message in sent] == [(A, FileRequest), (B, OfferAck)]
+    (want,) = [message for _, message in sent if isinstance(message, FileRequest)]
     receiver.receive_message(answer_to(want, manifest("a")), A, 0.0)
-    assert [(to, type(message)) for to, message in receiver.messages_to_send(0.0)] == [(B, Want)]
+    assert [(to, type(message)) for to, message in receiver.messages_to_send(0.0)] == [(B, FileRequest)]
 
 
 def test_want_of_an_older_snapshot_does_not_silence_the_newer_offer() -> None:
@@ -210,7 +221,7 @@ def test_want_of_an_older_snapshot_does_not_silence_the_newer_offer() -> None:
         net.flying.clear()
         net.advance(1.0)
         net.flying.clear()
-    net["a"].core.receive_message(Want(7, manifest("a", seq=1).sha256), B, net.now)
+    net["a"].core.receive_message(FileRequest(7, manifest("a", seq=1).sha256), B, net.now)
     net.advance(60.0)
     assert "a>b Offer" in net.kinds()
 
@@ -219,9 +230,9 @@ def test_want_does_not_count_for_what_was_published_while_the_link_was_down() ->
     net = Net("ab", deadline_s=1000.0)
     net.cut("a", "b")
     net["a"].train(net.now)
-    net["a"].core.receive_message(Want(7, manifest("a").sha256), B, net.now)
+    net["a"].core.receive_message(FileRequest(7, manifest("a").sha256), B, net.now)
     net.mend("a", "b")
-    net["a"].core.receive_message(Want(8, manifest("a").sha256), B, net.now)
+    net["a"].core.receive_message(FileRequest(8, manifest("a").sha256), B, net.now)
     net.collect()
     net.flying.clear()
     net.advance(60.0)
@@ -235,7 +246,7 @@ def test_requests_keep_their_turn_when_a_slot_is_free_again() -> None:
         receiver.receive_message(Offer(manifest(peer)), peer, 0.0)
     receiver.messages_to_send(0.0)
     receiver.set_neighbours([B, C], 0.0)  # the slot of `a` is free; `c`, whose offer was kept outside, comes after `b`
-    assert [to for to, message in receiver.messages_to_send(0.0) if isinstance(message, Want)] == [B]
+    assert [to for to, message in receiver.messages_to_send(0.0) if isinstance(message, FileRequest)] == [B]
 
 
 def test_want_from_before_the_link_broke_does_not_silence_the_offer_over_the_next_link() -> None:
@@ -255,7 +266,7 @@ def test_want_from_before_the_link_broke_does_not_silence_the_offer_over_the_nex
     assert net.kinds() == ["a>b Offer"]
     net.run()
     net.advance(60.0)
-    net.run()  # over the second link only `Seen` silences it
+    net.run()  # over the second link only `OfferAck` silences it
     net.advance(60.0)
     assert net.kinds() == []
     assert net["b"].admitted == [("a", 1)]
@@ -266,8 +277,8 @@ def test_request_slot_that_a_wrong_answer_frees_is_granted_at_once() -> None:
     want = request(receiver, manifest("a"))
     receiver.receive_message(Offer(manifest("b")), B, 0.0)
     receiver.messages_to_send(0.0)
-    receiver.receive_message(Model(want.request_id, b"!" * 32, 100), A, 0.0)
-    assert [(to, type(message)) for to, message in receiver.messages_to_send(0.0)] == [(B, Want)]
+    receiver.receive_message(FileHeader(want.request_id, b"!" * 32, 100), A, 0.0)
+    assert [(to, type(message)) for to, message in receiver.messages_to_send(0.0)] == [(B, FileRequest)]
 
 
 def test_seen_of_an_older_snapshot_does_not_silence_the_newer_offer() -> None:
@@ -279,7 +290,7 @@ def test_seen_of_an_older_snapshot_does_not_silence_the_newer_offer() -> None:
     net["a"].train(net.now)
     net.collect()
     net.flying.clear()
-    net["a"].core.receive_message(Seen(1), B, net.now)
+    net["a"].core.receive_message(OfferAck(1), B, net.now)
     net.advance(60.0)
     assert "a>b Offer" in net.kinds()
 
@@ -299,7 +310,7 @@ def test_failed_request_is_tried_again_under_a_new_id_and_given_up_at_last() -> 
     receiver.receive_message(Offer(manifest("a")), A, 0.0)
     now, ids = 0.0, []
     for _ in range(3):
-        wants = [m for _, m in receiver.messages_to_send(now) if isinstance(m, Want)]
+        wants = [m for _, m in receiver.messages_to_send(now) if isinstance(m, FileRequest)]
         ids += [want.request_id for want in wants]
         receiver.fetch_failed(A, wants[0].request_id, now)
         now += 100.0
@@ -308,7 +319,7 @@ def test_failed_request_is_tried_again_under_a_new_id_and_given_up_at_last() -> 
     assert ids == [ids[0], ids[0] + 1, ids[0] + 2]
     assert receiver.get_timer() is None
     receiver.receive_message(Offer(manifest("a", seq=2)), A, now)
-    assert [type(m) for _, m in receiver.messages_to_send(now)] == [Want], "a newer one has its own attempts"
+    assert [type(m) for _, m in receiver.messages_to_send(now)] == [FileRequest], "a newer one has its own attempts"
 
 
 def test_request_without_answer_times_out_after_a_time_that_grows_with_the_model() -> None:
@@ -324,9 +335,9 @@ def test_request_without_answer_times_out_after_a_time_that_grows_with_the_model
 def test_refusal_counts_as_a_failure_of_that_request_only() -> None:
     receiver = neighbour_of(A)
     want = request(receiver, manifest("a"))
-    receiver.receive_message(Refuse(want.request_id + 7, "busy"), A, 0.0)
+    receiver.receive_message(FileRefused(want.request_id + 7, "busy"), A, 0.0)
     assert receiver.counters["requests_failed"] == 0
-    receiver.receive_message(Refuse(want.request_id, "busy"), A, 0.0)
+    receiver.receive_message(FileRefused(want.request_id, "busy"), A, 0.0)
     assert receiver.counters["requests_failed"] == 1
 
 
@@ -339,7 +350,7 @@ def test_requests_under_way_are_bounded_and_served_first_come_first_served() -> 
     for name in names:
         receiver.receive_message(Offer(manifest(name)), name, 0.0)
     asked = []
-    while wants := [(to, m) for to, m in receiver.messages_to_send(0.0) if isinstance(m, Want)]:
+    while wants := [(to, m) for to, m in receiver.messages_to_send(0.0) if isinstance(m, FileRequest)]:
         assert len(wants) <= 2
         asked += [to for to, _ in wants]
         for to, want in wants[:1]:
@@ -357,9 +368,9 @@ def test_want_is_answered_for_the_two_newest_snapshots_and_refused_otherwise() -
         giver.mixed()
     answers = []
     for request_id, seq in enumerate((1, 2, 3)):
-        giver.receive_message(Want(request_id, manifest("a", seq=seq).sha256), B, 9.0)
+        giver.receive_message(FileRequest(request_id, manifest("a", seq=seq).sha256), B, 9.0)
         answers += [type(message) for _, message in giver.messages_to_send(9.0)]
-    assert answers == [Refuse, Model, Model]
+    assert answers == [FileRefused, FileHeader, FileHeader]
 
 
 # What a hostile or broken peer may say ------------------------------------------------------------------------
@@ -402,7 +413,7 @@ def test_replayed_offer_is_answered_and_not_fetched() -> None:
         net.run()
     assert net["b"].admitted == [("a", 1), ("a", 2)]
     net["b"].core.receive_message(old, A, net.now)
-    assert [type(m) for _, m in net["b"].core.messages_to_send(net.now)] == [Seen]
+    assert [type(m) for _, m in net["b"].core.messages_to_send(net.now)] == [OfferAck]
     assert net["b"].core.counters["offers_replayed"] == 1
 
 
@@ -413,7 +424,7 @@ def test_answer_under_an_id_never_given_to_that_peer_is_misbehaviour() -> None:
     receiver.set_neighbours([A, B], 0.0)
     for peer in (A, B):
         receiver.receive_message(Offer(manifest(peer)), peer, 0.0)
-    wants = {to: m for to, m in receiver.messages_to_send(0.0) if isinstance(m, Want)}
+    wants = {to: m for to, m in receiver.messages_to_send(0.0) if isinstance(m, FileRequest)}
     receiver.receive_message(answer_to(wants[A], manifest("b")), B, 0.0)
     assert kinds_of_misbehaviour(receiver) == ["wrong_request_id"]
 
@@ -430,7 +441,7 @@ def test_late_or_repeated_answer_is_ignored() -> None:
 def test_answer_with_another_snapshot_is_misbehaviour_and_fails_the_request() -> None:
     receiver = neighbour_of(A)
     want = request(receiver, manifest("a"))
-    receiver.receive_message(Model(want.request_id, b"!" * 32, 100), A, 0.0)
+    receiver.receive_message(FileHeader(want.request_id, b"!" * 32, 100), A, 0.0)
     assert kinds_of_misbehaviour(receiver) == ["wrong_model"]
     assert receiver.counters["requests_failed"] == 1
 
@@ -445,7 +456,7 @@ def test_snapshot_refused_by_admission_is_misbehaviour_and_never_asked_for_again
     assert [getattr(event, "kind", "") for event in found] == ["not_finite", ""]
     assert found[1] == ModelDropped(manifest("a"))
     receiver.receive_message(Offer(manifest("a")), A, 0.0)
-    assert [type(m) for _, m in receiver.messages_to_send(0.0)] == [Seen]
+    assert [type(m) for _, m in receiver.messages_to_send(0.0)] == [OfferAck]
 
 
 def test_snapshot_that_admission_has_no_time_for_is_dropped_without_blame() -> None:
@@ -456,7 +467,7 @@ def test_snapshot_that_admission_has_no_time_for_is_dropped_without_blame() -> N
     receiver.abandon(A, manifest("a"), 0.0)
     assert events(receiver) == [ModelDropped(manifest("a"))]
     receiver.receive_message(Offer(manifest("a", seq=2)), A, 0.0)
-    assert [type(m) for _, m in receiver.messages_to_send(0.0)] == [Want]
+    assert [type(m) for _, m in receiver.messages_to_send(0.0)] == [FileRequest]
 
 
 def test_request_that_was_overtaken_is_not_wanted_any_more() -> None:
@@ -481,9 +492,9 @@ def test_offers_of_peers_that_are_no_neighbours_are_remembered_within_a_bound() 
     for name in names:
         receiver.link_up(name, 0.0)
         receiver.receive_message(Offer(manifest(name)), name, 0.0)
-    assert all(isinstance(m, Seen) for _, m in receiver.messages_to_send(0.0))
+    assert all(isinstance(m, OfferAck) for _, m in receiver.messages_to_send(0.0))
     receiver.set_neighbours([names[0], names[-1]], 0.0)
-    assert [to for to, m in receiver.messages_to_send(0.0) if isinstance(m, Want)] == [names[-1]]
+    assert [to for to, m in receiver.messages_to_send(0.0) if isinstance(m, FileRequest)] == [names[-1]]
 
 
 # Churn ---------------------------------------------------------------------------------------------------------
@@ -546,7 +557,7 @@ def test_final_model_is_offered_when_all_rounds_are_done_and_not_before() -> Non
 def test_peer_that_is_done_fetches_nothing_more() -> None:
     done = neighbour_of(A, first_round=3, total_rounds=3)
     done.receive_message(Offer(manifest("a")), A, 0.0)
-    assert [type(m) for _, m in done.messages_to_send(0.0)] == [Seen]
+    assert [type(m) for _, m in done.messages_to_send(0.0)] == [OfferAck]
 
 
 def test_neighbour_that_leaves_takes_its_snapshot_with_it() -> None:

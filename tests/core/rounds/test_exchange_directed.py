@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from peer.core.messages import Manifest, Model, Offer, PeerId, Refuse, Seen, Want
-from peer.core.rounds.exchange import APART, ExchangeCore, Phase
+from peer.core.messages import FileHeader, FileRefused, FileRequest, Manifest, Offer, OfferAck, PeerId
+from peer.core.rounds.exchange import DRIFT_ROUNDS, ExchangeCore, Phase
 from peer.core.rounds.snapshots import ModelDropped, RoundReady
 from tests.core.harness import Net, Peer, answer_to, core, events, manifest
 
@@ -29,7 +29,7 @@ def linked(*peers: PeerId, **knobs: object) -> ExchangeCore:
 def admit(one: ExchangeCore, author: PeerId, found: Manifest, reason: str = "") -> None:
     """Let a snapshot be offered, asked for, answered and admitted (or refused)."""
     one.receive_message(Offer(found), author, 0.0)
-    (want,) = [message for _, message in one.messages_to_send(0.0) if isinstance(message, Want)]
+    (want,) = [message for _, message in one.messages_to_send(0.0) if isinstance(message, FileRequest)]
     one.receive_message(answer_to(want, found), author, 0.0)
     one.checked(author, found, reason, 0.0)
 
@@ -51,7 +51,7 @@ def test_peer_that_is_only_a_receiver_is_not_taken_from() -> None:
     one = linked(A, B)
     one.set_neighbours([A], 0.0, receivers=[B])
     one.receive_message(Offer(manifest("b")), B, 0.0)
-    assert sent(one) == [(B, Seen)]
+    assert sent(one) == [(B, OfferAck)]
     assert one.linked_neighbours() == (A,)
 
 
@@ -123,16 +123,16 @@ def test_offer_that_is_early_is_taken_when_its_author_becomes_a_sender() -> None
     one = linked(A, B)
     one.set_neighbours([A], 0.0, receivers=[])
     one.receive_message(Offer(manifest("b", round=1)), B, 0.0)
-    assert sent(one) == [(B, Seen)]
+    assert sent(one) == [(B, OfferAck)]
     one.set_neighbours([B], 0.0, receivers=[])
-    assert sent(one) == [(B, Want)]
+    assert sent(one) == [(B, FileRequest)]
 
 
-@pytest.mark.parametrize(("round", "expected"), [(5, []), (6, [(A, Want)])])
+@pytest.mark.parametrize(("round", "expected"), [(5, []), (6, [(A, FileRequest)])])
 def test_offer_of_an_outsider_is_not_requested_if_it_is_too_old_to_mix(round: int, expected: list[object]) -> None:
     one = linked(A, first_round=11, gossip_steps=2, max_age_rounds=2)
     one.receive_message(Offer(manifest("a", round=round)), A, 0.0)
-    assert sent(one) == [(A, Seen)]
+    assert sent(one) == [(A, OfferAck)]
     one.set_neighbours([A], 0.0, receivers=[])
     assert sent(one) == expected
 
@@ -144,7 +144,7 @@ def test_sender_that_returns_is_asked_for_the_snapshot_of_a_round_that_is_still_
     one.set_neighbours([B], 0.0, receivers=[])
     assert events(one)[-1] == ModelDropped(manifest("a", seq=3, round=2))
     one.set_neighbours([A], 0.0, receivers=[])
-    assert sent(one) == [(A, Want)]
+    assert sent(one) == [(A, FileRequest)]
 
 
 @pytest.mark.parametrize("reason", ["not_finite", ""])
@@ -169,7 +169,7 @@ def test_replay_and_equivocation_are_known_of_senders_that_come_and_go() -> None
         before = one.counters["offers_replayed"]
         one.receive_message(Offer(manifest("a", seq=1)), A, 0.0)
         assert one.counters["offers_replayed"] == before + 1
-        assert sent(one) == [(A, Seen)]
+        assert sent(one) == [(A, OfferAck)]
         events(one)
         one.receive_message(Offer(manifest("a", seq=2, sha256=b"!" * 32)), A, 0.0)
         assert [getattr(event, "kind", "") for event in events(one)] == ["equivocation"]
@@ -180,10 +180,10 @@ def test_late_answer_of_a_sender_that_went_and_came_back_is_no_misbehaviour() ->
     one = linked(A)
     one.set_neighbours([A], 0.0, receivers=[])
     one.receive_message(Offer(manifest("a")), A, 0.0)
-    (want,) = [message for _, message in one.messages_to_send(0.0) if isinstance(message, Want)]
+    (want,) = [message for _, message in one.messages_to_send(0.0) if isinstance(message, FileRequest)]
     one.set_neighbours([], 0.0, receivers=[])
     one.set_neighbours([A], 0.0, receivers=[])
-    (again,) = [message for _, message in one.messages_to_send(0.0) if isinstance(message, Want)]
+    (again,) = [message for _, message in one.messages_to_send(0.0) if isinstance(message, FileRequest)]
     assert again.request_id == want.request_id + 1
     one.receive_message(answer_to(want, manifest("a")), A, 0.0)
     assert events(one) == []
@@ -201,7 +201,7 @@ def test_receiver_of_the_next_round_is_not_told_of_the_last_one() -> None:
     one.set_neighbours([], 1.0, receivers=[B])
     one.link_up(B, 1.0)
     assert sent(one, 1.0) == []
-    one.receive_message(Want(1, manifest("me", seq=1).sha256), A, 1.0)
+    one.receive_message(FileRequest(1, manifest("me", seq=1).sha256), A, 1.0)
     assert [to for to, _ in sent(one, 1.0)] == [A], "who was told may still ask"
     assert one.get_timer() is None
     one.publish(manifest("me", seq=2, round=1), 1.0)
@@ -216,13 +216,13 @@ def next_round(one: ExchangeCore, receiver: PeerId) -> list[tuple[PeerId, type]]
     return sent(one)
 
 
-@pytest.mark.parametrize("answer", [Seen(1), Want(1, manifest("me", seq=1).sha256)], ids=["seen", "want"])
-def test_receiver_whose_answer_is_under_way_gets_no_second_offer(answer: Seen | Want) -> None:
+@pytest.mark.parametrize("answer", [OfferAck(1), FileRequest(1, manifest("me", seq=1).sha256)], ids=["seen", "want"])
+def test_receiver_whose_answer_is_under_way_gets_no_second_offer(answer: OfferAck | FileRequest) -> None:
     one = linked(A, B)
     assert next_round(one, A) == [(A, Offer)]
     assert next_round(one, B) == [(B, Offer)]
     one.receive_message(answer, A, 0.1)
-    one.receive_message(Seen(2), B, 0.1)
+    one.receive_message(OfferAck(2), B, 0.1)
     assert one.get_timer() is None
 
 
@@ -230,12 +230,12 @@ def test_lost_offer_of_an_earlier_round_is_repeated_for_some_rounds() -> None:
     one = linked(A, B)
     next_round(one, A)
     next_round(one, B)
-    one.receive_message(Seen(2), B, 0.1)
-    one.receive_message(Seen(0), A, 0.1)
+    one.receive_message(OfferAck(2), B, 0.1)
+    one.receive_message(OfferAck(0), A, 0.1)
     for now in (1.0, 3.0):
         one.handle_timer(now)
         assert one.messages_to_send(now) == [(A, Offer(manifest("me", seq=2, round=1)))]
-    for _ in range(APART):
+    for _ in range(DRIFT_ROUNDS):
         assert one.owes_offer(A)
         next_round(one, B)
     assert not one.owes_offer(A)
@@ -247,7 +247,7 @@ def test_lost_offer_of_an_earlier_round_is_repeated_for_some_rounds() -> None:
 def test_peer_that_reconnects_is_offered_the_newest_snapshot_at_once(is_noticed: bool) -> None:
     one = linked(A, B)
     next_round(one, A)
-    one.receive_message(want := Want(1, manifest("me", seq=1).sha256), A, 0.0)
+    one.receive_message(want := FileRequest(1, manifest("me", seq=1).sha256), A, 0.0)
     next_round(one, B)
     if is_noticed:
         one.link_down(A, 0.0)
@@ -256,7 +256,7 @@ def test_peer_that_reconnects_is_offered_the_newest_snapshot_at_once(is_noticed:
     assert one.messages_to_send(0.0) == [(A, Offer(manifest("me", seq=2, round=1)))]
     one.receive_message(want, A, 0.0)
     assert one.owes_offer(A)
-    one.receive_message(Seen(2), A, 0.0)
+    one.receive_message(OfferAck(2), A, 0.0)
     assert not one.owes_offer(A)
 
 
@@ -287,13 +287,13 @@ def test_new_neighbour_of_an_undirected_graph_is_told_of_what_is_on_offer() -> N
 
 
 def test_receiver_that_is_rounds_behind_gets_what_is_kept() -> None:
-    for kept, answer in [(3, Model), (2, Refuse)]:
+    for kept, answer in [(3, FileHeader), (2, FileRefused)]:
         one = core(kept_snapshots=kept, deadline_s=1.0)
         for seq in (1, 2, 3):
             one.publish(manifest("me", seq=seq, round=one.round), float(seq))
             one.handle_timer(seq + 1.0)
             one.mixed()
-        one.receive_message(Want(1, manifest("me", seq=1).sha256), A, 9.0)
+        one.receive_message(FileRequest(1, manifest("me", seq=1).sha256), A, 9.0)
         assert sent(one, 9.0) == [(A, answer)]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from peer.core.messages import Model, Offer, PeerId, Want
+from peer.core.messages import FileHeader, FileRequest, Offer, PeerId
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.snapshots import RoundReady
 from tests.core.harness import Net, core, events, manifest
@@ -16,7 +16,7 @@ A = PeerId("a")
 def play_round(net: Net) -> None:
     """Have everybody train, and exchange or not."""
     for peer in net.peers.values():
-        if peer.core.is_resting:
+        if peer.core.skips_exchange:
             peer.core.rest()
         else:
             peer.train(net.now)
@@ -48,7 +48,7 @@ def test_the_schedule_counts_rounds_of_the_method() -> None:
     resting = []
     peer = core(gossip_steps=2, exchanges=lambda round: round == 1)
     for _ in range(6):
-        resting.append(peer.is_resting)
+        resting.append(peer.skips_exchange)
         peer.rest()
         peer.mixed()
     assert resting == [True, True, False, False, True, True]
@@ -59,7 +59,7 @@ def test_an_offer_for_an_exchange_to_come_is_taken_while_resting() -> None:
     peer.link_up(A, 0.0)
     peer.set_neighbours([A], 0.0)
     peer.receive_message(Offer(manifest("a", round=2)), A, 0.0)
-    assert [type(message) for _, message in peer.messages_to_send(0.0)] == [Want]
+    assert [type(message) for _, message in peer.messages_to_send(0.0)] == [FileRequest]
 
 
 def test_the_merge_follows_the_last_round_without_local_steps_whatever_the_schedule() -> None:
@@ -94,7 +94,7 @@ def heard(receiver: ExchangeCore, *, seq: int, round: int) -> None:
     """Have a snapshot of `a` admitted."""
     offered = manifest("a", seq=seq, round=round)
     want = request(receiver, offered)
-    receiver.receive_message(Model(want.request_id, offered.sha256, offered.size_bytes), A, 0.0)
+    receiver.receive_message(FileHeader(want.request_id, offered.sha256, offered.size_bytes), A, 0.0)
     receiver.checked(A, offered, "", 0.0)
 
 

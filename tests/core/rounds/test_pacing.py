@@ -11,23 +11,23 @@ import pytest
 
 from peer.core.messages import PeerId
 from peer.core.rounds.early_stopping import (
-    EARLY,
+    EARLY_PHASE_FACTOR,
     GROWTH,
-    LEAST_FIGURES,
+    MIN_FIGURES,
     USUAL_PATIENCE,
-    CommonProgress,
     EarlyStopping,
-    Resting,
+    PlateauBackoff,
+    PlateauDetector,
 )
-from peer.core.step_throttle import KeepingPace
+from peer.core.step_throttle import StepThrottle
 from peer.core.timers import UnitTime
 from topology.families import registry as families
 
 PATIENCE, MAX_S, STEP_S, WAY_S = 200, 600.0, 0.2, 0.1
 
 
-def resting(**settings: object) -> Resting:
-    return Resting(**{"patience": PATIENCE, "interval_s": 1.0, "max_s": MAX_S, **settings})  # type: ignore[arg-type]
+def resting(**settings: object) -> PlateauBackoff:
+    return PlateauBackoff(**{"patience": PATIENCE, "interval_s": 1.0, "max_s": MAX_S, **settings})  # type: ignore[arg-type]
 
 
 def rests(accuracy: Callable[[int], float], loss: Callable[[int], float], rounds: int) -> list[float]:
@@ -51,7 +51,7 @@ def test_pauses_grow_at_a_plateau_and_end_with_news() -> None:
     for _ in range(20):
         rest.round_ended(0.9, 0.1)
     assert rest.rest_s == MAX_S
-    rest.stir()
+    rest.reset()
     assert rest.rest_s == 0
     rest.round_ended(0.9, 0.1)
     assert rest.rest_s == 0
@@ -84,30 +84,30 @@ def test_figures_that_are_none_change_nothing() -> None:
 
 
 def test_the_common_figure_decides_where_there_is_one() -> None:
-    common = CommonProgress(PATIENCE)
+    common = PlateauDetector(PATIENCE)
     rest = resting(common=common)
     for round in range(2 * PATIENCE):
         common.note(round, 0.5 + round / 1000)
         rest.round_ended(0.9, 0.1)  # no progress on this device's rows
     assert rest.rest_s == 0
-    for round in range(2 * PATIENCE, 2 * EARLY * PATIENCE):
+    for round in range(2 * PATIENCE, 2 * EARLY_PHASE_FACTOR * PATIENCE):
         common.note(round, 0.9)
         rest.round_ended(round / 3000, 1 - round / 3000)  # progress here alone
     assert rest.rest_s == MAX_S
-    rest.stir()
+    rest.reset()
     assert not common.is_measured
     assert rest.rest_s == 0
 
 
 def test_a_loss_that_falls_counts_in_the_first_rounds_only() -> None:
-    common = CommonProgress(PATIENCE)
+    common = PlateauDetector(PATIENCE)
     rest, found = resting(common=common), []
-    for round in range(EARLY * PATIENCE + 50):
+    for round in range(EARLY_PHASE_FACTOR * PATIENCE + 50):
         common.note(round, 0.1)
         rest.round_ended(0.1, 2.3 - round / 1000)
         found.append(rest.rest_s)
     assert common.rounds_without > PATIENCE
-    assert found[: EARLY * PATIENCE] == [0.0] * EARLY * PATIENCE
+    assert found[: EARLY_PHASE_FACTOR * PATIENCE] == [0.0] * EARLY_PHASE_FACTOR * PATIENCE
     assert found[-1] == MAX_S
 
 
@@ -180,7 +180,7 @@ def test_a_hundred_peers_rest_in_step_and_wake_together() -> None:
     assert max(swarm.round.values()) - min(swarm.round.values()) <= 2
     assert swarm.now - began > 3600, "40 rounds in more than an hour"
     first = swarm.round["p007"]
-    swarm.resting["p007"].stir()
+    swarm.resting["p007"].reset()
     swarm._at(swarm.began["p007"] + 1.0, "due", "p007")  # as who has new data begins at once
     before = swarm.now
     swarm.until_round(first + 2)
@@ -191,8 +191,8 @@ def test_a_hundred_peers_rest_in_step_and_wake_together() -> None:
 
 
 def test_rounds_without_progress_count_from_where_the_curve_became_flat() -> None:
-    progress = CommonProgress(100)
-    begins = 70 * LEAST_FIGURES
+    progress = PlateauDetector(100)
+    begins = 70 * MIN_FIGURES
     for round in range(0, begins, 70):
         progress.note(round, 0.5 + round / 4000)
         assert progress.rounds_without == 0
@@ -201,16 +201,16 @@ def test_rounds_without_progress_count_from_where_the_curve_became_flat() -> Non
         progress.note(round, 0.8)
         flat.append(progress.rounds_without)
     first = next(place for place, rounds in enumerate(flat) if rounds)
-    assert 1 <= first < LEAST_FIGURES
-    assert flat[first] == 70 * (LEAST_FIGURES - 1)
+    assert 1 <= first < MIN_FIGURES
+    assert flat[first] == 70 * (MIN_FIGURES - 1)
     assert flat[-1] - flat[first] == 70 * (len(flat) - 1 - first)
     progress.note(3 * begins, 0.99)
     assert progress.rounds_without, "one lucky figure is no progress"
 
 
 def test_too_few_figures_or_rounds_tell_nothing() -> None:
-    for gap, first_known in ((200, LEAST_FIGURES - 1), (1, USUAL_PATIENCE)):
-        progress = CommonProgress(0)
+    for gap, first_known in ((200, MIN_FIGURES - 1), (1, USUAL_PATIENCE)):
+        progress = PlateauDetector(0)
         assert not progress.is_measured
         found = []
         for place in range(first_known + 1):
@@ -218,15 +218,15 @@ def test_too_few_figures_or_rounds_tell_nothing() -> None:
             found.append(progress.rounds_without)
         assert found[:-1] == [0] * first_known
         assert found[-1] == first_known * gap
-        progress.begin_anew()
+        progress.restart()
         assert not progress.is_measured
         assert progress.rounds_without == 0
 
 
 def test_figures_of_the_same_round_or_of_later_ones_are_replaced() -> None:
-    progress = CommonProgress(10)
+    progress = PlateauDetector(10)
     for _ in range(3):  # the device went back to its checkpoint
-        for round in range(10, 10 + LEAST_FIGURES - 3):
+        for round in range(10, 10 + MIN_FIGURES - 3):
             progress.note(round, 0.9)
             progress.note(round, 0.9)
     assert progress.rounds_without == 0
@@ -236,17 +236,17 @@ def test_figures_of_the_same_round_or_of_later_ones_are_replaced() -> None:
 
 
 def test_a_jump_for_another_reason_hides_no_progress() -> None:
-    progress = CommonProgress(10)
-    for round in range(3 * LEAST_FIGURES):
-        has_left = round >= 2 * LEAST_FIGURES  # the member with the best figures
-        jump = -0.3 if round == 2 * LEAST_FIGURES else 0.0
+    progress = PlateauDetector(10)
+    for round in range(3 * MIN_FIGURES):
+        has_left = round >= 2 * MIN_FIGURES  # the member with the best figures
+        jump = -0.3 if round == 2 * MIN_FIGURES else 0.0
         progress.note(round, 0.4 + round / 1000 - 0.3 * has_left, jump)
         assert progress.rounds_without == 0
 
 
 def test_slow_learning_stands_out_from_the_noise_of_few_rows() -> None:
     rng = random.Random(1)
-    progress, flat = CommonProgress(200), []
+    progress, flat = PlateauDetector(200), []
     for minute in range(300):  # 60 rounds each; 0.25 more in the first hour, 0.09 in the second one, then less
         progress.note(60 * minute, 0.95 - 0.4 * math.exp(-minute / 60) + rng.gauss(0, 0.002))
         flat.append(progress.rounds_without)
@@ -257,19 +257,19 @@ def test_slow_learning_stands_out_from_the_noise_of_few_rows() -> None:
 # When local steps wait for exchanges, and what time it is meanwhile.
 
 
-def pace_of(least: float, unit_s: float = 1.0) -> KeepingPace:
-    pace = KeepingPace(PeerId("a"), seed=1, time=UnitTime(0.0, unit_s), is_needed=True)
+def pace_of(least: float, unit_s: float = 1.0) -> StepThrottle:
+    pace = StepThrottle(PeerId("a"), seed=1, time=UnitTime(0.0, unit_s), is_needed=True)
     pace.set_least(least)
     return pace
 
 
-def train(pace: KeepingPace, begin: float, end: float) -> None:
+def train(pace: StepThrottle, begin: float, end: float) -> None:
     pace.begins(begin)
     pace.trained(end)
 
 
 def test_nothing_ever_waits_for_methods_that_only_get_worse() -> None:
-    pace = KeepingPace(PeerId("a"), seed=1, time=UnitTime(0.0, 2.0), is_needed=False)
+    pace = StepThrottle(PeerId("a"), seed=1, time=UnitTime(0.0, 2.0), is_needed=False)
     pace.set_least(9.0)
     for second in range(100):
         assert pace.may_begin(0.0)
@@ -334,22 +334,22 @@ def test_a_peer_that_falls_behind_begins_exchanges_itself() -> None:
     pace, neighbours = pace_of(0.9), [PeerId("b"), PeerId("c")]
     met = []
     for second in range(40):
-        met.append(pace.besides(neighbours))
+        met.append(pace.extra_partners(neighbours))
         for _ in met[-1]:
             pace.exchanged()
         train(pace, second, second + 1)
     assert met[:2] == [[], []], "not before it is behind"
     assert sum(map(len, met)) == pytest.approx(0.9 * 40, abs=2)
     assert {peer for several in met for peer in several} == set(neighbours)
-    assert pace.besides([]) == []
+    assert pace.extra_partners([]) == []
 
 
 def test_a_trainer_that_keeps_the_best_model_decides_on_rest_and_on_hurry() -> None:
-    resting, stopping = Resting(patience=20, interval_s=0.2, max_s=60.0), EarlyStopping()
+    resting, stopping = PlateauBackoff(patience=20, interval_s=0.2, max_s=60.0), EarlyStopping()
     for rounds_without in range(60):
         resting.round_ended(0.5, 0.5, rounds_without)
         stopping.round_ended(0.5, rounds_without)
         assert (resting.rest_s > 0, stopping.improves) == (rounds_without >= 20, rounds_without < 34)
-    resting.stir()
+    resting.reset()
     resting.round_ended(0.5, 0.5, 61)
     assert resting.rest_s == 0, "new data gets the whole patience"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from peer.core.messages import PeerId
-from peer.core.rounds.partners import Meetings
+from peer.core.rounds.partners import EdgeClocks
 from peer.core.timers import UnitTime
 from topology.families import registry as families
 from topology.graph import Graph
@@ -19,11 +19,11 @@ def ring(count: int = 6) -> Graph[PeerId]:
     return families.build("ring", {}).build(PEERS[:count], 1)
 
 
-def meetings(peer: PeerId, rate: float = 2.0) -> Meetings:
-    return Meetings(peer, rate=rate, seed=1, time=UnitTime(100.0, 5.0))
+def meetings(peer: PeerId, rate: float = 2.0) -> EdgeClocks:
+    return EdgeClocks(peer, rate=rate, seed=1, time=UnitTime(100.0, 5.0))
 
 
-def played(one: Meetings, until: float) -> list[tuple[float, PeerId]]:
+def played(one: EdgeClocks, until: float) -> list[tuple[float, PeerId]]:
     """Return all meetings until then, as a shell finds them by its timer."""
     found = []
     while (due := one.get_timer()) is not None and due <= until:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from peer.core.messages import Manifest, Offer, PeerId, Want
-from peer.core.rounds.stream import MAX_FAILURES, MAX_STEPS, MAX_WHOLES, Moved, Step, StreamCore
+from peer.core.messages import FileRequest, Manifest, Offer, PeerId
+from peer.core.rounds.stream import MAX_FAILURES, MAX_STEPS, MAX_WHOLES, DeltaOffer, StreamCore, StreamDelta
 
 A, B = PeerId("a"), PeerId("b")
 WHOLE = 1000
@@ -21,7 +21,7 @@ def sender(num_moved, *, step_bytes=10, first=1):
     """Return a core whose copy has moved from 0 to `num_moved`, a step at a time; steps are called 100 and up."""
     core = StreamCore(name(0))
     for seq in range(first, num_moved + 1):
-        core.move(manifest(seq), name(seq), Step(name(seq - 1), name(100 + seq), step_bytes))
+        core.move(manifest(seq), name(seq), StreamDelta(name(seq - 1), name(100 + seq), step_bytes))
     return core
 
 
@@ -30,7 +30,7 @@ def offered(core, seq):
 
 
 def way_to(core, seq, peer=A):
-    return core.way(peer, Want(7, manifest(seq).sha256), WHOLE)
+    return core.way(peer, FileRequest(7, manifest(seq).sha256), WHOLE)
 
 
 def at(seq):
@@ -85,7 +85,7 @@ def test_a_sender_that_went_back_and_moves_elsewhere_is_noticed():
     """Numbers would go on as if nothing had happened."""
     core = at(5)
     again = StreamCore(name(0))
-    again.move(manifest(6), name(66), Step(name(3), name(166), 10))
+    again.move(manifest(6), name(66), StreamDelta(name(3), name(166), 10))
     core.receive(again.offer(Offer(manifest(6))), A)
     assert way_to(core, 6).steps is None
 
@@ -93,14 +93,14 @@ def test_a_sender_that_went_back_and_moves_elsewhere_is_noticed():
 def test_a_sender_that_repeats_what_it_did_before_a_crash_finds_everybody_there():
     core = at(5)
     again = StreamCore(name(0))
-    again.move(manifest(9), name(5), Step(name(4), name(105), 10))
+    again.move(manifest(9), name(5), StreamDelta(name(4), name(105), 10))
     core.receive(again.offer(Offer(manifest(9))), A)
     assert way_to(core, 9).steps == ()
 
 
 def test_a_copy_that_was_put_elsewhere_has_no_way_from_before():
     core = sender(3)
-    core.move(manifest(4), name(44), Step(name(40), name(144), 10))
+    core.move(manifest(4), name(44), StreamDelta(name(40), name(144), 10))
     assert [step.sha256 for step in offered(core, 4).steps] == [name(144)]
 
 
@@ -137,16 +137,16 @@ def test_an_offer_without_differences_is_an_offer():
 
 def test_nobody_needs_a_copy_whole_for_ever():
     core = sender(1)
-    assert [core.may_have_whole(B) for _ in range(MAX_WHOLES + 1)] == [True] * MAX_WHOLES + [False]
-    assert core.may_have_whole(A)
-    core.move(manifest(2), name(2), Step(name(1), name(102), 10))
-    assert core.may_have_whole(B)
+    assert [core.may_fetch_whole(B) for _ in range(MAX_WHOLES + 1)] == [True] * MAX_WHOLES + [False]
+    assert core.may_fetch_whole(A)
+    core.move(manifest(2), name(2), StreamDelta(name(1), name(102), 10))
+    assert core.may_fetch_whole(B)
 
 
 def test_who_asks_for_the_newest_difference_has_seen_the_offer():
     core = sender(3)
-    assert core.stands_for(Want(1, name(103))) == Want(1, manifest(3).sha256)
-    assert core.stands_for(Want(1, name(102))) == Want(1, name(102))
+    assert core.resolve_request(FileRequest(1, name(103))) == FileRequest(1, manifest(3).sha256)
+    assert core.resolve_request(FileRequest(1, name(102))) == FileRequest(1, name(102))
 
 
 def test_copies_of_former_neighbours_are_forgotten():
@@ -159,5 +159,5 @@ def test_copies_of_former_neighbours_are_forgotten():
 @pytest.mark.parametrize("num", [1, MAX_STEPS, 3 * MAX_STEPS])
 def test_an_offer_names_so_many_differences(num):
     moved = offered(sender(num), num)
-    assert isinstance(moved, Moved)
+    assert isinstance(moved, DeltaOffer)
     assert len(moved.steps) == min(num, MAX_STEPS)

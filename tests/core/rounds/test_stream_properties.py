@@ -8,8 +8,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from peer.core.messages import Manifest, Offer, PeerId, Want
-from peer.core.rounds.stream import FetchPlan, Moved, Step, StreamCore
+from peer.core.messages import FileRequest, Manifest, Offer, PeerId
+from peer.core.rounds.stream import DeltaOffer, FetchPlan, StreamCore, StreamDelta
 
 WHOLE = 100
 Copy = tuple[int, ...]
@@ -30,14 +30,14 @@ class Sender:
         self.states: dict[bytes, Copy] = {name_of(START): START}
         self.core = StreamCore(name_of(START))
 
-    def move(self, by: Copy) -> Moved:
+    def move(self, by: Copy) -> DeltaOffer:
         base, self.copy = self.copy, tuple(a + b for a, b in zip(self.copy, by, strict=True))
         self.seq += 1
         whole, step = (hashlib.sha256(f"{kind} {self.seq}".encode()).digest() for kind in ("whole", "step"))
         self.objects |= {whole: self.copy, step: by}
         self.states[name_of(self.copy)] = self.copy
         manifest = Manifest(bytes(32), bytes(32), bytes(32), self.seq, self.seq, 0, 1, 1, WHOLE, whole)
-        self.core.move(manifest, name_of(self.copy), Step(name_of(base), step, 10))
+        self.core.move(manifest, name_of(self.copy), StreamDelta(name_of(base), step, 10))
         return self.core.offer(Offer(manifest))
 
     def restart(self, back: int) -> None:
@@ -57,14 +57,14 @@ class Receiver:
         self.newest: Manifest | None = None
         self.going: tuple[Manifest, FetchPlan] | None = None
 
-    def hear(self, moved: Moved, sender: PeerId) -> None:
+    def hear(self, moved: DeltaOffer, sender: PeerId) -> None:
         manifest = self.core.receive(moved, sender).manifest
         if self.newest is None or manifest.seq > self.newest.seq:
             self.newest = manifest
 
     def want(self, sender: PeerId) -> None:
         if self.newest is not None:
-            self.going = self.newest, self.core.way(sender, Want(1, self.newest.sha256), WHOLE)
+            self.going = self.newest, self.core.way(sender, FileRequest(1, self.newest.sha256), WHOLE)
 
     def arrive(self, sender: PeerId, objects: dict[bytes, Copy]) -> bool:
         assert self.going is not None
@@ -93,7 +93,7 @@ class Streams(RuleBasedStateMachine):
     def begin(self) -> None:
         self.sender = Sender()
         self.receivers = [Receiver(), Receiver()]
-        self.flying: list[tuple[int, Moved]] = []
+        self.flying: list[tuple[int, DeltaOffer]] = []
 
     @rule(by=MOVES)
     def move(self, by: Copy) -> None:

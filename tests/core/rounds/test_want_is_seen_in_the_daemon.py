@@ -1,4 +1,4 @@
-"""In the daemon a `Want` has a stream of its own: it must silence the offer there, too."""
+"""In the daemon a `FileRequest` has a stream of its own: it must silence the offer there, too."""
 
 from __future__ import annotations
 

@@ -6,7 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.routing.addresses import Endpoint, endpoint_of, first_of_largest_crowd, place_of, scope_of, subnet_of
+from peer.core.routing.addresses import (
+    Endpoint,
+    address_group,
+    endpoint_of,
+    oldest_in_largest_group,
+    scope_of,
+    subnet_of,
+)
 from peer.core.routing.rate_limits import DialQuota, DialRates
 
 
@@ -130,15 +137,15 @@ def test_the_table_is_bounded_and_no_rate_is_exceeded(steps: list[tuple[int, flo
 
 
 def test_places() -> None:
-    assert place_of("25.1.2.3") == place_of("25.1.2.200") != place_of("25.1.3.3")
-    assert place_of("2600:1:2:3::1") == place_of("2600:1:2:4::1") != place_of("2600:1:3::1")
-    assert place_of("::ffff:25.1.2.3") == place_of("25.1.2.4")
-    assert place_of("192.168.1.2") != place_of("192.168.1.3")
-    assert place_of("127.0.0.1") is place_of("::1") is None
-    assert place_of("12D3KooWrelay") == "12D3KooWrelay"
+    assert address_group("25.1.2.3") == address_group("25.1.2.200") != address_group("25.1.3.3")
+    assert address_group("2600:1:2:3::1") == address_group("2600:1:2:4::1") != address_group("2600:1:3::1")
+    assert address_group("::ffff:25.1.2.3") == address_group("25.1.2.4")
+    assert address_group("192.168.1.2") != address_group("192.168.1.3")
+    assert address_group("127.0.0.1") is address_group("::1") is None
+    assert address_group("12D3KooWrelay") == "12D3KooWrelay"
 
 
 def test_who_goes_is_the_first_of_the_largest_crowd() -> None:
-    assert first_of_largest_crowd({1: "25.1.1.1", 2: "25.9.9.1", 3: "25.9.9.2"}) == 2
-    assert first_of_largest_crowd({1: "25.1.1.1", 2: "25.9.9.1"}) == 1
-    assert first_of_largest_crowd({1: "127.0.0.1", 2: "127.0.0.1"}) == 1
+    assert oldest_in_largest_group({1: "25.1.1.1", 2: "25.9.9.1", 3: "25.9.9.2"}) == 2
+    assert oldest_in_largest_group({1: "25.1.1.1", 2: "25.9.9.1"}) == 1
+    assert oldest_in_largest_group({1: "127.0.0.1", 2: "127.0.0.1"}) == 1

@@ -15,7 +15,7 @@ from peer.core.routing.rendezvous import (
     MAX_NAMESPACE_CHARS,
     MAX_RECORD_BYTES,
     MAX_TTL_S,
-    RefusedError,
+    RegistrationError,
     Registrations,
     RendezvousConfig,
 )
@@ -34,10 +34,10 @@ class World:
             is_linked=lambda peer: peer in self.links,
         )
 
-    def calls(self, now, *, is_lonely):
+    def calls(self, now, *, has_no_links):
         """Take all who are due now, in order."""
         found = []
-        while (one := self.table.next_call(now, is_lonely=is_lonely)) is not None:
+        while (one := self.table.next_dial(now, has_no_links=has_no_links)) is not None:
             found.append(one)
         return found
 
@@ -54,7 +54,7 @@ def names(candidates):
 def test_a_peer_that_several_sources_name_is_called_once_at_all_its_addresses(world):
     world.table.add("dht", "p", ["/d"], 0.0)
     world.table.add("bootstrap", "p", ["/b", "/d"], 0.0)
-    (one,) = world.calls(0.0, is_lonely=True)
+    (one,) = world.calls(0.0, has_no_links=True)
     assert one.addresses == ("/b", "/d")
     assert len(world.table) == 1
 
@@ -70,7 +70,7 @@ def test_an_address_that_its_source_names_no_more_is_forgotten(world):
 def test_without_a_link_all_are_called_the_best_source_first(world):
     for source in reversed(SOURCES):
         world.table.add(source, source, ["/a"], 0.0)
-    assert names(world.calls(0.0, is_lonely=True)) == list(SOURCES)
+    assert names(world.calls(0.0, has_no_links=True)) == list(SOURCES)
 
 
 def test_with_a_link_only_those_who_are_news_are_called(world):
@@ -83,25 +83,25 @@ def test_with_a_link_only_those_who_are_news_are_called(world):
         ("bootstrap", "b"),
     ):
         world.table.add(source, peer, ["/a"], 0.0)
-    assert world.calls(NEWS_S - 0.1, is_lonely=False) == [], "they may be members of whom we have not heard yet"
-    assert world.table.get_timer(is_lonely=False) == NEWS_S
-    called = world.calls(NEWS_S, is_lonely=False)
+    assert world.calls(NEWS_S - 0.1, has_no_links=False) == [], "they may be members of whom we have not heard yet"
+    assert world.table.get_timer(has_no_links=False) == NEWS_S
+    called = world.calls(NEWS_S, has_no_links=False)
     assert names(called) == ["b", "news"]
     for one in called:
         world.table.linked(one, one.peer, 0.0)
-    assert world.calls(1000.0, is_lonely=False) == [], "a link once is enough"
+    assert world.calls(1000.0, has_no_links=False) == [], "a link once is enough"
     assert world.table.num_linked == {"mdns": 1, "bootstrap": 1}
 
 
 def test_failures_are_tried_later_and_those_that_did_not_fail_before_them(world):
     world.table.add("bootstrap", "a", ["/a"], 0.0)
     world.table.add("address_book", "z", ["/z"], 0.0)
-    (a, z) = world.calls(0.0, is_lonely=True)
+    (a, z) = world.calls(0.0, has_no_links=True)
     world.table.failed(a, 0.0)
-    assert world.calls(0.0, is_lonely=True) == []
-    assert 0.5 <= world.table.get_timer(is_lonely=True) <= 1.0
+    assert world.calls(0.0, has_no_links=True) == []
+    assert 0.5 <= world.table.get_timer(has_no_links=True) <= 1.0
     world.table.postpone(z, 2.0)
-    assert names(world.calls(2.0, is_lonely=True)) == ["z", "a"]
+    assert names(world.calls(2.0, has_no_links=True)) == ["z", "a"]
 
 
 def test_a_stranger_is_forgotten_after_enough_failures_and_the_operators_word_never(world):
@@ -110,15 +110,15 @@ def test_a_stranger_is_forgotten_after_enough_failures_and_the_operators_word_ne
     now = 0.0
     for _ in range(MAX_FAILURES):
         now += 100.0
-        for one in world.calls(now, is_lonely=True):
+        for one in world.calls(now, has_no_links=True):
             world.table.failed(one, now)
     assert names(world.table) == [None]
-    assert len(world.calls(now + 100.0, is_lonely=True)) == 1
+    assert len(world.calls(now + 100.0, has_no_links=True)) == 1
 
 
 def test_a_stranger_whose_word_is_taken_back_while_it_is_called_on_harms_nothing(world):
     world.table.add("swarm", "p", ["/p"], 0.0)
-    (one,) = world.calls(0.0, is_lonely=True)
+    (one,) = world.calls(0.0, has_no_links=True)
     world.table.forget("swarm", [])
     world.table.linked(one, "p", 1.0)
     assert len(world.table) == 0
@@ -126,7 +126,7 @@ def test_a_stranger_whose_word_is_taken_back_while_it_is_called_on_harms_nothing
 
 def test_a_door_that_is_slammed_counts_as_a_failure_and_a_good_link_does_not(world):
     world.table.add("bootstrap", "p", ["/p"], 0.0)
-    (one,) = world.calls(0.0, is_lonely=True)
+    (one,) = world.calls(0.0, has_no_links=True)
     for lived_s, failures in ((1.0, 1), (1.0, 2), (100.0, 1)):
         world.table.linked(one, "p", 0.0)
         world.table.link_is_down("p", lived_s, slammed_s=10.0)
@@ -135,10 +135,10 @@ def test_a_door_that_is_slammed_counts_as_a_failure_and_a_good_link_does_not(wor
 
 def test_an_address_without_a_name_learns_it(world):
     world.table.add("bootstrap", None, ["/somewhere"], 0.0)
-    (one,) = world.calls(0.0, is_lonely=True)
+    (one,) = world.calls(0.0, has_no_links=True)
     world.table.linked(one, "p", 0.0)
     world.links = {"p"}
-    assert world.calls(100.0, is_lonely=True) == []
+    assert world.calls(100.0, has_no_links=True) == []
 
 
 def test_one_source_cannot_fill_the_table_or_push_out_another(world):
@@ -148,7 +148,7 @@ def test_one_source_cannot_fill_the_table_or_push_out_another(world):
         world.table.add("dht", f"liar{number}", ["/l"], 1.0)
         world.table.add("dht", "honest", [f"/lie{number}"], 1.0)
     assert len(world.table) <= MAX_PER_SOURCE + 2
-    assert names(world.calls(2.0, is_lonely=True))[:2] == ["given", "honest"]
+    assert names(world.calls(2.0, has_no_links=True))[:2] == ["given", "honest"]
 
 
 @given(st.lists(st.tuples(st.sampled_from(SOURCES), st.integers(0, 200), st.integers(0, 20), st.integers(0, 3))))
@@ -156,7 +156,7 @@ def test_the_table_is_bounded_whatever_is_said(said):
     world = World()
     for now, (source, peer, place, deed) in enumerate(said):
         world.table.add(source, f"p{peer}", [f"/{place}/{n}" for n in range(place)], float(now))
-        one = world.table.next_call(float(now), is_lonely=True)
+        one = world.table.next_dial(float(now), has_no_links=True)
         if one is not None and deed < 3:
             [world.table.failed, lambda c, t: world.table.linked(c, c.peer, t), world.table.postpone][deed](
                 one, float(now)
@@ -215,7 +215,7 @@ def test_the_asker_is_not_told_of_itself(table):
 
 @pytest.mark.parametrize("cookie", [b"x", bytes(20), bytes(1000)])
 def test_a_cookie_of_somebody_else_is_refused(table, cookie):
-    with pytest.raises(RefusedError, match="cookie"):
+    with pytest.raises(RegistrationError, match="cookie"):
         table.discover("ns", cookie, 0, 0.0)
 
 
@@ -223,7 +223,7 @@ def test_a_cookie_holds_for_its_namespace_and_its_start_only(table):
     register(table, "a")
     _, cookie = table.discover("ns", b"", 0, 0.0)
     for other, namespace in ((table, "other"), (Registrations(b"later"), "ns")):
-        with pytest.raises(RefusedError, match="cookie"):
+        with pytest.raises(RegistrationError, match="cookie"):
             other.discover(namespace, cookie, 0, 0.0)
 
 
@@ -240,7 +240,7 @@ def test_a_cookie_holds_for_its_namespace_and_its_start_only(table):
     ],
 )
 def test_what_breaks_a_rule_is_refused(table, changes, why):
-    with pytest.raises(RefusedError, match=why):
+    with pytest.raises(RegistrationError, match=why):
         register(table, "a", **changes)
     assert len(table) == 0
 
@@ -264,7 +264,7 @@ def test_when_there_is_no_room_newcomers_are_refused_renewals_are_not_and_time_m
     table = Registrations(b"epoch", SMALL)
     for peer, namespace, place in registrations:
         register(table, peer, namespace, ttl_s=60, place=place)
-    with pytest.raises(RefusedError, match="full"):
+    with pytest.raises(RegistrationError, match="full"):
         register(table, newcomer[0], newcomer[1], place=newcomer[2])
     peer, namespace, place = registrations[0]
     register(table, peer, namespace, ttl_s=60, place=place)
@@ -281,7 +281,7 @@ def test_bounds_hold_and_counts_agree_with_the_table(deeds):
         if leaves:
             table.unregister(f"p{peer}", f"n{namespace}")
         else:
-            with contextlib.suppress(RefusedError):
+            with contextlib.suppress(RegistrationError):
                 register(table, f"p{peer}", f"n{namespace}", ttl_s=100, place=f"at{place}", now=now)
         ones = list(table)
         assert len(ones) == len(table) <= SMALL.max_registrations

@@ -12,17 +12,17 @@ from peer.core.messages import MAX_ADDRESSES, PeerId
 from peer.core.routing.addresses import Endpoint, subnet_of
 from peer.core.routing.reachability import (
     DialBackConfig,
+    DialBackProbe,
     DialBacks,
-    Judgement,
-    Mapped,
+    MappedAddress,
     ObservedAddresses,
     Outcome,
-    Probe,
-    ReachabilityFacts,
+    ReachInputs,
+    ReachVerdict,
     Socket,
     addresses,
     candidates,
-    situation,
+    plan_reachability,
 )
 
 HOME = "/ip4/25.1.0.7/tcp/4001"
@@ -60,7 +60,7 @@ def all_say(outcome: Outcome, num: int = 10) -> dict[PeerId, Outcome]:
 def test_two_networks_that_agree_decide(outcome: Outcome, verdict: str) -> None:
     dial_backs = book(3)
     asked(dial_backs, 5.0, all_say(outcome))
-    judgement = dial_backs.judge(HOME)
+    judgement = dial_backs.classify(HOME)
     assert judgement.verdict == verdict
     assert not judgement.is_likely
     assert "3 networks" in judgement.reason
@@ -71,35 +71,35 @@ def test_one_answer_of_several_servers_is_not_enough() -> None:
     probe = dial_backs.next_probe(0.0)
     assert probe is not None
     dial_backs.note(probe, "reached", 0.0)
-    assert dial_backs.judge(HOME).verdict == "unknown"
+    assert dial_backs.classify(HOME).verdict == "unknown"
 
 
 def test_the_only_server_is_believed_for_now() -> None:
     dial_backs = book(1)
     asked(dial_backs, 1.0, all_say("unreachable"))
-    assert (dial_backs.judge(HOME).verdict, dial_backs.judge(HOME).is_likely) == ("private", True)
+    assert (dial_backs.classify(HOME).verdict, dial_backs.classify(HOME).is_likely) == ("private", True)
 
 
 def test_two_servers_of_one_network_are_one_voice() -> None:
     dial_backs = book()
     dial_backs.set_servers({server(1): "30.1.0.1", server(2): "30.1.0.2"})
     asked(dial_backs, 5.0, all_say("reached"))
-    assert dial_backs.judge(HOME).is_likely
+    assert dial_backs.classify(HOME).is_likely
 
 
 def test_one_liar_among_three_is_outvoted() -> None:
     dial_backs = book(3)
     asked(dial_backs, 5.0, {server(0): "reached", server(1): "unreachable", server(2): "unreachable"})
-    assert dial_backs.judge(HOME).verdict == "private"
+    assert dial_backs.classify(HOME).verdict == "private"
     dial_backs = book(3)
     asked(dial_backs, 5.0, {server(0): "unreachable", server(1): "reached", server(2): "reached"})
-    assert dial_backs.judge(HOME).verdict == "public"
+    assert dial_backs.classify(HOME).verdict == "public"
 
 
 def test_servers_that_disagree_decide_nothing() -> None:
     dial_backs = book(2)
     asked(dial_backs, 5.0, {server(0): "reached", server(1): "unreachable"})
-    judgement = dial_backs.judge(HOME)
+    judgement = dial_backs.classify(HOME)
     assert judgement.verdict == "unknown"
     assert "1 reached" in judgement.reason
 
@@ -107,20 +107,20 @@ def test_servers_that_disagree_decide_nothing() -> None:
 def test_as_many_against_as_for_decide_nothing() -> None:
     dial_backs = book(4)
     asked(dial_backs, 5.0, {server(n): "reached" if n < 2 else "unreachable" for n in range(4)})
-    assert dial_backs.judge(HOME).verdict == "unknown"
+    assert dial_backs.classify(HOME).verdict == "unknown"
 
 
 def test_a_network_in_which_one_server_gets_through_is_not_against() -> None:
     dial_backs = book()
     dial_backs.set_servers({server(0): "30.0.0.1", server(1): "30.0.0.2", server(2): "31.0.0.1"})
     asked(dial_backs, 5.0, {server(0): "reached", server(1): "unreachable", server(2): "unreachable"})
-    assert dial_backs.judge(HOME).verdict == "unknown"
+    assert dial_backs.classify(HOME).verdict == "unknown"
 
 
 def test_a_refusal_is_no_judgement_and_is_tried_again_ever_later() -> None:
     dial_backs = book(1, refused_s=20.0)
     times = asked(dial_backs, 400.0, all_say("refused"))
-    assert dial_backs.judge(HOME).verdict == "unknown"
+    assert dial_backs.classify(HOME).verdict == "unknown"
     assert times == [0.0, 20.0, 60.0, 140.0, 300.0]
 
 
@@ -139,9 +139,9 @@ def test_rechecks_back_off_to_half_an_hour() -> None:
 def test_an_answer_that_changes_is_followed_at_the_first_pace_again() -> None:
     dial_backs = book(1, recheck_s=60.0)
     asked(dial_backs, 1000.0, all_say("reached"))
-    probe = Probe(server(0), HOME)
+    probe = DialBackProbe(server(0), HOME)
     dial_backs.note(probe, "unreachable", 1000.0)
-    assert dial_backs.judge(HOME).verdict == "private"
+    assert dial_backs.classify(HOME).verdict == "private"
     assert dial_backs.get_timer() == 1060.0
 
 
@@ -164,7 +164,7 @@ def test_servers_on_the_lan_or_of_the_other_ip_version_do_not_judge_a_public_add
     dial_backs.set_servers({server(1): "192.168.1.2", server(2): "2a00::1", server(3): "nonsense"})
     assert dial_backs.get_timer() is None
     assert dial_backs.next_probe(0.0) is None
-    assert "no connected peer" in dial_backs.judge(HOME).reason
+    assert "no connected peer" in dial_backs.classify(HOME).reason
 
 
 def test_each_address_is_judged_by_itself() -> None:
@@ -173,8 +173,8 @@ def test_each_address_is_judged_by_itself() -> None:
     while (probe := dial_backs.next_probe(now)) is not None:
         dial_backs.note(probe, "reached" if probe.address == QUIC else "unreachable", now)
         now += 1.0
-    assert dial_backs.judge(HOME).verdict == "private"
-    assert [address for address in dial_backs.addresses if dial_backs.judge(address).verdict == "public"] == [QUIC]
+    assert dial_backs.classify(HOME).verdict == "private"
+    assert [address for address in dial_backs.addresses if dial_backs.classify(address).verdict == "public"] == [QUIC]
     assert dial_backs.overall().verdict == "public"
 
 
@@ -184,7 +184,7 @@ def test_udp_is_asked_about_in_the_next_round_when_tcp_gets_through_and_soon_whe
     def first_asked(outcome: Outcome) -> float:
         dial_backs = book(1, HOME, QUIC)
         first = dial_backs.next_probe(0.0)
-        assert first == Probe(server(0), HOME)
+        assert first == DialBackProbe(server(0), HOME)
         assert dial_backs.get_timer() == 2.0, "not while TCP is tried, unless that takes long"
         dial_backs.note(first, outcome, 0.1)
         due = dial_backs.get_timer()
@@ -199,17 +199,17 @@ def test_an_address_that_goes_takes_its_answers_along() -> None:
     dial_backs = book(2)
     asked(dial_backs, 5.0, all_say("reached"))
     dial_backs.set_addresses([QUIC])
-    dial_backs.note(Probe(server(0), HOME), "reached", 5.0)  # an answer that was on its way
+    dial_backs.note(DialBackProbe(server(0), HOME), "reached", 5.0)  # an answer that was on its way
     assert dial_backs.overall().verdict == "unknown"
     dial_backs.set_addresses([HOME])
-    assert dial_backs.judge(HOME).verdict == "unknown"
+    assert dial_backs.classify(HOME).verdict == "unknown"
 
 
 def test_answers_of_servers_that_left_stay_valid() -> None:
     dial_backs = book(2)
     asked(dial_backs, 5.0, all_say("reached"))
     dial_backs.set_servers({})
-    assert (dial_backs.judge(HOME).verdict, dial_backs.judge(HOME).is_likely) == ("public", False)
+    assert (dial_backs.classify(HOME).verdict, dial_backs.classify(HOME).is_likely) == ("public", False)
 
 
 def test_ask_again_asks_at_once() -> None:
@@ -243,7 +243,7 @@ def test_bounded_and_never_decided_by_one_network(events: list[tuple[int, Outcom
         if drop:
             dial_backs.set_servers({server(n): f"30.{n}.0.1" for n in range(10) if n != number})
         assert len(dial_backs._answers[HOME]) <= 8
-        if dial_backs.judge(HOME).verdict == "public":
+        if dial_backs.classify(HOME).verdict == "public":
             assert len(reached) >= 2
 
 
@@ -252,23 +252,23 @@ def test_a_verdict_stays_when_one_more_can_be_asked_until_that_one_answers(outco
     dial_backs = book(1)
     asked(dial_backs, 1.0, all_say(outcome))
     dial_backs.set_servers({server(number): f"30.{number}.0.1" for number in range(2)})
-    assert (dial_backs.judge(HOME).verdict, dial_backs.judge(HOME).is_likely) == (verdict, True)
+    assert (dial_backs.classify(HOME).verdict, dial_backs.classify(HOME).is_likely) == (verdict, True)
     probe = dial_backs.next_probe(2.0)
-    assert probe == Probe(server(1), HOME)
+    assert probe == DialBackProbe(server(1), HOME)
     dial_backs.note(probe, "refused", 2.0)
-    assert dial_backs.judge(HOME).verdict == verdict
+    assert dial_backs.classify(HOME).verdict == verdict
     dial_backs.note(probe, outcome, 3.0)
-    assert (dial_backs.judge(HOME).verdict, dial_backs.judge(HOME).is_likely) == (verdict, False)
+    assert (dial_backs.classify(HOME).verdict, dial_backs.classify(HOME).is_likely) == (verdict, False)
     dial_backs.note(probe, "reached" if outcome == "unreachable" else "unreachable", 4.0)
-    assert dial_backs.judge(HOME).verdict == "unknown"
+    assert dial_backs.classify(HOME).verdict == "unknown"
 
 
 def test_a_verdict_does_not_outlive_the_only_answer_that_it_stands_on() -> None:
     dial_backs = book(1)
     asked(dial_backs, 1.0, all_say("reached"))
     dial_backs.set_servers({server(number): f"30.{number}.0.1" for number in range(2)})
-    dial_backs.note(Probe(server(0), HOME), "unreachable", 2.0)
-    assert dial_backs.judge(HOME).verdict == "unknown"
+    dial_backs.note(DialBackProbe(server(0), HOME), "unreachable", 2.0)
+    assert dial_backs.classify(HOME).verdict == "unknown"
 
 
 # What others see of us: votes are counted by networks, NATs are told apart, and the table is bounded.
@@ -459,44 +459,44 @@ LAN, LOOP = "/ip4/192.168.1.10/tcp/4001", "/ip4/127.0.0.1/tcp/4001"
 OWN = "/ip4/25.9.0.10/tcp/4001"
 OUTER = Endpoint("tcp", "25.1.0.7", 4001)
 CIRCUIT = "/ip4/25.7.0.10/tcp/4001/p2p/relay/p2p-circuit/p2p/me"
-PUBLIC, PRIVATE = Judgement("public", "reached"), Judgement("private", "not reached")
+PUBLIC, PRIVATE = ReachVerdict("public", "reached"), ReachVerdict("private", "not reached")
 
 
-def mapped(endpoint: Endpoint = OUTER, *, is_confirmed: bool = True) -> Mapped:
-    return Mapped(endpoint, Socket(endpoint.net, 4001), 2 if is_confirmed else 1, is_confirmed)
+def mapped(endpoint: Endpoint = OUTER, *, is_confirmed: bool = True) -> MappedAddress:
+    return MappedAddress(endpoint, Socket(endpoint.net, 4001), 2 if is_confirmed else 1, is_confirmed)
 
 
-AT_HOME = ReachabilityFacts(listening=(LOOP, LAN), seen=(mapped(),), nat="endpoint_independent")
+AT_HOME = ReachInputs(listening=(LOOP, LAN), seen=(mapped(),), nat="endpoint_independent")
 
 
-def with_(known: ReachabilityFacts, **changes: object) -> ReachabilityFacts:
-    return ReachabilityFacts(**{**{name: getattr(known, name) for name in known.__dataclass_fields__}, **changes})
+def with_(known: ReachInputs, **changes: object) -> ReachInputs:
+    return ReachInputs(**{**{name: getattr(known, name) for name in known.__dataclass_fields__}, **changes})
 
 
 def test_a_mapped_address_is_published_until_it_is_found_unreachable() -> None:
-    assert situation(AT_HOME, relay="auto").direct == (OUTER.address, LAN)
+    assert plan_reachability(AT_HOME, relay="auto").direct == (OUTER.address, LAN)
     found = with_(AT_HOME, asked=PRIVATE, private=(OUTER.address,))
-    assert situation(found, relay="auto").direct == (LAN,)
-    assert OUTER.address in situation(found, relay="auto").for_punching
+    assert plan_reachability(found, relay="auto").direct == (LAN,)
+    assert OUTER.address in plan_reachability(found, relay="auto").for_punching
 
 
 def test_the_surest_address_is_first() -> None:
     quic = Endpoint("udp", "25.1.0.7", 4001)
     known = with_(AT_HOME, seen=(mapped(), mapped(quic)), public=(quic.address,), asked=PUBLIC)
-    assert situation(known, relay="auto").direct == (quic.address, OUTER.address, LAN)
+    assert plan_reachability(known, relay="auto").direct == (quic.address, OUTER.address, LAN)
     announced = with_(known, announced=("/dns4/example.org/tcp/4001",))
-    assert situation(announced, relay="auto").direct[0] == "/dns4/example.org/tcp/4001"
+    assert plan_reachability(announced, relay="auto").direct[0] == "/dns4/example.org/tcp/4001"
 
 
 def test_a_public_peer_wants_no_relays_and_serves() -> None:
-    now = situation(with_(AT_HOME, asked=PUBLIC, public=(OUTER.address,), circuits=(CIRCUIT,)), relay="auto")
+    now = plan_reachability(with_(AT_HOME, asked=PUBLIC, public=(OUTER.address,), circuits=(CIRCUIT,)), relay="auto")
     assert not now.wants_relays
     assert now.circuits == ()
     assert now.serves
 
 
 def test_a_private_peer_publishes_its_circuits_last() -> None:
-    now = situation(with_(AT_HOME, asked=PRIVATE, private=(OUTER.address,), circuits=(CIRCUIT,)), relay="auto")
+    now = plan_reachability(with_(AT_HOME, asked=PRIVATE, private=(OUTER.address,), circuits=(CIRCUIT,)), relay="auto")
     assert now.wants_relays
     assert not now.serves
     assert list(addresses(now, "me")) == [f"{LAN}/p2p/me", CIRCUIT]
@@ -504,20 +504,20 @@ def test_a_private_peer_publishes_its_circuits_last() -> None:
 
 def test_circuits_keep_their_place_when_there_are_many_interfaces() -> None:
     many = tuple(f"/ip4/10.0.{n}.1/tcp/4001" for n in range(20))
-    now = situation(ReachabilityFacts(listening=many, circuits=(CIRCUIT,) * 1), relay="auto")
+    now = plan_reachability(ReachInputs(listening=many, circuits=(CIRCUIT,) * 1), relay="auto")
     assert len(addresses(now, "me")) == MAX_ADDRESSES
     assert addresses(now, "me")[-1] == CIRCUIT
 
 
 def test_loopback_is_published_when_there_is_nothing_else() -> None:
-    now = situation(ReachabilityFacts(listening=(LOOP,)), relay="auto")
+    now = plan_reachability(ReachInputs(listening=(LOOP,)), relay="auto")
     assert now.direct == (LOOP,)
     assert not now.wants_relays
     assert "loopback" in now.judgement.reason
 
 
 def test_who_does_not_listen_is_reached_through_relays_only() -> None:
-    now = situation(ReachabilityFacts(), relay="auto")
+    now = plan_reachability(ReachInputs(), relay="auto")
     assert now.direct == ()
     assert now.wants_relays
     assert now.judgement.verdict == "private"
@@ -528,49 +528,49 @@ def test_who_does_not_listen_is_reached_through_relays_only() -> None:
     [
         ("never", with_(AT_HOME, asked=PUBLIC), False),
         ("always", AT_HOME, True),
-        ("always", ReachabilityFacts(listening=(LOOP,)), True),
+        ("always", ReachInputs(listening=(LOOP,)), True),
         ("auto", AT_HOME, False),
-        ("auto", ReachabilityFacts(listening=(OWN,)), True),
-        ("auto", ReachabilityFacts(listening=(OWN,), asked=PRIVATE), False),
-        ("auto", ReachabilityFacts(listening=(LOOP,)), False),
+        ("auto", ReachInputs(listening=(OWN,)), True),
+        ("auto", ReachInputs(listening=(OWN,), asked=PRIVATE), False),
+        ("auto", ReachInputs(listening=(LOOP,)), False),
     ],
 )
-def test_who_relays(mode: str, known: ReachabilityFacts, serves: bool) -> None:
-    assert situation(known, relay=mode).serves == serves  # type: ignore[arg-type]  # one of the three
+def test_who_relays(mode: str, known: ReachInputs, serves: bool) -> None:
+    assert plan_reachability(known, relay=mode).serves == serves  # type: ignore[arg-type]  # one of the three
 
 
 def test_a_symmetric_nat_is_private_without_being_asked() -> None:
     known = with_(AT_HOME, nat="symmetric", seen=())
-    assert situation(known, relay="auto").judgement.verdict == "private"
-    assert situation(known, relay="auto").is_behind_nat
+    assert plan_reachability(known, relay="auto").judgement.verdict == "private"
+    assert plan_reachability(known, relay="auto").is_behind_nat
 
 
 def test_what_one_voice_saw_of_a_symmetric_nat_is_of_no_use_to_others() -> None:
     known = with_(AT_HOME, nat="symmetric", seen=(mapped(is_confirmed=False),))
     assert candidates(known) == []
-    assert OUTER.address not in situation(known, relay="auto").for_punching
+    assert OUTER.address not in plan_reachability(known, relay="auto").for_punching
 
 
 def test_a_forwarded_port_makes_even_a_symmetric_nat_public() -> None:
     known = with_(AT_HOME, nat="symmetric", forwarded=(OUTER,), asked=PUBLIC, public=(OUTER.address,))
-    assert situation(known, relay="auto").judgement.verdict == "public"
+    assert plan_reachability(known, relay="auto").judgement.verdict == "public"
 
 
 def test_a_forwarded_port_of_a_router_behind_another_one_is_not_published() -> None:
-    known = ReachabilityFacts(listening=(LAN,), forwarded=(Endpoint("tcp", "100.64.0.9", 4001),))
+    known = ReachInputs(listening=(LAN,), forwarded=(Endpoint("tcp", "100.64.0.9", 4001),))
     assert candidates(known) == []
-    assert situation(known, relay="auto").direct == (LAN,)
+    assert plan_reachability(known, relay="auto").direct == (LAN,)
 
 
 def test_an_unreachable_public_interface_is_still_told_after_the_lan() -> None:
-    known = ReachabilityFacts(listening=(OWN, LAN), asked=PRIVATE, private=(OWN,))
-    assert situation(known, relay="auto").direct == (LAN, OWN)
+    known = ReachInputs(listening=(OWN, LAN), asked=PRIVATE, private=(OWN,))
+    assert plan_reachability(known, relay="auto").direct == (LAN, OWN)
 
 
 def test_seen_at_an_interface_is_no_nat() -> None:
     at = Endpoint("tcp", "25.9.0.10", 4001)
-    assert not situation(ReachabilityFacts(listening=(OWN,), seen=(mapped(at),)), relay="auto").is_behind_nat
-    assert situation(AT_HOME, relay="auto").is_behind_nat
+    assert not plan_reachability(ReachInputs(listening=(OWN,), seen=(mapped(at),)), relay="auto").is_behind_nat
+    assert plan_reachability(AT_HOME, relay="auto").is_behind_nat
 
 
 def test_candidates_are_what_may_be_public() -> None:
@@ -591,15 +591,15 @@ ANY = st.sampled_from([LAN, LOOP, OWN, OUTER.address, "/ip4/25.2.2.2/udp/1/quic-
 )
 def test_never_too_many_never_twice(announced, listening, public, private, num_circuits, verdict) -> None:
     circuits = tuple(CIRCUIT.replace("25.7", f"25.{n}") for n in range(num_circuits))
-    known = ReachabilityFacts(
+    known = ReachInputs(
         announced=tuple(announced),
         listening=tuple(listening),
         public=tuple(public),
         private=tuple(private),
         circuits=circuits,
-        asked=Judgement(verdict, "r"),
+        asked=ReachVerdict(verdict, "r"),
     )
-    published = addresses(situation(known, relay="auto"), "me")
+    published = addresses(plan_reachability(known, relay="auto"), "me")
     assert len(published) <= MAX_ADDRESSES
     assert len(set(published)) == len(published)
     if verdict == "private" and num_circuits and not set(listening) <= {LOOP}:

@@ -13,16 +13,16 @@ from peer.core.routing.kademlia_records import (
     PROVIDER_TTL_S,
     PointerValidator,
     ProviderStore,
-    Publications,
     RecordError,
     RecordStore,
+    RepublishSchedule,
     SwarmPointer,
     Validators,
     ValueSearch,
     decode_pointer,
     encode_pointer,
-    most_believable,
     pointer_key,
+    ranked_pointers,
     swarm_topic,
 )
 from peer.identity import Identity, peer_id_of, signed, verify
@@ -192,7 +192,7 @@ def test_peer_ids_are_ed25519_keys_or_hashes_of_keys():
 
 
 def test_what_is_published_is_due_at_once_and_again_each_interval():
-    due = Publications(100.0, random.Random(1))
+    due = RepublishSchedule(100.0, random.Random(1))
     assert due.get_timer() is None
     assert due.add(b"a", 0.0)
     assert due.next_due(0.0) == b"a"
@@ -207,7 +207,7 @@ def test_what_is_published_is_due_at_once_and_again_each_interval():
 
 
 def test_what_failed_is_tried_again_sooner_and_with_patience():
-    due = Publications(100_000.0, random.Random(1))
+    due = RepublishSchedule(100_000.0, random.Random(1))
     due.add(b"a", 0.0)
     waits = []
     now = 0.0
@@ -223,7 +223,7 @@ def test_what_failed_is_tried_again_sooner_and_with_patience():
 
 
 def test_only_so_much_is_published():
-    due = Publications(100.0, random.Random(1), max_keys=2)
+    due = RepublishSchedule(100.0, random.Random(1), max_keys=2)
     assert due.add(b"a", 0.0)
     assert due.add(b"b", 1.0)
     assert not due.add(b"c", 1.0)
@@ -312,14 +312,14 @@ def by(number: int, round: int, root: bytes = b"r", sequence: int = 1) -> SwarmP
 
 
 def test_the_newest_round_comes_first_and_what_most_point_to_among_equals():
-    assert most_believable([]) == []
-    assert [p.round for p in most_believable([by(1, 5), by(2, 9)])] == [9, 5]
-    found = most_believable([by(1, 5, b"x"), by(2, 5, b"y"), by(3, 5, b"y")])
+    assert ranked_pointers([]) == []
+    assert [p.round for p in ranked_pointers([by(1, 5), by(2, 9)])] == [9, 5]
+    found = ranked_pointers([by(1, 5, b"x"), by(2, 5, b"y"), by(3, 5, b"y")])
     assert found[0].root == b"y" * 32
 
 
 def test_only_the_newest_pointer_of_an_author_counts():
-    assert most_believable([by(1, 9, sequence=1), by(1, 2, sequence=2)]) == [by(1, 2, sequence=2)]
+    assert ranked_pointers([by(1, 9, sequence=1), by(1, 2, sequence=2)]) == [by(1, 2, sequence=2)]
 
 
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=20), st.lists(st.integers(0, 10**9), max_size=9))
@@ -327,7 +327,7 @@ def test_a_minority_of_a_third_cannot_invent_a_round(honest, invented):
     invented = invented[: (len(honest) - 1) // 2]
     pointers = [by(n, round) for n, round in enumerate(honest)]
     pointers += [by(100 + n, round) for n, round in enumerate(invented)]
-    found = most_believable(pointers)
+    found = ranked_pointers(pointers)
     assert sorted(p.author for p in found) == sorted(p.author for p in pointers), "none is lost"
     if len(invented) <= (len(pointers) - 1) // 3:
         assert found[0].round <= max(honest)

@@ -22,14 +22,21 @@ from peer.core.routing.hole_punching import (
     MAX_REMEMBERED,
     MAX_TARGETS,
     QUOTA_S,
-    Budget,
-    History,
+    ConnectQuota,
+    PacketBudget,
+    PunchBackoff,
     PunchRole,
-    Quota,
-    shots,
+    punch_methods,
     targets,
 )
-from peer.core.routing.relaying import BURST_BYTES, MAX_CANDIDATES, RENEW_S, RelayBook, RelayChoice, RelayLimits
+from peer.core.routing.relaying import (
+    BURST_BYTES,
+    MAX_CANDIDATES,
+    RENEW_S,
+    RelayLimits,
+    RelaySelector,
+    ReservationTable,
+)
 from peer.core.timers import Backoff
 
 LIMITS = RelayLimits(
@@ -43,8 +50,8 @@ LIMITS = RelayLimits(
 )
 
 
-def book(*reserved: str, **changes) -> RelayBook:
-    made = RelayBook(replace(LIMITS, **changes))
+def book(*reserved: str, **changes) -> ReservationTable:
+    made = ReservationTable(replace(LIMITS, **changes))
     for i, peer in enumerate(reserved):
         assert made.reserve(peer, f"10.{i}.0.1", 0.0) == "ok"
     return made
@@ -133,7 +140,7 @@ class AnyUse(RuleBasedStateMachine):
 
     @initialize()
     def begin(self):
-        self.book = RelayBook(LIMITS)
+        self.book = ReservationTable(LIMITS)
         self.now = 0.0
         self.circuits: list[tuple[str, str]] = []
 
@@ -176,9 +183,9 @@ TestAnyUse.settings = settings(max_examples=40, stateful_step_count=40)
 # Which relays hold a reservation for us.
 
 
-def choice(*relays: str, want: int = 2) -> RelayChoice:
+def choice(*relays: str, want: int = 2) -> RelaySelector:
     """Candidates named a, b, .. ; `a@1` lies in the subnet 10.1.0.0/24."""
-    made = RelayChoice(want, random.Random(1))
+    made = RelaySelector(want, random.Random(1))
     names = [relay.partition("@") for relay in relays]
     made.set_candidates({name: [f"/ip4/10.{net or i + 100}.0.1/tcp/1"] for i, (name, _, net) in enumerate(names)})
     return made
@@ -395,7 +402,10 @@ def test_whatever_is_offered_the_bounds_hold(offers):
 
 
 def ways(part: PunchRole, *addresses: str) -> list[tuple[str, str, float]]:
-    return [(shot.way, shot.target.endpoint.net, shot.after_s) for shot in shots(part, targets(addresses, OWN, HOME))]
+    return [
+        (shot.way, shot.target.endpoint.net, shot.after_s)
+        for shot in punch_methods(part, targets(addresses, OWN, HOME))
+    ]
 
 
 def test_the_parts_of_the_specification():
@@ -422,13 +432,13 @@ def test_of_neighbours_only_the_client_dials():
 
 
 def test_a_budget_ends():
-    budget = Budget()
+    budget = PacketBudget()
     assert sum(budget.take("dials") for _ in range(1000)) == MAX_DIALS
     assert budget.take("datagrams")
 
 
 def test_one_peer_and_all_peers_have_a_quota():
-    quota = Quota()
+    quota = ConnectQuota()
     assert [quota.take(A, 0.0) for _ in range(MAX_ANSWERS_PER_PEER + 1)] == [True] * MAX_ANSWERS_PER_PEER + [False]
     assert quota.take(B, 0.0)
     others = [PeerId(f"x{i}") for i in range(MAX_ANSWERS)]
@@ -438,7 +448,7 @@ def test_one_peer_and_all_peers_have_a_quota():
 
 
 def test_failures_back_off_until_addresses_change():
-    history, rng = History(Backoff(60.0, 1800.0)), random.Random(1)
+    history, rng = PunchBackoff(Backoff(60.0, 1800.0)), random.Random(1)
     assert history.wait_s(A, 0.0) == 0.0
     history.failed(A, 0.0, rng)
     assert 30.0 <= history.wait_s(A, 0.0) <= 60.0
@@ -454,7 +464,7 @@ def test_failures_back_off_until_addresses_change():
 
 
 def test_memory_of_failures_is_bounded():
-    history = History(Backoff(60.0, 1800.0))
+    history = PunchBackoff(Backoff(60.0, 1800.0))
     for i in range(2 * MAX_REMEMBERED):
         history.failed(PeerId(str(i)), 0.0, random.Random(i))
     assert history.wait_s(PeerId("0"), 0.0) == 0.0

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from peer.core.routing.kademlia import (
     Contact,
     DialableAddresses,
-    Diversity,
     RoutingTable,
-    TableConfig,
+    RoutingTableConfig,
+    SubnetLimit,
     ip_of,
     position_of,
     position_of_peer,
@@ -20,7 +20,7 @@ from peer.core.routing.kademlia import (
 from tests.core.routing.world import address, peer_id
 
 K = 4
-CONFIG = TableConfig(k=K, max_waiting=2, max_per_subnet_in_bucket=2, max_per_subnet=3, doubt_after_s=100.0)
+CONFIG = RoutingTableConfig(k=K, max_waiting=2, max_per_subnet_in_bucket=2, max_per_subnet=3, doubt_after_s=100.0)
 
 
 @pytest.fixture
@@ -70,10 +70,10 @@ def test_a_full_bucket_keeps_old_peers_that_answer(table, rng):
 def test_a_peer_that_does_not_answer_gives_its_place_to_who_waits_for_it(table, rng):
     old = filled(table, rng)
     newcomer = in_bucket(table, 0, rng)
-    doubtful = table.heard(newcomer, 200.0)
-    assert doubtful == old[0]
-    table.failed(doubtful.peer)
-    assert doubtful.peer not in table
+    to_probe = table.heard(newcomer, 200.0)
+    assert to_probe == old[0]
+    table.failed(to_probe.peer)
+    assert to_probe.peer not in table
     assert newcomer.peer in table
     assert len(table) == K
 
@@ -94,7 +94,7 @@ def test_without_anybody_in_line_one_failure_is_forgiven_two_are_not(table, rng)
     table.failed(one.peer)
     assert one.peer in table
     assert one not in table.closest(0, 10), "but it is told to nobody"
-    assert one in table.doubtful(0.0)
+    assert one in table.to_probe(0.0)
     table.heard(one, 1.0)
     assert one in table.closest(0, 10)
     table.failed(one.peer)
@@ -274,7 +274,7 @@ def test_subnets():
 
 
 def test_diversity_counts_each_subnet_and_admits_who_has_none():
-    diverse = Diversity(1)
+    diverse = SubnetLimit(1)
     assert diverse.admits(("/ip4/8.8.4.4/tcp/1",))
     assert not diverse.admits(("/ip4/8.8.4.5/tcp/1",))
     assert not diverse.admits(("/ip4/7.7.7.7/tcp/1", "/ip4/8.8.4.5/tcp/1"))

@@ -13,7 +13,14 @@ from collections.abc import Callable
 
 import base58
 
-from peer.core.routing.kademlia import PEER_ID_PREFIX, Contact, RoutingTable, TableConfig, position_of, position_of_peer
+from peer.core.routing.kademlia import (
+    PEER_ID_PREFIX,
+    Contact,
+    RoutingTable,
+    RoutingTableConfig,
+    position_of,
+    position_of_peer,
+)
 from peer.core.routing.kademlia_lookup import Lookup, LookupConfig
 from peer.core.routing.kademlia_records import ProviderStore
 
@@ -51,9 +58,9 @@ class Peer:
 
 
 class World:
-    def __init__(self, seed: int, *, table: TableConfig | None = None, lookup: LookupConfig | None = None):
+    def __init__(self, seed: int, *, table: RoutingTableConfig | None = None, lookup: LookupConfig | None = None):
         self.rng = random.Random(seed)
-        self.table = table or TableConfig(k=8)
+        self.table = table or RoutingTableConfig(k=8)
         self.lookup = lookup or LookupConfig(k=self.table.k)
         self.peers: dict[str, Peer] = {}
         self.now = 0.0
@@ -116,12 +123,12 @@ class World:
             lookup.stop()
 
     def _met(self, one: Peer, other: Peer) -> None:
-        doubtful = one.table.heard(other.contact, self.now)
-        if doubtful is not None:
-            if self.peers[doubtful.peer].is_alive:
-                one.table.heard(doubtful, self.now)
+        to_probe = one.table.heard(other.contact, self.now)
+        if to_probe is not None:
+            if self.peers[to_probe.peer].is_alive:
+                one.table.heard(to_probe, self.now)
             else:
-                one.table.failed(doubtful.peer)
+                one.table.failed(to_probe.peer)
 
     def truly_closest(self, target: int, count: int, without: tuple[str, ...] = ()) -> list[str]:
         living = [peer.contact for peer in self.peers.values() if peer.is_alive and peer.id not in without]

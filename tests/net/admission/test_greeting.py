@@ -9,14 +9,14 @@ import msgspec
 import pytest
 import trio
 
-from peer.core.admission.policy import Judge, Statements
+from peer.core.admission.policy import AdmissionPolicy, Statements
 from peer.core.messages import Goodbye, Grants, Hello
 from peer.core.routing.discovery import Source
 from peer.identity import Identity, peer_id_of, verify
-from peer.net.admission.joining import PrivateGreeting, name_among_strangers
+from peer.net.admission.joining import PrivateGreeting, discovery_name
 from peer.net.link import LINK_PROTOCOL, Greeting, LinkSettings, encode_frame
 from peer.net.links import Links
-from tests.core.admission.people import FOUNDER, SWARM, chain, charter, person
+from tests.core.admission.people import FOUNDER, SWARM, chain, person, rules
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.waiting import until
 
@@ -25,20 +25,22 @@ ANN, EVE = person("ann"), person("eve")
 
 
 def greeting(
-    who: Identity, grants: Grants = (), *door_keys: bytes, members: Mapping[Identity, Grants] | None = None
+    who: Identity, grants: Grants = (), *discovery_keys: bytes, members: Mapping[Identity, Grants] | None = None
 ) -> PrivateGreeting:
     """`members` are known by their documents."""
-    judge = Judge(charter(), verify=verify, peer_id_of=peer_id_of)
+    policy = AdmissionPolicy(rules(), verify=verify, peer_id_of=peer_id_of)
     shown = {member.peer_id: Statements(allowed={member.peer_id: chain}) for member, chain in (members or {}).items()}
-    judge.read(shown, list(shown))
-    keys = door_keys or (DOOR_KEY,)
-    return PrivateGreeting(lambda: keys, who.peer_id, own_grants=lambda: grants, fault_of=judge.fault_of)
+    policy.read(shown, list(shown))
+    keys = discovery_keys or (DOOR_KEY,)
+    return PrivateGreeting(
+        lambda: keys, who.peer_id, own_grants=lambda: grants, rejection_reason=policy.rejection_reason
+    )
 
 
 def test_members_know_each_other() -> None:
     founder, ann = greeting(FOUNDER), greeting(ANN, chain(FOUNDER, ANN))
-    assert founder.fault_in(ann.hello_to(FOUNDER.peer_id), ANN.peer_id) == ""
-    assert ann.fault_in(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == ""
+    assert founder.rejection_for(ann.hello_to(FOUNDER.peer_id), ANN.peer_id) == ""
+    assert ann.rejection_for(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == ""
 
 
 def test_strangers_hear_one_word_whatever_they_know() -> None:
@@ -52,12 +54,12 @@ def test_strangers_hear_one_word_whatever_they_know() -> None:
         (msgspec.structs.replace(ann, credentials=b""), ANN),
         (msgspec.structs.replace(ann, credentials=ann.credentials[:-1] + b"?"), ANN),
     ]:
-        assert founder.fault_in(hello, said_by.peer_id) == "not_a_member"
+        assert founder.rejection_for(hello, said_by.peer_id) == "not_a_member"
 
 
 def test_who_was_a_member_hears_why_it_is_none() -> None:
     """It has the door key, and no grants that hold."""
-    assert greeting(FOUNDER).fault_in(greeting(EVE).hello_to(FOUNDER.peer_id), EVE.peer_id) == "not_invited"
+    assert greeting(FOUNDER).rejection_for(greeting(EVE).hello_to(FOUNDER.peer_id), EVE.peer_id) == "not_invited"
 
 
 def test_members_with_different_keys_go_back_to_the_first_one() -> None:
@@ -65,37 +67,37 @@ def test_members_with_different_keys_go_back_to_the_first_one() -> None:
     card = chain(FOUNDER, ANN)
     founder = greeting(FOUNDER, (), NEW_KEY, b"m" * 32, DOOR_KEY, members={ANN: card})
     ann = greeting(ANN, card)
-    assert ann.fault_in(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == "not_a_member"
-    assert founder.has_another(ANN.peer_id, is_expected=False)
-    assert ann.fault_in(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == ""
-    assert not founder.has_another(ANN.peer_id, is_expected=False), "all members know the first one"
+    assert ann.rejection_for(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == "not_a_member"
+    assert founder.try_next_hello(ANN.peer_id, is_expected=False)
+    assert ann.rejection_for(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == ""
+    assert not founder.try_next_hello(ANN.peer_id, is_expected=False), "all members know the first one"
 
-    assert founder.fault_in(ann.hello_to(FOUNDER.peer_id), ANN.peer_id) == ""
-    assert ann.fault_in(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == "", "answered as it was greeted"
+    assert founder.rejection_for(ann.hello_to(FOUNDER.peer_id), ANN.peer_id) == ""
+    assert ann.rejection_for(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == "", "answered as it was greeted"
 
     eve = greeting(EVE)
-    assert founder.fault_in(eve.hello_to(FOUNDER.peer_id), EVE.peer_id) == "not_a_member"
-    assert not founder.has_another(EVE.peer_id, is_expected=False)
-    assert eve.fault_in(founder.hello_to(EVE.peer_id), FOUNDER.peer_id) == "not_a_member"
+    assert founder.rejection_for(eve.hello_to(FOUNDER.peer_id), EVE.peer_id) == "not_a_member"
+    assert not founder.try_next_hello(EVE.peer_id, is_expected=False)
+    assert eve.rejection_for(founder.hello_to(EVE.peer_id), FOUNDER.peer_id) == "not_a_member"
 
 
 def test_a_member_that_no_document_tells_of_is_known_by_the_grants_that_it_has_shown() -> None:
     """Documents of members that are away are forgotten."""
-    judge = Judge(charter(), verify=verify, peer_id_of=peer_id_of)
+    policy = AdmissionPolicy(rules(), verify=verify, peer_id_of=peer_id_of)
     keys = [NEW_KEY, DOOR_KEY]
-    founder = PrivateGreeting(lambda: keys, FOUNDER.peer_id, own_grants=tuple, fault_of=judge.fault_of)
+    founder = PrivateGreeting(lambda: keys, FOUNDER.peer_id, own_grants=tuple, rejection_reason=policy.rejection_reason)
     ann = greeting(ANN, chain(FOUNDER, ANN))
-    assert founder.fault_in(ann.hello_to(FOUNDER.peer_id), ANN.peer_id) == ""
-    assert ann.fault_in(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == ""
+    assert founder.rejection_for(ann.hello_to(FOUNDER.peer_id), ANN.peer_id) == ""
+    assert ann.rejection_for(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == ""
 
-    assert not founder.has_another(ANN.peer_id, is_expected=False), "it begins with the present key again"
-    assert ann.fault_in(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == "not_a_member"
-    assert founder.has_another(ANN.peer_id, is_expected=False)
-    assert ann.fault_in(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == ""
+    assert not founder.try_next_hello(ANN.peer_id, is_expected=False), "it begins with the present key again"
+    assert ann.rejection_for(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == "not_a_member"
+    assert founder.try_next_hello(ANN.peer_id, is_expected=False)
+    assert ann.rejection_for(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == ""
 
-    judge.read({FOUNDER.peer_id: Statements(bans=frozenset({ANN.peer_id}))}, [])
-    assert ann.fault_in(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == "not_a_member"
-    assert not founder.has_another(ANN.peer_id, is_expected=True)
+    policy.read({FOUNDER.peer_id: Statements(bans=frozenset({ANN.peer_id}))}, [])
+    assert ann.rejection_for(founder.hello_to(ANN.peer_id), FOUNDER.peer_id) == "not_a_member"
+    assert not founder.try_next_hello(ANN.peer_id, is_expected=True)
 
 
 def test_a_question_gives_nothing_away() -> None:
@@ -103,7 +105,7 @@ def test_a_question_gives_nothing_away() -> None:
     ann = greeting(ANN, chain(FOUNDER, ANN))
     said = [msgspec.msgpack.encode(ann.hello_to(peer.peer_id)) for peer in (EVE, EVE, FOUNDER)]
     assert len(set(said)) == 3
-    for secret in (SWARM, FOUNDER.public_key, DOOR_KEY, name_among_strangers(DOOR_KEY)):
+    for secret in (SWARM, FOUNDER.public_key, DOOR_KEY, discovery_name(DOOR_KEY)):
         assert not any(secret in text for text in said)
 
 

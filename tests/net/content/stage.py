@@ -7,20 +7,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from peer.core.messages import Chunks, Get, Model, PeerId, Want
+from peer.core.messages import ChunkRequest, Chunks, FileHeader, FileRequest, PeerId
 from peer.errors import FetchError
-from peer.net.content.download import Fetcher, Wanted
-from peer.net.content.protocol import CONTENT_PROTOCOL, ContentServer, Pace, Uplink
+from peer.net.content.download import Fetcher, FetchSpec
+from peer.net.content.protocol import CONTENT_PROTOCOL, ContentServer, TransferDeadlines, Uplink
 from peer.net.link import MessageReader, encode_frame
 from peer.net.transport import Stream, StreamHandler, inline
 from peer.store.content import ContentStore
-from peer.store.content_objects import Stored
+from peer.store.content_objects import StoredObject
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.net.swarm import peer_ids
 
 KIB = 1024
 CHUNK = 64 * KIB
-PACE = Pace(stall_s=5, min_bytes_per_s=1024)
+PACE = TransferDeadlines(stall_s=5, min_bytes_per_s=1024)
 
 
 def content(size_bytes: int, seed: str = "") -> bytes:
@@ -42,7 +42,7 @@ class Party:
         self.refusal = ""
         self.restart_parts()
 
-    def restart_parts(self, *, pace: Pace = PACE, uplink: Uplink | None = None, **server: Any) -> None:
+    def restart_parts(self, *, pace: TransferDeadlines = PACE, uplink: Uplink | None = None, **server: Any) -> None:
         """Make server and fetcher anew, as a restart of the daemon does."""
         self.fetcher = Fetcher(
             self.transport,
@@ -62,7 +62,7 @@ class Party:
         self.store = ContentStore(self.folder / "content", max_bytes=max_bytes)
         self.restart_parts()
 
-    def add(self, data: bytes, name: str = "model", chunk_bytes: int = CHUNK) -> Stored:
+    def add(self, data: bytes, name: str = "model", chunk_bytes: int = CHUNK) -> StoredObject:
         path = self.folder / name
         path.write_bytes(data)
         return self.store.add_file(path, in_place=False, chunk_bytes=chunk_bytes)
@@ -70,7 +70,7 @@ class Party:
     async def get(self, digest: bytes, *providers: Party, **wanted: object) -> bytes:
         """Fetch from these; return the bytes that are in the store then."""
         ids = [provider.peer_id for provider in providers]
-        stored = await self.fetcher.fetch(Wanted(digest, **wanted), ids)  # type: ignore[arg-type]
+        stored = await self.fetcher.fetch(FetchSpec(digest, **wanted), ids)  # type: ignore[arg-type]
         return stored.path.read_bytes()
 
     async def failure(self, digest: bytes, *providers: Party, **wanted: object) -> FetchError:
@@ -100,24 +100,24 @@ class Stage:
 # Hostile and broken providers, by hand
 
 
-def model(stored: Stored, store: ContentStore, want: Want, **changes: object) -> bytes:
+def model(stored: StoredObject, store: ContentStore, want: FileRequest, **changes: object) -> bytes:
     """The honest beginning of an answer: header and root block."""
     block = store.root(stored.digest)
     assert block is not None
     fields = {"request_id": want.request_id, "sha256": want.sha256, "size_bytes": stored.root.size_bytes}
-    return encode_frame(Model(**{**fields, "root_bytes": len(block), **changes})) + block  # type: ignore[arg-type]
+    return encode_frame(FileHeader(**{**fields, "root_bytes": len(block), **changes})) + block  # type: ignore[arg-type]
 
 
-Script = Callable[[Stream, MessageReader, Want], object]
+Script = Callable[[Stream, MessageReader, FileRequest], object]
 
 
 def scripted(script: Script) -> StreamHandler:
-    """A handler that reads the `Want` and then does as `script` says."""
+    """A handler that reads the `FileRequest` and then does as `script` says."""
 
     async def handle(stream: Stream) -> None:
-        reader = MessageReader[Want | Get](stream, Want | Get)
+        reader = MessageReader[FileRequest | ChunkRequest](stream, FileRequest | ChunkRequest)
         want = await reader.receive()
-        assert isinstance(want, Want)
+        assert isinstance(want, FileRequest)
         await script(stream, reader, want)  # type: ignore[misc]
 
     return handle
@@ -127,7 +127,7 @@ def chunk(data: bytes, index: int, size: int = CHUNK) -> bytes:
     return data[index * size : (index + 1) * size]
 
 
-def answer(data: bytes, get: Get) -> bytes:
+def answer(data: bytes, get: ChunkRequest) -> bytes:
     """The honest answer to a request."""
     body = b"".join(chunk(data, index) for index in range(get.first, get.first + get.count))
     return encode_frame(Chunks(get.first, get.count)) + body

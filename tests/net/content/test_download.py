@@ -8,9 +8,9 @@ from contextlib import closing
 import pytest
 import trio
 
-from peer.core.messages import Chunks, Refuse
+from peer.core.messages import Chunks, FileRefused
 from peer.errors import FetchError
-from peer.net.content.download import MAX_PROVIDERS, Fetcher, Wanted
+from peer.net.content.download import MAX_PROVIDERS, Fetcher, FetchSpec
 from peer.net.content.protocol import CONTENT_PROTOCOL, INLINE_BYTES, ContentServer
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import encode_frame
@@ -294,7 +294,7 @@ async def test_providers_that_are_found_meanwhile(autojump_clock, make_stage):
             add(giver.peer_id)
 
     progress = []
-    await asker.fetcher.fetch(Wanted(stored.digest), find=find, on_progress=progress.append)
+    await asker.fetcher.fetch(FetchSpec(stored.digest), find=find, on_progress=progress.append)
     assert asker.store.info(stored.digest).path.read_bytes() == DATA
     assert other.server.uplink.num_bytes > CHUNK
     assert [p.have_bytes for p in progress] == sorted(p.have_bytes for p in progress)
@@ -352,7 +352,7 @@ def then_end(*pieces):
 
 
 BAD_BLOCK = b"no root block"
-REFUSE = staticmethod(lambda reason, request_id=1: encode_frame(Refuse(request_id, reason)))
+REFUSE = staticmethod(lambda reason, request_id=1: encode_frame(FileRefused(request_id, reason)))
 
 
 @pytest.mark.parametrize(
@@ -380,9 +380,9 @@ REFUSE = staticmethod(lambda reason, request_id=1: encode_frame(Refuse(request_i
         (lambda good: hang(good, encode_frame(Chunks(0, 1)), bytes(CHUNK)), "wrong_hash", True),
         (lambda good: then_end(good, encode_frame(Chunks(0, 1)), chunk(DATA, 0)[:-1]), "cut_short", True),
         (lambda good: hang(good, encode_frame(Chunks(0, 1)), chunk(DATA, 0)[:-1]), "stalled", False),
-        (lambda good: then_end(encode_frame(Refuse(1, "busy"))), "refused:busy", False),
-        (lambda good: then_end(encode_frame(Refuse(1, "x" * 64))), "refused:other", False),
-        (lambda good: then_end(encode_frame(Refuse(2, "busy"))), "wrong_request_id", True),
+        (lambda good: then_end(encode_frame(FileRefused(1, "busy"))), "refused:busy", False),
+        (lambda good: then_end(encode_frame(FileRefused(1, "x" * 64))), "refused:other", False),
+        (lambda good: then_end(encode_frame(FileRefused(2, "busy"))), "wrong_request_id", True),
     ],
 )
 async def test_bad_answers(autojump_clock, make_stage, answer_of, kind, misbehaved):
@@ -487,7 +487,7 @@ async def test_two_providers_and_both_directions(nursery, tmp_path):
 
         async def fetch(index, digest, providers):
             fetcher = Fetcher(transports[index], stores[index])
-            stored = await fetcher.fetch(Wanted(digest), [transports[i].peer_id for i in providers])
+            stored = await fetcher.fetch(FetchSpec(digest), [transports[i].peer_id for i in providers])
             got[index] = stored.path.read_bytes()
 
         async with trio.open_nursery() as both:

@@ -5,21 +5,21 @@ from __future__ import annotations
 import pytest
 import trio
 
-from peer.core.messages import Chunks, Get, Model, Queued, Refuse, Want
+from peer.core.messages import ChunkRequest, Chunks, FileHeader, FileRefused, FileRequest, Queued
 from peer.core.uploads import UploadLimits
-from peer.net.content.protocol import CONTENT_PROTOCOL, MAX_QUEUED_S, Pace, Uplink
+from peer.net.content.protocol import CONTENT_PROTOCOL, MAX_QUEUED_S, TransferDeadlines, Uplink
 from peer.net.link import MessageReader, send_message
 
 from .stage import CHUNK, KIB, content
 
 DATA = content(40 * CHUNK)
-PATIENT = Pace(stall_s=60, min_bytes_per_s=100)
+PATIENT = TransferDeadlines(stall_s=60, min_bytes_per_s=100)
 
 
 async def ask(asker, giver, digest, request_id=1):
     stream = await asker.transport.open_stream(giver.peer_id, CONTENT_PROTOCOL)
-    await send_message(stream, Want(request_id, digest))
-    return stream, MessageReader(stream, Model | Refuse | Queued | Chunks)
+    await send_message(stream, FileRequest(request_id, digest))
+    return stream, MessageReader(stream, FileHeader | FileRefused | Queued | Chunks)
 
 
 async def test_who_finds_all_places_taken_waits_in_line_and_is_told_where(autojump_clock, make_stage):
@@ -31,12 +31,12 @@ async def test_who_finds_all_places_taken_waits_in_line_and_is_told_where(autoju
         for asker in (askers[0], askers[0], askers[0], askers[0], askers[1], askers[2])
     ]
     answers = [await reader.receive() for _, reader in asked]
-    assert [type(answer) for answer in answers] == [Model, Model, Queued, Refuse, Model, Queued]
+    assert [type(answer) for answer in answers] == [FileHeader, FileHeader, Queued, FileRefused, FileHeader, Queued]
     assert (answers[2].place, answers[3].reason, answers[5].place) == (1, "busy", 2)
     await asked[4][0].aclose()
     with trio.fail_after(0.5):
         answer = await asked[5][1].receive()
-    assert isinstance(answer, Model), "the other one has two places already"
+    assert isinstance(answer, FileHeader), "the other one has two places already"
     assert isinstance(await asked[2][1].receive(), Queued), "a sign of life"
     await trio.sleep(200)  # nobody asks for anything: all have to go
     assert giver.server.num_uploads == 0
@@ -61,13 +61,13 @@ async def test_who_waits_gets_the_whole_object_in_the_end(autojump_clock, make_s
 async def test_the_wait_in_line_ends_too(autojump_clock, make_stage):
     giver, one, other = (await make_stage(3)).parties
     stored = giver.add(DATA)
-    giver.restart_parts(bounds=UploadLimits(num_places=1), pace=Pace(stall_s=1000))
+    giver.restart_parts(bounds=UploadLimits(num_places=1), pace=TransferDeadlines(stall_s=1000))
     await ask(one, giver, stored.digest)
     _, reader = await ask(other, giver, stored.digest)
     with trio.fail_after(MAX_QUEUED_S + 2):
         while isinstance(answer := await reader.receive(), Queued):
             pass
-    assert answer == Refuse(1, "busy")
+    assert answer == FileRefused(1, "busy")
 
 
 async def test_who_leaves_the_line_is_not_waited_for(autojump_clock, make_stage):
@@ -89,7 +89,7 @@ async def test_guests_leave_places_for_members(autojump_clock, make_stage):
     stored = giver.add(DATA)
     giver.server._is_guest = lambda peer: peer != member.peer_id
     answers = [await (await ask(guest, giver, stored.digest))[1].receive() for guest in guests]
-    assert [type(answer) for answer in answers] == [Model] * (num_guests - 1) + [Queued]
+    assert [type(answer) for answer in answers] == [FileHeader] * (num_guests - 1) + [Queued]
     assert await member.get(stored.digest, giver) == DATA
 
 
@@ -97,7 +97,7 @@ async def test_who_does_not_read_loses_the_stream(autojump_clock, make_stage):
     giver, asker = (await make_stage(2)).parties
     stored = giver.add(DATA)
     stream, _ = await ask(asker, giver, stored.digest)
-    await send_message(stream, Get(0, 40))
+    await send_message(stream, ChunkRequest(0, 40))
     await trio.sleep(200)
     assert giver.server.num_uploads == 0
     assert giver.server.faults == {"stalled": 1}
@@ -107,8 +107,8 @@ async def test_who_takes_a_byte_at_a_time_loses_the_stream(autojump_clock, make_
     giver, asker = (await make_stage(2)).parties
     stored = giver.add(DATA)
     stream, reader = await ask(asker, giver, stored.digest)
-    assert isinstance(await reader.receive(), Model)
-    await send_message(stream, Get(0, 40))
+    assert isinstance(await reader.receive(), FileHeader)
+    await send_message(stream, ChunkRequest(0, 40))
     taken = 0
     with trio.fail_after(400):
         while giver.server.num_uploads:
@@ -170,7 +170,7 @@ async def test_receivers_share_fairly_and_a_slow_one_holds_up_nobody(autojump_cl
     async def take_slowly():
         nonlocal slow_bytes
         stream, _ = await ask(slow, giver, stored.digest)
-        await send_message(stream, Get(0, 64))
+        await send_message(stream, ChunkRequest(0, 64))
         while True:
             slow_bytes += len(await stream.receive_some(1000))
             await trio.sleep(0.1)

@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from peer.core.routing.kademlia import TableConfig
+from peer.core.routing.kademlia import RoutingTableConfig
 from peer.core.routing.kademlia_lookup import LookupConfig
 from peer.core.routing.kademlia_records import NAMESPACE, PointerValidator, Validators
 from peer.identity import Identity, peer_id_of, verify
@@ -16,7 +16,7 @@ from peer.net.dht.settings import DhtSettings
 from tests.doubles.memory_transport import MemoryNetwork
 
 EPOCH = 1_700_000_000.0
-SETTINGS = DhtSettings(table=TableConfig(k=4), lookup=LookupConfig(k=4))
+SETTINGS = DhtSettings(table=RoutingTableConfig(k=4), lookup=LookupConfig(k=4))
 
 
 def unix_now() -> float:

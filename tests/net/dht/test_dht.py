@@ -10,7 +10,7 @@ import trio
 from peer.core.routing.kademlia_records import RecordError, SwarmPointer, encode_pointer, pointer_key
 from peer.identity import Identity, signed
 from peer.net.dht.dht import Dht, SwarmPointers
-from peer.net.dht.wire import KadMessage, Kind, receive, send
+from peer.net.dht.wire import KadMessage, KadMessageType, receive, send
 from peer.net.libp2p_host import Libp2pTransport
 from tests.net.dht.conftest import SETTINGS, Node, unix_now
 from tests.waiting import until
@@ -217,7 +217,7 @@ async def test_only_one_answer_counts_that_answers_the_question(village, autojum
 
     async def answer_something_else(stream):
         await receive(stream)
-        await send(stream, KadMessage(Kind.PING))
+        await send(stream, KadMessage(KadMessageType.PING))
         await stream.aclose()
 
     nodes[2].transport.handlers[SETTINGS.protocol] = answer_something_else

@@ -14,7 +14,7 @@ from peer.net.dht.wire import (
     MAX_BYTES,
     MAX_PEERS,
     KadMessage,
-    Kind,
+    KadMessageType,
     address_bytes,
     address_text,
     decode,
@@ -37,7 +37,7 @@ contacts = st.builds(
 )
 messages = st.builds(
     KadMessage,
-    st.sampled_from(Kind),
+    st.sampled_from(KadMessageType),
     key=st.binary(max_size=60),
     value=st.none() | st.binary(max_size=60),
     closer=st.lists(contacts, max_size=3).map(tuple),
@@ -70,7 +70,7 @@ async def test_messages_survive_the_wire(message, size):
 
 async def test_a_request_says_whether_the_asker_serves():
     asker = Contact(PEERS[0], (ADDRESSES[0],))
-    message = KadMessage(Kind.FIND_NODE, b"k", closer=(asker,), serves=True)
+    message = KadMessage(KadMessageType.FIND_NODE, b"k", closer=(asker,), serves=True)
     assert await receive(Bytes(encode(message))) == message
 
 
@@ -99,7 +99,7 @@ async def test_an_announced_giant_is_not_awaited():
 
 
 def test_an_answer_full_of_peers_is_read_in_part():
-    wire = Message(type=int(Kind.FIND_NODE))
+    wire = Message(type=int(KadMessageType.FIND_NODE))
     for _ in range(500):
         peer = wire.closerPeers.add(id=peer_id_bytes(PEERS[0]))
         peer.addrs.extend([Multiaddr(f"/ip4/203.0.113.{n}/tcp/1").to_bytes() for n in range(40)])
@@ -109,12 +109,12 @@ def test_an_answer_full_of_peers_is_read_in_part():
 
 
 def test_peers_with_other_keys_and_records_for_other_keys():
-    wire = Message(type=int(Kind.FIND_NODE))
+    wire = Message(type=int(KadMessageType.FIND_NODE))
     wire.closerPeers.add(id=b"\x12\x20" + bytes(32))
     wire.closerPeers.add(id=b"")
     wire.closerPeers.add(id=peer_id_bytes(PEERS[0]))
     assert decode(wire).closer == (Contact(PEERS[0]),)
-    wire = Message(type=int(Kind.PUT_VALUE), key=b"a")
+    wire = Message(type=int(KadMessageType.PUT_VALUE), key=b"a")
     wire.record.key = b"b"
     with pytest.raises(FramingError, match="another key"):
         decode(wire)
@@ -132,11 +132,13 @@ async def test_an_answer_holds_as_many_peers_with_long_addresses_as_fit():
     """A server hands on what peers say of themselves, and somebody may make many of those."""
     long = tuple(f"/memory/{n}".ljust(256, "a") for n in range(8))
     told = tuple(Contact(PEERS[0], long) for _ in range(52))
-    answer = await receive(Bytes(encode(KadMessage(Kind.GET_PROVIDERS, b"k", closer=told[:20], providers=told[20:]))))
+    answer = await receive(
+        Bytes(encode(KadMessage(KadMessageType.GET_PROVIDERS, b"k", closer=told[:20], providers=told[20:])))
+    )
     assert answer.closer == told[:20]
     assert 10 <= len(answer.providers) < 32
 
 
 def test_our_own_giant_is_our_own_mistake():
     with pytest.raises(ValueError, match="allowed"):
-        encode(KadMessage(Kind.PUT_VALUE, b"k", bytes(MAX_BYTES)))
+        encode(KadMessage(KadMessageType.PUT_VALUE, b"k", bytes(MAX_BYTES)))

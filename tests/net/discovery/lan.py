@@ -46,9 +46,9 @@ class Lan:
 
     def say(self, packet, ip):
         self.said.append((trio.current_time(), packet, ip))
-        for cable in self.cables:
-            if cable.ips:
-                cable.send_heard.send_nowait((packet, ip))
+        for multicast in self.cables:
+            if multicast.ips:
+                multicast.send_heard.send_nowait((packet, ip))
 
     async def open(self):
         await trio.lowlevel.checkpoint()
@@ -76,7 +76,7 @@ class Device:
             ],
             on_found=self.found.__setitem__,
             interfaces=lambda: [self.ip, "127.0.0.1"],
-            open_cable=lan.open,
+            open_medium=lan.open,
         )
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from peer.net.discovery.mdns import RETRY_S, Packet, answer, question, read, service_of
+from peer.net.discovery.mdns import RETRY_S, MdnsPacket, answer, question, read, service_of
 
 from .lan import SWARM, Device, Lan
 
@@ -111,8 +111,8 @@ async def test_a_device_on_loopback_only_says_nothing(lan, autojump_clock, nurse
 def test_the_standard_packet_says_what_the_specification_asks_for():
     peer = Device(Lan(), 5)
     packet = answer(SERVICE, "n" * 32, peer.ip, [peer.address])
-    assert read(packet, peer.ip, SERVICE, "me") == Packet(is_asked=False, found={peer.id: (peer.address,)})
+    assert read(packet, peer.ip, SERVICE, "me") == MdnsPacket(is_asked=False, found={peer.id: (peer.address,)})
     assert b"dnsaddr=" + peer.address.encode() in packet
-    assert read(question(SERVICE), "192.168.1.1", SERVICE, "me") == Packet(is_asked=True, found={})
+    assert read(question(SERVICE), "192.168.1.1", SERVICE, "me") == MdnsPacket(is_asked=True, found={})
     goodbye = answer(SERVICE, "n" * 32, peer.ip, [peer.address], ttl_s=0)
     assert read(goodbye, peer.ip, SERVICE, "me").found == {}

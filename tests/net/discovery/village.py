@@ -69,7 +69,7 @@ class Villager:
             settings,
             is_linked=self.links.is_linked,
             on_found=self.links.add_addresses,
-            is_lonely=self.links.is_lonely,
+            has_no_links=self.links.has_no_links,
         )
         self.serves = serves
         self.scope = trio.CancelScope()

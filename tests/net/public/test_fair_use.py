@@ -12,7 +12,7 @@ import trio.testing
 from peer.admission.keyring import MembershipCard, write_card
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import ControlSettings, PeerFile, StoreSettings, SwarmSettings, TrainSettings
-from peer.core.admission.messages import Place
+from peer.core.admission.messages import MemberAddress
 from peer.core.admission.ticket import PublicEntry, Ticket
 from peer.core.routing.addresses import split_peer
 from peer.core.routing.relaying import LimitedCircuits
@@ -25,7 +25,7 @@ from peer.net.public import dht
 from peer.net.public.joining import request_admission
 from peer.net.public.network import PublicNetwork
 from peer.net.public.notes import DAY_S
-from peer.node.member_search import BURST, LOOKUP_S, Lookups
+from peer.node.member_search import BURST, LOOKUP_S, LookupScheduler
 from tests.admission.house import FOUNDER, swarm_file
 from tests.waiting import GUARD_S
 
@@ -77,7 +77,7 @@ async def test_well_known_nodes_need_consent_and_more_than_loopback(asked, tmp_p
     [(LOOPBACK, (), "cannot be reached"), ((), None, "cannot be reached"), ((), (), "public network does not answer")],
 )
 async def test_so_does_a_newcomer(asked, autojump_clock, listen, nodes, error):
-    ticket = Ticket(bytes(32), "birds", (Place(FOUNDER.public_key, ()),), public=PublicEntry())
+    ticket = Ticket(bytes(32), "birds", (MemberAddress(FOUNDER.public_key, ()),), public=PublicEntry())
     with pytest.raises(NetError, match=error):
         await request_admission(Identity.generate(), ticket, lambda line: None, listen=listen, public_nodes=nodes)
     assert bool(asked) == ("public" in error)
@@ -172,7 +172,7 @@ async def test_a_note_is_written_at_midnight_and_seldom_after_changes(autojump_c
 
 
 def looked_up(missing, seconds):
-    lookups, started = Lookups(random.Random(1)), []
+    lookups, started = LookupScheduler(random.Random(1)), []
     for now in range(seconds):
         for peer in lookups.start(missing, now):
             started.append((now, peer))

@@ -7,7 +7,7 @@ from libp2p.peer.id import ID
 from libp2p.stream_muxer.exceptions import MuxedConnUnavailable, MuxedStreamEOF, MuxedStreamReset
 from libp2p.stream_muxer.yamux.yamux import Yamux as LibraryYamux
 
-from peer.net.stack.connection import Unread
+from peer.net.stack.connection import UnreadBudget
 from peer.net.stack.yamux import Yamux
 from peer.net.stack.yamux_stream import (
     ACK,
@@ -253,7 +253,7 @@ async def test_large_writes_take_turns(mock_clock, raw, nursery):
 
 
 async def test_of_all_connections_the_one_that_holds_most_unread_bytes_goes(autojump_clock, nursery):
-    unread = Unread(300_000)
+    unread = UnreadBudget(300_000)
     pairs = []
     for _ in range(2):
         near, far = wire_pair()

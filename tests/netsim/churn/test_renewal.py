@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from netsim.churn import registry
 from netsim.churn.models import Residual
 from netsim.distributions import registry as distributions
-from topology.errors import BadParameterError, PieceError
+from topology.errors import BadParameterError, ComponentError
 
 EXPONENTIAL = {"name": "exponential", "mean": 30}
 LAWS = [
@@ -160,7 +160,7 @@ def test_sessions_of_no_length_are_left_out_and_absences_of_none_are_restarts():
     ],
 )
 def test_wrong_parameters_are_refused_in_one_line(params, complaint):
-    with pytest.raises(PieceError, match=complaint) as caught:
+    with pytest.raises(ComponentError, match=complaint) as caught:
         registry.check("renewal", params)
     assert "\n" not in str(caught.value)
 

@@ -26,9 +26,9 @@ import trio
 from netsim.distributions import draw
 from netsim.distributions import registry as distributions
 from netsim.scenario.scenario_file import Scenario
-from netsim.virtual.models.learning import ReceivedSlot, Version
+from netsim.virtual.model_interface import ReceivedSlot, Version
 from netsim.virtual.world import World
-from peer.config.components import codec_word
+from peer.config.components import codec_name
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import Rounds, mixes_in_step, protocols
 from peer.core.membership.view import MembershipConfig
@@ -37,7 +37,7 @@ from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.snapshots import ExchangeConfig, ExchangeEvent, RoundReady
 from peer.core.timers import Backoff
 from peer.identity import Identity, is_authentic, peer_id_of, signed
-from peer.learning.protocols.merge import GroupMerge
+from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.round_exchange import RoundPartners
 from peer.learning.protocols.rounds import Freeze, RoundLearning
 from peer.learning.protocols.transfers import ModelTransfers
@@ -48,7 +48,18 @@ from peer.node.node import Node, new_membership
 from peer.planning.checks import overlap_of
 from peer.store.content import ContentStore
 from peer.store.dag import sign_root
-from peer.train.client.requests import AnyRequest, Begin, GoOn, Mix, Opened, Slot, Snapshot, Standing, Train, Trained
+from peer.train.client.requests import (
+    AnyRequest,
+    BeginSteps,
+    ContinueSteps,
+    Mix,
+    Slot,
+    SnapshotWritten,
+    Train,
+    TrainerAck,
+    TrainerOpened,
+    WriteSnapshot,
+)
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.kinds import new_trainer
 from tests.doubles.inline_executor import InlineExecutor
@@ -144,13 +155,13 @@ class Setting:
         data = self.scenario.data
         return msgspec.structs.replace(split, path=Path(data.path), test=Path(data.test)) if data.path else split
 
-    def exchange_config(self, opened: Opened) -> ExchangeConfig:
+    def exchange_config(self, opened: TrainerOpened) -> ExchangeConfig:
         rounds = self.scenario.rounds
         return ExchangeConfig(
             self.swarm,
             opened.space,
             max_model_bytes=10**9,
-            codec=codec_word(self.scenario.method),
+            codec=codec_name(self.scenario.method),
             total_rounds=rounds.total,
             gossip_steps=self.scenario.method.gossip_steps,
             exchanges=self.protocol.schedule.exchanges,
@@ -179,7 +190,7 @@ class TimedExecutor:
         self._done_at: float | None = None  # when they are done, if they have begun already
         self._hurried = trio.Event()
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         opened = await self._inner.open()
         self._inner._opened().clock = self._clock
         return opened
@@ -207,14 +218,14 @@ class TimedExecutor:
         match request:
             case Train(round=round) | Mix(round=round):  # nothing but local steps takes time
                 await self._take_time(round)
-            case Begin():
+            case BeginSteps():
                 self._done_at = trio.current_time() + self._train_s
-            case GoOn(budget_s=budget_s):
+            case ContinueSteps(budget_s=budget_s):
                 assert self._done_at is not None
                 self._hurried = trio.Event()
                 with trio.move_on_at(min(self._done_at, trio.current_time() + budget_s)):
                     await self._hurried.wait()
-                return Standing(is_done=trio.current_time() >= self._done_at)
+                return TrainerAck(is_done=trio.current_time() >= self._done_at)
         return await self._inner.do(request)
 
     async def aclose(self) -> None:
@@ -235,7 +246,7 @@ async def play_under_trio(setting: Setting, slower: float = 1.0) -> Outcome:
         while not all(learning.progress.state == "done" for learning in learnings):  # noqa: ASYNC110  # virtual time
             await trio.sleep(0.5)
         for learning, identity in zip(learnings, setting.identities, strict=True):
-            final = await learning._executor.do(Snapshot())
+            final = await learning._executor.do(WriteSnapshot())
             outcome.models[setting.nick[identity.peer_id]] = hashlib.sha256(final.path.read_bytes()).hexdigest()
         nursery.cancel_scope.cancel()
     return outcome
@@ -272,7 +283,7 @@ async def _start_peer(
     transcript = outcome.transcripts.setdefault(nick, [])
     count = 0
 
-    def sign_snapshot(trained: Trained, round: int, degree: int) -> Manifest:
+    def sign_snapshot(trained: SnapshotWritten, round: int, degree: int) -> Manifest:
         nonlocal count
         count += 1
         unsigned = Manifest(
@@ -286,13 +297,13 @@ async def _start_peer(
             degree,
             trained.size_bytes,
             trained.sha256,
-            codec=codec_word(setting.scenario.method),
+            codec=codec_name(setting.scenario.method),
         )
         return signed(identity, unsigned)
 
-    space: Opened
+    space: TrainerOpened
 
-    def make_exchange(opened: Opened) -> ExchangeCore:
+    def make_exchange(opened: TrainerOpened) -> ExchangeCore:
         nonlocal space
         space = opened
         core = _Overheard(
@@ -306,10 +317,10 @@ async def _start_peer(
 
     executor = TimedExecutor(setting.config(index, "trio"), setting.train_s[index], setting.clock(index))
 
-    def make_merge(supervisor: TrainerSupervisor, opened: Opened, freeze: Freeze) -> GroupMerge:
+    def make_merge(supervisor: TrainerSupervisor, opened: TrainerOpened, freeze: Freeze) -> GroupMergeShell:
         transfers = ModelTransfers(node, supervisor, size_bytes=opened.model_bytes, rng=rng, purpose="last exchange")
         record = setting.folder / f"{nick}.last-exchange"
-        return GroupMerge(node, transfers, partial(freeze, transfers), record=record, rng=rng)
+        return GroupMergeShell(node, transfers, partial(freeze, transfers), record=record, rng=rng)
 
     learning = RoundLearning(
         node,
@@ -360,7 +371,7 @@ class Trainers:
         self._keys = [identity.public_key for identity in setting.identities]
         self._folder = setting.folder / "versions"
         self._folder.mkdir()
-        self._trained: list[Trained | None] = [None] * len(self._trainers)
+        self._trained: list[SnapshotWritten | None] = [None] * len(self._trainers)
         self._manifests: dict[Version, Manifest] = {}
         self.model_bytes = self._opened[0].model_bytes
         self.difference_bytes = 1 if self._opened[0].initial else 0
@@ -377,7 +388,7 @@ class Trainers:
         self._trained[peer] = self._trainers[peer].train(self._core(peer).round)
 
     def begin_training(self, peer: int) -> None:
-        self._trainers[peer].do(Begin(self._core(peer).round + 1, 0.0))
+        self._trainers[peer].do(BeginSteps(self._core(peer).round + 1, 0.0))
 
     def drop_training(self, peer: int) -> None:
         """Do nothing, because the trainer discards the steps of a skipped round by itself."""

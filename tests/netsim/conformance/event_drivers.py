@@ -15,12 +15,12 @@ import trio
 
 from aggregation.codecs import registry as codecs
 from aggregation.method import Composition
+from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.events import PlannedEvents
-from netsim.virtual.models.learning import Learning
 from netsim.virtual.run import BY_EVENTS, fitted_to_graph
 from netsim.virtual.world import World
 from peer.core.timers import Backoff, UnitTime
-from peer.learning.protocols.events import Changes, EventLearning, EventSettings
+from peer.learning.protocols.events import EventLearning, EventSettings, TrainerChanges
 from peer.train.client.requests import Executor
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.kinds import new_trainer
@@ -48,7 +48,7 @@ def world_of(setting: Setting) -> World:
     for trainer in trainers:
         trainer.open()
 
-    def learning(world: World) -> Learning:
+    def learning(world: World) -> RoundModels:
         algorithm = fitted_to_graph(scenario.method.algorithm, world)
         method = Composition(algorithm=algorithm, step=scenario.method.step).build()
         cohort = cast(Any, TheirOwnSteps(trainers, scenario.method.local_steps))
@@ -62,7 +62,7 @@ def world_of(setting: Setting) -> World:
             total_rounds=0,
             codec=None if codec is None else codecs.build(codec.name, codec.params),
         )
-        return cast(Learning, planned)
+        return cast(RoundModels, planned)
 
     identities = {identity.peer_id: identity.public_key for identity in setting.identities}
     world = World(scenario, scenario.seeds[0], learning, identities=identities)
@@ -83,7 +83,7 @@ class TimedSteps(EventLearning):
 
     train_s: float
 
-    async def work(self, changes: Changes[Any]) -> None:
+    async def work(self, changes: TrainerChanges[Any]) -> None:
         await trio.sleep_until(max(trio.current_time(), START_S) + self.train_s)
         await super().work(changes)
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import trio
 
-from netsim.virtual.models.learning import Version
+from netsim.virtual.model_interface import Version
 from netsim.virtual.world import World
 from peer.config.protocols import Modest, protocols
 from peer.core.modest.messages import ModestConfig
@@ -24,7 +24,7 @@ from peer.core.timers import Backoff
 from peer.learning.protocols.modest import ModestLearning
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.store.dag import sign_root
-from peer.train.client.requests import AnyRequest, Average, Trained, TrainFrom
+from peer.train.client.requests import AnyRequest, AverageModels, SnapshotWritten, TrainFrom
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Setting, TimedExecutor, Trainers, start_node
 
@@ -40,11 +40,11 @@ def _time(line: str) -> float:
     return float(line.partition(":")[0])
 
 
-def trains(at_s: float, nick: str, round: int, trained: Trained) -> str:
+def trains(at_s: float, nick: str, round: int, trained: SnapshotWritten) -> str:
     return f"{at_s:.6f}: {nick} trains round {round}: {trained.sha256.hex()[:16]}"
 
 
-def averages(at_s: float, nick: str, number: int, mean: Trained) -> str:
+def averages(at_s: float, nick: str, number: int, mean: SnapshotWritten) -> str:
     return f"{at_s:.6f}: {nick} averages {number} models: {mean.sha256.hex()[:16]}"
 
 
@@ -62,7 +62,7 @@ class NotingExecutor(TimedExecutor):
         match request:
             case TrainFrom(round=round):
                 self._transcript.append(trains(trio.current_time() - START_S, self._nick, round, answer))
-            case Average(paths=paths) if len(paths) > 1:  # one alone is the result, written at the end
+            case AverageModels(paths=paths) if len(paths) > 1:  # one alone is the result, written at the end
                 self._transcript.append(averages(trio.current_time() - START_S, self._nick, len(paths), answer))
         return answer
 

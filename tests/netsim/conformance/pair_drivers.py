@@ -18,12 +18,12 @@ from netsim.virtual.exchanges.pairs import PairPeer, PairProtocol
 from peer.core.messages import PeerId
 from peer.core.pairs.messages import Committed, PairConfig, PairEvent
 from peer.core.pairs.protocol import PairCore
-from peer.core.rounds.partners import Meetings
-from peer.core.step_throttle import KeepingPace
+from peer.core.rounds.partners import EdgeClocks
+from peer.core.step_throttle import StepThrottle
 from peer.learning.protocols.pairs import GraphFit, PairLearning
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.train.client.requests import Executor, Opened
+from peer.train.client.requests import Executor, TrainerOpened
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Outcome, Setting, start_node
 from tests.netsim.conformance.event_drivers import SteadyTime, TimedSteps, note_models, play_daemons, terms, world_of
@@ -114,7 +114,7 @@ async def start_peer(
         core.note = lambda event: lines.append(line_of(event, trio.current_time() - START_S, setting))
         return core
 
-    def make_transfers(supervisor: TrainerSupervisor, opened: Opened) -> ModelTransfers:
+    def make_transfers(supervisor: TrainerSupervisor, opened: TrainerOpened) -> ModelTransfers:
         transfers = Forgetful(node, supervisor, size_bytes=opened.model_bytes, rng=rng)
         transfers.latency_s = lambda peer: setting.latency_s(index, places[peer])
         return transfers
@@ -122,10 +122,10 @@ async def start_peer(
     places = {identity.peer_id: place for place, identity in enumerate(setting.identities)}
     params = setting.scenario.protocol.params
     rate, is_optimal = params.get("rate", 1.0), params.get("rates") == "optimal"
-    meetings = Meetings(own_id, rate=rate, seed=setting.scenario.seeds[0], time=SteadyTime(START_S, unit_s))
+    meetings = EdgeClocks(own_id, rate=rate, seed=setting.scenario.seeds[0], time=SteadyTime(START_S, unit_s))
     algorithm = setting.scenario.method.algorithm
     seed, is_needed = setting.scenario.seeds[0], needs_exchanges(algorithm)
-    pace = KeepingPace(own_id, seed=seed, time=meetings.time, is_needed=is_needed)
+    pace = StepThrottle(own_id, seed=seed, time=meetings.time, is_needed=is_needed)
     learning = TimedPairs(
         node,
         executor,

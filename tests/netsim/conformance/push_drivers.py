@@ -13,7 +13,7 @@ import trio
 
 from netsim.virtual.exchanges.pushes import PushPeer, PushProtocol
 from peer.config.protocols import Pushes, protocols
-from peer.core.push_sum import MassEvent, PushSumCore, Refund, ShareBudget, Take
+from peer.core.push_sum import MassEvent, PushSumCore, ShareArrived, ShareBudget, ShareRefunded
 from peer.learning.protocols.events import PushRecord
 from peer.learning.protocols.pushes import PushLearning
 from peer.learning.protocols.round_exchange import RoundPartners
@@ -27,17 +27,17 @@ from tests.netsim.conformance.event_drivers import SteadyTime, TimedSteps, note_
 class Overheard(PushSumCore):
     """The core, with somebody who writes down what comes of parcels."""
 
-    note: Callable[[Take | Refund], None]
+    note: Callable[[ShareArrived | ShareRefunded], None]
 
     def next_event(self) -> MassEvent | None:
         event = super().next_event()
-        if isinstance(event, Take | Refund):
+        if isinstance(event, ShareArrived | ShareRefunded):
             self.note(event)
         return event
 
 
-def line_of(event: Take | Refund, at_s: float, setting: Setting) -> str:
-    if isinstance(event, Take):
+def line_of(event: ShareArrived | ShareRefunded, at_s: float, setting: Setting) -> str:
+    if isinstance(event, ShareArrived):
         return f"{at_s:.6f}: number {event.number} of {setting.nick[event.sender]}"
     return f"{at_s:.6f}: number {event.number} back from {setting.nick[event.receiver]}"
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from netsim.virtual.invariants import InvariantError
 from netsim.virtual.native.pushes import NativePushes
 from netsim.virtual.native.shares import NativeShares
-from netsim.virtual.protocols import play, play_fast
+from netsim.virtual.protocols import build_fast_protocol, build_protocol
 from netsim.virtual.run import learning_of, run_scenario
 from netsim.virtual.world import World
 from tests.netsim.conformance.test_native_rounds import WORLDS, needs_library, table
@@ -61,12 +61,12 @@ def told(one, make_exchange):
     seen: list[Any] = []
 
     def look(round):
-        world.look_at_sums()
-        seen.append((round, world.queue.now, [*world.wire.bytes_in], [*world.wire.bytes_out], world.rounds_there))
+        world.check_sums()
+        seen.append((round, world.queue.now, [*world.wire.bytes_in], [*world.wire.bytes_out], world.online_rounds))
 
     world.on_round(look)
     world.play()
-    assert isinstance(world.protocol, NativePushes) == (make_exchange is play_fast)
+    assert isinstance(world.protocol, NativePushes) == (make_exchange is build_fast_protocol)
     return world.learning.calls, seen, world.queue.now, world.stop_reason, world.queue.num_played, world.all_counters()
 
 
@@ -87,7 +87,7 @@ def test_it_is_what_the_cores_do(count, tables, protocol, sampler, upkeep):
     tables |= {"protocol": protocol, "method": {"algorithm": {"name": "push-sum"}}}
     tables["topology"] = {**tables["topology"], "sampler": {"name": sampler}, "upkeep": upkeep}
     one = scenario(count, **tables)
-    assert told(one, play_fast) == told(one, play)
+    assert told(one, build_fast_protocol) == told(one, build_protocol)
 
 
 def sgp(backend):
@@ -114,7 +114,7 @@ def played(backend, make_exchange):
 def test_the_models_are_those_of_the_cores_and_of_torch():
     models = {}
     for backend in ("native", "torch"):
-        cores, ours = played(backend, play), played(backend, play_fast)
+        cores, ours = played(backend, build_protocol), played(backend, build_fast_protocol)
         assert ours.all_counters()["parcels_refunded"]
         assert isinstance(ours.learning, NativeShares) == (backend == "native")
         assert ours.learning.digest(range(6)) == cores.learning.digest(range(6))
@@ -133,17 +133,17 @@ def test_the_measurements_are_those_of_torch(tmp_path):
 
 
 def test_a_lost_share_is_noticed():
-    world = played("native", play_fast)
+    world = played("native", build_fast_protocol)
     world.learning.give(0, 0, 0.0, 1)
     with pytest.raises(InvariantError, match=r"sum .* is off"):
-        world.look_at_sums()
+        world.check_sums()
 
 
 def test_ctrl_c_at_the_start_of_a_callback_ends_the_run():
     def interrupted(peer, turn):
         raise KeyboardInterrupt
 
-    world = World(sgp("native"), 1, Diary, make_exchange=play_fast)
+    world = World(sgp("native"), 1, Diary, make_exchange=build_fast_protocol)
     state = world.protocol._state
     state.ask_receivers = type(state.ask_receivers)(interrupted)
     with pytest.raises(KeyboardInterrupt):

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from netsim.virtual.native.plans import why_none
 from netsim.virtual.native.rounds import NativeRounds
-from netsim.virtual.protocols import play, play_fast, why_slow
+from netsim.virtual.protocols import build_fast_protocol, build_protocol, why_slow
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from tests.doubles.ledger import Ledger
@@ -39,7 +39,7 @@ def told(one, make_exchange):
 
     def look(round):
         wire, now = world.wire, world.queue.now
-        seen.append((round, now, [*wire.bytes_in], [*wire.bytes_out], wire.num_messages, world.rounds_there))
+        seen.append((round, now, [*wire.bytes_in], [*wire.bytes_out], wire.num_messages, world.online_rounds))
 
     world.on_round(look)
     world.play()
@@ -127,8 +127,8 @@ WORLDS = table(
 @given(st.integers(5, 13), WORLDS)
 def test_it_is_what_the_cores_do(count, tables):
     one = scenario(count, **{name: value for name, value in tables.items() if value is not None})
-    cores, _ = told(one, play)
-    ours, by = told(one, play_fast)
+    cores, _ = told(one, build_protocol)
+    ours, by = told(one, build_fast_protocol)
     assert by is NativeRounds
     assert ours == cores
 
@@ -148,7 +148,10 @@ def test_the_models_are_the_same_to_the_bit(backend, algorithm):
     links = {"latency_s": {"name": "lognormal", "median": 0.05, "sigma": 0.5}}
     world, rounds = {"backend": backend, "spread": 0.5}, {"quorum": 0.5, "total": 4}
     one = scenario(9, links=links, world=world, rounds=rounds, method={"algorithm": {"name": algorithm}})
-    worlds = [World(one, 1, lambda world: learning_of(world, 1), make_exchange=make) for make in (play, play_fast)]
+    worlds = [
+        World(one, 1, lambda world: learning_of(world, 1), make_exchange=make)
+        for make in (build_protocol, build_fast_protocol)
+    ]
     for world in worlds:
         world.play()
     cores, ours = worlds
@@ -174,14 +177,14 @@ def test_the_models_are_the_same_to_the_bit(backend, algorithm):
 )
 def test_what_it_does_not_know_is_left_to_the_cores(table, why):
     one = scenario(5, **table)
-    world = World(one, 1, lambda world: learning_of(world, 1), make_exchange=play_fast)
+    world = World(one, 1, lambda world: learning_of(world, 1), make_exchange=build_fast_protocol)
     assert why_slow(one.protocol, world) == why
     assert isinstance(world.protocol, NativeRounds) == (not why)
 
 
 @needs_library
 def test_what_goes_wrong_while_c_asks_comes_out():
-    world = World(scenario(3), 1, Diary, make_exchange=play_fast)
+    world = World(scenario(3), 1, Diary, make_exchange=build_fast_protocol)
 
     def fail():
         raise ValueError("median")
@@ -205,7 +208,7 @@ def test_what_goes_wrong_while_c_asks_comes_out():
 def test_a_peer_that_is_alone_decides_as_the_core_does(count, timeline, total):
     rounds = {"total": total, "deadline_s": 20.0, "interval_s": 0.0 if count == 1 else 5.0}
     one = scenario(count, rounds=rounds, timeline=timeline, stop={"time_s": 30.0 if count == 1 else 700.0})
-    cores, _ = told(one, play)
-    ours, by = told(one, play_fast)
+    cores, _ = told(one, build_protocol)
+    ours, by = told(one, build_fast_protocol)
     assert by is NativeRounds
     assert ours == cores

@@ -23,10 +23,10 @@ from peer.config.peer_file import DataSettings
 from peer.config.reading import read_peer_file
 from peer.config.swarm_file import swarm_id
 from peer.errors import ConfigError
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from peer.status.device import State, Status
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 LIVE = ("a2cid2", "d-psgd", "dfedsam", "dfedsam-mgs", "modest", "monna", "vc-average")
 """What the demo is there to show."""
@@ -50,7 +50,7 @@ def results(*, accuracy: float = 0.97, alone: float = 0.7, killed: bool = False,
     peers = tuple(PeerResult(f"peer-{i}", accuracy, alone, 1000, 2000, 1 + killed, rounds) for i in range(3))
     return Results(
         swarm=demo_swarm(DemoOptions(attack=attack)),
-        attack=Piece(attack) if attack else None,
+        attack=ComponentSpec(attack) if attack else None,
         num_attackers=2 if attack else 0,
         seed=1,
         seconds=12.0,
@@ -71,7 +71,7 @@ def text_of(what: object) -> str:
 
 def test_the_swarm_of_the_demo_can_be_run_with_few_and_many_peers() -> None:
     for num_peers in (2, 3, 8, 64):
-        check_pieces(demo_swarm(DemoOptions(num_peers=num_peers)), Path("swarm.toml"))
+        check_components(demo_swarm(DemoOptions(num_peers=num_peers)), Path("swarm.toml"))
 
 
 def test_most_recipes_can_be_run_and_the_others_say_why_not() -> None:
@@ -97,15 +97,15 @@ def test_methods_are_run_by_the_protocol_that_carries_them() -> None:
 def test_attackers_are_a_quarter_and_met_by_a_rule_that_expects_so_many(tmp_path: Path) -> None:
     options = DemoOptions(num_peers=8, attack="sign-flip")
     swarm = demo_swarm(options)
-    assert (options.num_attackers, swarm.recipe, swarm.method.mixer) == (2, "monna", Piece("nna", {"f": 2}))
-    assert demo_swarm(DemoOptions(attack="alie", method="d-psgd")).method.mixer == Piece("linear")
+    assert (options.num_attackers, swarm.recipe, swarm.method.mixer) == (2, "monna", ComponentSpec("nna", {"f": 2}))
+    assert demo_swarm(DemoOptions(attack="alie", method="d-psgd")).method.mixer == ComponentSpec("linear")
     assert exit_code_of(["demo", "--attack", "sing-flip"]) == 2
     assert exit_code_of(["demo", "--attack", "opt-alie"]) == 2
 
     attack = demo_attack(options)
     assert attack is not None
     local = LocalSwarm(tmp_path / "peers", swarm, 4, data=demo_data(options))
-    local.turn_hostile([2, 3], attack)
+    local.make_attacker([2, 3], attack)
     local.tell(local.daemons[3], ("/ip4/127.0.0.1/tcp/1",))
     settings = [read_peer_file(daemon.folder / "peer.toml").attack for daemon in local.daemons]
     assert [one.attack for one in settings] == [None, None, attack, attack]
@@ -180,7 +180,7 @@ def test_a_slow_swarm_is_watched_while_it_progresses(
     monkeypatch.setattr(demo, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: 200.0 * len(slept)))
     monkeypatch.setattr(LocalDaemon, "status", status)
     monkeypatch.setattr(LocalDaemon, "is_running", True)
-    options, watch, printed = DemoOptions(num_peers=2), demo.Watch(began=0.0), io.StringIO()
+    options, watch, printed = DemoOptions(num_peers=2), demo.SwarmMonitor(began=0.0), io.StringIO()
     swarm = LocalSwarm(tmp_path, demo_swarm(options), 2, data=DataSettings())
     demo._watch_until_done(swarm, watch, options, Console(file=printed))
     assert [status.round for status in watch.answered.values()] == [last_round] * 2

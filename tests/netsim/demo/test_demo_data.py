@@ -20,12 +20,12 @@ from netsim.demo import user_data
 from netsim.demo.outage import Outage
 from netsim.demo.samples import DataOptions, divide, given_test, read_samples
 from netsim.demo.user_data import (
-    Comparison,
-    Device,
+    DemoComparison,
+    DeviceResult,
     _task_line,
     caveat,
     compare,
-    founded,
+    founder_settings,
     real_commands,
     train_alone,
     verdict,
@@ -38,10 +38,10 @@ from peer.errors import ConfigError
 from peer.results.metrics import interval
 from peer.train.readers.profile import profiles
 from tests.control.a_status import a_status
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
-TASK = Piece("table", {"target": "ill", "classes": ["no", "yes"], "numbers": ["weight"]})
+TASK = ComponentSpec("table", {"target": "ill", "classes": ["no", "yes"], "numbers": ["weight"]})
 SITES = ["north"] * 100 + ["south"] * 80 + ["east"] * 40 + ["west"] * 30
 LABELS = ["no", "yes"] * 125
 
@@ -53,9 +53,11 @@ def table(tmp_path: Path) -> Path:
     return tmp_path / "my patients.csv"
 
 
-def comparison(*scores: tuple[float, float], task: Piece = TASK, **more: Any) -> Comparison:
-    devices = tuple(Device(f"d{n}", f"my data/{n}.csv", 10, *score) for n, score in enumerate(scores))
-    return Comparison(swarm=SwarmFile(name="demo", task=task), test="test.csv", test_samples=5, devices=devices, **more)
+def comparison(*scores: tuple[float, float], task: ComponentSpec = TASK, **more: Any) -> DemoComparison:
+    devices = tuple(DeviceResult(f"d{n}", f"my data/{n}.csv", 10, *score) for n, score in enumerate(scores))
+    return DemoComparison(
+        swarm=SwarmFile(name="demo", task=task), test="test.csv", test_samples=5, devices=devices, **more
+    )
 
 
 def test_parts_of_a_table_keep_their_numbers_and_lose_the_column_of_the_split(table: Path, tmp_path: Path) -> None:
@@ -106,7 +108,7 @@ def test_a_site_with_too_few_rows_shares_a_device() -> None:
 def test_no_device_gets_a_given_test_set_that_lies_among_the_sites(tmp_path: Path) -> None:
     options = DataOptions(EXAMPLES / "heart", tmp_path, by="file", test=EXAMPLES / "heart/test.csv")
     assert set(read_samples(options).groups) == {"budapest", "cleveland", "long-beach", "zurich"}
-    _, tested = given_test(options, Piece("table", {"target": "disease", "classes": ["no", "yes"]}))
+    _, tested = given_test(options, ComponentSpec("table", {"target": "disease", "classes": ["no", "yes"]}))
     assert len(tested) == 254
     with pytest.raises(ConfigError, match="no column 'ill'"):
         given_test(options, TASK)
@@ -172,18 +174,18 @@ def test_with_modest_all_devices_have_the_newest_mean_of_any_log(tmp_path: Path)
         return tmp_path / name
 
     start = comparison((0, 0), (0, 0))
-    start = replace(start, swarm=replace(start.swarm, protocol=Piece("modest")))
+    start = replace(start, swarm=replace(start.swarm, protocol=ComponentSpec("modest")))
     logs = [log("a", "averaged", range(1, 9, 2)), log("b", "averaged", range(2, 9, 2))]
     found = compare(start, logs, log("alone", "round", range(9)))
     assert (found.rounds, verdict(found)) == (8, "Together 80 %, alone 50 to 60 %")
 
 
 def test_under_attack_devices_get_similar_data() -> None:
-    def shares_of_yes(attack: Piece | None) -> list[float]:
+    def shares_of_yes(attack: ComponentSpec | None) -> list[float]:
         _, shares = divide(np.arange(250), LABELS, (), DataOptions(Path(), Path(), num_devices=4, attack=attack))
         return [float(np.mean(share.numbers % 2)) for share in shares]
 
-    assert np.ptp(shares_of_yes(Piece("sign-flip"))) < 0.05 < 0.6 < np.ptp(shares_of_yes(None))
+    assert np.ptp(shares_of_yes(ComponentSpec("sign-flip"))) < 0.05 < 0.6 < np.ptp(shares_of_yes(None))
 
 
 def test_the_commands_for_real_devices_name_the_method(tmp_path: Path) -> None:
@@ -196,7 +198,7 @@ def test_devices_alone_use_the_settings_of_swarm_new_and_one_test_set(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     wine = EXAMPLES / "wine"
-    swarm = founded(wine / "test.csv", "table", DataOptions(wine, tmp_path, params=("hidden=[8]",)))
+    swarm = founder_settings(wine / "test.csv", "table", DataOptions(wine, tmp_path, params=("hidden=[8]",)))
     assert (len(swarm.task.params["classes"]), list(swarm.task.params["hidden"])) == (3, [8])
     data = [DataSettings(path=wine / f"{name}.csv", test=wine / "test.csv") for name in ("north", "test")]
     local = LocalSwarm(tmp_path, replace(swarm, rounds=replace(swarm.rounds, total=5)), 2, data=data)
@@ -247,7 +249,7 @@ def test_the_first_command_names_classes_that_the_first_device_lacks(tmp_path: P
     assert join[-1] == "my data/1.csv"
     many = [f"class {number}" for number in range(77)]
     (tmp_path / "data").mkdir()
-    text = real_commands(comparison((0, 0), (0, 0), task=Piece("text", {"classes": many})), options, set())
+    text = real_commands(comparison((0, 0), (0, 0), task=ComponentSpec("text", {"classes": many})), options, set())
     assert f'--task text --param classes="$(cat {tmp_path}/data/classes.json)"' in text
     assert json.loads((tmp_path / "data" / "classes.json").read_text()) == many
 
@@ -265,10 +267,10 @@ def test_a_slow_or_interrupted_run_ends_with_results(
         if is_interrupted and now_s > 3640:
             raise KeyboardInterrupt
 
-    def compared(start: Comparison, *_: object) -> Comparison:
+    def compared(start: DemoComparison, *_: object) -> DemoComparison:
         return comparison(*[(0.6, 0.8)] * 4, rounds=int(now_s - 3600) // 40) if now_s > 3600 else start
 
-    monkeypatch.setattr(user_data, "founded", lambda *_: SwarmFile(name="demo", task=TASK))
+    monkeypatch.setattr(user_data, "founder_settings", lambda *_: SwarmFile(name="demo", task=TASK))
     monkeypatch.setattr(user_data, "compare", compared)
     monkeypatch.setattr(user_data, "round_lines", lambda _: ())
     monkeypatch.setattr(user_data, "_raise_if_stuck", lambda *_: None)

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from netsim.emulation.backends import Spaces, line_loss, links_of, plan_of
+from netsim.emulation.backends import NamespaceBackend, line_loss, links_of, plan_of
 from netsim.emulation.population import LivePopulation
-from netsim.namespaces.cables import Cabling
-from netsim.namespaces.lab import Network
+from netsim.namespaces.cables import CableProcess
+from netsim.namespaces.lab import LabNetwork
 from netsim.namespaces.plan import LinkPlan
 from netsim.scenario.reading import read_scenario
 from peer.cli.main import exit_code_of
@@ -36,11 +36,11 @@ def test_losses_and_capacities_change_from_those_of_the_beginning(tmp_path: Path
     links = links_of(population)
     changed = {}
 
-    class Recording(Network):
+    class Recording(LabNetwork):
         def change_link(self, name: str, link: LinkPlan) -> None:
             changed[name] = link
 
-    spaces = Spaces(Recording(plan_of(population, links), {}, Cabling((), 1)), links)
+    spaces = NamespaceBackend(Recording(plan_of(population, links), {}, CableProcess((), 1)), links)
     spaces.throttle([1], 0.5)
     assert changed["host-1"].rate_mbit_s == pytest.approx(1.0)
     spaces.lose(0.5)

@@ -7,11 +7,11 @@ import pytest
 import safetensors.torch
 import torch
 
-from netsim.emulation.measures import LiveMeasures, StoredModels
+from netsim.emulation.measures import LiveRecorder, StoredModels
 from netsim.emulation.population import LivePopulation
-from netsim.emulation.stage import Device
-from netsim.virtual.build_cohort import cohort_of
-from peer.store.snapshots import Header
+from netsim.emulation.stage import LivePeer
+from netsim.virtual.cohorts.build import cohort_of
+from peer.store.snapshots import SnapshotHeader
 from peer.train.trainer.checkpoint import MIXED
 from tests.netsim.virtual.test_run import Rows
 from tests.netsim.virtual.worlds import scenario
@@ -27,14 +27,14 @@ class Swarm:
         self._width, self._count, self.rows = cohort.space.width, 0, Rows()
         self.rows.part = folder
         self.devices = [
-            Device(SimpleNamespace(index=peer, folder=folder / str(peer), log_path=folder / f"{peer}.log"))
+            LivePeer(SimpleNamespace(index=peer, folder=folder / str(peer), log_path=folder / f"{peer}.log"))
             for peer in range(3)
         ]
         for device in self.devices:
             device.models.mkdir(parents=True)
             device.is_wanted = True
         models = StoredModels(population.scenario, cohort, [one.models for one in self.devices], population.names)
-        self.measures = LiveMeasures(population, self.devices, models, self.rows)
+        self.measures = LiveRecorder(population, self.devices, models, self.rows)
 
     def save(self, peer, round, mixed, trained=None):
         self._count += 1
@@ -43,7 +43,9 @@ class Swarm:
         tensors = {name: torch.full((1, self._width), value) for name, value in values.items()}
         safetensors.torch.save_file(tensors, path.with_suffix(".safetensors"))
         hashes = dict.fromkeys(("sha256", "swarm", "space"), "0" * 64)
-        header = Header(kind="checkpoint", round=round, steps=0, size_bytes=1, trained=trained is not None, **hashes)
+        header = SnapshotHeader(
+            kind="checkpoint", round=round, steps=0, size_bytes=1, trained=trained is not None, **hashes
+        )
         path.write_bytes(msgspec.json.encode(header))
 
 

@@ -13,7 +13,7 @@ from netsim.emulation.methods import (
     COMMAND,
     HIT,
     RECIPES_COMMAND,
-    Part,
+    PageSection,
     merged,
     next_run,
     page_part,
@@ -23,7 +23,7 @@ from netsim.emulation.methods import (
 from netsim.emulation.methods import RECIPE_CALM as CALM_RECIPES
 from netsim.emulation.methods import RECIPE_HIT as HIT_RECIPES
 from netsim.emulation.run import tasks_for
-from netsim.experiments.findings.experiment import Runs, Variation
+from netsim.experiments.findings.experiment import Variation, VariationRuns
 from netsim.experiments.report.curves import estimate
 from netsim.namespaces.spaces import why_not
 from netsim.page_parts import markers
@@ -60,9 +60,9 @@ def test_a_run_that_is_unlike_the_simulated_ones_is_said_to_be(tmp_path: Path) -
     events = [EventRecord(at_s=3.0, name="died", text="it broke down", peers=[1])]
     broken = msgspec.structs.replace(unlike, record=msgspec.structs.replace(unlike.record, events=events))
     names = ("DFedSAM", "MoDeST")
-    live = Runs(dict(zip(names, ([alike], [broken]), strict=True)))
+    live = VariationRuns(dict(zip(names, ([alike], [broken]), strict=True)))
     several = [variation for variation in CALM if variation.name in names]
-    text = page_part([Part("Calm", several, Runs(dict.fromkeys(names, simulated)), live, "processes")])
+    text = page_part([PageSection("Calm", several, VariationRuns(dict.fromkeys(names, simulated)), live, "processes")])
     (good,) = (line for line in text.splitlines() if line.startswith("| DFedSAM"))
     (bad,) = (line for line in text.splitlines() if line.startswith("| MoDeST"))
     assert "| yes | 36 | 0 |" in good
@@ -73,8 +73,8 @@ def test_a_run_that_is_unlike_the_simulated_ones_is_said_to_be(tmp_path: Path) -
 
 def test_the_faults_are_written_once(tmp_path: Path) -> None:
     (run,) = runs(tmp_path, [0.9])
-    all_alike = Runs({variation.name: [run] for variation in HIT})
-    text = page_part([Part("Hit", HIT, all_alike, all_alike, "namespaces")])
+    all_alike = VariationRuns({variation.name: [run] for variation in HIT})
+    text = page_part([PageSection("Hit", HIT, all_alike, all_alike, "namespaces")])
     (faults,) = (line.removeprefix("FAULTS=") for line in text.splitlines() if "timeline" in line)
     commands = [line.replace('"$FAULTS"', faults) for line in text.splitlines() if line.startswith("murmuration")]
     assert commands == [variation.command for variation in HIT]
@@ -82,8 +82,8 @@ def test_the_faults_are_written_once(tmp_path: Path) -> None:
 
 def test_claims_are_held_against_both_worlds(tmp_path: Path) -> None:
     (run,) = runs(tmp_path, [0.9])
-    all_alike = Runs({variation.name: [run] for variation in CALM})
-    text = page_part([Part("Calm", CALM, all_alike, all_alike, "processes")])
+    all_alike = VariationRuns({variation.name: [run] for variation in CALM})
+    text = page_part([PageSection("Calm", CALM, all_alike, all_alike, "processes")])
     (line,) = (line for line in text.splitlines() if line.startswith("| A²CiD²: on a ring"))
     assert line.endswith("| ≤ 0.80 | 1.00 (**no**) | 1.00 (**no**) |")
 
@@ -94,9 +94,11 @@ def test_the_page_has_each_recipe_and_says_which_were_unlike_the_simulation(tmp_
     alike, unlike = runs(tmp_path / "live", [0.92, 0.6])
     names = ("d-psgd", "monna")
     several = [variation for variation in CALM_RECIPES if variation.name in names]
-    sims = Runs(dict.fromkeys(names, simulated))
-    calm = Part("without faults", several, sims, Runs({"d-psgd": [alike], "monna": [unlike]}), "processes")
-    hit = Part("with faults", HIT_RECIPES, sims, Runs({"d-psgd": [], "monna": [alike]}), "namespaces")
+    sims = VariationRuns(dict.fromkeys(names, simulated))
+    calm = PageSection(
+        "without faults", several, sims, VariationRuns({"d-psgd": [alike], "monna": [unlike]}), "processes"
+    )
+    hit = PageSection("with faults", HIT_RECIPES, sims, VariationRuns({"d-psgd": [], "monna": [alike]}), "namespaces")
     text = recipe_part(calm, hit)
     assert f"| `d-psgd` | {RECIPES['d-psgd'].summary} | 0.781 ± 0.021 | 0.796 | 0.781 ± 0.021 | not run |" in text
     assert "| 0.781 ± 0.021 | **0.459**, not 0.730 … 0.832 | 0.781 ± 0.021 | 0.796 |" in text

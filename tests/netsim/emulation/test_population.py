@@ -9,16 +9,16 @@ import pytest
 
 from netsim.emulation.population import LivePopulation
 from netsim.scenario.reading import read_scenario
-from netsim.virtual.build_cohort import cohort_of
-from netsim.virtual.cohort import Cohort
+from netsim.virtual.cohorts.base import Cohort
+from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from peer.config.net_settings import NetSettings
 from peer.config.swarm_file import swarm_id
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from tests.netsim.emulation.scenarios import of_a_team, small
 from topology.families import registry as families
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 CLASSES = """
 [[peers.classes]]
@@ -53,16 +53,16 @@ def test_each_has_the_samples_and_the_class_of_its_number_in_the_simulation(popu
     assert sorted(population.roles.groups) == ["peers", "relays", "slow"]
     for peer in range(3):
         assert live.samples_of(peer).tolist() == cohorts[0].samples_of(peer).tolist()
-    who = Piece("random", {"count": 2})
-    there = [0, 1, 2]
-    assert population.roles.hit_by(who, 4, population.whole, there, seed=5) == simulated.choose(who, 4, among=there)
+    who = ComponentSpec("random", {"count": 2})
+    online = [0, 1, 2]
+    assert population.roles.hit_by(who, 4, population.whole, online, seed=5) == simulated.choose(who, 4, among=online)
 
 
 def test_the_files_of_a_task_are_named_by_their_hashes_and_trusted(tmp_path: Path) -> None:
     population = LivePopulation(read_scenario(of_a_team(tmp_path)), 5)
     sha256 = hashlib.sha256((tmp_path / "patients.py").read_bytes()).hexdigest()
     swarm, peer = population.swarm_file(3), population.peer_file(1, (), NetSettings())
-    check_pieces(swarm, Path("clinic.toml"))
+    check_components(swarm, Path("clinic.toml"))
     assert swarm.task.params == {"file": "patients.py", "sha256": sha256}
     assert peer.train.trusts == (sha256,)
     assert peer.data.path == tmp_path / "patients.csv"
@@ -78,7 +78,7 @@ def test_the_daemons_compute_the_graph_that_is_written_down(population: LivePopu
 
 def test_what_the_daemons_agree_on_is_what_the_scenario_says(population: LivePopulation) -> None:
     scenario, swarm = population.scenario, population.swarm_file(3)
-    check_pieces(swarm, Path("small.toml"))
+    check_components(swarm, Path("small.toml"))
     assert (swarm.task, swarm.method, swarm.seed) == (scenario.task, scenario.method, 5)
     assert swarm.rounds.start_members == 3
     slow = population.roles.groups.index("slow")

@@ -13,12 +13,12 @@ from typing import Any
 import psutil
 import pytest
 
-from netsim.emulation.backends import Loopback, Spaces, links_of, plan_of
+from netsim.emulation.backends import LoopbackBackend, NamespaceBackend, links_of, plan_of
 from netsim.emulation.population import SAMPLES, LivePopulation
-from netsim.emulation.stage import Device, LiveStage
+from netsim.emulation.stage import EmulatedWorld, LivePeer
 from netsim.local_swarm import LocalDaemon, SwarmError
-from netsim.namespaces.cables import Cabling
-from netsim.namespaces.lab import Network
+from netsim.namespaces.cables import CableProcess
+from netsim.namespaces.lab import LabNetwork
 from netsim.scenario.reading import read_scenario
 from netsim.virtual.event_queue import EventQueue
 from peer.config.reading import read_peer_file
@@ -26,7 +26,7 @@ from peer.identity import Identity
 from peer.status.device import Status, TrainerStatus
 from tests.netsim.emulation.scenarios import behind, small
 from tests.waiting import GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 class Daemon(LocalDaemon):
@@ -81,21 +81,21 @@ class Daemon(LocalDaemon):
 
 
 @pytest.fixture
-def devices(tmp_path: Path) -> list[Device]:
+def devices(tmp_path: Path) -> list[LivePeer]:
     made = []
     for peer in range(3):
         (tmp_path / str(peer)).mkdir()
         identity = Identity(bytes([peer]) * 32)
-        made.append(Device(Daemon(peer, tmp_path / str(peer), identity.peer_id)))
+        made.append(LivePeer(Daemon(peer, tmp_path / str(peer), identity.peer_id)))
     return made
 
 
 @pytest.fixture
-def stage(devices: list[Device], tmp_path: Path) -> LiveStage:
-    return LiveStage(LivePopulation(read_scenario(small(tmp_path)), 1), devices, Loopback(), EventQueue())
+def stage(devices: list[LivePeer], tmp_path: Path) -> EmulatedWorld:
+    return EmulatedWorld(LivePopulation(read_scenario(small(tmp_path)), 1), devices, LoopbackBackend(), EventQueue())
 
 
-def said(devices: list[Device]) -> list[list[str]]:
+def said(devices: list[LivePeer]) -> list[list[str]]:
     found = []
     for device in devices:
         assert isinstance(device.daemon, Daemon)
@@ -103,72 +103,74 @@ def said(devices: list[Device]) -> list[list[str]]:
     return found
 
 
-def test_who_comes_is_told_of_those_who_run(stage: LiveStage, devices: list[Device]) -> None:
-    stage.come([0, 1, 1])
+def test_who_comes_is_told_of_those_who_run(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    stage.start([0, 1, 1])
     devices[1].look()
-    stage.come([2])
+    stage.start([2])
     told = [len(read_peer_file(device.daemon.folder / "peer.toml").swarm.bootstrap) for device in devices]
     assert told == [0, 1, 2]
     assert said(devices) == [["start"], ["start"], ["start"]]
-    assert stage.there() == [0, 1, 2]
+    assert stage.online() == [0, 1, 2]
 
 
-def test_behind_nats_everybody_is_told_of_public_peers(devices: list[Device], tmp_path: Path) -> None:
+def test_behind_nats_everybody_is_told_of_public_peers(devices: list[LivePeer], tmp_path: Path) -> None:
     """Also of those that are about to start: no other address leads anywhere."""
     population = LivePopulation(read_scenario(small(tmp_path, behind("restricted", "peer-0000"))), 1)
     links = links_of(population)
-    backend = Spaces(Network(plan_of(population, links), {}, Cabling((), 1)), links)
-    LiveStage(population, devices, backend, EventQueue()).come([0, 1, 2])
+    backend = NamespaceBackend(LabNetwork(plan_of(population, links), {}, CableProcess((), 1)), links)
+    EmulatedWorld(population, devices, backend, EventQueue()).start([0, 1, 2])
     one, two = (f"/ip4/25.{line}.0.10/tcp/4001/p2p/{devices[line - 1].daemon.peer_id}" for line in (2, 3))
     files = [read_peer_file(device.daemon.folder / "peer.toml") for device in devices]
     assert [file.swarm.bootstrap for file in files] == [(one, two), (two,), (one,)]
     assert files[0].net.listen == ("/ip4/192.168.1.10/tcp/4001",)
 
 
-def test_going_with_and_without_a_word(stage: LiveStage, devices: list[Device]) -> None:
-    stage.come([0, 1, 2])
+def test_going_with_and_without_a_word(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    stage.start([0, 1, 2])
     stage.crash([0, 0])
     stage.leave([1])
-    stage.come([0])
+    stage.start([0])
     assert said(devices) == [["start", "cut power", "start"], ["start", "stop"], ["start"]]
-    assert stage.there() == [0, 2]
+    assert stage.online() == [0, 2]
     assert stage.counters == {"arrivals": 4, "crashes": 1, "departures": 1}
 
 
-def test_counts_of_earlier_lives_stay(stage: LiveStage, devices: list[Device]) -> None:
-    stage.come([0])
+def test_counts_of_earlier_lives_stay(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    stage.start([0])
     devices[0].look()
     stage.crash([0])
     assert devices[0].counts["bytes_out"] == 10
-    stage.come([0])
+    stage.start([0])
     devices[0].look()
     assert (devices[0].counts["bytes_out"], devices[0].counts["models_mixed"], devices[0].round) == (20, 4, 3)
 
 
-def test_a_daemon_that_does_not_start_is_told_with_its_last_words(stage: LiveStage, devices: list[Device]) -> None:
+def test_a_daemon_that_does_not_start_is_told_with_its_last_words(
+    stage: EmulatedWorld, devices: list[LivePeer]
+) -> None:
     assert isinstance(devices[0].daemon, Daemon)
     devices[0].daemon.fails = True
     devices[0].daemon.log_path.write_text("no port\n")
     devices[0].daemon.status = lambda: None  # type: ignore[method-assign]  # it answers nobody
-    stage.come([0])
+    stage.start([0])
     with pytest.raises(SwarmError, match="no port"):
-        stage.come([1])
+        stage.start([1])
 
 
-def test_a_frozen_peer_is_there_and_not_asked(stage: LiveStage, devices: list[Device]) -> None:
-    stage.come([0])
+def test_a_frozen_peer_is_there_and_not_asked(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    stage.start([0])
     stage.freeze([0, 1])
     devices[0].look()
     assert devices[0].status is None
-    assert stage.there() == [0]
+    assert stage.online() == [0]
     stage.thaw([0, 1])
     devices[0].look()
     assert devices[0].status is not None
     assert said(devices)[0] == ["start", "freeze", "thaw"]
 
 
-def test_lost_data_are_lost_on_the_disk(stage: LiveStage, devices: list[Device]) -> None:
-    stage.come([1])
+def test_lost_data_are_lost_on_the_disk(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    stage.start([1])
     devices[1].look()
     (devices[1].daemon.folder / SAMPLES).write_text("1\n2\n")
     stage.forget_data([1])
@@ -176,19 +178,19 @@ def test_lost_data_are_lost_on_the_disk(stage: LiveStage, devices: list[Device])
     assert said(devices)[1] == ["start", "SIGKILL to trainer 1"]
 
 
-def test_who_is_slowed_down_is_signalled_where_it_runs(stage: LiveStage, devices: list[Device]) -> None:
+def test_who_is_slowed_down_is_signalled_where_it_runs(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
     """In a container the trainer has another number than on this machine, where that one may be anybody's."""
     sent: SimpleQueue[tuple[int, signal.Signals]] = SimpleQueue()
     devices[0].daemon.signal_trainer = lambda *signalled: sent.put(signalled)  # type: ignore[method-assign]
-    stage.come([0])
+    stage.start([0])
     devices[0].look()
     stage.slow([0], 4.0)
     assert [sent.get(timeout=GUARD_S) for _ in range(2)] == [(1, signal.SIGSTOP), (1, signal.SIGCONT)]
     stage.close()
 
 
-def test_brakes_do_not_wake_a_frozen_peer(stage: LiveStage, devices: list[Device]) -> None:
-    stage.come([0])
+def test_brakes_do_not_wake_a_frozen_peer(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    stage.start([0])
     devices[0].look()
     trainer = devices[0].trainer
     assert trainer is not None
@@ -200,10 +202,10 @@ def test_brakes_do_not_wake_a_frozen_peer(stage: LiveStage, devices: list[Device
     assert said(devices)[0][3:] == ["thaw", "SIGCONT to trainer 1"]
 
 
-def test_targets_are_hit_among_those_who_are_there(stage: LiveStage) -> None:
-    stage.come([0, 2])
-    assert stage.choose(Piece("random", {"share": 1.0}), 0) == (0, 2)
-    assert stage.choose(Piece("random", {"share": 1.0}), 0, among=[1]) == (1,)
+def test_targets_are_hit_among_those_who_are_there(stage: EmulatedWorld) -> None:
+    stage.start([0, 2])
+    assert stage.choose(ComponentSpec("random", {"share": 1.0}), 0) == (0, 2)
+    assert stage.choose(ComponentSpec("random", {"share": 1.0}), 0, among=[1]) == (1,)
     assert sorted(peer for part in stage.split("random", [0.5, 0.5], 0) for peer in part) == [0, 1, 2]
 
 
@@ -223,7 +225,7 @@ def test_a_frozen_peer_that_is_killed_leaves_nothing_behind(tmp_path: Path) -> N
     daemon.process = subprocess.Popen([sys.executable, "-c", PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert daemon.process.stdout is not None
     trainer = psutil.Process(int(daemon.process.stdout.readline()))
-    device = Device(daemon)
+    device = LivePeer(daemon)
     device.freeze()
     wait_for(trainer, psutil.STATUS_STOPPED)
     device.kill()

@@ -6,8 +6,8 @@ import heapq
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from netsim.events.base import Stage
-from topology.registry import Piece
+from netsim.events.base import EventContext
+from topology.registry import ComponentSpec
 
 
 class RecordingStage:
@@ -15,17 +15,17 @@ class RecordingStage:
 
     def __init__(self) -> None:
         self.calls: list[tuple[float, str, Any]] = []
-        self.asked: list[tuple[Piece, int]] = []
+        self.asked: list[tuple[ComponentSpec, int]] = []
         self.notes: list[tuple[float, str, str, tuple[int, ...]]] = []
         self.now = 0.0
         self._later: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
 
     def play(self, piece: Any, number: int = 3) -> list[tuple[float, str, Any]]:
         """Let an event happen at 100 s, and return the calls with their times since then."""
-        stage: Stage = self
+        stage: EventContext = self
         piece.absent_before(stage, number)
         self.now = 100.0
-        piece.happen(stage, number)
+        piece.apply(stage, number)
         while self._later:
             self.now, _, verb, args = heapq.heappop(self._later)
             verb(*args)
@@ -34,16 +34,16 @@ class RecordingStage:
     def everybody(self) -> list[int]:
         return list(range(10))
 
-    def there(self) -> list[int]:
+    def online(self) -> list[int]:
         return list(range(6))
 
     def members(self) -> list[int]:
-        return self.there()
+        return self.online()
 
-    def choose_lost(self, who: Piece, number: int) -> tuple[int, ...]:
+    def choose_lost(self, who: ComponentSpec, number: int) -> tuple[int, ...]:
         return self.choose(who, number)
 
-    def come(self, peers: Iterable[int]) -> None:
+    def start(self, peers: Iterable[int]) -> None:
         self._note("come", list(peers))
 
     def crash(self, peers: Iterable[int]) -> None:
@@ -76,9 +76,9 @@ class RecordingStage:
     def forget_data(self, peers: Iterable[int]) -> None:
         self._note("forget_data", list(peers))
 
-    def choose(self, who: Piece, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
+    def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         self.asked.append((who, number))
-        candidates = self.there() if among is None else list(among)
+        candidates = self.online() if among is None else list(among)
         count = who.params.get("count", round(who.params.get("share", 0.5) * len(candidates)))
         return tuple(candidates[-count:])
 
@@ -89,7 +89,7 @@ class RecordingStage:
         self.notes.append((self.now, name, text, tuple(peers)))
 
     def split(self, how: str, shares: Sequence[float], number: int) -> list[tuple[int, ...]]:
-        self.asked.append((Piece(how, {"shares": list(shares)}), number))
+        self.asked.append((ComponentSpec(how, {"shares": list(shares)}), number))
         return [(0, 1), (2, 3, 4, 5)]
 
     def _note(self, verb: str, what: Any) -> None:

@@ -7,8 +7,8 @@ import pytest
 from netsim.events import registry
 from tests.netsim.events.stage import RecordingStage
 from tests.netsim.virtual.worlds import event, world
-from topology.errors import BadParameterError, PieceError
-from topology.registry import Piece
+from topology.errors import BadParameterError, ComponentError
+from topology.registry import ComponentSpec
 
 THREE = {"name": "random", "count": 3}  # on this stage: 3, 4, 5 of those there; 7, 8, 9 of everybody
 INSIDE = [5, 6, 7, 8, 9]  # half of everybody: an area concerns newcomers, too
@@ -49,9 +49,9 @@ STORIES = [
 ]  # fmt: skip
 
 ASKED = {
-    "hub-loss": ({"share": 0.5}, Piece("hubs", {"share": 0.5})),
-    "area-blackout": ({"x": 0.1, "y": 0.2, "radius": 0.3}, Piece("area", {"x": 0.1, "y": 0.2, "radius": 0.3})),
-    "partition": ({"shares": [0.25, 0.75], "how": "area"}, Piece("area", {"shares": [0.25, 0.75]})),
+    "hub-loss": ({"share": 0.5}, ComponentSpec("hubs", {"share": 0.5})),
+    "area-blackout": ({"x": 0.1, "y": 0.2, "radius": 0.3}, ComponentSpec("area", {"x": 0.1, "y": 0.2, "radius": 0.3})),
+    "partition": ({"shares": [0.25, 0.75], "how": "area"}, ComponentSpec("area", {"shares": [0.25, 0.75]})),
 }
 
 BAD = [
@@ -119,7 +119,7 @@ def test_whom_it_asks_for(name):
 
 @pytest.mark.parametrize(("name", "params", "complaint"), BAD)
 def test_bad_parameters_are_refused(name, params, complaint):
-    with pytest.raises(PieceError, match=complaint) as caught:
+    with pytest.raises(ComponentError, match=complaint) as caught:
         built(name, params)
     assert "\n" not in str(caught.value)
     assert isinstance(caught.value, BadParameterError)
@@ -143,7 +143,7 @@ def test_a_blackout_takes_exactly_those_within_the_circle():
     places = played.population.positions
     inside = [peer for peer in range(40) if math.dist(places[played.names[peer]], (0.3, 0.6)) < 0.3]
     assert 5 < len(inside) < 20
-    assert played.there() == [peer for peer in range(40) if peer not in inside]
+    assert played.online() == [peer for peer in range(40) if peer not in inside]
     assert played.events[0].peers == inside
 
 
@@ -173,7 +173,7 @@ def test_crashes_over_time_and_their_end():
     played = world(6, rounds={"total": 12}, timeline=[event(1.0, **crash)])
     alive = []
     for at_s in (0.9, 1.5, 2.5, 3.5, 7.9, 8.1):
-        played.queue.at(at_s, lambda: alive.append(len(played.there())))
+        played.queue.at(at_s, lambda: alive.append(len(played.online())))
     played.play()
     assert alive == [6, 5, 4, 3, 3, 6]
 

@@ -13,16 +13,16 @@ import numpy.typing as npt
 from netsim.results.run_folder import (
     EventRecord,
     Outcome,
-    PeerRecord,
+    RunPeer,
     RunRecord,
+    RunTiming,
     RunWriter,
-    Timing,
+    SoftwareVersions,
     TotalsRow,
-    Versions,
 )
 
 MODEL_BYTES = 19_240
-TIMING = Timing(wall_s=12.5, events_per_s=180_000.0, peak_rss_bytes=400_000_000, machine="Linux-test")
+TIMING = RunTiming(wall_s=12.5, events_per_s=180_000.0, peak_rss_bytes=400_000_000, machine="Linux-test")
 
 
 def scenario(name: str = "hub-loss", **changes: Any) -> dict[str, Any]:
@@ -83,9 +83,9 @@ def write_synthetic(
                 scenario=settings,
                 scenario_hash=hash_,
                 seed=seed,
-                versions=Versions(murmuration="0.1.0", python="3.11.2", torch="2.6.0", numpy="2.4.6"),
+                versions=SoftwareVersions(murmuration="0.1.0", python="3.11.2", torch="2.6.0", numpy="2.4.6"),
                 peers=[
-                    PeerRecord(
+                    RunPeer(
                         id=f"peer-{peer}",
                         group=groups[group[peer]],
                         samples=int(rng.integers(5, 40)),
@@ -140,8 +140,8 @@ def _instants(
     honest = np.flatnonzero(~bad)
     sent = np.zeros(num_peers, dtype=np.int64)
     for at in range(num_instants):
-        is_there = alive if at >= lost_at else np.ones(num_peers, dtype=bool)
-        now = np.where(is_there, degree_after if at >= lost_at else degree, 0)
+        is_online = alive if at >= lost_at else np.ones(num_peers, dtype=bool)
+        now = np.where(is_online, degree_after if at >= lost_at else degree, 0)
         sent = sent + (now * MODEL_BYTES if at else 0)
         learnt = 0.1 + (final - 0.1) * (1 - np.exp(-at * every_s / 9)) - (0.05 if at >= lost_at else 0.0)
         lonely = np.where((at >= lost_at) & (now <= 1), -0.12 * np.exp(-0.02 * (at - lost_at)), 0.0)
@@ -151,8 +151,8 @@ def _instants(
             {
                 "peer": honest,
                 "round": np.maximum(0, at - rng.integers(0, 3, num_peers))[honest],
-                "accuracy": np.where(is_there, accuracy, np.nan)[honest],
-                "alive": is_there[honest],
+                "accuracy": np.where(is_online, accuracy, np.nan)[honest],
+                "alive": is_online[honest],
                 "degree": now[honest],
                 "bytes_in": sent[honest],
                 "bytes_out": sent[honest],

@@ -16,7 +16,7 @@ import murmuration
 from netsim.experiments import running
 from netsim.experiments.report import paper
 from netsim.experiments.report.paper import latex
-from netsim.experiments.report.style import COLUMN, look_of
+from netsim.experiments.report.style import COLUMN, parse_style
 from netsim.results import run_folder
 from netsim.results.run_folder import COLUMNS, TotalsRow
 from peer.cli.main import exit_code_of
@@ -144,12 +144,12 @@ def test_holm():
     [("", 88 / 25.4, 8.0, ""), (COLUMN, 88 / 25.4, 8.0, ""), ("7pt, Times New, 3.5 in", 3.5, 7.0, "Times New")],
 )
 def test_a_look_is_one_setting(text, width_in, points, font):
-    assert look_of(text)[:3] == (pytest.approx(width_in), points, font)
+    assert parse_style(text)[:3] == (pytest.approx(width_in), points, font)
 
 
 def test_looks_that_are_none():
     with pytest.raises(ConfigError, match=r"width from 1 to 40"):
-        look_of("8800 mm")
+        parse_style("8800 mm")
 
 
 def test_latex():

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from netsim.results.run_folder import Outcome, Run, RunRecord, TotalsRow, Versions
+from netsim.results.run_folder import Outcome, Run, RunRecord, SoftwareVersions, TotalsRow
 
 
-def row(at_s: float = 0.0, **figures: Any) -> TotalsRow:
+def row(at_s: float = 0.0, **metrics: Any) -> TotalsRow:
     """Return a line of totals; `round` stands for least, median and most."""
-    round = figures.pop("round", int(at_s))
+    round = metrics.pop("round", int(at_s))
     whole: dict[str, Any] = {
         "at_s": at_s,
         "round_min": round,
@@ -32,24 +32,24 @@ def row(at_s: float = 0.0, **figures: Any) -> TotalsRow:
         "transfers_broken": 0,
         "node_rounds": 10,
     }
-    return TotalsRow(**{**whole, **figures})
+    return TotalsRow(**{**whole, **metrics})
 
 
 def run(*rows: TotalsRow, reason: str = "rounds", edges: list[list[int]] | None = None, count: int = 0) -> Run:
     """Return a run of these totals."""
-    from netsim.results.run_folder import PeerRecord
+    from netsim.results.run_folder import RunPeer
 
     record = RunRecord(
         name="made-up",
         scenario={},
         scenario_hash="0" * 64,
         seed=0,
-        versions=Versions(murmuration="0", python="0", torch="0", numpy="0"),
+        versions=SoftwareVersions(murmuration="0", python="0", torch="0", numpy="0"),
         command="",
         outcome=Outcome(reason=reason, at_s=rows[-1].at_s, num_node_rounds=0, num_events=0),
         counters={},
         events=[],
-        peers=[PeerRecord(id=f"peer-{i}", group="peers", samples=1) for i in range(count)],
+        peers=[RunPeer(id=f"peer-{i}", group="peers", samples=1) for i in range(count)],
         alive_after=list(range(count)),
         edges_before=edges or [],
         edges_after=edges or [],

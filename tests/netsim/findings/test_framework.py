@@ -16,10 +16,10 @@ from netsim.experiments.findings.experiment import (
     IMAGES,
     TABLES,
     Claim,
-    Column,
     Experiment,
-    Runs,
+    MetricColumn,
     Variation,
+    VariationRuns,
     accuracy,
     at_round,
     at_time,
@@ -30,9 +30,9 @@ from netsim.experiments.findings.experiment import (
     when_reached,
     write,
 )
-from netsim.experiments.findings.graphs_and_peers import gap, left_over, rank_correlation
+from netsim.experiments.findings.graphs_and_peers import gap, rank_correlation, residual_disagreement
 from netsim.experiments.findings.sampling import round_time, round_time_after, survived
-from netsim.experiments.report.curves import Estimate
+from netsim.experiments.report.curves import MeanEstimate
 from netsim.experiments.running import parse_setting
 from netsim.experiments.sim_command import sim
 from netsim.scenario.checks import check_scenario
@@ -79,7 +79,7 @@ def test_rounds_of_modest() -> None:
 
 
 def test_paired_figures_are_combined_seed_by_seed() -> None:
-    runs = Runs(
+    runs = VariationRuns(
         {
             "a": [run(row(accuracy_mean=0.5)), run(row(accuracy_mean=0.9)), run(row(accuracy_mean=None))],
             "b": [run(row(accuracy_mean=0.4)), run(row(accuracy_mean=0.5)), run(row(accuracy_mean=0.5))],
@@ -101,9 +101,9 @@ def test_a_claim_without_any_figure_does_not_come_out() -> None:
 
 
 def test_means_are_shown_with_their_confidence() -> None:
-    assert shown(Estimate(0.74149, 0.0204, 5), 3) == "0.741 ± 0.020"
-    assert shown(Estimate(0.74149, math.nan, 1), 2) == "0.74"
-    assert shown(Estimate(math.nan, math.nan, 0), 2) == "-"
+    assert shown(MeanEstimate(0.74149, 0.0204, 5), 3) == "0.741 ± 0.020"
+    assert shown(MeanEstimate(0.74149, math.nan, 1), 2) == "0.74"
+    assert shown(MeanEstimate(math.nan, math.nan, 0), 2) == "-"
 
 
 def test_rank_correlation_shares_ranks_and_knows_no_scale() -> None:
@@ -116,10 +116,10 @@ def test_rank_correlation_shares_ranks_and_knows_no_scale() -> None:
 def test_spectra_are_those_of_the_graph_of_the_beginning() -> None:
     triangle = run(row(), edges=[[0, 1], [1, 2], [0, 2]], count=3)
     assert gap(triangle) == pytest.approx(1.0)
-    assert left_over(triangle) == pytest.approx(0.0, abs=1e-12)
+    assert residual_disagreement(triangle) == pytest.approx(0.0, abs=1e-12)
     path = run(row(), edges=[[0, 1], [1, 2]], count=3)  # eigenvalues 1, 2/3, 0
     assert gap(path) == pytest.approx(1 / 3)
-    assert left_over(path) == pytest.approx((4 / 9) / (5 / 9) / 3)
+    assert residual_disagreement(path) == pytest.approx((4 / 9) / (5 / 9) / 3)
 
 
 def _experiment(**changes: object) -> Experiment:
@@ -128,10 +128,10 @@ def _experiment(**changes: object) -> Experiment:
         "title": "Made up: all of it",
         "setup": "None.",
         "variations": (Variation("one", "demo"), Variation("other", "demo", {"rounds.total": 3})),
-        "columns": (Column("accuracy", accuracy),),
+        "columns": (MetricColumn("accuracy", accuracy),),
         "claims": lambda runs: [
-            Claim("fine", runs.figures("one", accuracy), "0.5", 0.4, 0.6),
-            Claim("not fine", runs.figures("other", accuracy), "0.5", 0.4, 0.6, remark="Because."),
+            Claim("fine", runs.metrics("one", accuracy), "0.5", 0.4, 0.6),
+            Claim("not fine", runs.metrics("other", accuracy), "0.5", 0.4, 0.6, remark="Because."),
         ],
     }
     return Experiment(**{**settings, **changes})  # type: ignore[arg-type]  # a table of what is the same in all
@@ -139,12 +139,12 @@ def _experiment(**changes: object) -> Experiment:
 
 def test_ratios_are_taken_seed_by_seed_where_both_figures_are_there() -> None:
     halves, others = (run(row(accuracy_mean=0.5)) for _ in range(3)), (0.25, 0.0, None)
-    runs = Runs({"one": list(halves), "other": [run(row(accuracy_mean=value)) for value in others]})
+    runs = VariationRuns({"one": list(halves), "other": [run(row(accuracy_mean=value)) for value in others]})
     assert runs.ratios(("one", accuracy), ("other", accuracy)) == [2.0, None, None]
 
 
 def test_the_page_says_what_did_not_come_out_and_why() -> None:
-    runs = Runs({"one": [run(row())], "other": [run(row(accuracy_mean=0.9)), run(row(accuracy_mean=None))]})
+    runs = VariationRuns({"one": [run(row())], "other": [run(row(accuracy_mean=0.9)), run(row(accuracy_mean=None))]})
     text = page(_experiment(), runs)
     assert "| one | 1 | 0.500 |" in text
     assert "| other | 2 | 0.900 (1 of 2) |" in text
@@ -156,7 +156,7 @@ def test_the_page_says_what_did_not_come_out_and_why() -> None:
 
 
 def test_an_experiment_writes_only_its_own_page_and_plot(tmp_path: Path) -> None:
-    runs = Runs({name: [run(row(0.0), row(1.0))] for name in ("one", "other")})
+    runs = VariationRuns({name: [run(row(0.0), row(1.0))] for name in ("one", "other")})
     write(_experiment(picture=lambda runs: curves_over_rounds("Made up", runs)), runs, tmp_path)
     written = {path.relative_to(tmp_path) for path in tmp_path.rglob("*.*")}
     assert written == {TABLES / "made-up.md", IMAGES / "made-up.png"}

@@ -8,8 +8,8 @@ import pytest
 
 from netsim.experiments.campaign import run_task
 from netsim.experiments.findings.disasters import DISASTER, PARTITION, PARTITION_VARIATIONS, REPAIRED, after, apart
-from netsim.experiments.findings.experiment import Experiment, Runs, accuracy, final
-from netsim.experiments.findings.graphs_and_peers import TOPOLOGIES, left_over, rank_correlation
+from netsim.experiments.findings.experiment import Experiment, VariationRuns, accuracy, final
+from netsim.experiments.findings.graphs_and_peers import TOPOLOGIES, rank_correlation, residual_disagreement
 from netsim.experiments.findings.graphs_and_peers import consensus as _topologies_consensus
 from netsim.experiments.findings.sampling import EPIDEMIC, EPIDEMIC_VARIATIONS, MODEST_CRASH, megabytes, survived
 from netsim.experiments.findings.sampling import consensus as _epidemic_consensus
@@ -18,7 +18,7 @@ from netsim.results.run_folder import Run, read_run
 
 pytestmark = pytest.mark.slow
 
-Played = Callable[..., Runs]
+Played = Callable[..., VariationRuns]
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def played(tmp_path_factory: pytest.TempPathFactory) -> Played:
     """Return a function that plays variations of an experiment, two seeds each, and gives their runs."""
     out = tmp_path_factory.mktemp("runs")
 
-    def play(experiment: Experiment, *names: str) -> Runs:
+    def play(experiment: Experiment, *names: str) -> VariationRuns:
         found: dict[str, list[Run]] = {}
         for variation in experiment.variations:
             if variation.name in names:
@@ -36,13 +36,13 @@ def played(tmp_path_factory: pytest.TempPathFactory) -> Played:
                         assert run_task(task, out) is None
                 found[variation.name] = [read_run(out / task.folder) for task in tasks]
         assert set(found) == set(names)
-        return Runs(found)
+        return VariationRuns(found)
 
     return play
 
 
-def _mean(runs: Runs, name: str, of: Callable[[Run], float | None] = accuracy) -> float:
-    return estimate(runs.figures(name, of)).mean
+def _mean(runs: VariationRuns, name: str, of: Callable[[Run], float | None] = accuracy) -> float:
+    return estimate(runs.metrics(name, of)).mean
 
 
 def test_loss_of_connectivity_hurts_more_than_loss_of_data(played: Played) -> None:
@@ -63,9 +63,9 @@ def test_repair_gives_most_of_it_back(played: Played) -> None:
 def test_modest_survives_by_what_was_added_to_it(played: Played) -> None:
     bare = "a = 1, sf = 1, nothing else; gradual"
     runs = played(MODEST_CRASH, "gradual", "at once", bare)
-    assert runs.figures("gradual", survived) == [1.0, 1.0]
-    assert runs.figures("at once", survived) == [1.0, 1.0]
-    assert runs.figures(bare, survived) == [0.0, 0.0]
+    assert runs.metrics("gradual", survived) == [1.0, 1.0]
+    assert runs.metrics("at once", survived) == [1.0, 1.0]
+    assert runs.metrics(bare, survived) == [0.0, 0.0]
 
 
 def test_sampling_saves_traffic(played: Played) -> None:
@@ -77,7 +77,7 @@ def test_sampling_saves_traffic(played: Played) -> None:
 def test_models_are_as_far_apart_as_the_spectrum_says(played: Played) -> None:
     names = ("ring", "torus", "regular, degree 4", "hypercube")
     runs = played(TOPOLOGIES, *names)
-    predicted = [_mean(runs, name, left_over) for name in names]
+    predicted = [_mean(runs, name, residual_disagreement) for name in names]
     consensus = [_mean(runs, name, _topologies_consensus) for name in names]
     assert rank_correlation(predicted, consensus) == pytest.approx(1.0)
     assert _mean(runs, "hypercube") > _mean(runs, "ring")

@@ -7,11 +7,11 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from netsim.namespaces.cables import MAX_HELD, QUEUE_S, Direction, Qualities
+from netsim.namespaces.cables import MAX_HELD, QUEUE_S, LinkDirection, LinkQuality
 
 
-def direction(**qualities: float) -> Direction:
-    return Direction(Qualities(**qualities), random.Random(1))
+def direction(**qualities: float) -> LinkDirection:
+    return LinkDirection(LinkQuality(**qualities), random.Random(1))
 
 
 @given(
@@ -51,7 +51,7 @@ def test_rate_is_kept_and_its_queue_is_bounded() -> None:
 
 def test_as_many_are_lost_as_asked_for_and_the_same_ones_with_the_same_seed() -> None:
     def lost(seed: int) -> list[int]:
-        way = Direction(Qualities(loss=0.1), random.Random(seed))
+        way = LinkDirection(LinkQuality(loss=0.1), random.Random(seed))
         came = []
         for number in range(5000):
             way.send(number.to_bytes(2, "big"), 0.0)

@@ -10,7 +10,7 @@ import pytest
 from netsim.namespaces.matrix import COMMAND, Circumstances, PairResult, failures, page_part, summary
 from netsim.namespaces.plan import names
 from netsim.page_parts import markers
-from peer.config.declarations import Knob, knobs_of
+from peer.config.declarations import Setting, declared_settings
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
 
@@ -83,11 +83,11 @@ PAGE = (Path(__file__).parents[3] / "docs" / "network-details.md").read_text()
 
 
 def test_settings_that_are_named_exist() -> None:
-    files = [*knobs_of(PeerFile).items(), *knobs_of(SwarmFile).items()]
-    tables: dict[str, dict[str, Knob]] = {}
+    files = [*declared_settings(PeerFile).items(), *declared_settings(SwarmFile).items()]
+    tables: dict[str, dict[str, Setting]] = {}
     for name, table in files:
         if table.section is not None:
-            tables.setdefault(name, {}).update(knobs_of(table.section))
+            tables.setdefault(name, {}).update(declared_settings(table.section))
     named = re.findall(r"`([a-z]+)\.([a-z_]+)`", PAGE)
     assert len(named) > 5
     assert not [f"{table}.{key}" for table, key in named if key not in tables.get(table, {})]

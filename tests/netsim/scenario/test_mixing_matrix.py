@@ -10,7 +10,7 @@ from netsim.scenario import reading
 from netsim.scenario.mixing_matrix import MATRIX, check_matrix, filled_weights
 from netsim.scenario.peers import names_of
 from netsim.virtual.run import run_scenario
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 W = np.array([[0.5, 0.5, 0, 0], [0.1, 0.6, 0.3, 0], [0, 0.7, 0, 0.3], [0.2, 0, 0, 0.8]])
 SCENARIO = """
@@ -70,6 +70,6 @@ def test_fewer_members_take_the_first_rows_and_columns(read):
     file = reading.graph_file(read())
     params = {"members": ["a", "b"], "entries": [[0, 1, 0.5], [1, 0, pytest.approx(0.1)]]}
     assert filled_weights(MATRIX, file, "ab").params == params
-    product = Piece("product", {"factors": [{"name": "age"}, {"name": "matrix"}]})
+    product = ComponentSpec("product", {"factors": [{"name": "age"}, {"name": "matrix"}]})
     assert filled_weights(product, file, "ab").params == {"factors": [{"name": "age"}, {"name": "matrix", **params}]}
-    assert filled_weights(Piece("uniform"), file, "ab") == Piece("uniform")
+    assert filled_weights(ComponentSpec("uniform"), file, "ab") == ComponentSpec("uniform")

@@ -8,7 +8,6 @@ from netsim.results.run_folder import read_run
 from netsim.scenario.peers import names_of
 from netsim.scenario.reading import (
     names_in_trace,
-    plain,
     read_scenario,
     recorded,
     scenario_hash,
@@ -18,6 +17,7 @@ from netsim.scenario.reading import (
     with_settings,
 )
 from netsim.virtual.run import run_scenario
+from peer.config.toml_text import as_tables
 from peer.errors import ConfigError
 from tests.wording import mentions
 from topology.errors import BadParameterError
@@ -102,7 +102,7 @@ def test_tables_and_structs_say_the_same(write):
     scenario = read_scenario(
         write(LEAST + '[[timeline]]\nat_s = 1\nevent = { name = "crash", who = { name = "hubs" } }')
     )
-    assert scenario_of(plain(scenario), "again") == scenario
+    assert scenario_of(as_tables(scenario), "again") == scenario
 
 
 def test_settings_are_changed_by_their_paths(write):

@@ -10,8 +10,8 @@ import torch
 
 from aggregation.method import Composition
 from aggregation.param_space import ParamSpace
+from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPushes
-from netsim.virtual.models.learning import Learning
 from netsim.virtual.world import World
 from tests.doubles.numbers import Numbers
 from tests.netsim.virtual.worlds import scenario
@@ -60,7 +60,7 @@ def numbers_world(
     told = scenario(
         count, protocol={"name": protocol, **(params or {})}, method={"algorithm": {"name": algorithm}}, **tables
     )
-    return World(told, seed, lambda world: cast(Learning, Numbers(starts(count))))
+    return World(told, seed, lambda world: cast(RoundModels, Numbers(starts(count))))
 
 
 def models_world(
@@ -76,7 +76,7 @@ def models_world(
     """Return a world whose peers hold vectors that the real hooks of an algorithm mix."""
     told = scenario(count, protocol={"name": protocol, **(params or {})}, method={"algorithm": algorithm}, **tables)
 
-    def learning(world: World) -> Learning:
+    def learning(world: World) -> RoundModels:
         method = Composition(algorithm=told.method.algorithm, step=told.method.step).build()
         planned = BY_PROTOCOL[protocol](
             cast(Any, cohort or StillCohort()),
@@ -89,6 +89,6 @@ def models_world(
         planned.state["x"] = torch.from_numpy(starts(count)).float()
         if "noloco.phi" in planned.state:
             planned.state["noloco.phi"] = planned.state["x"].clone()
-        return cast(Learning, planned)
+        return cast(RoundModels, planned)
 
     return World(told, seed, learning)

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from netsim.scenario.reading import read_scenario, swarm_of, with_settings
 from netsim.scenario.scenario_file import SplitSettings
-from netsim.virtual.build_cohort import shares_of
-from netsim.virtual.cohort import OwnSet
-from netsim.virtual.one_by_one import OneByOne
+from netsim.virtual.cohorts.base import UserDataset
+from netsim.virtual.cohorts.build import shares_of
+from netsim.virtual.cohorts.sequential import SequentialCohort
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from peer.config.peer_file import DataSettings
@@ -166,7 +166,7 @@ def test_convolutions_learn_as_the_daemons_trainers_do(file, tmp_path):
         World(scenario, 1, make, identities=identities)
         for make in (lambda world: learning_of(world, 1), lambda world: Trainers(setting, world))
     )
-    assert type(ours.learning._cohort) is OneByOne
+    assert type(ours.learning._cohort) is SequentialCohort
     for world in (ours, theirs):
         world.play()
     found, expected = ours.learning.models(range(4)), torch.stack([one._x for one in theirs.learning._trainers])
@@ -194,7 +194,7 @@ def rows(samples):
 )
 def test_a_device_trains_on_the_samples_of_its_peer(task, tmp_path, path, how, test):
     settings = SplitSettings(path=str(tmp_path / path), how=how, test=str(tmp_path / test) if test else "")
-    own = OwnSet(task, settings)
+    own = UserDataset(task, settings)
     shares = shares_of(settings, [True] * 3, own.labels(), own.groups, seed=1)
     seen = []
     for share in shares:
@@ -218,7 +218,7 @@ def test_a_batch_from_one_file_is_read_at_once(tmp_path):
     for name, word in (("a", "rain"), ("b", "snow")):
         (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{n}.5,{word}\n" for n in range(4)))
     table = tasks.build("table", {"target": "y", "classes": ["rain", "snow"], "numbers": ["x"]})
-    own = OwnSet(table, SplitSettings(path=str(tmp_path / "*.csv"), how="groups", holdout=0.25))
+    own = UserDataset(table, SplitSettings(path=str(tmp_path / "*.csv"), how="groups", holdout=0.25))
     samples = own.of(torch.arange(8)).train
     mixed, one = samples.__getitems__([0, 5]), samples.__getitems__([7, 5])
     assert isinstance(mixed, list)
@@ -227,7 +227,7 @@ def test_a_batch_from_one_file_is_read_at_once(tmp_path):
 
 
 def test_a_daemon_reads_one_file(task, tmp_path):
-    own = OwnSet(task, SplitSettings(path=str(tmp_path / "sites"), how="groups"))
+    own = UserDataset(task, SplitSettings(path=str(tmp_path / "sites"), how="groups"))
     assert np.unique(own.groups).tolist() == [0, 1, 2]
     assert own.listed(torch.empty(0, dtype=torch.int64)).numbers.tolist() == []
     with pytest.raises(ConfigError, match=r"peers\.count: .*data\.path: write 3"):
@@ -236,8 +236,8 @@ def test_a_daemon_reads_one_file(task, tmp_path):
 
 def test_what_cannot_be_dealt_out_or_measured_is_refused(task, tmp_path):
     with pytest.raises(ConfigError, match=r"nothing is left"):
-        OwnSet(task, SplitSettings(path=str(tmp_path / "patients.csv"), holdout=0.0))
+        UserDataset(task, SplitSettings(path=str(tmp_path / "patients.csv"), holdout=0.0))
     stream = "\ndef data(path):\n    return type('Rows', (torch.utils.data.IterableDataset,), {'__iter__': iter})()\n"
     (tmp_path / "stream.py").write_text(PATIENTS + stream)
     with pytest.raises(ConfigError, match=r"returns a stream"):
-        OwnSet(tasks.build("file", {"file": str(tmp_path / "stream.py")}), SplitSettings(path=str(tmp_path)))
+        UserDataset(tasks.build("file", {"file": str(tmp_path / "stream.py")}), SplitSettings(path=str(tmp_path)))

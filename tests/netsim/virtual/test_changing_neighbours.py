@@ -2,7 +2,7 @@
 
 import pytest
 
-from peer.core.messages import Want
+from peer.core.messages import FileRequest
 from peer.core.rounds.exchange import ExchangeCore
 from tests.netsim.virtual.worlds import event, world
 
@@ -37,7 +37,7 @@ def test_a_peer_sends_one_model_in_each_exchange(sampler, tables, num_exchanges,
     last_round = ROUNDS * played.scenario.method.gossip_steps
     served, receive_want = [], ExchangeCore._receive_want
 
-    def count(core: ExchangeCore, want: Want, sender) -> None:
+    def count(core: ExchangeCore, want: FileRequest, sender) -> None:
         served.extend(one.round for one in core._offers._published if one.sha256 == want.sha256)
         receive_want(core, want, sender)
 

@@ -45,7 +45,7 @@ class Town:
 
     def begin(self, peers=None):
         for peer in range(len(self.names)) if peers is None else peers:
-            self.directory.come(peer)
+            self.directory.start(peer)
         self.directory.settle()
         self.changes.clear()
 
@@ -69,7 +69,7 @@ def test_with_all_there_it_is_the_graph_of_the_family(upkeep):
 def test_a_goodbye_is_known_at_once_and_a_death_after_the_timeout(says_goodbye, after_s):
     town = Town()
     town.begin()
-    town.at(10.0, town.directory.go, 3, says_goodbye=says_goodbye)
+    town.at(10.0, town.directory.stop, 3, says_goodbye=says_goodbye)
     town.queue.run()
     assert town.changes == [(10.0 + after_s + COALESCE_S, peer) for peer in (2, 3, 4)]
     assert town.directory.members == {0, 1, 2, 4, 5, 6, 7}
@@ -79,10 +79,10 @@ def test_a_goodbye_is_known_at_once_and_a_death_after_the_timeout(says_goodbye, 
 def test_who_is_back_before_the_timeout_never_went():
     town = Town()
     town.begin()
-    town.at(10.0, town.directory.go, 3, says_goodbye=False)
-    town.at(13.0, town.directory.come, 3)
-    town.at(13.5, town.directory.go, 3, says_goodbye=False)
-    town.at(16.0, town.directory.come, 3)
+    town.at(10.0, town.directory.stop, 3, says_goodbye=False)
+    town.at(13.0, town.directory.start, 3)
+    town.at(13.5, town.directory.stop, 3, says_goodbye=False)
+    town.at(16.0, town.directory.start, 3)
     town.queue.run()
     assert town.changes == []
     assert 3 in town.directory.members
@@ -92,7 +92,7 @@ def test_a_newcomer_is_known_at_once():
     town = Town()
     town.begin(range(7))
     assert town.around(7) == []
-    town.at(10.0, town.directory.come, 7)
+    town.at(10.0, town.directory.start, 7)
     town.queue.run()
     assert town.changes == [(10.0 + COALESCE_S, peer) for peer in (0, 6, 7)]
     assert town.around(7) == [0, 6]
@@ -102,7 +102,7 @@ def test_changes_that_come_together_are_one():
     town = Town()
     town.begin(range(4))
     for number, peer in enumerate((4, 5, 6, 7)):
-        town.at(10.0 + 0.01 * number, town.directory.come, peer)
+        town.at(10.0 + 0.01 * number, town.directory.start, peer)
     town.queue.run()
     assert {at for at, _ in town.changes} == {10.0 + COALESCE_S}
 
@@ -110,7 +110,7 @@ def test_changes_that_come_together_are_one():
 def test_an_overlay_is_the_family_over_those_who_are_members():
     town = Town(upkeep="overlay")
     town.begin()
-    town.at(10.0, town.directory.go, 3, says_goodbye=True)
+    town.at(10.0, town.directory.stop, 3, says_goodbye=True)
     town.queue.run()
     assert (town.around(2), town.around(4)) == ([1, 4], [2, 5])
     assert town.names[3] not in town.directory.graph
@@ -142,10 +142,10 @@ def test_repair_gives_everybody_enough_and_takes_nothing_away(gone, back, below,
 
     check()
     for number, peer in enumerate(gone):
-        town.at(1.0 + number, town.directory.go, peer, says_goodbye=True)
+        town.at(1.0 + number, town.directory.stop, peer, says_goodbye=True)
         town.at(1.5 + number, check)
     for number, peer in enumerate(back):
-        town.at(100.0 + number, town.directory.come, peer)
+        town.at(100.0 + number, town.directory.start, peer)
         town.at(100.5 + number, check)
     town.queue.run()
 
@@ -155,9 +155,9 @@ def test_repaired_links_stay_while_both_ends_are_members_and_no_longer():
     town.begin()
     first = {peer: set(town.around(peer)) for peer in range(20)}
     away = next(iter(first[0] - {1, 19}))
-    town.at(1.0, town.directory.go, away, says_goodbye=True)
+    town.at(1.0, town.directory.stop, away, says_goodbye=True)
     town.at(2.0, lambda: second.update({peer: set(town.around(peer)) for peer in range(20)}))
-    town.at(3.0, town.directory.come, away)
+    town.at(3.0, town.directory.start, away)
     second = {}
     town.queue.run()
     assert all(second[peer] >= first[peer] - {away} for peer in range(20) if peer != away)
@@ -181,7 +181,7 @@ def test_samplers_draw_anew_in_every_round_among_members():
             if senders:
                 assert directory.exchange(town.names.index(senders[0]), round)[0] == (town.names[peer],)
     assert len({tuple(pairs[round, peer] for peer in range(8)) for round in range(6)}) > 3
-    town.at(1.0, directory.go, 3, says_goodbye=True)
+    town.at(1.0, directory.stop, 3, says_goodbye=True)
     town.queue.run()
     assert directory.exchange(3, 7) == ((), ())
     assert all(town.names[3] not in directory.exchange(peer, round)[0] for peer in range(8) for round in range(20))

@@ -4,7 +4,7 @@ import pytest
 
 from netsim.virtual.exchanges.rounds import RoundPeer, RoundProtocol
 from netsim.virtual.invariants import InvariantError
-from netsim.virtual.models.learning import ReceivedSlot
+from netsim.virtual.model_interface import ReceivedSlot
 from peer.core.rounds.early_stopping import ABSENCE_S
 from peer.core.rounds.snapshots import RoundReady
 from tests.netsim.virtual.worlds import event, world
@@ -56,7 +56,7 @@ def test_one_seed_is_one_run_and_another_seed_another():
 def test_the_dead_are_waited_for_until_their_silence_is_noticed_and_not_longer():
     played = world(5, rounds={"total": 6}, timeline=[event(1.5, name="crash", who={"name": "random", "count": 2})])
     played.play()
-    assert len(played.there()) == 3
+    assert len(played.online()) == 3
     assert [len(entry.peers) for entry in played.events] == [2]
     # round 2 waits for the silence of 2 s; the others do not
     assert played.queue.now == pytest.approx(1.5 + 2.0 + 4 * (STEPS_S + 3 * LATENCY_S), abs=0.3)
@@ -111,11 +111,11 @@ def test_who_comes_back_catches_up_with_the_others():
     def look():
         nonlocal victim
         (victim,) = played.events[0].peers
-        assert not played.is_there(victim)
+        assert not played.is_online(victim)
 
     played.queue.at(3.0, look)
     played.play()
-    assert played.is_there(victim)
+    assert played.is_online(victim)
     assert played.round_of(victim) == 20
     assert played.all_counters()["rounds_skipped"] > 3
     assert played.counters["node_rounds"] < 100
@@ -125,7 +125,7 @@ def test_newcomers_are_absent_until_they_join():
     played = world(6, rounds={"total": 10}, timeline=[event(3.0, name="join", who={"name": "random", "count": 4})])
     alive = []
     for at_s in (1.0, 4.0):
-        played.queue.at(at_s, lambda: alive.append(len(played.there())))
+        played.queue.at(at_s, lambda: alive.append(len(played.online())))
     played.play()
     assert alive == [2, 6]
     assert {played.round_of(peer) for peer in range(6)} == {10}
@@ -222,7 +222,7 @@ def test_a_world_where_nobody_can_come_ends():
     played = world(3, stop={"time_s": 100.0}, timeline=[event(0.5, name="crash", who={"name": "random", "share": 1.0})])
     played.play()
     assert played.stop_reason in ("nothing left to happen", "time")
-    assert played.there() == []
+    assert played.online() == []
 
 
 def test_scenarios_that_differ_in_what_befalls_them_are_one_swarm():
@@ -248,8 +248,8 @@ def test_membership_by_the_daemons_own_gossip():
 
     def look(name):
         views[name] = (
-            sorted({len(played.directory.neighbours(peer)) for peer in played.there()}),
-            sorted({played.directory.knows(peer) for peer in played.there()}),
+            sorted({len(played.directory.neighbours(peer)) for peer in played.online()}),
+            sorted({played.directory.knows(peer) for peer in played.online()}),
         )
 
     for name, at_s in (("met", 5.0), ("mourned", 20.0), ("apart", 39.0), ("whole", 55.0)):
@@ -261,7 +261,7 @@ def test_membership_by_the_daemons_own_gossip():
         "apart": ([3], [4]),
         "whole": ([3], [8]),
     }
-    assert {played.round_of(peer) for peer in played.there()} == {60}
+    assert {played.round_of(peer) for peer in played.online()} == {60}
 
 
 def test_a_peer_that_is_alone_continues_at_once():
@@ -280,7 +280,7 @@ def test_a_peer_that_is_alone_leaves_most_rounds_to_later_members():
 def test_a_peer_does_not_run_ahead_of_a_member_that_is_offline_for_a_moment(how):
     played = world(2, rounds={"total": 0, "deadline_s": 9.0}, stop={"time_s": 100.0})
     played.queue.at(3.5, getattr(played, how), [1])
-    played.queue.at(23.5, played.come, [1])
+    played.queue.at(23.5, played.start, [1])
     played.play()
     assert played.all_counters()["rounds_skipped"] == 0
     assert abs(played.round_of(0) - played.round_of(1)) <= 1

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from netsim.virtual.run import Measures, live_graph
+from netsim.virtual.run import Recorder, live_graph
 from netsim.virtual.wire import size_of
-from peer.core.messages import Refuse
+from peer.core.messages import FileRefused
 from tests.netsim.virtual.worlds import event, world
 from topology.spectra import connectivity
 
@@ -36,7 +36,7 @@ class Rows:
 def measured(count=4, **tables):
     played = world(count, **tables)
     rows = Rows()
-    measures = Measures(played, rows)
+    measures = Recorder(played, rows)
     played.play()
     measures.measure()
     return played, rows, measures
@@ -159,11 +159,11 @@ def test_what_is_counted_is_what_was_sent():
     played, rows, _ = measured(
         2, rounds={"total": 1, "start_members": 2, "interval_s": 50.0}, measure={"every_s": 10.0}
     )
-    message = Refuse(3, "busy")
+    message = FileRefused(3, "busy")
     before = (rows.totals[-1].messages_sent, rows.totals[-1].bytes_sent)
     played.wire.send(0, 1, message)
     later = Rows()
-    again = Measures(played, later)
+    again = Recorder(played, later)
     played.queue.now += 1.0
     again.measure()
     after = later.totals[-1]

@@ -8,8 +8,8 @@ from netsim.experiments.running import Runs
 from netsim.results.histories import changes_of
 from netsim.results.run_folder import read_run
 from netsim.scenario.reading import read_scenario, with_settings
+from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.run import run_scenario
-from netsim.virtual.user_metrics import UserMetrics
 from peer.errors import ConfigError
 
 

@@ -12,18 +12,18 @@ from hypothesis import strategies as st
 from netsim.distributions import registry as distributions
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.wire import LENGTH_BYTES, FairLinks, Wire, size_of
-from peer.core.messages import Refuse
+from peer.core.messages import FileRefused
 
 LATENCY_S = 0.05
 SILENCE_S = 3.0
-MESSAGE = Refuse(7, "busy")
+MESSAGE = FileRefused(7, "busy")
 
 
 class Party:
     """Writes down what it is told."""
 
     def __init__(self, queue):
-        self.is_there = True
+        self.is_online = True
         self.heard = []
         self._queue = queue
 
@@ -54,7 +54,7 @@ class Net:
             loss=loss,
             silence_s=SILENCE_S,
         )
-        self.wire.parties = self.parties = [Party(self.queue) for _ in range(count)]
+        self.wire.endpoints = self.endpoints = [Party(self.queue) for _ in range(count)]
         if rate is not None:
             self.wire.limit([rate] * count, [rate] * count)
         self.ends = {}
@@ -71,8 +71,8 @@ class Net:
         self.wire.transfer(sender, receiver, size_bytes, over)
 
     def die(self, peer, *, says_goodbye=False):
-        self.parties[peer].is_there = False
-        self.wire.go(peer, says_goodbye=says_goodbye)
+        self.endpoints[peer].is_online = False
+        self.wire.stop(peer, says_goodbye=says_goodbye)
 
 
 # Messages ---------------------------------------------------------------------------------------------------------
@@ -82,7 +82,7 @@ def test_a_message_takes_the_latency_and_counts_at_both_ends():
     net = Net()
     net.wire.send(0, 2, MESSAGE)
     net.queue.run()
-    assert net.parties[2].heard == [(LATENCY_S, 0, MESSAGE)]
+    assert net.endpoints[2].heard == [(LATENCY_S, 0, MESSAGE)]
     size = size_of(MESSAGE)
     assert size > LENGTH_BYTES
     assert (net.wire.bytes_out, net.wire.bytes_in, net.wire.num_messages) == ([size, 0, 0], [0, 0, size], 1)
@@ -112,7 +112,7 @@ def test_who_needs_a_relay_has_two_latencies_and_the_others_theirs():
     net.wire.send(0, 2, MESSAGE)
     net.wire.send(0, 1, MESSAGE)
     net.queue.run()
-    assert [party.heard[0][0] for party in net.parties[1:]] == [LATENCY_S, 2 * LATENCY_S]
+    assert [endpoint.heard[0][0] for endpoint in net.endpoints[1:]] == [LATENCY_S, 2 * LATENCY_S]
 
 
 def test_jitter_comes_on_top_anew_for_each_message():
@@ -120,7 +120,7 @@ def test_jitter_comes_on_top_anew_for_each_message():
     for _ in range(400):
         net.wire.send(0, 1, MESSAGE)
     net.queue.run()
-    extra = [at - LATENCY_S for at, _, _ in net.parties[1].heard]
+    extra = [at - LATENCY_S for at, _, _ in net.endpoints[1].heard]
     assert min(extra) >= 0.0
     assert len(set(extra)) > 390
     assert mean(extra) == pytest.approx(0.02, rel=0.15)
@@ -134,10 +134,10 @@ def test_the_share_of_lost_messages_and_transfers(loss):
         net.transfer(number, 0, 1, 10)
     net.queue.run()
     slack = 4 * math.sqrt(loss * (1 - loss) / 2000)
-    assert abs(len(net.parties[1].heard) / 2000 - (1 - loss)) <= slack
+    assert abs(len(net.endpoints[1].heard) / 2000 - (1 - loss)) <= slack
     broken = sum(told[-1][1] == "broke" for told in net.ends.values())
     assert abs(broken / 2000 - loss) <= slack
-    assert net.wire.num_lost == 2000 - len(net.parties[1].heard) + broken
+    assert net.wire.num_lost == 2000 - len(net.endpoints[1].heard) + broken
     # a lost transfer is given up when it has been silent for long
     assert {told[-1] for told in net.ends.values()} <= {(SILENCE_S, "broke"), (LATENCY_S, "arrived")}
 
@@ -147,7 +147,7 @@ def test_nobody_hears_anything_while_gone():
     net.wire.send(0, 1, MESSAGE)
     net.at(0.01, net.die, 1)
     net.queue.run()
-    assert net.parties[1].heard == []
+    assert net.endpoints[1].heard == []
     assert net.wire.num_lost == 1
     assert net.wire.bytes_in == [0, 0, 0]
 
@@ -168,8 +168,8 @@ def test_a_partition_drops_what_is_on_its_way_and_what_is_sent_then(rate):
     net.at(2.0, net.wire.send, 0, 2, MESSAGE)
     net.at(2.0, net.transfer, ("healed", 2.0), 0, 3, 10)
     net.queue.run()
-    assert [at for at, _, _ in net.parties[2].heard] == [2.0 + LATENCY_S]
-    assert len(net.parties[1].heard) == 3
+    assert [at for at, _, _ in net.endpoints[2].heard] == [2.0 + LATENCY_S]
+    assert len(net.endpoints[1].heard) == 3
     ends = {name: told[-1][1] for name, told in net.ends.items()}
     assert [ends["across", at_s] for at_s in (0.0, 0.02, 1.0)] == ["broke"] * 3
     assert [ends["within", at_s] for at_s in (0.0, 0.02, 1.0)] == ["arrived"] * 3
@@ -184,8 +184,8 @@ def test_a_partition_breaks_links_when_they_have_been_silent_and_keeps_the_other
     net.at(1.5, net.wire.connect, 0, 2)  # nobody answers
     net.queue.run()
     assert net.wire.links == [{1}, {0}, set()]
-    assert net.parties[0].heard == [(0.1, "up", 1), (0.1, "up", 2), (1.0 + SILENCE_S, "down", 2)]
-    assert net.parties[2].heard[-1] == (1.0 + SILENCE_S, "down", 0)
+    assert net.endpoints[0].heard == [(0.1, "up", 1), (0.1, "up", 2), (1.0 + SILENCE_S, "down", 2)]
+    assert net.endpoints[2].heard[-1] == (1.0 + SILENCE_S, "down", 0)
 
 
 # Links ------------------------------------------------------------------------------------------------------------
@@ -198,8 +198,8 @@ def test_a_link_stands_a_round_trip_after_the_dial_and_only_once():
     net.at(0.5, net.wire.connect, 0, 1)  # it stands
     net.wire.connect(2, 0, 0.25)
     net.queue.run()
-    assert net.parties[1].heard == [(2 * LATENCY_S, "up", 0)]
-    assert net.parties[0].heard == [(2 * LATENCY_S, "up", 1), (0.25 + 2 * LATENCY_S, "up", 2)]
+    assert net.endpoints[1].heard == [(2 * LATENCY_S, "up", 0)]
+    assert net.endpoints[0].heard == [(2 * LATENCY_S, "up", 1), (0.25 + 2 * LATENCY_S, "up", 2)]
 
 
 def test_a_dial_of_somebody_who_is_gone_is_not_answered():
@@ -207,10 +207,10 @@ def test_a_dial_of_somebody_who_is_gone_is_not_answered():
     net.die(1)
     net.wire.connect(0, 1)
     net.queue.run()
-    net.parties[1].is_there = True
+    net.endpoints[1].is_online = True
     net.wire.connect(0, 1)
     net.queue.run()
-    assert [what for _, what, _ in net.parties[0].heard] == ["up"]
+    assert [what for _, what, _ in net.endpoints[0].heard] == ["up"]
 
 
 @pytest.mark.parametrize(("says_goodbye", "noticed_s"), [(True, LATENCY_S), (False, SILENCE_S)])
@@ -219,7 +219,7 @@ def test_an_end_is_noticed_at_once_after_a_goodbye_and_else_by_silence(says_good
     net.wire.connect(0, 1)
     net.at(1.0, net.die, 1, says_goodbye=says_goodbye)
     net.queue.run()
-    assert net.parties[0].heard == [(0.1, "up", 1), (1.0 + noticed_s, "down", 1)]
+    assert net.endpoints[0].heard == [(0.1, "up", 1), (1.0 + noticed_s, "down", 1)]
     assert net.wire.links == [set(), set(), set()]
 
 
@@ -227,22 +227,22 @@ def test_who_is_back_before_its_silence_was_noticed_was_never_gone_for_its_neigh
     net = Net()
     net.wire.connect(0, 1)
     net.at(1.0, net.die, 1)
-    net.at(2.0, setattr, net.parties[1], "is_there", True)
+    net.at(2.0, setattr, net.endpoints[1], "is_online", True)
     net.at(2.0, net.wire.connect, 1, 0)
     net.queue.run()
-    assert [what for _, what, _ in net.parties[0].heard] == ["up", "up"]
+    assert [what for _, what, _ in net.endpoints[0].heard] == ["up", "up"]
 
 
 def test_a_second_death_is_noticed_by_its_own_silence():
     net = Net()
     net.wire.connect(0, 1)
     net.at(1.0, net.die, 1)
-    net.at(2.0, setattr, net.parties[1], "is_there", True)
+    net.at(2.0, setattr, net.endpoints[1], "is_online", True)
     net.at(2.0, net.wire.connect, 1, 0)
     net.at(3.0, net.die, 1)
     net.queue.run()
-    assert net.parties[0].heard[-1] == (3.0 + SILENCE_S, "down", 1)
-    assert [what for _, what, _ in net.parties[0].heard] == ["up", "up", "down"]
+    assert net.endpoints[0].heard[-1] == (3.0 + SILENCE_S, "down", 1)
+    assert [what for _, what, _ in net.endpoints[0].heard] == ["up", "up", "down"]
 
 
 def test_a_ban_breaks_the_link_and_lasts():
@@ -253,10 +253,10 @@ def test_a_ban_breaks_the_link_and_lasts():
     net.at(10.8, net.wire.connect, 1, 0)
     net.at(11.0, net.wire.connect, 1, 0)
     net.queue.run()
-    ups = [at for at, what, _ in net.parties[0].heard if what == "up"]
+    ups = [at for at, what, _ in net.endpoints[0].heard if what == "up"]
     assert ups == pytest.approx([0.1, 11.1])
-    assert net.parties[0].heard[1] == (1.0, "down", 1)
-    assert net.parties[1].heard[1] == (1.0, "down", 0)
+    assert net.endpoints[0].heard[1] == (1.0, "down", 1)
+    assert net.endpoints[1].heard[1] == (1.0, "down", 0)
 
 
 # Transfers --------------------------------------------------------------------------------------------------------
@@ -319,10 +319,10 @@ def test_whatever_stops_each_transfer_ends_once_and_bytes_count_once(steps, rate
     sizes = {}
 
     def come(peer):
-        net.parties[peer].is_there = True
+        net.endpoints[peer].is_online = True
 
     def begin(number, sender, receiver, size_bytes):
-        if net.parties[sender].is_there:
+        if net.endpoints[sender].is_online:
             sizes[number] = (sender, receiver, size_bytes)
             net.transfer(number, sender, receiver, size_bytes)
 

@@ -8,7 +8,7 @@ import pytest
 
 from netsim.virtual.wire import size_of
 from netsim.virtual.world import LOOK_S, World
-from peer.core.messages import Message, Refuse
+from peer.core.messages import FileRefused, Message
 from tests.netsim.virtual.pure_gossip import numbers_world
 from tests.netsim.virtual.worlds import event, world
 
@@ -33,7 +33,7 @@ def test_by_being_there():
     battery = {"who": FIRST, "capacity_j": constant(100.0), **IDLE}
     played = world(3, battery=battery, rounds=FOREVER, stop={"time_s": 70.0})
     assert deaths(played) == {0: 50.0}  # 100 J at 2 W, which is when somebody looks
-    assert played.there() == [1, 2]
+    assert played.online() == [1, 2]
     assert played.counters["crashes"] == played.counters["batteries_empty"] == 1
 
 
@@ -45,7 +45,7 @@ def test_charges_are_drawn_for_each_peer_and_noticed_within_a_look():
     assert len(set(charge.values())) == 12
     for peer, left_j in charge.items():
         assert 0.0 <= found[peer] - left_j / 2.0 < LOOK_S
-    assert played.there() == []
+    assert played.online() == []
     assert played.stop_reason == "nothing left to happen"
 
 
@@ -56,7 +56,7 @@ def test_training_counts_by_its_time():
     played.learning.forget_data(2)
     found = deaths(played)
     assert found == {0: 10.0, 1: 10.0}  # the tenth step begins at 9.5 s
-    assert played.there() == [2]
+    assert played.online() == [2]
 
 
 def test_slow_peers_pay_for_the_time_and_not_for_the_steps():
@@ -73,7 +73,7 @@ def test_bytes_count_at_both_ends():
     played.play()
     moved = []
     for peer in range(4):
-        played.batteries.go(peer)
+        played.batteries.stop(peer)
         moved.append(played.wire.bytes_in[peer] + played.wire.bytes_out[peer])
     assert min(moved) > 6 * 3 * 20_000
     assert [1e6 - played.batteries._left_j[peer] for peer in range(4)] == pytest.approx(
@@ -84,7 +84,7 @@ def test_bytes_count_at_both_ends():
 def test_a_message_is_paid_for_once():
     battery = {"who": ALL, "capacity_j": constant(1e6), "idle_w": 0.0, "train_w": 0.0, "joules_per_mb": 1e6}
     played = world(2, battery=battery, stop={"time_s": 60.0}, rounds={**CALM, "start_members": 2})
-    message = Refuse(1, "busy")
+    message = FileRefused(1, "busy")
     played.queue.at(30.0, played.wire.send, 0, 1, message)
     left = []
     for at_s in (29.0, 45.0, 59.0):
@@ -115,9 +115,9 @@ def test_who_is_empty_does_not_come_back():
     battery = {"who": FIRST, "capacity_j": constant(100.0), **IDLE}
     crash = event(60.0, name="crash", who={"name": "random", "share": 1.0}, for_s=5.0)
     played = world(3, battery=battery, rounds=FOREVER, stop={"time_s": 80.0}, timeline=[crash])
-    played.queue.at(70.0, played.come, [0])
+    played.queue.at(70.0, played.start, [0])
     assert deaths(played) == {0: 50.0}
-    assert played.there() == [1, 2]
+    assert played.online() == [1, 2]
 
 
 ONE = {"name": "listed", "peers": ["peer-0002"]}
@@ -166,7 +166,7 @@ def test_who_is_killed_while_it_stands_still_is_gone() -> None:
     crash = event(4.0, name="crash", who=ONE)
     played = world(8, rounds={"total": 12}, timeline=[event(2.5, name="freeze", who=ONE, for_s=60.0), crash])
     played.play()
-    assert played.there() == [0, 1, 3, 4, 5, 6, 7]
+    assert played.online() == [0, 1, 3, 4, 5, 6, 7]
     assert played.stop_reason == "rounds"
     assert 2 not in played.frozen
 

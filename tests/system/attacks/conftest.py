@@ -16,12 +16,12 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from peer.core.messages import Hello, Seen
-from peer.net.content.download import Fetcher, Wanted
-from peer.net.content.protocol import ContentServer, Pace
+from peer.core.messages import Hello, OfferAck
+from peer.net.content.download import Fetcher, FetchSpec
+from peer.net.content.protocol import ContentServer, TransferDeadlines
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LinkSettings
-from peer.net.links import Links, Received
+from peer.net.links import Links, MessageReceived
 from peer.net.transport import Limits
 from peer.store.content import ContentStore
 from peer.store.dag import MIB, Root, encode_root, root_digest
@@ -45,7 +45,7 @@ LIMITS = Limits(
     max_negotiating_per_peer=4,
     negotiate_s=0.5,
 )
-PACE = Pace(stall_s=0.8, min_bytes_per_s=1e6)
+PACE = TransferDeadlines(stall_s=0.8, min_bytes_per_s=1e6)
 LINKS = LinkSettings(handshake_s=0.5, keepalive_s=0.5, dial_backoff_s=0.01)
 
 _seeds = itertools.count(1)
@@ -103,7 +103,7 @@ class Peer:
 
     async def _listen(self):
         async for event in self.links.events:
-            if isinstance(event, Received):
+            if isinstance(event, MessageReceived):
                 self.heard.append(event.message)
 
     @property
@@ -125,7 +125,7 @@ class Peer:
 
     async def get(self, other):
         """Fetch the model, all of it every time."""
-        wanted = Wanted(DIGEST, next(self._request_ids), len(DATA), durable=False)
+        wanted = FetchSpec(DIGEST, next(self._request_ids), len(DATA), durable=False)
         stored = await self.fetcher.fetch(wanted, [other])
         assert stored.path.read_bytes() == DATA
         await trio.to_thread.run_sync(self.received.remove, DIGEST)
@@ -146,7 +146,7 @@ class Stage:
         await stream.send_all(b"honest")
         assert await stream.receive_some(100) == b"honest"
         await stream.aclose()
-        message = Seen(next(self._count))
+        message = OfferAck(next(self._count))
         assert self.friend.links.send(self.victim.peer_id, message)
         await self.friend.get(self.victim.peer_id)
         await until(lambda: message in self.victim.heard)

@@ -7,20 +7,24 @@ import msgspec
 import pytest
 import trio
 
-from peer.core.routing.kademlia import Contact, TableConfig
+from peer.core.routing.kademlia import Contact, RoutingTableConfig
 from peer.core.routing.kademlia_lookup import LookupConfig
 from peer.core.routing.kademlia_records import SwarmPointer, encode_pointer, pointer_key
 from peer.errors import NetError
 from peer.identity import Identity, signed
 from peer.net.dht.settings import DhtSettings
-from peer.net.dht.wire import KadMessage, Kind, encode, receive, send
+from peer.net.dht.wire import KadMessage, KadMessageType, encode, receive, send
 from tests.core.routing.world import address, peer_id
 from tests.net.dht.conftest import Village, unix_now
 
 DIGEST = bytes(range(32))
 KEY = b"\x12\x20" + DIGEST
 SETTINGS = DhtSettings(
-    table=TableConfig(k=4), lookup=LookupConfig(k=4), max_requests_per_s=1.0, max_burst=60, max_requests_per_stream=50
+    table=RoutingTableConfig(k=4),
+    lookup=LookupConfig(k=4),
+    max_requests_per_s=1.0,
+    max_burst=60,
+    max_requests_per_stream=50,
 )
 PROTOCOL = SETTINGS.protocol
 
@@ -80,7 +84,7 @@ def pointer(identity: Identity, **changes) -> tuple[bytes, bytes]:
 
 
 def put(key: bytes, value: bytes) -> KadMessage:
-    return KadMessage(Kind.PUT_VALUE, key, value)
+    return KadMessage(KadMessageType.PUT_VALUE, key, value)
 
 
 @pytest.mark.parametrize(
@@ -89,12 +93,12 @@ def put(key: bytes, value: bytes) -> KadMessage:
         (b"\xff\xff\xff\xff", "frame_too_long"),
         (b"\x03\xff\xff\xff", "bad_message"),
         (b"\x02\x08\x63", "bad_message"),
-        (encode(KadMessage(Kind.FIND_NODE, bytes(1000))), "bad_message"),
-        (encode(KadMessage(Kind.PUT_VALUE, b"k")), "bad_message"),
+        (encode(KadMessage(KadMessageType.FIND_NODE, bytes(1000))), "bad_message"),
+        (encode(KadMessage(KadMessageType.PUT_VALUE, b"k")), "bad_message"),
         (encode(put(b"/murmuration/x", bytes(5000))), "record_too_large"),
         (encode(put(b"/pk/x", b"v")), "unknown_namespace"),
         (encode(put(b"/murmuration/x", b"v")), "bad_record"),
-        (encode(KadMessage(Kind.ADD_PROVIDER, b"no multihash")), "bad_record"),
+        (encode(KadMessage(KadMessageType.ADD_PROVIDER, b"no multihash")), "bad_record"),
     ],
 )
 async def test_hostile_bytes_end_their_stream_and_nothing_else(scene, autojump_clock, data, kind):
@@ -122,7 +126,7 @@ async def test_records_by_the_wrong_key_or_expired_are_not_kept(scene, autojump_
     assert scene.faults == dict.fromkeys(attempts, 1)
     assert await scene.ask(put(key, value)) != [None], "a right one may come from anybody"
     assert await scene.ask(put(key, pointer(honest, sequence=0)[1])) != [None]
-    (answer,) = await scene.ask(KadMessage(Kind.GET_VALUE, key))
+    (answer,) = await scene.ask(KadMessage(KadMessageType.GET_VALUE, key))
     assert answer is not None
     assert answer.value == value, "an older one does not replace it"
 
@@ -131,18 +135,18 @@ async def test_nobody_announces_others(scene, autojump_clock):
     rng = random.Random(1)
     strangers = tuple(Contact(peer_id(rng), (address(rng),)) for _ in range(50))
     stream = await scene.open()
-    await send(stream, KadMessage(Kind.ADD_PROVIDER, KEY, providers=strangers))
+    await send(stream, KadMessage(KadMessageType.ADD_PROVIDER, KEY, providers=strangers))
     await stream.send_eof()
     assert not await stream.receive_some(1)
     assert scene.faults == {"foreign_provider": 1}
-    (answer,) = await scene.ask(KadMessage(Kind.GET_PROVIDERS, KEY))
+    (answer,) = await scene.ask(KadMessage(KadMessageType.GET_PROVIDERS, KEY))
     assert answer is not None
     assert answer.providers == ()
 
 
 async def test_a_flood_of_requests_costs_the_flooder_its_stream(scene, autojump_clock):
-    answers = await scene.ask(*[KadMessage(Kind.FIND_NODE, b"x")] * 50)
-    answers += await scene.ask(*[KadMessage(Kind.FIND_NODE, b"x")] * 20)
+    answers = await scene.ask(*[KadMessage(KadMessageType.FIND_NODE, b"x")] * 50)
+    answers += await scene.ask(*[KadMessage(KadMessageType.FIND_NODE, b"x")] * 20)
     assert sum(answer is not None for answer in answers) == 60
     assert scene.faults == {"dht_flood": 1}
     await scene.honest_peers_go_on()
@@ -163,7 +167,7 @@ async def test_whoever_claims_to_serve_but_does_not_is_in_no_table_and_dialed_on
     rng = random.Random(2)
     for _ in range(5):
         claim = Contact(scene.attacker.id, (f"/memory/{rng.random()}",))
-        await scene.ask(KadMessage(Kind.FIND_NODE, b"x", closer=(claim,), serves=True))
+        await scene.ask(KadMessage(KadMessageType.FIND_NODE, b"x", closer=(claim,), serves=True))
     await trio.sleep(60)
     for node in scene.honest:
         assert scene.attacker.id not in node.dht.table

@@ -15,7 +15,7 @@ from peer.core.routing.rendezvous import MAX_RECORD_BYTES
 from peer.errors import FramingError, NetError
 from peer.identity import Identity
 from peer.net.discovery.mdns import IN, MAX_PEERS_IN_PACKET, RESPONSE, TXT, answer, question, read, service_of
-from peer.net.discovery.rendezvous import MAX_BYTES, PROTOCOL, Kind, Message, Status, receive, seal
+from peer.net.discovery.rendezvous import MAX_BYTES, PROTOCOL, Message, MessageType, ResponseStatus, receive, seal
 from peer.net.link import LINK_PROTOCOL, LinkSettings, MessageReader, send_message
 from peer.net.transport import encode_protobuf
 from tests.doubles.memory_transport import MemoryNetwork
@@ -158,7 +158,7 @@ async def say(point: Peer, asker: Peer, *data: bytes):
 
 
 def registration(record: bytes, namespace: bytes = b"ns", ttl: int = 0) -> bytes:
-    message = Message(type=Kind.REGISTER)
+    message = Message(type=MessageType.REGISTER)
     message.register.ns, message.register.record, message.register.ttl = namespace, record, ttl
     return encode_protobuf(message)
 
@@ -170,12 +170,12 @@ async def test_only_ones_own_signed_record_is_taken(point, autojump_clock, nurse
     broken = seal(a.identity, [a.address], 1)[:-1] + b"\x00"
     for record in (of_b, broken, b"", b"nonsense", bytes(MAX_RECORD_BYTES + 1)):
         (answer,) = await say(point, a, registration(record))
-        assert answer.registerResponse.status == Status.INVALID_RECORD
+        assert answer.registerResponse.status == ResponseStatus.INVALID_RECORD
     for namespace, ttl, status in (
-        (b"", 0, Status.INVALID_NAMESPACE),
-        (b"\xff\xfe", 0, Status.INVALID_NAMESPACE),
-        (b"x" * 256, 0, Status.INVALID_NAMESPACE),
-        (b"ns", 2**63, Status.INVALID_TTL),
+        (b"", 0, ResponseStatus.INVALID_NAMESPACE),
+        (b"\xff\xfe", 0, ResponseStatus.INVALID_NAMESPACE),
+        (b"x" * 256, 0, ResponseStatus.INVALID_NAMESPACE),
+        (b"ns", 2**63, ResponseStatus.INVALID_TTL),
     ):
         (answer,) = await say(point, a, registration(seal(a.identity, [a.address], 1), namespace, ttl))
         assert answer.registerResponse.status == status
@@ -190,7 +190,7 @@ async def test_a_flood_of_registrations_is_bounded_and_others_meet_all_the_same(
         answers = await say(point, flooder, *(registration(record, b"%d/%d" % (number, n)) for n in range(16)))
         if number == 4:
             break
-    assert {answer.registerResponse.status for answer in answers} == {Status.UNAVAILABLE}
+    assert {answer.registerResponse.status for answer in answers} == {ResponseStatus.UNAVAILABLE}
     assert len(point.server.registrations) == 8
     for peer in (a, b):
         await nursery.start(peer.run, point)
@@ -206,7 +206,7 @@ async def test_a_flood_of_registrations_is_bounded_and_others_meet_all_the_same(
         (MAX_BYTES + 1).to_bytes(3, "little"),
         b"\x05ab",
         b"\x03\xff\xff\xff",
-        encode_protobuf(Message(type=Kind.DISCOVER_RESPONSE)),
+        encode_protobuf(Message(type=MessageType.DISCOVER_RESPONSE)),
         encode_protobuf(Message(type=77)),
     ],
 )

@@ -23,14 +23,16 @@ from aggregation.method import ModelCodec
 from aggregation.param_space import ParamSpace, Segment
 from peer.config.swarm_file import LimitSettings, MethodSettings
 from peer.errors import ConfigError
-from peer.train.trainer.snapshots import Encoded
+from peer.train.trainer.snapshots import CodecFormat
 from tests.system.attacks import test_hostile_snapshots as stage_of
 from tests.system.attacks.test_hostile_snapshots import counter, stage, two_more_rounds, width
 from tests.waiting import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 BLOCK = 256
-CODED = msgspec.structs.replace(stage_of.SWARM, method=MethodSettings(batch_size=64, codec=Piece("block-quant")))
+CODED = msgspec.structs.replace(
+    stage_of.SWARM, method=MethodSettings(batch_size=64, codec=ComponentSpec("block-quant"))
+)
 
 
 def coded(width: int, *, scale: float = 0.01, level: int = 127, blocks: int | None = None) -> bytes:
@@ -97,7 +99,7 @@ async def test_a_codec_does_not_get_a_model_around_the_limit(tmp_path: Path, mon
 WIDTH = 40
 SPACE = ParamSpace([Segment("w", 0, (WIDTH,), "weight")])
 FORMS = {
-    name: Encoded(ModelCodec(codecs.build(name, params), SPACE))
+    name: CodecFormat(ModelCodec(codecs.build(name, params), SPACE))
     for name, params in {
         "block-quant": {"block": 16},
         "identity": {"dtype": "bfloat16"},

@@ -18,22 +18,22 @@ from safetensors.numpy import save
 
 from aggregation.codecs import registry as codecs
 from peer.config.swarm_file import MethodSettings, RoundSettings
-from peer.core.messages import Model, Queued, Want
-from peer.core.rounds.stream import MAX_WHOLES, Moved, Step
+from peer.core.messages import FileHeader, FileRequest, Queued
+from peer.core.rounds.stream import MAX_WHOLES, DeltaOffer, StreamDelta
 from peer.daemon import Daemon
 from peer.net.content.protocol import CONTENT_PROTOCOL
 from peer.net.link import MessageReader, encode_frame
-from peer.net.links import Received
+from peer.net.links import MessageReceived
 from peer.net.transport import Stream
 from peer.store.dag import Root, encode_root, root_digest
 from tests.system.attacks import test_hostile_snapshots as stage_of
 from tests.system.attacks.test_hostile_snapshots import Attacker, counter, stage, two_more_rounds, vector, width
 from tests.waiting import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 CODEC = {"name": "top-k", "ratio": 0.1}
 CHOCO = msgspec.structs.replace(
-    stage_of.SWARM, method=MethodSettings(batch_size=64, algorithm=Piece("choco", {"codec": CODEC}))
+    stage_of.SWARM, method=MethodSettings(batch_size=64, algorithm=ComponentSpec("choco", {"codec": CODEC}))
 )
 ELSEWHERE = b"e" * 32
 
@@ -59,16 +59,16 @@ class Liar(Attacker):
     def move(self, difference: bytes, *, state: bytes = ELSEWHERE, seq: int = 1, **step: Any) -> None:
         """Offer a whole copy, and the difference that is said to lead there from what all begin with."""
         whole = vector(width(self.victim), 0.01 * seq)
-        self._say(whole, seq, state, Step(self.initial, self.put(difference), len(difference)), **step)
+        self._say(whole, seq, state, StreamDelta(self.initial, self.put(difference), len(difference)), **step)
 
-    def _say(self, whole: bytes, seq: int, state: bytes, step: Step, **changes: Any) -> None:
+    def _say(self, whole: bytes, seq: int, state: bytes, step: StreamDelta, **changes: Any) -> None:
         send, self.links.send = self.links.send, lambda *_: True  # type: ignore[method-assign]  # the offer alone
         self.offer(whole, seq=seq)
         self.links.send = send  # type: ignore[method-assign]
         self.put(whole)
         assert self.offered is not None
         (peer,) = self.links.peers()
-        assert send(peer, Moved(self.offered, state, (msgspec.structs.replace(step, **changes),)))
+        assert send(peer, DeltaOffer(self.offered, state, (msgspec.structs.replace(step, **changes),)))
 
     @property
     def initial(self) -> bytes:
@@ -77,18 +77,18 @@ class Liar(Attacker):
         return self.victim.current.learning.progress.opened.initial
 
     async def _give(self, stream: Stream) -> None:
-        want = await MessageReader[Want](stream, Want).receive()
+        want = await MessageReader[FileRequest](stream, FileRequest).receive()
         assert want is not None
         answer, size_bytes, root_bytes = self.objects[want.sha256]
-        await stream.send_all(encode_frame(Model(want.request_id, want.sha256, size_bytes, root_bytes)) + answer)
+        await stream.send_all(encode_frame(FileHeader(want.request_id, want.sha256, size_bytes, root_bytes)) + answer)
         await stream.aclose()
 
     async def ask(self, digest: bytes) -> None:
         """Ask the victim for an object, and hang up."""
         (peer,) = self.links.peers()
         stream = await self.transport.open_stream(peer, CONTENT_PROTOCOL)
-        await stream.send_all(encode_frame(Want(1, digest)))
-        reader = MessageReader[Any](stream, Model | Queued)
+        await stream.send_all(encode_frame(FileRequest(1, digest)))
+        reader = MessageReader[Any](stream, FileHeader | Queued)
         while isinstance(await reader.receive(), Queued):
             pass  # the one before it has not noticed yet that we hung up
         await stream.aclose()
@@ -160,8 +160,8 @@ async def test_who_asks_for_whole_copies_without_end_loses_its_connection(
     monkeypatch.setattr(stage_of, "SWARM", patient)  # so that one copy stays the newest
     async with stage(tmp_path) as (daemon, attacker):
         assert isinstance(attacker, Liar)
-        await until(lambda: any(isinstance(_said(event), Moved) for event in attacker.heard))
-        whole = next(said.manifest.sha256 for event in attacker.heard if isinstance(said := _said(event), Moved))
+        await until(lambda: any(isinstance(_said(event), DeltaOffer) for event in attacker.heard))
+        whole = next(said.manifest.sha256 for event in attacker.heard if isinstance(said := _said(event), DeltaOffer))
         await until(lambda: whole in daemon.node.public)
         del daemon.node.public[whole]  # one copy a minute is for newcomers, and anybody may fetch it
         for _ in range(MAX_WHOLES):
@@ -175,4 +175,4 @@ async def test_who_asks_for_whole_copies_without_end_loses_its_connection(
 
 
 def _said(event: object) -> object:
-    return event.message if isinstance(event, Received) else None
+    return event.message if isinstance(event, MessageReceived) else None

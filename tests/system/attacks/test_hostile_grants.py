@@ -14,7 +14,7 @@ from peer.admission.statements import statements_in
 from peer.core.messages import Grant
 from peer.identity import public_key_of
 from peer.state.schema import TYPES
-from tests.core.admission.people import FOUNDER, Member, chain, charter, granted, person
+from tests.core.admission.people import FOUNDER, Member, chain, granted, person, rules
 
 ANN, EVE = person("ann"), person("eve")
 INVITER = granted(FOUNDER, EVE, may_invite=True)
@@ -24,14 +24,14 @@ INVITER = granted(FOUNDER, EVE, may_invite=True)
 def test_an_inviter_without_a_whole_key(inviter: bytes) -> None:
     """Such a grant in one record, or in the document of any member, would end the daemons of all."""
     grants = (INVITER, granted(EVE, ANN, inviter=inviter, invitation=b"i", uses=1))
-    reader = Member(FOUNDER, charter())
-    assert reader.judge.fault_of(ANN.public_key, grants) == "broken_chain"
+    reader = Member(FOUNDER, rules())
+    assert reader.policy.rejection_reason(ANN.public_key, grants) == "broken_chain"
     hostile = Member(
-        EVE, charter(), allowed={EVE.peer_id: grants, ANN.peer_id: grants}, admitted={(b"i", ANN.peer_id): 1}
+        EVE, rules(), allowed={EVE.peer_id: grants, ANN.peer_id: grants}, admitted={(b"i", ANN.peer_id): 1}
     )
     reader.bans = {EVE.peer_id}
-    reader.read(hostile, Member(ANN, charter(), allowed={ANN.peer_id: grants}, admitted={(b"i", EVE.peer_id): 1}))
-    assert reader.judge.fault_of(ANN.public_key, grants) == "broken_chain"
+    reader.read(hostile, Member(ANN, rules(), allowed={ANN.peer_id: grants}, admitted={(b"i", EVE.peer_id): 1}))
+    assert reader.policy.rejection_reason(ANN.public_key, grants) == "broken_chain"
 
 
 def packed(grants: tuple[Grant, ...]) -> str:
@@ -56,11 +56,11 @@ def test_whatever_documents_say_all_judge_alike_and_nothing_raises(
 ) -> None:
     people = (FOUNDER.peer_id, ANN.peer_id, EVE.peer_id)
     statements = {peer: statements_in(document) for peer, document in zip(people, said, strict=True)}
-    judges = [Member(one, charter()).judge for one in (FOUNDER, ANN)]
+    judges = [Member(one, rules()).policy for one in (FOUNDER, ANN)]
     judges[0].read(statements, people)
     judges[1].read(dict(reversed(statements.items())), people[::-1])
     grants = (INVITER, granted(EVE, ANN, 5, invitation=bytes(16), uses=1, inviter=FOUNDER.public_key))
     assert judges[0].banned == judges[1].banned
-    assert judges[0].fault_of(ANN.public_key, grants) == judges[1].fault_of(ANN.public_key, grants)
+    assert judges[0].rejection_reason(ANN.public_key, grants) == judges[1].rejection_reason(ANN.public_key, grants)
     for peer in judges[0].banned:
         assert public_key_of(peer), "who is banned has a key"

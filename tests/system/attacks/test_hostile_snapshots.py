@@ -30,8 +30,8 @@ from peer.config.peer_file import (
 )
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
 from peer.control.server import ControlAddress
-from peer.core.layouts import Layout, TensorForm
-from peer.core.messages import Hello, Manifest, Model, Offer, PeerRecord, Records, Want
+from peer.core.layouts import ModelLayout, TensorSpec
+from peer.core.messages import FileHeader, FileRequest, Hello, Manifest, Offer, PeerRecord, Records
 from peer.core.rounds.exchange import ExchangeCore
 from peer.daemon import Daemon
 from peer.identity import Identity, signed
@@ -47,13 +47,13 @@ from peer.store.content import ContentStore
 from peer.store.dag import Root, encode_root, root_digest
 from tests.doubles.inline_executor import InlineExecutor
 from tests.waiting import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 GUARD_S = 60  # only reached when something hangs
 SWARM = SwarmFile(
     name="attacked",
-    task=Piece("digits-mlp", {"hidden": 8}),
-    topology=Piece("complete"),
+    task=ComponentSpec("digits-mlp", {"hidden": 8}),
+    topology=ComponentSpec("complete"),
     method=MethodSettings(batch_size=64),
     rounds=RoundSettings(deadline_s=0.2, quorum=1.0, start_members=2),
 )
@@ -150,10 +150,10 @@ class Attacker:
         assert self.links.send(peer, Offer(self.offered))
 
     async def _give(self, stream: Stream) -> None:
-        want = await MessageReader[Want](stream, Want).receive()
+        want = await MessageReader[FileRequest](stream, FileRequest).receive()
         assert want is not None
         assert self.offered is not None
-        head = Model(want.request_id, self.offered.sha256, self.offered.size_bytes, self.root_bytes)
+        head = FileHeader(want.request_id, self.offered.sha256, self.offered.size_bytes, self.root_bytes)
         await stream.send_all(encode_frame(head) + self.answer)
         await stream.aclose()
 
@@ -215,13 +215,15 @@ async def test_bad_snapshot_costs_its_sender_the_connection_and_nothing_else(
     ("answer", "said"),
     [
         (None, "cannot name the tensor"),
-        (Layout(b"o" * 32, (TensorForm("\x1b[2J", (1,), "bias"),)), r"\x1b[2J [1] exists"),
+        (ModelLayout(b"o" * 32, (TensorSpec("\x1b[2J", (1,), "bias"),)), r"\x1b[2J [1] exists"),
     ],
     ids=["an older version", "a hostile name"],
 )
-async def test_another_layout_is_not_mixed_and_costs_no_link(tmp_path: Path, answer: Layout | None, said: str) -> None:
+async def test_another_layout_is_not_mixed_and_costs_no_link(
+    tmp_path: Path, answer: ModelLayout | None, said: str
+) -> None:
     async def reply(stream: Stream) -> None:
-        await MessageReader[Layout](stream, Layout).receive()
+        await MessageReader[ModelLayout](stream, ModelLayout).receive()
         await stream.send_all(encode_frame(answer))
         await stream.aclose()
 

@@ -26,10 +26,10 @@ from peer import identity
 from peer.admission.keyring import MembershipCard, read_card
 from peer.admission.statements import statements_in
 from peer.core.admission.grants import Invitation
-from peer.core.admission.messages import JoinAnswer, Knock, Place, Welcome
+from peer.core.admission.messages import JoinAccepted, JoinAnswer, JoinRequest, MemberAddress
 from peer.core.admission.ticket import PREFIX, Ticket, TicketError, read_ticket, ticket_text
 from peer.core.membership.swim import Ping, Suspicion
-from peer.core.merge.group import Joined, Part
+from peer.core.merge.group import MergePart, MergePromise
 from peer.core.messages import Grant, Hello, Manifest, Offer, PeerRecord
 from peer.core.modest.messages import ModelHeader, ModelRef, ViewEntry
 from peer.core.replication.chains import START, Entries, Envelope
@@ -39,7 +39,7 @@ from peer.core.routing.kademlia_records import RecordError, SwarmPointer, decode
 from peer.core.wire import AnyMessage
 from peer.errors import ConfigError, FramingError, IdentityError, RootError
 from peer.identity import Identity, public_key_of
-from peer.net.admission.joining import PrivateGreeting, cipher_of, word_of
+from peer.net.admission.joining import PrivateGreeting, cipher_of, hello_token
 from peer.net.dht import wire as dht
 from peer.net.discovery import mdns, rendezvous
 from peer.net.link import MessageReader, encode_frame
@@ -52,7 +52,7 @@ from peer.store import dag
 from peer.store import dag as cid
 from peer.store import dag as dag_cbor
 from peer.store.address_book import AddressBook
-from peer.store.tensor_file import Layout, TensorShape, layout_of
+from peer.store.tensor_file import FileLayout, TensorShape, layout_of
 from tests.state.authors import Author
 
 TROUBLES = (
@@ -101,12 +101,14 @@ SAID = packed(
     Offer(MANIFEST),
     Ping(1, RECORD, Suspicion(A.public_key, HASH, B.public_key, 1, 2)),
     ModelHeader(ModelRef(3, "trained", A.peer_id, HASH), (ViewEntry(A.peer_id, 4, 2),)),
-    Joined(HASH, 1, HASH, 1, (Part(A.peer_id, HASH),)),
+    MergePromise(HASH, 1, HASH, 1, (MergePart(A.peer_id, HASH),)),
     Entries((Envelope(HASH, A.public_key, 1, START, 7, is_checkpoint=False, body=b"\0\0"),), is_answer=True),
 )
 INVITATION = Invitation(B.public_key, A.public_key, 2, 99)
-TICKET = Ticket(HASH, "name", (Place(A.public_key, ADDRESSES[:1]),), INVITATION, B.seed)
-AT_THE_DOOR = packed(Knock(HASH, INVITATION, b"p" * 64), Welcome(b"[swarm]", (GRANT,), HASH, TICKET.places, (1, 2)))
+TICKET = Ticket(HASH, "name", (MemberAddress(A.public_key, ADDRESSES[:1]),), INVITATION, B.seed)
+AT_THE_DOOR = packed(
+    JoinRequest(HASH, INVITATION, b"p" * 64), JoinAccepted(b"[swarm]", (GRANT,), HASH, TICKET.places, (1, 2))
+)
 GRANTS = msgspec.msgpack.encode([fields(GRANT)])
 CARD = msgspec.json.encode({**msgspec.to_builtins(MembershipCard(door_key=HASH, grants=(GRANT,))), "new": None})
 
@@ -122,19 +124,19 @@ ROOT = dag.Root(
     parent=HASH,
 )
 ROOTS = (dag.encode_root(ROOT), dag.encode_root(dag.sign_root(A, ROOT)))
-TENSORS = Layout({"x": TensorShape("F32", (3,)), "y": TensorShape("I64", (2, 1))})
+TENSORS = FileLayout({"x": TensorShape("F32", (3,)), "y": TensorShape("I64", (2, 1))})
 HEADER = b'{"__metadata__":{"a":"b"},"x":{"dtype":"F32","shape":[3],"data_offsets":[0,12],"new":null}}'
 
 CONTACT = Contact(A.peer_id, ADDRESSES)
 ASKED = tuple(
     dht.encode(dht.KadMessage(kind, HASH, value, closer=(CONTACT,), providers=(CONTACT,)))
-    for kind, value in ((dht.Kind.GET_PROVIDERS, None), (dht.Kind.PUT_VALUE, b"value"))
+    for kind, value in ((dht.KadMessageType.GET_PROVIDERS, None), (dht.KadMessageType.PUT_VALUE, b"value"))
 )
 with pytest.MonkeyPatch.context() as quick:
     quick.setattr(identity, "SCRYPT_LOG2_N", 1)
     KEYS = tuple(identity.seal(A.seed, A.public_key, passphrase) for passphrase in (None, "passphrase"))
 POINTER = encode_pointer(SwarmPointer(HASH, HASH, A.public_key, 1, 2, 3))
-REGISTER = rendezvous.Message(type=rendezvous.Kind.REGISTER)
+REGISTER = rendezvous.Message(type=rendezvous.MessageType.REGISTER)
 REGISTER.register.record = SEALED = rendezvous.seal(A, WHOLE, 5)
 CONNECT = relay.HopMessage(type=relay.HopMessage.CONNECT, peer=NamedPeer(id=b"\0\x24" + HASH, addrs=[HASH]))
 
@@ -201,7 +203,7 @@ def layout(path: Path) -> None:
 def update(body: bytes) -> None:
     """Have an entry of an author judged, which follows others, or stands for all of them."""
     for is_checkpoint in (False, True):
-        fault = author.documents.fault_in(author.entry(body, is_checkpoint=is_checkpoint))
+        fault = author.documents.rejection_for(author.entry(body, is_checkpoint=is_checkpoint))
         assert " " not in fault
 
 
@@ -219,10 +221,10 @@ def statement(data: bytes) -> None:
 
 def hello(data: bytes) -> None:
     """Greet somebody who has the door key and shows this."""
-    door = PrivateGreeting(lambda: (HASH,), A.peer_id, own_grants=tuple, fault_of=lambda member, grants: "")
-    word, nonce = word_of(HASH, B.peer_id, A.peer_id), b"n" * 12
+    door = PrivateGreeting(lambda: (HASH,), A.peer_id, own_grants=tuple, rejection_reason=lambda member, grants: "")
+    word, nonce = hello_token(HASH, B.peer_id, A.peer_id), b"n" * 12
     for credentials in (data, nonce + cipher_of(HASH).encrypt(nonce, data, word)):
-        assert door.fault_in(Hello(word, credentials=credentials), B.peer_id) in ("", "not_a_member")
+        assert door.rejection_for(Hello(word, credentials=credentials), B.peer_id) in ("", "not_a_member")
 
 
 def address(data: bytes) -> None:
@@ -277,7 +279,7 @@ PARSERS = {
     "frames": Parser(
         reads(lambda stream: MessageReader(stream).receive()), (encode_frame(Offer(MANIFEST)),), (FramingError,)
     ),
-    "knocks": Parser(messages(Knock), AT_THE_DOOR[:1], (FramingError,)),
+    "knocks": Parser(messages(JoinRequest), AT_THE_DOOR[:1], (FramingError,)),
     "answers to knocks": Parser(messages(JoinAnswer), AT_THE_DOOR[1:], (FramingError,)),
     "updates": Parser(update, (UPDATE, CHECKPOINT)),
     "statements": Parser(statement, (GRANTS,)),
@@ -310,7 +312,7 @@ PARSERS = {
         (FramingError,),
     ),
     "hole punching": Parser(
-        reads(punch.receive), (punch.encode(punch.Message("connect", ADDRESSES)),), (FramingError,)
+        reads(punch.receive), (punch.encode(punch.PunchMessage("connect", ADDRESSES)),), (FramingError,)
     ),
     "mdns": Parser(packet, (mdns.question(SERVICE), mdns.answer(SERVICE, "other", "203.0.113.7", WHOLE))),
     "nat-pmp": Parser(

@@ -26,11 +26,11 @@ from peer.config.peer_file import (
     TrainSettings,
 )
 from peer.config.swarm_file import swarm_id
-from peer.core.admission.messages import Knock, Refused
-from peer.core.layouts import Layout
+from peer.core.admission.messages import JoinRejected, JoinRequest
+from peer.core.layouts import ModelLayout
 from peer.core.membership.swim import Ping
-from peer.core.merge.secret_member import Attempt, Question, Start
-from peer.core.messages import Goodbye, Grant, Hello, PeerRecord, Records, Want
+from peer.core.merge.secret_member import MergeAttempt, MergeRequest, StartAttempt
+from peer.core.messages import FileRequest, Goodbye, Grant, Hello, PeerRecord, Records
 from peer.core.routing.kademlia_records import swarm_topic
 from peer.daemon import Daemon
 from peer.errors import NetError
@@ -87,13 +87,13 @@ async def daemon(tmp_path: Path, nursery: trio.Nursery) -> AsyncIterator[Daemon]
 
 
 def rendezvous_question(name: bytes) -> bytes:
-    question = rendezvous.Message(type=rendezvous.Kind.DISCOVER)
+    question = rendezvous.Message(type=rendezvous.MessageType.DISCOVER)
     question.discover.ns = namespace_of(name).encode()
     return encode_protobuf(question)
 
 
 def dht_question() -> bytes:
-    kind = dht_wire.Kind.GET_PROVIDERS
+    kind = dht_wire.KadMessageType.GET_PROVIDERS
     return dht_wire.encode(dht_wire.KadMessage(kind, key=b"\x12\x20" + swarm_topic(ID)))
 
 
@@ -107,12 +107,12 @@ OURS = {
     # protocol: (what the stranger says, all that it may hear)
     LINK_PROTOCOL: (encode_frame(Hello(ID)), encode_frame(Goodbye("not_a_member"))),
     MOVE_PROTOCOL: (encode_frame(Hello(ID)), encode_frame(Goodbye("not_a_member"))),
-    JOIN_PROTOCOL: (encode_frame(Knock(ID)), encode_frame(Refused("not_invited"))),
+    JOIN_PROTOCOL: (encode_frame(JoinRequest(ID)), encode_frame(JoinRejected("not_invited"))),
     PROBE_PROTOCOL: (ping, b""),
-    CONTENT_PROTOCOL: (encode_frame(Want(1, MODEL_DIGEST)), b""),
+    CONTENT_PROTOCOL: (encode_frame(FileRequest(1, MODEL_DIGEST)), b""),
     DHT_PROTOCOL: (dht_question(), b""),
-    LAYOUT_PROTOCOL: (encode_frame(Layout(bytes(32))), b""),
-    QUESTION_PROTOCOL: (encode_frame(Question(0, Attempt(1, FRIEND.peer_id), Start(()))), b""),
+    LAYOUT_PROTOCOL: (encode_frame(ModelLayout(bytes(32))), b""),
+    QUESTION_PROTOCOL: (encode_frame(MergeRequest(0, MergeAttempt(1, FRIEND.peer_id), StartAttempt(()))), b""),
 }
 OF_LIBP2P = {
     # protocol: what the stranger says; it may hear of the daemon itself, and nothing of its swarm

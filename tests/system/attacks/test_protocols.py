@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from peer.core.messages import Chunks, Get, Hello, Model, Queued, Refuse, Seen, Want
+from peer.core.messages import ChunkRequest, Chunks, FileHeader, FileRefused, FileRequest, Hello, OfferAck, Queued
 from peer.errors import FetchError, NetError
 from peer.net.content.protocol import CONTENT_PROTOCOL, DEFAULT_BOUNDS, SPARE_CHUNKS
 from peer.net.link import LINK_PROTOCOL, MessageReader, encode_frame
@@ -32,9 +32,9 @@ async def until_closed(stream) -> None:
         (FOUR_GIGABYTES, "frame_too_long", False),
         (HELLO + FOUR_GIGABYTES, "frame_too_long", False),
         (HELLO + b"\x00\x00\x00\x04abcd", "bad_message", False),
-        (HELLO + encode_frame(Want(1, bytes(32))), "bad_message", False),
+        (HELLO + encode_frame(FileRequest(1, bytes(32))), "bad_message", False),
         (HELLO + HELLO, "bad_message", False),
-        (encode_frame(Seen(1)), "no_hello", False),
+        (encode_frame(OfferAck(1)), "no_hello", False),
         (encode_frame(Hello(bytes([1]) * 32)), "wrong_swarm", False),
         (encode_frame(Hello(SWARM, version=9)), "wrong_version", False),
         (b"", "stalled", True),
@@ -69,7 +69,7 @@ async def test_a_link_that_falls_silent_ends_without_a_fault(stage, data):
 
 # On the content protocol, as the one who asks
 
-WANT = encode_frame(Want(1, DIGEST))
+WANT = encode_frame(FileRequest(1, DIGEST))
 
 
 @pytest.mark.parametrize(
@@ -77,17 +77,17 @@ WANT = encode_frame(Want(1, DIGEST))
     [
         (FOUR_GIGABYTES, "frame_too_long"),
         (b"\x00\x00\x00\x02{}", "bad_message"),
-        (encode_frame(Seen(1)), "bad_message"),
-        (encode_frame(Get(0, 1)), "unexpected_message"),
+        (encode_frame(OfferAck(1)), "bad_message"),
+        (encode_frame(ChunkRequest(0, 1)), "unexpected_message"),
         (b"", "stalled"),
         (WANT[:20], "stalled"),
         (WANT + WANT, "unexpected_message"),
         (WANT + FOUR_GIGABYTES, "frame_too_long"),
         (WANT + encode_frame(Chunks(0, 1)), "bad_message"),
-        (WANT + encode_frame(Get(0, 0)), "bad_request"),
-        (WANT + encode_frame(Get(0, 3)), "bad_request"),
-        (WANT + encode_frame(Get(2, 1)), "bad_request"),
-        (WANT + encode_frame(Get(2**53, 2**53)), "bad_request"),
+        (WANT + encode_frame(ChunkRequest(0, 0)), "bad_request"),
+        (WANT + encode_frame(ChunkRequest(0, 3)), "bad_request"),
+        (WANT + encode_frame(ChunkRequest(2, 1)), "bad_request"),
+        (WANT + encode_frame(ChunkRequest(2**53, 2**53)), "bad_request"),
     ],
 )
 async def test_a_bad_question_costs_the_stream(stage, data, fault):
@@ -105,7 +105,7 @@ async def test_a_receiver_that_does_not_read_costs_the_stream(stage):
     with stage.one_fault("stalled"):
         await stage.attacker.dial(stage.victim.address)
         stream = await stage.attacker.open_stream(stage.victim.peer_id, CONTENT_PROTOCOL)
-        await stream.send_all(WANT + 50 * encode_frame(Get(0, 1)))
+        await stream.send_all(WANT + 50 * encode_frame(ChunkRequest(0, 1)))
         await until(lambda: stage.victim.server.num_uploads == 1)
         await stage.honest_peer_goes_on()
         await stage.counted("stalled")
@@ -116,7 +116,7 @@ async def test_one_who_asks_for_the_same_again_and_again_gets_it_so_many_times_o
     with stage.one_fault("too_many_requests"):
         await stage.attacker.dial(stage.victim.address)
         stream = await stage.attacker.open_stream(stage.victim.peer_id, CONTENT_PROTOCOL)
-        await stream.send_all(WANT + 200 * encode_frame(Get(1, 1)))
+        await stream.send_all(WANT + 200 * encode_frame(ChunkRequest(1, 1)))
         await stage.honest_peer_goes_on()
         await until_closed(stream)
         await stage.counted("too_many_requests")
@@ -132,10 +132,10 @@ async def test_requests_beyond_the_bounds_wait_in_line_and_then_are_told_busy(st
     answers = []
     for stream in streams:
         await stream.send_all(WANT)
-        answers.append(await MessageReader(stream, Model | Refuse | Queued).receive())
+        answers.append(await MessageReader(stream, FileHeader | FileRefused | Queued).receive())
     kinds = [type(answer) for answer in answers]
     most, line = DEFAULT_BOUNDS.num_places_per_peer, DEFAULT_BOUNDS.max_waiting_per_peer
-    assert kinds == [Model] * most + [Queued] * line + [Refuse] * (len(streams) - most - line)
+    assert kinds == [FileHeader] * most + [Queued] * line + [FileRefused] * (len(streams) - most - line)
     assert answers[-1].reason == "busy"
     await stage.honest_peer_goes_on()
 
@@ -149,7 +149,7 @@ SIZE, ROOT_BYTES = len(DATA), len(BLOCK)
 def header(request_id=None, sha256=DIGEST, size_bytes=SIZE, root_bytes=ROOT_BYTES):
     def make(want):
         number = want.request_id if request_id is None else request_id
-        return encode_frame(Model(number, sha256, size_bytes, root_bytes)) + BLOCK
+        return encode_frame(FileHeader(number, sha256, size_bytes, root_bytes)) + BLOCK
 
     return make
 
@@ -171,7 +171,7 @@ def chunks(first, count, *bodies):
         (header(), chunks(1, 1, CHUNKS[1]), "unsolicited"),
         (header(), chunks(0, 3, *CHUNKS), "unsolicited"),
         (header(), chunks(0, 2**53), "unsolicited"),
-        (header(), encode_frame(Refuse(1, "x")), "unsolicited"),
+        (header(), encode_frame(FileRefused(1, "x")), "unsolicited"),
         (header(), b"", "cut_short"),
         (lambda want: chunks(0, 1, CHUNKS[0]), b"", "unsolicited"),
         (lambda want: FOUR_GIGABYTES, b"", "frame_too_long"),
@@ -180,7 +180,7 @@ def chunks(first, count, *bodies):
 )
 async def test_a_bad_answer_is_recognised(stage, head, body, kind):
     async def give(stream):
-        reader = MessageReader(stream, Want | Get)
+        reader = MessageReader(stream, FileRequest | ChunkRequest)
         await stream.send_all(head(await reader.receive()))
         with trio.move_on_after(0.2):  # a request comes only after a sound header
             await reader.receive()
@@ -195,7 +195,7 @@ async def test_an_answer_that_stalls_ends(stage, size):
     """Before the header, inside of it, inside the root block, and inside a chunk."""
 
     async def give_in_part(stream):
-        want = await MessageReader(stream, Want).receive()
+        want = await MessageReader(stream, FileRequest).receive()
         await stream.send_all((header()(want) + chunks(0, 2, *CHUNKS))[:size])
         await trio.sleep_forever()
 
@@ -208,7 +208,7 @@ async def test_a_flood_of_chunks_stays_in_the_window(stage):
 
     async def flood(stream):
         nonlocal sent_bytes
-        want = await MessageReader(stream, Want).receive()
+        want = await MessageReader(stream, FileRequest).receive()
         await stream.send_all(header()(want) + chunks(0, 2, *CHUNKS))
         while True:
             await stream.send_all(bytes(65536))

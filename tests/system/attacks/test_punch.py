@@ -10,15 +10,15 @@ from peer.core.routing.hole_punching import (
     MAX_ANSWERS_PER_PEER,
     MAX_DIALS,
     MAX_HOSTS,
-    Budget,
+    PacketBudget,
     PunchRole,
-    shots,
+    punch_methods,
     targets,
 )
 from peer.errors import NetError
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.nat import punch_attempt
-from peer.net.nat.punch import IDLE_S, MAX_BYTES, PROTOCOL, Message, encode, propose
+from peer.net.nat.punch import IDLE_S, MAX_BYTES, PROTOCOL, PunchMessage, encode, propose
 from tests.net.nat.punch.stage import Scene
 from tests.waiting import until
 
@@ -38,10 +38,10 @@ async def scene(nursery):
     "sent",
     [
         b"\x05hello",
-        encode(Message("sync")),
+        encode(PunchMessage("sync")),
         bytes([MAX_BYTES + 1 & 0x7F | 0x80, MAX_BYTES + 1 >> 7]),
         b"\xff\xff\xff\xff",
-        encode(Message("connect", tuple(HONEST))) * 2,
+        encode(PunchMessage("connect", tuple(HONEST))) * 2,
     ],
 )
 async def test_garbage_costs_the_stream_and_is_counted(autojump_clock, scene, nursery, sent):
@@ -108,7 +108,7 @@ async def test_a_punch_costs_a_bounded_number_of_packets(autojump_clock, monkeyp
         await trio.lowlevel.checkpoint()
 
     monkeypatch.setattr(punch_attempt, "_connect", refused)
-    budget = Budget()
+    budget = PacketBudget()
 
     class Always:
         def uniform(self, a: float, b: float) -> float:
@@ -117,7 +117,7 @@ async def test_a_punch_costs_a_bounded_number_of_packets(autojump_clock, monkeyp
     opener = punch_attempt.Opener(lambda family, ip: ("0.0.0.0", 4001), budget, Always())
     aims = targets([f"/ip4/25.9.0.{i}/tcp/22" for i in range(1, 20)], [], [])
     async with trio.open_nursery() as nursery:
-        for shot in shots(PunchRole.CLIENT, aims):
+        for shot in punch_methods(PunchRole.CLIENT, aims):
             nursery.start_soon(opener.open, shot.target.endpoint, PunchRole.CLIENT)
     assert len(dialed) == MAX_DIALS
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peer.core.routing.relaying import RelayLimits
-from peer.net.content.protocol import Pace
+from peer.net.content.protocol import TransferDeadlines
 from peer.net.transport import Limits
 from tests.net.stack.relay.conftest import reserve, start
 from tests.system.attacks.conftest import DATA, Peer
@@ -16,7 +16,7 @@ async def test_a_model_goes_through_a_relay(start, nursery, tmp_path):
     """Links, and everything that rests on them, need not know how their bytes travel."""
     relay = await start(relays=RelayLimits(bytes_per_s=0))
     one, other = Peer(tmp_path, Limits()), Peer(tmp_path, Limits())
-    one.fetcher._pace = other.server._pace = Pace()  # that of real peers: this is no attack
+    one.fetcher._pace = other.server._pace = TransferDeadlines()  # that of real peers: this is no attack
     for peer in (one, other):
         await nursery.start(peer.run)
     await reserve(other.transport, relay)

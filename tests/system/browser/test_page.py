@@ -18,7 +18,7 @@ from peer.store.pause import Pause, PauseFile
 from tests.page.a_view import GAIN, MARKUP, a_view, history
 from tests.page.browser import PROGRAM, Browser, running_browser
 from tests.waiting import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(PROGRAM is None, reason="there is no Chromium")]
 
@@ -115,7 +115,7 @@ async def test_it_invites_pauses_and_downloads(tmp_path: Path, nursery: trio.Nur
             raise StoreError("no model yet")
         return folder / "model.zip"
 
-    swarm = SwarmFile(name="heart", task=Piece("table"))
+    swarm = SwarmFile(name="heart", task=ComponentSpec("table"))
     actions = page_actions(tmp_path, swarm, lambda terms: f"murmur1for{terms.uses}", pauses)._replace(export=export)
     page = Page(lambda: a_view(waiting_for=pauses.reason), history, actions)
     await nursery.start(page.run)

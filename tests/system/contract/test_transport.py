@@ -558,7 +558,7 @@ async def test_a_peer_speaks_what_the_door_lets_it(start):
 
     for protocol in ("/private/1", "/public/1"):
         server.set_handler(protocol, hear)
-    server.door = lambda peer, protocol: protocol == "/public/1" or peer == friend.peer_id
+    server.protocol_filter = lambda peer, protocol: protocol == "/public/1" or peer == friend.peer_id
     for visitor, protocol, answer in [
         (friend, "/private/1", b"yes"),
         (stranger, "/public/1", b"yes"),

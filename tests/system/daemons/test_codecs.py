@@ -12,7 +12,7 @@ from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSett
 from peer.store.tensor_file import snapshot_size
 from tests.processes.whole_run import until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 HIDDEN = 256
@@ -22,10 +22,12 @@ ROUNDS = 8
 def test_they_learn_with_a_quarter_of_the_bytes(tmp_path: Path) -> None:
     file = SwarmFile(
         name="coded",
-        task=Piece("digits-mlp", {"hidden": HIDDEN}),
-        topology=Piece("complete"),
-        protocol=Piece("rounds", {"overlap": 0.5}),
-        method=MethodSettings(codec=Piece("block-quant"), step=Piece("sgd", {"lr": 0.2, "momentum": 0.5})),
+        task=ComponentSpec("digits-mlp", {"hidden": HIDDEN}),
+        topology=ComponentSpec("complete"),
+        protocol=ComponentSpec("rounds", {"overlap": 0.5}),
+        method=MethodSettings(
+            codec=ComponentSpec("block-quant"), step=ComponentSpec("sgd", {"lr": 0.2, "momentum": 0.5})
+        ),
         rounds=RoundSettings(total=ROUNDS, start_members=4, quorum=1.0, deadline_s=GUARD_S),
         membership=MembershipSettings(probe_interval_s=2.0, probe_timeout_s=1.0),
     )

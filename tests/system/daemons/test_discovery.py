@@ -10,7 +10,7 @@ from netsim.local_swarm import LocalDaemon, LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSettings, SwarmFile
 from tests.processes.whole_run import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
@@ -23,8 +23,8 @@ def num_members(daemon: LocalDaemon) -> int:
 def test_swarm_outlives_its_bootstrap_peer_and_a_restarted_member_finds_it_in_its_address_book(tmp_path: Path) -> None:
     file = SwarmFile(
         name="discovery",
-        task=Piece("digits-mlp", {"hidden": 8}),
-        topology=Piece("ring"),
+        task=ComponentSpec("digits-mlp", {"hidden": 8}),
+        topology=ComponentSpec("ring"),
         method=MethodSettings(),
         rounds=RoundSettings(total=1),
         membership=MembershipSettings(probe_interval_s=0.5, probe_timeout_s=0.25),

@@ -13,7 +13,7 @@ from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import RoundSettings, SwarmFile
 from tests.elsewhere import missing_names
 from tests.processes.whole_run import run_to_the_end
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
 
@@ -25,7 +25,7 @@ def test_they_mix_the_models_that_they_receive(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
     file = SwarmFile(
         name="elsewhere",
-        task=Piece("digits-mlp", {"hidden": 8}),
+        task=ComponentSpec("digits-mlp", {"hidden": 8}),
         rounds=RoundSettings(total=1, start_members=2, quorum=1.0, deadline_s=30.0),
     )
     with LocalSwarm(tmp_path / "peers", file, 2, data=DataSettings()) as swarm:

@@ -19,7 +19,7 @@ from netsim.experiments.report.page import write_report
 from netsim.results.run_folder import read_run
 from netsim.scenario.reading import read_scenario
 from netsim.virtual.run import run_scenario
-from peer.control.client import NoAnswerError, ask
+from peer.control.client import NoAnswerError, http_get
 from peer.status.device import Status
 from tests.netsim.emulation.scenarios import happening, of_a_team, small
 from tests.netsim.experiments.inline import leave_out_plots
@@ -82,7 +82,7 @@ def statuses(folder: Path) -> list[Status]:
     found = []
     for socket in sorted(folder.glob("murmuration-*/*/control.sock")):
         try:
-            found.append(msgspec.json.decode(ask(socket, "/status"), type=Status))
+            found.append(msgspec.json.decode(http_get(socket, "/status"), type=Status))
         except (NoAnswerError, msgspec.DecodeError):
             return []
     return found

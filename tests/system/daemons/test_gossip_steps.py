@@ -11,7 +11,7 @@ from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from tests.processes.whole_run import run_to_the_end
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 ROUNDS, GOSSIP_STEPS = 4, 3
@@ -20,11 +20,11 @@ ROUNDS, GOSSIP_STEPS = 4, 3
 def test_models_come_together_within_a_round(tmp_path: Path) -> None:
     file = SwarmFile(
         name="often",
-        task=Piece("digits-mlp", {"hidden": 16}),
-        topology=Piece("ring"),
+        task=ComponentSpec("digits-mlp", {"hidden": 16}),
+        topology=ComponentSpec("ring"),
         method=MethodSettings(
-            step=Piece("sam", {"lr": 0.1, "momentum": 0.9, "rho": 0.05}),
-            algorithm=Piece("accelerated-gossip", {"second_eigenvalue": 0.6}),
+            step=ComponentSpec("sam", {"lr": 0.1, "momentum": 0.9, "rho": 0.05}),
+            algorithm=ComponentSpec("accelerated-gossip", {"second_eigenvalue": 0.6}),
             gossip_steps=GOSSIP_STEPS,
         ),
         rounds=RoundSettings(total=ROUNDS, start_members=5, quorum=1.0, deadline_s=GUARD_S),

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from peer.admission.keyring import MembershipCard, read_card, write_card
-from peer.control.client import ask
+from peer.control.client import http_get
 from peer.core.admission.ticket import Ticket, read_ticket, ticket_text
 from tests.processes.devices import LISTEN, Devices
 from tests.wording import mentions
@@ -72,7 +72,7 @@ def no_secret_is_written_anywhere(devices: Devices, names: tuple[str, ...], tick
     spellings = [spelling for secret in (read_ticket(ticket).secret, card.door_key) for spelling in spelled(secret)]
     for name in names:
         process = devices.processes[name].pid
-        status = ask(devices.folder / name / "control.sock", "/status").decode()
+        status = http_get(devices.folder / name / "control.sock", "/status").decode()
         for place in (devices.log(name), status, Path(f"/proc/{process}/cmdline").read_text()):
             assert not [spelling for spelling in (ticket, ticket[-60:], *spellings) if spelling in place]
         assert "Traceback" not in devices.log(name)

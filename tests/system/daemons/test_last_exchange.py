@@ -15,7 +15,7 @@ from netsim.local_swarm import LocalDaemon, LocalSwarm, log_events
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from tests.processes.whole_run import is_done, until, until_done
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
@@ -33,10 +33,10 @@ def is_merging(daemon: LocalDaemon) -> bool:
 def test_all_end_with_the_same_model_though_one_is_killed_meanwhile(tmp_path: Path) -> None:
     file = SwarmFile(
         name="last",
-        task=Piece("digits-mlp", {"hidden": 16}),
-        topology=Piece("ring"),
-        protocol=Piece("rounds", {"schedule": {"name": "every", "rounds": 4}, "group": True}),
-        method=MethodSettings(step=Piece("sgd", {"lr": 0.1, "momentum": 0.9})),
+        task=ComponentSpec("digits-mlp", {"hidden": 16}),
+        topology=ComponentSpec("ring"),
+        protocol=ComponentSpec("rounds", {"schedule": {"name": "every", "rounds": 4}, "group": True}),
+        method=MethodSettings(step=ComponentSpec("sgd", {"lr": 0.1, "momentum": 0.9})),
         rounds=RoundSettings(total=6, start_members=5, deadline_s=15.0),
     )
     with LocalSwarm(tmp_path / "peers", file, 5, data=DataSettings()) as swarm:
@@ -71,9 +71,9 @@ def has_given(daemon: LocalDaemon) -> bool:
 def test_nobody_has_the_model_of_another_one_though_one_is_killed_meanwhile(tmp_path: Path) -> None:
     file = SwarmFile(
         name="secret",
-        task=Piece("digits-mlp", {"hidden": 16}),
-        protocol=Piece("rounds", {"group": True, "secret": True}),
-        method=MethodSettings(step=Piece("sgd", {"lr": 0.1, "momentum": 0.9})),
+        task=ComponentSpec("digits-mlp", {"hidden": 16}),
+        protocol=ComponentSpec("rounds", {"group": True, "secret": True}),
+        method=MethodSettings(step=ComponentSpec("sgd", {"lr": 0.1, "momentum": 0.9})),
         rounds=RoundSettings(total=3, start_members=4, deadline_s=5.0),
     )
     with LocalSwarm(tmp_path / "peers", file, 4, data=DataSettings()) as swarm:

@@ -19,7 +19,7 @@ from peer.store.snapshots import SnapshotStore
 from tests.processes.whole_run import is_done, until, until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import is_alive
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
 
@@ -27,8 +27,8 @@ pytestmark = pytest.mark.processes
 def swarm_file(rounds: int, start_members: int, deadline_s: float, method: MethodSettings) -> SwarmFile:
     return SwarmFile(
         name="processes",
-        task=Piece("digits-mlp", {"hidden": 8}),
-        topology=Piece("complete"),
+        task=ComponentSpec("digits-mlp", {"hidden": 8}),
+        topology=ComponentSpec("complete"),
         method=method,
         rounds=RoundSettings(total=rounds, start_members=start_members, quorum=1.0, deadline_s=deadline_s),
         membership=MembershipSettings(probe_interval_s=0.5, probe_timeout_s=0.25),
@@ -121,7 +121,7 @@ def test_first_interrupt_saves_and_second_ends_at_once(make_swarm: Callable[...,
     assert daemon.process is not None
     daemon.process.send_signal(signal.SIGINT)
     assert daemon.process.wait(GUARD_S) == 0
-    checkpoint = SnapshotStore(daemon.folder / "state" / "snapshots", max_bytes=10**9).newest_sound("checkpoint")
+    checkpoint = SnapshotStore(daemon.folder / "state" / "snapshots", max_bytes=10**9).newest_intact("checkpoint")
     assert checkpoint is not None
     assert checkpoint.header.round >= 1
 
@@ -186,9 +186,9 @@ def test_relay_without_trainer_introduces_peers_to_each_other(make_swarm: Callab
 def test_daemons_run_a_whole_method(make_swarm: Callable[..., LocalSwarm]) -> None:
     """Sharpness-aware steps, a robust rule behind a pre-aggregation, an outer optimizer: one line each in the file."""
     method = MethodSettings(
-        step=Piece("sam", {"lr": 0.2, "momentum": 0.5}),
-        mixer=Piece("premixed", {"pre": [{"name": "nnm", "f": 1}], "rule": {"name": "geometric-median"}}),
-        outer=Piece("slowmo", {"momentum": 0.3}),
+        step=ComponentSpec("sam", {"lr": 0.2, "momentum": 0.5}),
+        mixer=ComponentSpec("premixed", {"pre": [{"name": "nnm", "f": 1}], "rule": {"name": "geometric-median"}}),
+        outer=ComponentSpec("slowmo", {"momentum": 0.3}),
     )
     swarm = make_swarm(4, rounds=15, deadline_s=GUARD_S, method=method)
     swarm.start()

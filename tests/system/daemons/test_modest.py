@@ -14,7 +14,7 @@ from netsim.virtual.run import run_scenario
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from tests.processes.whole_run import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 GUARD_S = 240  # only reached when something hangs
@@ -25,10 +25,10 @@ QUICK = {"ping_timeout_s": 2.0, "aggregation_timeout_s": 10.0, "watchdog_s": 15.
 def swarm_file(number: int, sample: int, total: int = 0) -> SwarmFile:
     return SwarmFile(
         name="sampled",
-        task=Piece("digits-mlp", {"hidden": 32}),
-        topology=Piece("regular", {"degree": 4}),
-        protocol=Piece("modest", {"sample": sample, **QUICK}),
-        method=MethodSettings(local_steps=5, batch_size=32, step=Piece("sgd", {"lr": 0.1, "momentum": 0.9})),
+        task=ComponentSpec("digits-mlp", {"hidden": 32}),
+        topology=ComponentSpec("regular", {"degree": 4}),
+        protocol=ComponentSpec("modest", {"sample": sample, **QUICK}),
+        method=MethodSettings(local_steps=5, batch_size=32, step=ComponentSpec("sgd", {"lr": 0.1, "momentum": 0.9})),
         rounds=RoundSettings(total=total, start_members=number),
     )
 

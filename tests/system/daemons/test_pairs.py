@@ -24,17 +24,17 @@ from peer.learning.protocols.pairs import name_of
 from peer.store.snapshots import SnapshotStore
 from tests.processes.whole_run import until, until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 COUNT = 3
 DEBUG = LogSettings(level="debug", format="json")
 FILE = SwarmFile(
     name="pairs",
-    task=Piece("digits-mlp", {"hidden": 8}),
-    topology=Piece("complete"),
-    protocol=Piece("pairs", {"rate": 10.0, "timeout_s": 5.0}),
-    method=MethodSettings(algorithm=Piece("acid", {"chi1": 2.0, "chi2": 1.0}), local_steps=20),
+    task=ComponentSpec("digits-mlp", {"hidden": 8}),
+    topology=ComponentSpec("complete"),
+    protocol=ComponentSpec("pairs", {"rate": 10.0, "timeout_s": 5.0}),
+    method=MethodSettings(algorithm=ComponentSpec("acid", {"chi1": 2.0, "chi2": 1.0}), local_steps=20),
     rounds=RoundSettings(total=5, start_members=COUNT),
     membership=MembershipSettings(probe_interval_s=0.5, probe_timeout_s=0.25),
 )
@@ -77,7 +77,7 @@ def models(swarm: LocalSwarm) -> list[Vector]:
 
 def state_of(daemon: LocalDaemon, record: PairRecord, committed: set[ExchangeId]) -> Vector:
     folder = daemon.folder / "state" / "snapshots"
-    checkpoint = SnapshotStore(folder, max_bytes=1 << 30).newest_sound("checkpoint")
+    checkpoint = SnapshotStore(folder, max_bytes=1 << 30).newest_intact("checkpoint")
     assert checkpoint is not None
     tensors = safetensors.numpy.load_file(checkpoint.path)
     num_in_it = int(tensors["store.trainer.changes"][0])

@@ -14,7 +14,7 @@ from peer.config.swarm_file import MembershipSettings, MethodSettings, RoundSett
 from peer.store.tensor_file import snapshot_size
 from tests.processes.whole_run import is_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 HIDDEN = 256
@@ -25,11 +25,11 @@ KILLED_IN = 5
 def test_they_learn_with_a_fraction_of_the_bytes_though_one_loses_its_copies(tmp_path: Path) -> None:
     file = SwarmFile(
         name="differences",
-        task=Piece("digits-mlp", {"hidden": HIDDEN}),
-        topology=Piece("complete"),
+        task=ComponentSpec("digits-mlp", {"hidden": HIDDEN}),
+        topology=ComponentSpec("complete"),
         method=MethodSettings(
-            algorithm=Piece("choco", {"codec": {"name": "top-k", "ratio": 0.02}, "gamma": 0.2}),
-            step=Piece("sgd", {"lr": 0.2, "momentum": 0.5}),
+            algorithm=ComponentSpec("choco", {"codec": {"name": "top-k", "ratio": 0.02}, "gamma": 0.2}),
+            step=ComponentSpec("sgd", {"lr": 0.2, "momentum": 0.5}),
         ),
         rounds=RoundSettings(total=ROUNDS, start_members=3, quorum=1.0, deadline_s=20.0, interval_s=0.5),
         membership=MembershipSettings(probe_interval_s=0.5, probe_timeout_s=0.25),
@@ -41,7 +41,7 @@ def test_they_learn_with_a_fraction_of_the_bytes_though_one_loses_its_copies(tmp
         def wait(condition: Callable[[], bool]) -> None:
             deadline = time.monotonic() + GUARD_S
             while not condition():
-                assert time.monotonic() < deadline, "\n".join(daemon.last_words(10) for daemon in swarm.daemons)
+                assert time.monotonic() < deadline, "\n".join(daemon.log_tail(10) for daemon in swarm.daemons)
                 time.sleep(0.1)
 
         wait(lambda: any(line["round"] >= KILLED_IN for line in round_lines(victim.log_path)))

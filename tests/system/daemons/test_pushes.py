@@ -15,17 +15,17 @@ from peer.store.content import ContentStore
 from peer.store.snapshots import SnapshotStore
 from tests.processes.whole_run import until, until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 COUNT = 3
 FILE = SwarmFile(
     name="pushes",
-    task=Piece("digits-mlp"),
-    topology=Piece("complete"),
-    protocol=Piece("pushes", {"cancel_after_s": 5.0}),
+    task=ComponentSpec("digits-mlp"),
+    topology=ComponentSpec("complete"),
+    protocol=ComponentSpec("pushes", {"cancel_after_s": 5.0}),
     method=MethodSettings(
-        step=Piece("sgd", {"lr": 0.05, "momentum": 0.5}), algorithm=Piece("push-sum"), local_epochs=2
+        step=ComponentSpec("sgd", {"lr": 0.05, "momentum": 0.5}), algorithm=ComponentSpec("push-sum"), local_epochs=2
     ),
     rounds=RoundSettings(total=20, start_members=COUNT, interval_s=0.5),
     membership=MembershipSettings(probe_interval_s=0.5, probe_timeout_s=0.25),
@@ -68,7 +68,7 @@ def weight_in(store: ContentStore, share: bytes) -> float:
 
 def weight_of(daemon: LocalDaemon, record: PushRecord, of_share: dict[bytes, float]) -> float:
     """Return what is in the checkpoint, with the changes that are not."""
-    checkpoint = SnapshotStore(daemon.folder / "state" / "snapshots", max_bytes=1 << 30).newest_sound("checkpoint")
+    checkpoint = SnapshotStore(daemon.folder / "state" / "snapshots", max_bytes=1 << 30).newest_intact("checkpoint")
     assert checkpoint is not None
     tensors = safetensors.numpy.load_file(checkpoint.path)
     weight = float(tensors["store.push-sum.p"].item())

@@ -36,8 +36,8 @@ def does(folder, *words):
 def until(look, daemon):
     end = time.monotonic() + OTHERS_GUARD_S
     while not (found := look()):
-        assert daemon.is_running, daemon.last_words(20)
-        assert time.monotonic() < end, daemon.last_words(20)
+        assert daemon.is_running, daemon.log_tail(20)
+        assert time.monotonic() < end, daemon.log_tail(20)
         time.sleep(0.2)
     return found
 

@@ -16,7 +16,7 @@ from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from tests.processes.whole_run import is_done, until
 from tests.waiting import OTHERS_GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -25,9 +25,9 @@ ROUNDS = 60
 
 FILE = SwarmFile(
     name="wine",
-    task=Piece("script"),
-    topology=Piece("complete"),
-    method=MethodSettings(local_steps=10, selector=Piece("trained")),
+    task=ComponentSpec("script"),
+    topology=ComponentSpec("complete"),
+    method=MethodSettings(local_steps=10, selector=ComponentSpec("trained")),
     rounds=RoundSettings(total=ROUNDS, start_members=3, quorum=1.0, deadline_s=60.0),
 )
 
@@ -43,7 +43,7 @@ def test_scripts_train_one_model_though_one_is_killed(tmp_path: Path) -> None:
         deadline = time.monotonic() + OTHERS_GUARD_S
         killed = None
         while not all(map(is_done, swarm.daemons)):
-            assert time.monotonic() < deadline, "\n".join(daemon.last_words(10) for daemon in swarm.daemons)
+            assert time.monotonic() < deadline, "\n".join(daemon.log_tail(10) for daemon in swarm.daemons)
             status = victim.status()
             if killed is None and status is not None and status.round >= ROUNDS // 4 and status.trainer.pid:
                 killed = status.trainer.pid

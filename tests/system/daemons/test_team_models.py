@@ -14,21 +14,21 @@ from netsim.local_swarm import LocalSwarm, log_events
 from peer.cli.main import EXIT_CONFIG
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
-from peer.planning.fitting import suited
+from peer.planning.fitting import adapt_defaults
 from tests.processes.whole_run import until
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
 SCRIPTS = Path(__file__).parents[2] / "train" / "scripts"
 PLAIN = SwarmFile(
     name="team",
-    task=Piece("script"),
+    task=ComponentSpec("script"),
     method=MethodSettings(local_steps=5),
     rounds=RoundSettings(start_members=2, quorum=1.0, deadline_s=600.0),
 )
-FILE = suited(PLAIN, PLAIN.task)  # as `swarm new` does
+FILE = adapt_defaults(PLAIN, PLAIN.task)  # as `swarm new` does
 
 
 @contextmanager
@@ -79,8 +79,10 @@ def test_opacus_mixes_with_two_processes_that_have_wrappers_and_master_weights(t
 )
 def test_another_model_is_named_at_both_sites_and_no_site_is_banned(tmp_path: Path, protocol: str) -> None:
     algorithm = {"pairs": "ad-psgd", "pushes": "push-sum"}.get(protocol, "gossip")
-    method = replace(FILE.method, algorithm=Piece(algorithm))
-    file = replace(FILE, protocol=Piece(protocol), method=method, rounds=RoundSettings(start_members=2, interval_s=0.2))
+    method = replace(FILE.method, algorithm=ComponentSpec(algorithm))
+    file = replace(
+        FILE, protocol=ComponentSpec(protocol), method=method, rounds=RoundSettings(start_members=2, interval_s=0.2)
+    )
 
     def notices() -> list[str]:
         statuses = filter(None, (daemon.status() for daemon in swarm.daemons))
@@ -101,7 +103,7 @@ def test_a_script_that_unfreezes_other_layers_ends_its_daemon_with_the_remedy(tm
     with running(tmp_path, [habits(tmp_path, 0, "unfreezes", "keeps frozen")], file) as swarm:
         (daemon,) = swarm.daemons
         assert daemon.process.wait(OTHERS_GUARD_S) == EXIT_CONFIG
-    assert mentions(daemon.last_words(1), "unfrozen … 0.weight, 0.bias … unfreezes=True")
+    assert mentions(daemon.log_tail(1), "unfrozen … 0.weight, 0.bias … unfreezes=True")
 
 
 TRAINED = {

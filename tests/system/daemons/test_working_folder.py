@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from netsim.demo.baselines import Request, measure_baselines
+from netsim.demo.baselines import BaselineRequest, measure_baselines
 from netsim.experiments import running
 from netsim.local_swarm import LocalSwarm
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, SwarmFile
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
 
-SWARM = SwarmFile(name="here", task=Piece("digits-mlp", {"hidden": 2}), method=MethodSettings(batch_size=512))
+SWARM = SwarmFile(name="here", task=ComponentSpec("digits-mlp", {"hidden": 2}), method=MethodSettings(batch_size=512))
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +32,7 @@ def test_daemons_start(tmp_path: Path) -> None:
 
 
 def test_baselines_are_measured() -> None:
-    assert measure_baselines(Request(SWARM, (DataSettings(),), rounds=1)).centralised > 0
+    assert measure_baselines(BaselineRequest(SWARM, (DataSettings(),), rounds=1)).centralised > 0
 
 
 def test_workers_of_simulations_start() -> None:

@@ -15,7 +15,7 @@ import torch
 
 from peer.train.data.splits import unwrapped
 from peer.train.task import tasks
-from peer.train.team.running import run_team_file
+from peer.train.team.running import run_user_file
 
 FOLDER = Path(__file__).parents[3] / "examples" / "kinds"
 SLOW = pytest.mark.slow
@@ -25,7 +25,7 @@ GENRES = ["Action", "Animation", "Comedy", "Drama", "Documentary", "Romance", "S
 
 
 def functions_of(name: str) -> Any:
-    return run_team_file(FOLDER / f"{name}.py", "")
+    return run_user_file(FOLDER / f"{name}.py", "")
 
 
 @pytest.mark.parametrize(

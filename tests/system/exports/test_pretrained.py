@@ -13,7 +13,7 @@ from tests.cli.model.test_content import Says, says
 from tests.cli.model.test_export import loaded_by_readme
 from tests.cli.trained_device import file_task, make_device, output_of, trained
 from tests.train.pretrained import image_model, language_model, text_model, write_digits, write_sentences
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 __all__ = ["says"]
 
@@ -55,7 +55,7 @@ def exported(
 ) -> tuple[dict[str, object], torch.Tensor, set[str]]:
     """Train and export; return what the README's lines load, the outputs expected of it, and names of files."""
     folder = tmp_path / "desk"
-    method = MethodSettings(selector=Piece("trained"), step=Piece("sgd", {"lr": 0.5}))
+    method = MethodSettings(selector=ComponentSpec("trained"), step=ComponentSpec("sgd", {"lr": 0.5}))
     task = file_task(folder, CODE.format(base=str(base)), **lora)
     trainer = trained(make_device(folder, task, data=tmp_path, method=method), rounds=2)
     expected = output_of(trainer, input_ids=IDS, attention_mask=MASK)
@@ -96,8 +96,8 @@ def test_adapters_of_the_task_for_texts(
     says: Says, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, base: Path
 ) -> None:
     own = write_sentences(tmp_path / "own.csv", ["food", "money"])
-    piece = Piece("text", {"model": str(base), "classes": ["food", "money"]})
-    config = make_device(tmp_path / "desk", piece, data=own, method=MethodSettings(selector=Piece("trained")))
+    piece = ComponentSpec("text", {"model": str(base), "classes": ["food", "money"]})
+    config = make_device(tmp_path / "desk", piece, data=own, method=MethodSettings(selector=ComponentSpec("trained")))
     expected = output_of(trained(config), input_ids=IDS, attention_mask=MASK)
     says("export", tmp_path / "desk", "-o", tmp_path / "out")
     assert (tmp_path / "out" / "adapter_model.safetensors").exists()
@@ -125,7 +125,9 @@ def test_a_language_model_goes_on_with_a_text(says: Says, tmp_path: Path) -> Non
 
     base = language_model(tmp_path / "base")
     own = write_sentences(tmp_path / "own.csv", ["food"])
-    trainer = trained(make_device(tmp_path / "desk", Piece("language", {"model": str(base), "block": 16}), data=own))
+    trainer = trained(
+        make_device(tmp_path / "desk", ComponentSpec("language", {"model": str(base), "block": 16}), data=own)
+    )
     (tmp_path / "new.jsonl").write_text('{"text": "our soup "}\n{"text": "rain"}\n')
     model, tokenizer = trainer._model.eval(), AutoTokenizer.from_pretrained(base)
     lines = says("predict", tmp_path / "desk", tmp_path / "new.jsonl", "--tokens", 4, "--json").splitlines()
@@ -140,8 +142,8 @@ def test_a_language_model_goes_on_with_a_text(says: Says, tmp_path: Path) -> Non
 
 def test_images_are_answered_by_name(says: Says, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own = write_digits(tmp_path / "own", range(40), only=(0, 1))
-    piece = Piece("images", {"model": str(image_model(tmp_path / "base")), "classes": ["0", "1"]})
-    trained(make_device(tmp_path / "desk", piece, data=own, method=MethodSettings(selector=Piece("trained"))))
+    piece = ComponentSpec("images", {"model": str(image_model(tmp_path / "base")), "classes": ["0", "1"]})
+    trained(make_device(tmp_path / "desk", piece, data=own, method=MethodSettings(selector=ComponentSpec("trained"))))
     new = write_digits(tmp_path / "new", range(40, 60), only=(0, 1))
     heading, *rows = says("predict", tmp_path / "desk", new).splitlines()
     assert heading == "file,label,share"
@@ -159,8 +161,10 @@ def test_adapters_load_on_a_model_that_knew_other_classes(
     base = text_model(tmp_path / "base")
     DistilBertForSequenceClassification.from_pretrained(base, num_labels=7).save_pretrained(base)
     own = write_sentences(tmp_path / "own.csv", ("food", "money"), count=16)
-    piece = Piece("text", {"model": str(base), "classes": ["food", "money"]})
-    trainer = trained(make_device(tmp_path / "desk", piece, data=own, method=MethodSettings(selector=Piece("trained"))))
+    piece = ComponentSpec("text", {"model": str(base), "classes": ["food", "money"]})
+    trainer = trained(
+        make_device(tmp_path / "desk", piece, data=own, method=MethodSettings(selector=ComponentSpec("trained")))
+    )
     says("export", tmp_path / "desk", "-o", tmp_path / "out")
     loaded = loaded_by_readme(tmp_path / "out", monkeypatch)
     torch.testing.assert_close(outputs(loaded["model"]), output_of(trainer, input_ids=IDS, attention_mask=MASK))

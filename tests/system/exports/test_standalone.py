@@ -29,7 +29,7 @@ from peer.config.template import change_setting
 from tests.cli.model.test_content import Says, says
 from tests.cli.trained_device import file_task, make_device, output_of, trained
 from tests.train.pretrained import image_model, language_model, text_model, write_digits, write_sentences
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 __all__ = ["says"]
 
@@ -38,7 +38,7 @@ slow = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
 HEART = ROOT / "examples" / "heart"
-METHOD = MethodSettings(selector=Piece("trained"), step=Piece("adam", {"lr": 0.01}))
+METHOD = MethodSettings(selector=ComponentSpec("trained"), step=ComponentSpec("adam", {"lr": 0.01}))
 TORCH, RUNTIME = ("torch",), ("onnxruntime",)
 TRANSFORMERS = (*TORCH, "transformers")
 
@@ -191,7 +191,7 @@ def desk(says: Says, tmp_path: Path, part: str) -> tuple[Path, list[dict[str, An
     classes = ["food", "money", "sport"]
     params = {"model": str(text_model(tmp_path / "base")), "classes": classes, "train": part, "max_tokens": 8}
     own = write_sentences(tmp_path / "own.csv", classes)
-    trained(make_device(tmp_path / "desk", Piece("text", params), data=own, method=METHOD), rounds=2)
+    trained(make_device(tmp_path / "desk", ComponentSpec("text", params), data=own, method=METHOD), rounds=2)
     (tmp_path / "new.csv").write_text("\n".join(["text", *TEXTS]))
     return tmp_path / "desk", predicted(says, tmp_path / "desk", tmp_path / "new.csv")
 
@@ -249,7 +249,7 @@ def test_a_text_classifier_as_onnx(says: Says, tmp_path: Path, part: str) -> Non
 @slow
 def test_an_image_classifier(says: Says, tmp_path: Path) -> None:
     own, out = write_digits(tmp_path / "own", range(40), only=(0, 1)), tmp_path / "out"
-    piece = Piece("images", {"model": str(image_model(tmp_path / "base")), "classes": ["0", "1"]})
+    piece = ComponentSpec("images", {"model": str(image_model(tmp_path / "base")), "classes": ["0", "1"]})
     trained(make_device(tmp_path / "desk", piece, data=own, method=METHOD))
     expected = predicted(says, tmp_path / "desk", own)[0]
     says("export", tmp_path / "desk", "-o", out)
@@ -266,7 +266,7 @@ def test_an_image_classifier(says: Says, tmp_path: Path) -> None:
 @slow
 def test_a_language_model(says: Says, tmp_path: Path) -> None:
     own, out, ids = write_sentences(tmp_path / "own.csv", ["food"]), tmp_path / "out", [[2, 5, 7]]
-    piece = Piece("language", {"model": str(language_model(tmp_path / "base")), "block": 16})
+    piece = ComponentSpec("language", {"model": str(language_model(tmp_path / "base")), "block": 16})
     expected = output_of(trained(make_device(tmp_path / "desk", piece, data=own, method=METHOD)), torch.tensor(ids))
     says("export", tmp_path / "desk", "-o", out)
     found = by_readme((*TRANSFORMERS, "peft"), out, f"model(__import__('torch').tensor({ids})).logits.tolist()")
@@ -280,7 +280,7 @@ def test_a_language_model(says: Says, tmp_path: Path) -> None:
 @slow
 @pytest.mark.parametrize("hidden", [0, 8])
 def test_a_built_in_model(says: Says, tmp_path: Path, hidden: int) -> None:
-    trainer = trained(make_device(tmp_path / "digits", Piece("digits-mlp", {"hidden": hidden})))
+    trainer = trained(make_device(tmp_path / "digits", ComponentSpec("digits-mlp", {"hidden": hidden})))
     says("export", tmp_path / "digits", "-o", tmp_path / "out", "--as", "state-dict")
     found = by_readme(TORCH, tmp_path / "out", "model(torch.ones(1, 64)).tolist()")
     np.testing.assert_allclose(found, output_of(trainer, torch.ones(1, 64)), atol=1e-5)

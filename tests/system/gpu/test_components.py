@@ -36,7 +36,7 @@ def gpu():
 def test_mixing(rule, gpu):
     mixer = example(mixers, rule) if isinstance(rule, str) else rule(None)
     c = case()
-    expected = mixer(c.hood(), c.ctx)
+    expected = mixer(c.neighbourhood(), c.ctx)
     for v in (c.v, c.v.to(gpu)):
         mixed = mixer(Neighbourhood.dense(c.own.to(gpu), v, c.meta), c.ctx)
         assert mixed.device.type == gpu

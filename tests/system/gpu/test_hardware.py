@@ -10,14 +10,14 @@ from benchmarks.gpu import config_in, our_cost, plain_cost
 from peer.cli.device.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
-from peer.train.client.requests import Begin, Finish, GoOn
+from peer.train.client.requests import BeginSteps, ContinueSteps, FinishSteps
 from peer.train.failures import describe_error
 from peer.train.hardware.devices import choose_device
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
 from tests.train.team import team
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def limit_memory(monkeypatch, size_bytes):
@@ -31,7 +31,7 @@ def limit_memory(monkeypatch, size_bytes):
 
 def test_memory_waits_and_copies_are_those_of_a_plain_loop(gpu, tmp_path):
     plain = plain_cost(config_in(tmp_path / "plain"))
-    ours = our_cost(config_in(tmp_path / "ours", outer=Piece("diloco")))
+    ours = our_cost(config_in(tmp_path / "ours", outer=ComponentSpec("diloco")))
     assert 0.8 * plain.peak_bytes < ours.peak_bytes <= 1.3 * plain.peak_bytes
     assert ours.waits <= plain.waits
     assert ours.copied_bytes <= 1.1 * plain.copied_bytes  # the batch
@@ -53,7 +53,7 @@ def test_a_large_batch_is_cut(work, gpu, tmp_path, monkeypatch):
     if work == "training":
         trainer.train(0)
     else:
-        trainer._oracle.judge(torch.Generator()).loss(trainer._x[None, None])
+        trainer._oracle.evaluator(torch.Generator()).loss(trainer._x[None, None])
     assert trainer._oracle._at_once < 64
 
 
@@ -61,7 +61,7 @@ def test_a_large_batch_is_cut(work, gpu, tmp_path, monkeypatch):
 @pytest.mark.parametrize("gpu", ["cuda"])
 def test_a_lack_of_memory_names_remedies(models, gpu, tmp_path, monkeypatch):
     limit_memory(monkeypatch, int(models * WIDE_BYTES))
-    trainer = Trainer(team(tmp_path, WIDE, device=gpu, step=Piece("adam")))
+    trainer = Trainer(team(tmp_path, WIDE, device=gpu, step=ComponentSpec("adam")))
     with pytest.raises(torch.OutOfMemoryError) as caught:
         (trainer.open(), trainer.train(0))
     assert mentions(describe_error(caught.value), "GPU is out of memory … train.device … smaller")
@@ -98,12 +98,12 @@ def test_a_model_in_float64_leaves_a_gpu_that_lacks_it(gpu, tmp_path):
 def test_nothing_uses_the_first_gpu(gpu, tmp_path):
     """The steps of `pairs` and the pinning of batches have their own threads."""
     source = "def data(path): return TensorDataset(*pairs())"
-    settings = {"protocol": "pairs", "algorithm": Piece("ad-psgd"), "precision": "bfloat16"}
+    settings = {"protocol": "pairs", "algorithm": ComponentSpec("ad-psgd"), "precision": "bfloat16"}
     trainer = new_trainer(team(tmp_path, source, device=gpu, **settings))
     assert trainer.open().device == gpu
-    for request in (Begin(0, 0.0), GoOn(math.inf)):
+    for request in (BeginSteps(0, 0.0), ContinueSteps(math.inf)):
         trainer.do(request)
-    assert trainer.do(Finish(0.5)).steps > 0
+    assert trainer.do(FinishSteps(0.5)).steps > 0
     trainer.close()
     assert {finding.level for finding in compared_with_cpu(gpu)} == {"fine"}
 

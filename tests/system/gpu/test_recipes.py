@@ -10,11 +10,11 @@ import torch
 
 from aggregation.recipes import RECIPES
 from peer.config.peer_file import DataSettings, TrainSettings
-from peer.planning.fitting import drafted
+from peer.planning.fitting import draft_settings
 from peer.train.trainer.kinds import new_trainer
 from tests.node import worlds
 from tests.system.gpu.test_tasks import HOSPITAL, table_of
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 ROUNDS = 3
 RESTART = [worlds.Fault(1.5, "kill", device=0, for_s=0.1)]
@@ -24,14 +24,14 @@ SOME = ["one-byte-zo", "noloco", "diloco", "prototypes"]
 
 def plan_of(recipe):
     replace = msgspec.structs.replace
-    task, data = Piece("digits-mlp", {"hidden": 4}), [DataSettings(how="iid", of=20, index=n) for n in range(2)]
+    task, data = ComponentSpec("digits-mlp", {"hidden": 4}), [DataSettings(how="iid", of=20, index=n) for n in range(2)]
     if recipe == "dadao":  # it needs a convex loss
         task, data = table_of(HOSPITAL, ridge=0.01), 2 * [DataSettings(path=HOSPITAL)]
-    swarm = drafted(recipe, task)
+    swarm = draft_settings(recipe, task)
     rounds = replace(swarm.rounds, total=ROUNDS, start_members=2, interval_s=0.0, deadline_s=5.0)
     method = replace(swarm.method, local_steps=min(2, swarm.method.local_steps or 2))
     if recipe == "bristle":
-        method = replace(method, selector=Piece("head", {"layers": ["2"]}))
+        method = replace(method, selector=ComponentSpec("head", {"layers": ["2"]}))
     return worlds.Plan(1, replace(swarm, rounds=rounds, method=method), [1.0, 1.0], 0.0, RESTART, data)
 
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 import torch
 
-from peer.train.export.writing import prepared
-from peer.train.stored.model import measured
+from peer.train.export.writing import prepare_export
+from peer.train.stored.model import evaluate_set
 from peer.train.stored.predictions import answers_to
 from tests.cli.trained_device import make_device, trained
 from tests.train.stored.test_stored_model import DIGITS, load, vector
@@ -19,7 +19,7 @@ def test_a_stored_model(gpu: str, tmp_path: Path) -> None:
     here, there = load(tmp_path), load(tmp_path).moved_to(gpu)
     assert there.device.type == gpu
     samples = here.task.common_test()
-    one, other = (measured(stored, samples, "", 64) for stored in (there, here))
+    one, other = (evaluate_set(stored, samples, "", 64) for stored in (there, here))
     assert one.auc == pytest.approx(other.auc, abs=1e-4), "scores that are nearly equal may change places"
     assert one.log_loss == pytest.approx(other.log_loss, rel=1e-4)
     assert msgspec.structs.replace(one, auc=other.auc, log_loss=other.log_loss) == other
@@ -27,6 +27,6 @@ def test_a_stored_model(gpu: str, tmp_path: Path) -> None:
         stored.task.unlabelled = lambda _: samples
     answers = [list(answers_to(stored, "", 64, max_tokens=1)) for stored in (here, there)]
     assert [cells["label"] for cells in answers[0]] == [cells["label"] for cells in answers[1]]
-    ready = prepared(there, None, merge=False)
+    ready = prepare_export(there, None, merge=False)
     assert {tensor.device.type for tensor in ready.model.state_dict().values()} == {"cpu"}
     assert torch.equal(here.space.flatten(ready.model), vector(here))

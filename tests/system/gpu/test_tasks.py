@@ -9,7 +9,7 @@ import torch
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.train.export.writing import prepared
+from peer.train.export.writing import prepare_export
 from peer.train.stored.model import StoredModel
 from peer.train.task import tasks
 from peer.train.trainer.rounds import Trainer
@@ -17,8 +17,8 @@ from tests.train import known_sets
 from tests.train.pretrained import KINDS, image_model, language_model, text_model, write_digits, write_sentences
 from tests.train.samples import digits
 from tests.train.sites import site
-from topology.errors import PieceError
-from topology.registry import Piece
+from topology.errors import ComponentError
+from topology.registry import ComponentSpec
 
 HOSPITAL = Path(__file__).parents[3] / "examples" / "heart" / "test.csv"
 
@@ -27,7 +27,7 @@ def table_of(data, **given):
     """Return the task that `swarm new` proposes for a table."""
     kind = tasks.piece("table")
     proposed = kind.propose(str(data), lambda _question, usual, name="": given.get(name, usual))
-    return Piece("table", kind.completed({**proposed, **given}, str(data)))
+    return ComponentSpec("table", kind.completed({**proposed, **given}, str(data)))
 
 
 def task_in(folder, name, **params):
@@ -40,7 +40,7 @@ def task_in(folder, name, **params):
         classes, data = {"classes": list(KINDS)} if name == "text" else {"block": 8}, folder / "data.csv"
         write_sentences(data, KINDS, count=24)
     model = {"images": image_model, "text": text_model, "language": language_model}[name](folder / "model")
-    return Piece(name, {"model": str(model), **classes, **params}), data
+    return ComponentSpec(name, {"model": str(model), **classes, **params}), data
 
 
 def trained(task, data, folder, *, restarts=False, rounds=2, **settings):
@@ -119,13 +119,13 @@ def test_a_public_set(name, gpu, tmp_path):
     for part in ("train", "t10k"):
         known_sets.write_idx(tmp_path, part, pixels, labels)
     task = (
-        Piece(name, {"path": str(tmp_path)})
+        ComponentSpec(name, {"path": str(tmp_path)})
         if name == "mnist-mlp"
-        else Piece("dataset", {"path": str(tmp_path), "model": name})
+        else ComponentSpec("dataset", {"path": str(tmp_path), "model": name})
     )
     if name == "char-lstm":
         known_sets.write_leaf(tmp_path / "s.json", {"u": (["abc", "bca", "cab"] * 8, ["a", "b", "c"] * 8)})
-        task = Piece("dataset", {"path": str(tmp_path / "s.json"), "model": name})
+        task = ComponentSpec("dataset", {"path": str(tmp_path / "s.json"), "model": name})
     warnings.filterwarnings("ignore", "PyTorch was compiled without cuDNN")
     losses = {}
     for device in ("cpu", gpu):
@@ -169,8 +169,8 @@ def test_a_narrow_base_trains_resumes_and_exports(name, part, base, gpu, tmp_pat
     """The pretend GPU lacks the kernels of bitsandbytes, so 4 bits run on the CPU."""
     device = "cpu" if base == "4bit" else gpu
     task, data = task_in(tmp_path, name, train=part, base=base, checkpointing=name != "images")
-    wide, _ = trained(Piece(name, {**task.params, "base": "float32"}), data, tmp_path / "wide", rounds=1)
-    settings = {"device": device, "rounds": 3, "local_steps": 6, "step": Piece("adam", {"lr": 0.01})}
+    wide, _ = trained(ComponentSpec(name, {**task.params, "base": "float32"}), data, tmp_path / "wide", rounds=1)
+    settings = {"device": device, "rounds": 3, "local_steps": 6, "step": ComponentSpec("adam", {"lr": 0.01})}
     whole, losses = trained(task, data, tmp_path / "whole", **settings)
     resumed, _ = trained(task, data, tmp_path / "resumed", restarts=True, **settings)
     assert losses[-1] < losses[0]
@@ -182,7 +182,7 @@ def test_a_narrow_base_trains_resumes_and_exports(name, part, base, gpu, tmp_pat
     batch = whole._task.collate([whole._task.data(str(data))[0]])
     model = whole._model.cpu()
     expected = whole._task.answers(model, batch).scores.float()
-    ready = prepared(StoredModel(whole._task, model, whole._space, 3), "safetensors", merge=part == "lora")
+    ready = prepare_export(StoredModel(whole._task, model, whole._space, 3), "safetensors", merge=part == "lora")
     assert {parameter.dtype for parameter in ready.model.parameters()} == {torch.float32}
     assert (whole._task.answers(ready.model, batch).scores - expected).norm() < 0.15 * expected.norm()
 
@@ -197,7 +197,7 @@ def test_checkpointing_saves_memory_and_changes_no_weight(gpu, tmp_path):
     peaks, models = [], []
     for is_on in (False, True):
         pretend_gpu.peak.value = before = pretend_gpu.used.value
-        choice = Piece("language", {**task.params, "checkpointing": is_on})
+        choice = ComponentSpec("language", {**task.params, "checkpointing": is_on})
         models.append(trained(choice, data, tmp_path / str(is_on), device=gpu, rounds=1)[0])
         peaks.append(pretend_gpu.peak.value - before)
     assert peaks[1] < 0.6 * peaks[0]
@@ -206,7 +206,7 @@ def test_checkpointing_saves_memory_and_changes_no_weight(gpu, tmp_path):
 
 @pytest.mark.parametrize("gpu", ["cuda"])
 def test_what_a_model_cannot_do_is_named(gpu, tmp_path):
-    with pytest.raises(PieceError, match="frozen weights"):
+    with pytest.raises(ComponentError, match="frozen weights"):
         tasks.build("language", {"train": "all", "base": "4bit"})
     for params, words in (({"base": "4bit"}, "no linear layers"), ({"train": "all", "checkpointing": True}, "leave")):
         task, _ = task_in(tmp_path, "images", **params)

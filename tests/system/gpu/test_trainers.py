@@ -10,17 +10,17 @@ import torch
 
 from aggregation.steps import registry as steps_registry
 from peer.train.client.requests import (
-    Apply,
-    Begin,
-    Change,
-    Compare,
-    Finish,
-    Freeze,
-    Frozen,
-    GoOn,
-    HandOver,
+    ApplyChanges,
+    ApplyHandovers,
+    BeginSteps,
+    ComputeChange,
+    ContinueSteps,
+    ExchangeChange,
+    FinishSteps,
+    FreezeState,
     Handover,
-    Split,
+    OutgoingFile,
+    SplitShares,
 )
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import Trainer
@@ -28,7 +28,7 @@ from tests.train.data.test_local_data import NOISY, PAIRS, SCORER, rounds
 from tests.train.evaluation.test_measuring import TEXTS
 from tests.train.samples import digits, manifest_of, slot_of, values
 from tests.train.team import opened, team
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 def is_on(trainer: Trainer, device: str) -> bool:
@@ -38,7 +38,7 @@ def is_on(trainer: Trainer, device: str) -> bool:
 def test_rounds(gpu: str, tmp_path: Path) -> None:
     finals = []
     for where in ("cpu", gpu):
-        config = digits(tmp_path / where, device=where, local_steps=4, task=Piece("digits-mlp"))
+        config = digits(tmp_path / where, device=where, local_steps=4, task=ComponentSpec("digits-mlp"))
         trainer = Trainer(config)
         state = trainer.open()
         for number in range(3):
@@ -57,12 +57,12 @@ def test_rounds(gpu: str, tmp_path: Path) -> None:
 
 
 def steps(trainer: Trainer, round: int) -> None:
-    trainer.do(Begin(round, 0.0))
-    trainer.do(GoOn(math.inf))
-    trainer.do(Finish(0.5))
+    trainer.do(BeginSteps(round, 0.0))
+    trainer.do(ContinueSteps(math.inf))
+    trainer.do(FinishSteps(0.5))
 
 
-def of_protocol(folder: Path, index: int, device: str, protocol: str, algorithm: Piece) -> Trainer:
+def of_protocol(folder: Path, index: int, device: str, protocol: str, algorithm: ComponentSpec) -> Trainer:
     folder = folder / device / str(index)
     folder.mkdir(parents=True, exist_ok=True)
     config = digits(folder, index, device=device, protocol=protocol, algorithm=algorithm, local_steps=2)
@@ -73,15 +73,15 @@ def of_protocol(folder: Path, index: int, device: str, protocol: str, algorithm:
 
 
 PAIRS_OF = [
-    Piece("acid", {"chi1": 3.4, "chi2": 0.9}),
-    Piece("ad-psgd"),
-    Piece("dadao", {"mu": 1.0, "smoothness": 4.0, "chi1": 0.5}),
-    Piece("noloco"),
+    ComponentSpec("acid", {"chi1": 3.4, "chi2": 0.9}),
+    ComponentSpec("ad-psgd"),
+    ComponentSpec("dadao", {"mu": 1.0, "smoothness": 4.0, "chi1": 0.5}),
+    ComponentSpec("noloco"),
 ]
 
 
 @pytest.mark.parametrize("algorithm", PAIRS_OF)
-def test_pairs(algorithm: Piece, gpu: str, tmp_path: Path) -> None:
+def test_pairs(algorithm: ComponentSpec, gpu: str, tmp_path: Path) -> None:
     finals = []
     for where in ("cpu", gpu):
         peers = [of_protocol(tmp_path, index, where, "pairs", algorithm) for index in range(2)]
@@ -89,11 +89,11 @@ def test_pairs(algorithm: Piece, gpu: str, tmp_path: Path) -> None:
             for peer in peers:
                 steps(peer, number)
             name, at = f"exchange {number}", 0.7 + number
-            frozen = [peer.do(Freeze(name, at)) for peer in peers]
+            frozen = [peer.do(FreezeState(name, at)) for peer in peers]
             for peer, theirs in zip(peers, reversed(frozen), strict=True):
-                assert isinstance(theirs, Frozen)
-                peer.do(Compare(name, theirs.path))
-                peer.do(Apply((Change(number + 1, name, at),)))
+                assert isinstance(theirs, OutgoingFile)
+                peer.do(ComputeChange(name, theirs.path))
+                peer.do(ApplyChanges((ExchangeChange(number + 1, name, at),)))
                 peer.close()
             peers = [of_protocol(tmp_path, index, where, "pairs", algorithm) for index in range(2)]
         finals.append(peers[0]._x.cpu())
@@ -103,11 +103,11 @@ def test_pairs(algorithm: Piece, gpu: str, tmp_path: Path) -> None:
 def test_pushes(gpu: str, tmp_path: Path) -> None:
     finals = []
     for where in ("cpu", gpu):
-        one, other = (of_protocol(tmp_path, index, where, "pushes", Piece("push-sum")) for index in range(2))
+        one, other = (of_protocol(tmp_path, index, where, "pushes", ComponentSpec("push-sum")) for index in range(2))
         steps(one, 0)
-        frozen = one.do(Split(1, 0.0))
-        assert isinstance(frozen, Frozen)
-        other.do(HandOver((Handover(1, taken=(b"s" * 32,)),), {b"s" * 32: frozen.path}))
+        frozen = one.do(SplitShares(1, 0.0))
+        assert isinstance(frozen, OutgoingFile)
+        other.do(ApplyHandovers((Handover(1, taken=(b"s" * 32,)),), {b"s" * 32: frozen.path}))
         finals.append(other._x.cpu())
     torch.testing.assert_close(finals[1], finals[0], rtol=0, atol=1e-4)
 
@@ -118,7 +118,9 @@ def test_a_restart(method: tuple[str, str], gpu: str, tmp_path: Path) -> None:
     step, algorithm = method
     finals = []
     for where in ("cpu", gpu):
-        config = digits(tmp_path / where, device=where, local_steps=2, step=Piece(step), algorithm=Piece(algorithm))
+        config = digits(
+            tmp_path / where, device=where, local_steps=2, step=ComponentSpec(step), algorithm=ComponentSpec(algorithm)
+        )
         for number in range(3):
             trainer = Trainer(config)
             state = trainer.open()
@@ -132,7 +134,7 @@ def test_a_restart(method: tuple[str, str], gpu: str, tmp_path: Path) -> None:
 def test_every_local_step(step: str, gpu: str, tmp_path: Path) -> None:
     finals = []
     for where in ("cpu", gpu):
-        config = digits(tmp_path / where, device=where, local_steps=2, step=Piece(step))
+        config = digits(tmp_path / where, device=where, local_steps=2, step=ComponentSpec(step))
         for number in range(2):
             trainer = opened(config)
             trainer.train(number)
@@ -145,7 +147,7 @@ def test_every_local_step(step: str, gpu: str, tmp_path: Path) -> None:
 def test_differences(gpu: str, tmp_path: Path) -> None:
     finals = []
     for where in ("cpu", gpu):
-        choco = Piece("choco", {"codec": {"name": "top-k", "ratio": 0.05}})
+        choco = ComponentSpec("choco", {"codec": {"name": "top-k", "ratio": 0.05}})
         trainer = of_protocol(tmp_path, 0, where, "rounds", choco)
         for number in range(2):
             trainer.train(number)
@@ -158,7 +160,7 @@ def test_differences(gpu: str, tmp_path: Path) -> None:
 def test_rules_that_judge(mixer: str, gpu: str, tmp_path: Path) -> None:
     finals = []
     for where in ("cpu", gpu):
-        settings = {"device": where, "mixer": Piece(mixer), "local_steps": 2}
+        settings = {"device": where, "mixer": ComponentSpec(mixer), "local_steps": 2}
         trainers = [Trainer(digits(tmp_path / where / str(n), n, **settings)) for n in range(3)]
         states = [trainer.open() for trainer in trainers]
         slots = [slot_of(state, t.train(0), 0) for state, t in zip(states, trainers, strict=True)]
@@ -180,11 +182,13 @@ def test_data_of_its_own(source: str, gpu: str, tmp_path: Path) -> None:
     """Only batches are on the card, in pieces."""
     finals = []
     for where in ("cpu", gpu):
-        trainer = opened(team(tmp_path / where, source, device=where, micro_batch=3, local_steps=2, step=Piece("adam")))
+        trainer = opened(
+            team(tmp_path / where, source, device=where, micro_batch=3, local_steps=2, step=ComponentSpec("adam"))
+        )
         assert is_on(trainer, where)
         if "Dropout" in source:
             trainer._model[2].p = 0.0  # type: ignore[index,union-attr]  # a card's random numbers are others
         rounds(trainer, 0, 2)
-        judge = trainer._oracle.judge(torch.Generator().manual_seed(1))
-        finals.append((trainer._x.cpu(), judge.loss(trainer._x[None, None]).cpu()))
+        evaluator = trainer._oracle.evaluator(torch.Generator().manual_seed(1))
+        finals.append((trainer._x.cpu(), evaluator.loss(trainer._x[None, None]).cpu()))
     torch.testing.assert_close(finals[1], finals[0], rtol=1e-4, atol=1e-4)

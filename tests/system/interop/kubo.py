@@ -22,7 +22,7 @@ from pathlib import Path
 from netsim.local_swarm import LocalDaemon, die_with_parent
 from netsim.namespaces import spaces
 from netsim.namespaces.daemons import events, num
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, Nat, Plan, RouterPlan
 from peer.config.template import change_setting
 from peer.core.routing.reachability import ReachStatus
@@ -59,7 +59,7 @@ def why_not() -> str:
 class Homes:
     """Devices that are set up and run by the command line, each on the host of the same name."""
 
-    def __init__(self, network: Network, folder: Path) -> None:
+    def __init__(self, network: LabNetwork, folder: Path) -> None:
         self.network, self.folder = network, folder
         self.daemons: dict[str, LocalDaemon] = {}
         self.nodes: dict[str, str] = {}
@@ -137,7 +137,7 @@ class Homes:
             time.sleep(0.5)
 
     def _logs(self) -> str:
-        return "".join(f"\n{host}:\n{daemon.last_words(12)}" for host, daemon in self.daemons.items())
+        return "".join(f"\n{host}:\n{daemon.log_tail(12)}" for host, daemon in self.daemons.items())
 
     def wait_for_models(self, *hosts: str) -> None:
         """Wait until each host has mixed two more models."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, LinkPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import entered, why_not
 
@@ -20,7 +20,7 @@ def skip_without_lab() -> None:
         pytest.skip(reason)
 
 
-def udp(network: Network, host: str, port: int = 0) -> socket.socket:
+def udp(network: LabNetwork, host: str, port: int = 0) -> socket.socket:
     with entered(network.space(host).name):
         made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     made.bind(("0.0.0.0", port))
@@ -28,7 +28,7 @@ def udp(network: Network, host: str, port: int = 0) -> socket.socket:
     return made
 
 
-def tcp(network: Network, host: str, port: int = 0) -> socket.socket:
+def tcp(network: LabNetwork, host: str, port: int = 0) -> socket.socket:
     with entered(network.space(host).name):
         made = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -83,7 +83,7 @@ KINDS = Plan(
 
 
 @pytest.fixture(scope="package")
-def kinds() -> Iterator[Network]:
+def kinds() -> Iterator[LabNetwork]:
     """One network with every kind of NAT, for tests that leave it as they found it."""
     skip_without_lab()
     with lab(KINDS) as network:

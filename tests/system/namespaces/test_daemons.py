@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from netsim.local_swarm import LocalDaemon
-from netsim.namespaces.daemons import Pair, laid_pair, pair_swarm
+from netsim.namespaces.daemons import Pair, create_pair, pair_swarm
 from netsim.namespaces.matrix import HIDDEN, run_pair
 from netsim.namespaces.plan import RELAY, LinkPlan, can_be_direct, pairs
 from peer.config.net_settings import NetSettings
@@ -27,7 +27,7 @@ NET = NetSettings(profile="local", keepalive_s=2.0)  # what died is noticed with
 def running(one: str, other: str, *, num_relays: int = 1, hidden: int = 8) -> Iterator[Pair]:
     """A pair that exchanges models."""
     skip_without_lab()
-    with laid_pair(one, other, pair_swarm(hidden=hidden), LINK, num_relays=num_relays, net=NET) as pair:
+    with create_pair(one, other, pair_swarm(hidden=hidden), LINK, num_relays=num_relays, net=NET) as pair:
         pair.start()
         pair.exchange(1)
         yield pair
@@ -74,7 +74,7 @@ def test_direct_path_comes_back_when_the_way_is_free_again() -> None:
 @pytest.mark.slow
 def test_models_move_from_quic_to_tcp_when_that_gets_through() -> None:
     skip_without_lab()
-    with laid_pair("restricted", "restricted", pair_swarm(), LINK, net=NET) as pair:
+    with create_pair("restricted", "restricted", pair_swarm(), LINK, net=NET) as pair:
         pair.network.part("a", "b", ["tcp"])
         pair.start()
         pair.wait_for_path("quic", GUARD_S)

@@ -10,23 +10,23 @@ import time
 import msgspec
 import pytest
 
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, LinkPlan, Plan, RouterPlan, names, read_plan
-from netsim.namespaces.spaces import FOLDER, LabError, Space, leftovers, new_run
+from netsim.namespaces.spaces import FOLDER, LabError, Namespace, leftovers, new_run
 from tests.system.namespaces.conftest import HANG_S, hears, skip_without_lab, udp
 from tests.waiting import OTHERS_GUARD_S
 
 SMALL = Plan(name="small", hosts=(HostPlan(name="one"), HostPlan(name="two")))
 
 
-def talks(network: Network, one: str, other: str, *, is_due: bool = True) -> bool:
+def talks(network: LabNetwork, one: str, other: str, *, is_due: bool = True) -> bool:
     """Whether a datagram from one host reaches another one; `other` is public or on the same LAN."""
     with udp(network, one) as sender, udp(network, other) as receiver:
         sender.sendto(b"hello", (network.address(other), receiver.getsockname()[1]))
         return hears(receiver, b"hello", is_due=is_due)
 
 
-def test_cut_place_reaches_nobody_until_mended(kinds: Network) -> None:
+def test_cut_place_reaches_nobody_until_mended(kinds: LabNetwork) -> None:
     for place, host in (("strict", "in-strict"), ("in-strict", "in-strict"), ("isp", "in-inner")):
         kinds.cut(place)
         assert not talks(kinds, host, "one", is_due=False)
@@ -34,7 +34,7 @@ def test_cut_place_reaches_nobody_until_mended(kinds: Network) -> None:
         assert talks(kinds, host, "one")
 
 
-def test_cut_and_partition_hold_both_ways(kinds: Network) -> None:
+def test_cut_and_partition_hold_both_ways(kinds: LabNetwork) -> None:
     for sever, restore in (
         (lambda: kinds.cut("two"), lambda: kinds.mend("two")),
         (lambda: kinds.part("one", "two"), lambda: kinds.rejoin("one", "two")),
@@ -52,13 +52,13 @@ def test_cut_and_partition_hold_both_ways(kinds: Network) -> None:
     assert any(talks(kinds, "in-strict", "served", is_due=False) for _ in range(100)), "ARP asks again after a second"
 
 
-def test_lan_goes_on_while_the_router_is_cut_off(kinds: Network) -> None:
+def test_lan_goes_on_while_the_router_is_cut_off(kinds: LabNetwork) -> None:
     kinds.cut("strict")
     assert talks(kinds, "in-strict", "served")
     kinds.mend("strict")
 
 
-def test_partition_parts_two_places_and_no_others(kinds: Network) -> None:
+def test_partition_parts_two_places_and_no_others(kinds: LabNetwork) -> None:
     kinds.part("in-strict", "one")
     assert not talks(kinds, "in-strict", "one", is_due=False)
     assert talks(kinds, "in-strict", "two")
@@ -70,7 +70,7 @@ def test_partition_parts_two_places_and_no_others(kinds: Network) -> None:
     kinds.rejoin("in-strict", "one", ["tcp"])
 
 
-def test_new_lease_changes_the_address_that_others_see(kinds: Network) -> None:
+def test_new_lease_changes_the_address_that_others_see(kinds: LabNetwork) -> None:
     for place in ("cone", "isp", "wall", "two"):
         old = kinds.address(place)
         new = kinds.renumber(place)
@@ -83,7 +83,7 @@ def test_new_lease_changes_the_address_that_others_see(kinds: Network) -> None:
     assert talks(kinds, "in-wall", "two")
 
 
-def test_new_lease_of_a_device_inside_keeps_it_reachable_through_its_shifted_port(kinds: Network) -> None:
+def test_new_lease_of_a_device_inside_keeps_it_reachable_through_its_shifted_port(kinds: LabNetwork) -> None:
     assert kinds.renumber("in-shift") == kinds.address("in-shift") != "192.168.1.10"
     with udp(kinds, "in-shift", 4001) as sender, udp(kinds, "one") as observer:
         sender.sendto(b"hello", (kinds.address("one"), observer.getsockname()[1]))
@@ -93,7 +93,7 @@ def test_new_lease_of_a_device_inside_keeps_it_reachable_through_its_shifted_por
     assert outside == (kinds.address("shift"), 26_000)
 
 
-def test_restarted_router_has_forgotten_whom_it_let_in(kinds: Network) -> None:
+def test_restarted_router_has_forgotten_whom_it_let_in(kinds: LabNetwork) -> None:
     with udp(kinds, "in-strict", 4001) as device, udp(kinds, "one") as observer:
         device.sendto(b"hello", (kinds.address("one"), observer.getsockname()[1]))
         outside = observer.recvfrom(100)[1]
@@ -107,7 +107,7 @@ def test_restarted_router_has_forgotten_whom_it_let_in(kinds: Network) -> None:
         kinds.restart("one")
 
 
-def test_flows_are_counted_by_place_and_protocol(kinds: Network) -> None:
+def test_flows_are_counted_by_place_and_protocol(kinds: LabNetwork) -> None:
     kinds.forget_flows()
     with udp(kinds, "in-sym") as sender, udp(kinds, "two") as receiver:
         for _ in range(3):
@@ -119,7 +119,7 @@ def test_flows_are_counted_by_place_and_protocol(kinds: Network) -> None:
     assert kinds.bytes_between("in-sym", "two", "tcp") == kinds.bytes_between("in-sym", "one") == 0
 
 
-def test_delay_loss_and_cure_of_a_line_while_it_runs(kinds: Network) -> None:
+def test_delay_loss_and_cure_of_a_line_while_it_runs(kinds: LabNetwork) -> None:
     def round_trip_ms() -> float:
         with udp(kinds, "far") as one, udp(kinds, "one") as other:
             began = time.perf_counter()
@@ -156,7 +156,7 @@ def test_rate_without_delay_is_the_kernels_doing() -> None:
 
 def test_lab_that_fails_leaves_nothing_behind() -> None:
     skip_without_lab()
-    spaces: list[Space] = []
+    spaces: list[Namespace] = []
 
     def interrupted() -> None:
         with lab(with_links(SMALL, LinkPlan(delay_ms=1))) as network:
@@ -177,8 +177,8 @@ def test_what_a_killed_run_left_is_found_by_its_dead_owner() -> None:
     skip_without_lab()
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()
-    left = Space(f"mur-{ended.pid}-1-one")
-    ours = Space(f"{new_run()}one")
+    left = Namespace(f"mur-{ended.pid}-1-one")
+    ours = Namespace(f"{new_run()}one")
     try:
         left.create()
         ours.create()

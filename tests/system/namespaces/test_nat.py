@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from netsim.namespaces.lab import Network
-from netsim.namespaces.nat import SHIFT, Inside, router_rules
+from netsim.namespaces.lab import LabNetwork
+from netsim.namespaces.nat import SHIFT, LanHost, router_rules
 from netsim.namespaces.plan import Inbound, Nat
 from tests.system.namespaces.conftest import hears, patience_s, tcp, udp
 
@@ -35,7 +35,7 @@ BEHAVIOURS = [
 
 
 @pytest.mark.parametrize("expected", BEHAVIOURS, ids=lambda case: case.host)
-def test_udp_mapping_and_filtering(kinds: Network, expected: Behaviour) -> None:
+def test_udp_mapping_and_filtering(kinds: LabNetwork, expected: Behaviour) -> None:
     with contextlib.ExitStack() as stack:
         device = stack.enter_context(udp(kinds, expected.host, PORT))
         one, elsewhere = (stack.enter_context(udp(kinds, "one")) for _ in range(2))
@@ -60,7 +60,7 @@ def test_udp_mapping_and_filtering(kinds: Network, expected: Behaviour) -> None:
 
 
 @pytest.mark.parametrize("expected", BEHAVIOURS, ids=lambda case: case.host)
-def test_tcp_mapping_and_filtering(kinds: Network, expected: Behaviour) -> None:
+def test_tcp_mapping_and_filtering(kinds: LabNetwork, expected: Behaviour) -> None:
     with contextlib.ExitStack() as stack:
         listening = stack.enter_context(tcp(kinds, expected.host, PORT))
         listening.listen()
@@ -88,7 +88,7 @@ def test_tcp_mapping_and_filtering(kinds: Network, expected: Behaviour) -> None:
         assert let_in == expected.lets_in
 
 
-def test_unsolicited_connections_are_met_with_silence_or_a_reset(kinds: Network) -> None:
+def test_unsolicited_connections_are_met_with_silence_or_a_reset(kinds: LabNetwork) -> None:
     for router, answer in (("strict", TimeoutError), ("sym", ConnectionRefusedError), ("wall", TimeoutError)):
         before = kinds.router_packets(router)["refused"]
         host = kinds.address("in-wall") if router == "wall" else kinds.address(router)
@@ -99,13 +99,13 @@ def test_unsolicited_connections_are_met_with_silence_or_a_reset(kinds: Network)
         assert kinds.router_packets(router)["refused"] > before
 
 
-def test_forwarded_port_reaches_the_host_from_anywhere(kinds: Network) -> None:
+def test_forwarded_port_reaches_the_host_from_anywhere(kinds: LabNetwork) -> None:
     with udp(kinds, "served", PORT) as device, udp(kinds, "two") as stranger:
         stranger.sendto(b"hello", (kinds.address("strict"), PORT))
         assert hears(device, b"hello")
 
 
-def test_homes_use_the_same_private_addresses(kinds: Network) -> None:
+def test_homes_use_the_same_private_addresses(kinds: LabNetwork) -> None:
     assert kinds.address("in-strict") == kinds.address("in-sym") == "192.168.1.10"
     assert kinds.address("inner") == "100.64.0.10"
     assert kinds.outside("in-inner") == kinds.address("isp")
@@ -114,7 +114,9 @@ def test_homes_use_the_same_private_addresses(kinds: Network) -> None:
 
 @pytest.mark.parametrize("nat", ["none", "full-cone", "port-restricted", "shifted", "symmetric"])
 @pytest.mark.parametrize("inbound", ["open", "drop", "reject"])
-@pytest.mark.parametrize("inside", [[], [Inside("192.168.1.10"), Inside("192.168.1.11", forwarded=True)]])
-def test_every_combination_is_a_valid_ruleset(kinds: Network, nat: Nat, inbound: Inbound, inside: list[Inside]) -> None:
+@pytest.mark.parametrize("inside", [[], [LanHost("192.168.1.10"), LanHost("192.168.1.11", forwarded=True)]])
+def test_every_combination_is_a_valid_ruleset(
+    kinds: LabNetwork, nat: Nat, inbound: Inbound, inside: list[LanHost]
+) -> None:
     rules = router_rules(nat, inbound, outside="25.1.0.10", inside=inside, port=PORT)
     kinds.space("far").run("nft", "-c", "-f", "-", stdin=rules)

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import why_not
 from peer.net.libp2p_host import Libp2pTransport
-from peer.net.nat.punch import Punching
+from peer.net.nat.punch import HolePuncher
 from peer.net.transport import FaultLog
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import until
@@ -35,7 +35,7 @@ async def test_neighbours_leave_the_relay(nursery):
     for transport in (relay, caller, called):
         await nursery.start(transport.run)
     for transport in (caller, called):
-        punching = Punching(transport, transport.host, transport.addresses, random.Random(1), FaultLog("punch_test"))
+        punching = HolePuncher(transport, transport.host, transport.addresses, random.Random(1), FaultLog("punch_test"))
         await nursery.start(punching.run)
     relay.hop.set_serving(True)
     called.reservations.set_candidates(relay.addresses())
@@ -46,7 +46,7 @@ async def test_neighbours_leave_the_relay(nursery):
 
 
 @pytest.fixture(scope="module")
-def homes() -> Iterator[Network]:
+def homes() -> Iterator[LabNetwork]:
     if reason := why_not():
         pytest.skip(reason)
     with lab(HOMES) as network:

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import why_not
 from peer.identity import Identity
@@ -50,7 +50,7 @@ PUBLIC = ("one", "two")
 class Village:
     """A running village, and the newest that each of its peers has told."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: LabNetwork) -> None:
         self.network = network
         self.ids = {host.name: Identity(bytes(31) + bytes([n])).peer_id for n, host in enumerate(PLAN.hosts, start=1)}
         self._told: dict[str, dict[str, Any]] = {}

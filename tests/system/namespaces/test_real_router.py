@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from netsim.namespaces.lab import Network, lab
+from netsim.namespaces.lab import LabNetwork, lab
 from netsim.namespaces.plan import HostPlan, Plan, RouterPlan
 from netsim.namespaces.spaces import entered, why_not
 from tests.net.nat.reachability.village import Villager
@@ -67,7 +67,7 @@ allow 1024-65535 0.0.0.0/0 1024-65535
 
 
 @pytest.fixture
-def network() -> Iterator[Network]:
+def network() -> Iterator[LabNetwork]:
     if reason := why_not() or ("" if PROGRAM else "miniupnpd is not installed (MINIUPNPD names no program)"):
         pytest.skip(reason)
     with lab(PLAN) as network:
@@ -77,7 +77,7 @@ def network() -> Iterator[Network]:
 
 @pytest.mark.parametrize(("protocol", "upnp", "natpmp"), [("NAT-PMP", "no", "yes"), ("UPnP", "yes", "no")])
 def test_the_port_is_forwarded_and_closed_again(
-    network: Network, tmp_path: Path, protocol: str, upnp: str, natpmp: str
+    network: LabNetwork, tmp_path: Path, protocol: str, upnp: str, natpmp: str
 ) -> None:
     settings = tmp_path / "miniupnpd.conf"
     settings.write_text(SETTINGS.format(outside=network.address("home"), upnp=upnp, natpmp=natpmp))
@@ -102,7 +102,7 @@ def test_the_port_is_forwarded_and_closed_again(
     assert "dnat" not in rules
 
 
-def begin(network: Network) -> subprocess.Popen[bytes]:
+def begin(network: LabNetwork) -> subprocess.Popen[bytes]:
     villager = Villager(
         name="in", space=network.space("in").name, seed=1, listen=("/ip4/0.0.0.0/tcp/4001",), portmap=True
     )
@@ -143,7 +143,7 @@ def end(peer: subprocess.Popen[bytes]) -> None:
     peer.stdout.close()
 
 
-def connects(network: Network, port: int) -> bool:
+def connects(network: LabNetwork, port: int) -> bool:
     with entered(network.space("out").name):
         sock = socket.socket()
     with sock:

@@ -9,9 +9,9 @@ import pytest
 
 from netsim.emulation.backends import LIVE_WORLDS, host_of
 from netsim.emulation.population import LivePopulation
-from netsim.namespaces.cables import CableSpec, Cabling, Qualities
-from netsim.namespaces.lab import Network
-from netsim.namespaces.spaces import FOLDER, LabError, Space, new_run
+from netsim.namespaces.cables import CableProcess, CableSpec, LinkQuality
+from netsim.namespaces.lab import LabNetwork
+from netsim.namespaces.spaces import FOLDER, LabError, Namespace, new_run
 from netsim.scenario.reading import read_scenario
 from peer.cli import main
 from tests.forked_commands import OWN
@@ -23,8 +23,8 @@ from tests.test_forked_commands import tell
 
 def test_cables_that_cannot_be_laid_say_why() -> None:
     skip_without_lab()
-    cable = CableSpec(name="x", ends=(("mur-none-a", "a"), ("mur-none-b", "b")), qualities=Qualities())
-    with pytest.raises(LabError, match="mur-none-a"), Cabling([cable], seed=1):
+    cable = CableSpec(name="x", ends=(("mur-none-a", "a"), ("mur-none-b", "b")), qualities=LinkQuality())
+    with pytest.raises(LabError, match="mur-none-a"), CableProcess([cable], seed=1):
         pass
 
 
@@ -34,7 +34,7 @@ def test_partitions_and_losses_reach_the_packets(tmp_path: Path) -> None:
     with LIVE_WORLDS["namespaces"].backend(LivePopulation(read_scenario(small(tmp_path, near)), 1), tmp_path) as spaces:
 
         def talk(one: int, other: int, *, is_due: bool = True) -> bool:
-            network: Network = spaces._network
+            network: LabNetwork = spaces._network
             with udp(network, host_of(one)) as sender, udp(network, host_of(other)) as receiver:
                 sender.sendto(b"hello", (network.address(host_of(other)), receiver.getsockname()[1]))
                 return hears(receiver, b"hello", is_due=is_due)
@@ -63,7 +63,7 @@ def test_example_runs() -> None:
 def test_a_command_runs_in_the_namespace_that_goes_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
     skip_without_lab()
     monkeypatch.setattr(main, "exit_code_of", tell)
-    space = Space(f"{new_run()}fork")
+    space = Namespace(f"{new_run()}fork")
     space.create()
     try:
         told = subprocess.run([*space.prefix, *OWN], capture_output=True, text=True, check=False).stdout

@@ -27,7 +27,7 @@ from peer.core.messages import PeerId
 from peer.errors import NetError
 from peer.identity import Identity
 from peer.net.libp2p_host import Libp2pTransport
-from peer.net.nat.punch import Punching
+from peer.net.nat.punch import HolePuncher
 from peer.net.stack.connection import Connection
 from peer.net.transport import FaultLog
 from tests.waiting import until
@@ -49,7 +49,7 @@ class Traveller:
         self.transport.set_handler(ECHO, echo)
         self.observed: dict[str, None] = {}
         self.transport.host.on_identified.append(self._identified)
-        self.punching = Punching(
+        self.punching = HolePuncher(
             self.transport, self.transport.host, self._own, random.Random(number), FaultLog("punch_test")
         )
 

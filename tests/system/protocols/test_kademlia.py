@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from peer.core.routing.kademlia import Contact, TableConfig, position_of
+from peer.core.routing.kademlia import Contact, RoutingTableConfig, position_of
 from peer.core.routing.kademlia_lookup import Lookup, LookupConfig
 from tests.core.routing.world import GIVE_UP_S, World, address, peer_id
 
@@ -175,7 +175,7 @@ def test_a_subnet_full_of_sybils_near_the_key_does_not_hide_the_honest(grown):
     honest = [peer for peer in world.peers.values() if peer.lie is None]
     for peer in honest:
         told = {contact.peer for contact in peer.table}
-        assert sum(liar.id in told for liar in liars) <= 2 * TableConfig().max_per_subnet
+        assert sum(liar.id in told for liar in liars) <= 2 * RoutingTableConfig().max_per_subnet
     ids = {liar.id for liar in liars}
     truth = set(world.truly_closest(target, K, without=tuple(ids)))
     for asker in honest[:40]:

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from peer.core.messages import PeerId
-from peer.core.modest.messages import Status
+from peer.core.modest.messages import ViewStatus
 from tests.core.modest.harness import INITIAL, Swarm, Weather, config
 
 PLAIN = {"success_fraction": 1.0}
@@ -165,7 +165,7 @@ def test_a_newcomer_is_sampled_and_one_that_left_is_not():
     swarm.run(250.0)
     assert all("peer-03" not in served.sample for served in swarm.served if served.round > left_at + 1)
     alive = [peer for peer in swarm.peers.values() if peer is not leaver]
-    assert all(peer.core.view.get(PeerId("peer-03")).status is Status.LEAVE for peer in alive)
+    assert all(peer.core.view.get(PeerId("peer-03")).status is ViewStatus.LEAVE for peer in alive)
 
 
 def test_a_partition_heals():
@@ -239,8 +239,8 @@ def test_a_swarm_goes_on_when_rounds_are_added(number):
         before.is_alive = False
         peer = swarm.add(name)
         peer.trained = before.trained
-        peer.core.view.change_own(Status.JOIN)  # as a higher incarnation has it
-        peer.core.go_on(swarm.peers, before.core.newest, swarm.now)
+        peer.core.view.change_own(ViewStatus.JOIN)  # as a higher incarnation has it
+        peer.core.continue_rounds(swarm.peers, before.core.newest, swarm.now)
         swarm.act(peer)
 
     for place, name in enumerate(list(swarm.peers)):

@@ -3,7 +3,7 @@
 import pytest
 
 from peer.core.messages import PeerId
-from peer.core.modest.messages import ModelRef, Ping, Pong
+from peer.core.modest.messages import ModelRef, ModestPing, ModestPong
 from peer.core.modest.work import Watchdog
 from tests.core.modest.by_hand import aggregated, gather, peers, pings, started, trained
 from tests.core.modest.harness import Swarm, Weather, config
@@ -88,8 +88,8 @@ def test_who_is_far_slower_than_the_others_is_left_out():
 def test_a_pong_says_what_its_sender_does():
     def said(me, now=0.0):
         me.messages_to_send(now)
-        me.receive_message(Ping(1, 0, 7), PeerId("p1"), now)
-        ((_, pong),) = [sent for sent in me.messages_to_send(now) if isinstance(sent[1], Pong)]
+        me.receive_message(ModestPing(1, 0, 7), PeerId("p1"), now)
+        ((_, pong),) = [sent for sent in me.messages_to_send(now) if isinstance(sent[1], ModestPong)]
         return pong.trains, pong.gathers
 
     me = started(12, aggregation_timeout_s=20.0)
@@ -117,7 +117,7 @@ def test_one_aggregator_at_work_is_enough_and_one_participant_is_not():
         me.handle_timer(now)
         for busy in (work, {}, {}, {}):
             for to, ping in pings(me).items():
-                me.receive_message(Pong(1, 0, ping.nonce, **busy), to, now)
+                me.receive_message(ModestPong(1, 0, ping.nonce, **busy), to, now)
                 busy = {}
         assert (me.counters["rounds_restarted"] == 0) == is_enough
 
@@ -149,8 +149,8 @@ def test_an_older_version_reads_past_what_it_does_not_know():
         author: str
         digest: bytes
 
-    new = msgspec.msgpack.encode(Pong(3, 0, 7, trains=3, gathers=4))
+    new = msgspec.msgpack.encode(ModestPong(3, 0, 7, trains=3, gathers=4))
     assert msgspec.msgpack.decode(new, type=OldPong).nonce == 7
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(OldPong(3, 0, 7)), type=Pong) == Pong(3, 0, 7)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(OldPong(3, 0, 7)), type=ModestPong) == ModestPong(3, 0, 7)
     ref = ModelRef(3, "trained", PeerId("p0"), b"w", trained_s=600)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(ref), type=OldRef).digest == b"w"

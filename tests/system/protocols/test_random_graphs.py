@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from topology.families import registry
 from topology.families.random_graphs import radius_of, share_within
-from topology.hashing import Urn, pair_hashes, position, words
+from topology.hashing import ConsistentSampler, pair_hashes, position, words
 
 
 def build(name, n, seed=0, **params):
@@ -29,7 +29,7 @@ def spread(counts, expected):
 
 @pytest.mark.parametrize("n", [1, 2, 7, 40])
 def test_draws_are_uniform(n):
-    urn = Urn(range(n), 3, "test")
+    urn = ConsistentSampler(range(n), 3, "test")
     draws = 300 * n
     counts = Counter(urn.draw(words("draw", n, i)) for i in range(draws))
     assert set(counts) == set(range(n))
@@ -38,7 +38,7 @@ def test_draws_are_uniform(n):
 
 @pytest.mark.parametrize("rank", [1, 2, 5, 39])
 def test_draws_among_the_earlier_are_uniform(rank):
-    urn = Urn(range(40), 3, "test")
+    urn = ConsistentSampler(range(40), 3, "test")
     draws = 300 * rank
     counts = Counter(urn.draw_before(rank, words("draw", rank, i)) for i in range(draws))
     assert set(counts) == set(range(rank))
@@ -48,7 +48,7 @@ def test_draws_among_the_earlier_are_uniform(rank):
 def test_a_member_more_changes_few_draws():
     draws = 2000
     for n in (50, 63, 64, 200):
-        before, after = Urn(range(n), 1, "test"), Urn(range(n + 1), 1, "test")
+        before, after = ConsistentSampler(range(n), 1, "test"), ConsistentSampler(range(n + 1), 1, "test")
         changed = sum(
             before.order[before.draw(words("draw", i))] != after.order[after.draw(words("draw", i))]
             for i in range(draws)
@@ -123,7 +123,7 @@ def test_a_join_changes_about_ten_m_edges_of_barabasi_albert(m):
 def test_watts_strogatz_without_shortcuts_is_a_ring_lattice():
     graph = build("watts-strogatz", 30, degree=6, rewire=0)
     lattice = nx.circulant_graph(30, [1, 2, 3])
-    order = Urn(range(30), 0, "watts-strogatz").order
+    order = ConsistentSampler(range(30), 0, "watts-strogatz").order
     assert nx.utils.graphs_equal(graph.to_networkx(), nx.relabel_nodes(lattice, dict(enumerate(order))))
 
 
@@ -149,7 +149,7 @@ def test_a_few_shortcuts_make_a_small_world():
 
 def test_the_share_of_shortcuts_is_the_probability():
     n, degree, rewire = 2000, 4, 0.3
-    order = Urn(range(n), 1, "watts-strogatz").order
+    order = ConsistentSampler(range(n), 1, "watts-strogatz").order
     rank = {name: i for i, name in enumerate(order)}
     graph = build("watts-strogatz", n, 1, degree=degree, rewire=rewire)
     apart = [(rank[a] - rank[b]) % n for a, b in graph.edges]

@@ -13,7 +13,7 @@ from itertools import pairwise
 import pytest
 
 from netsim.virtual.liveness import Liveness
-from peer.core.membership.swim import Awareness, Ping
+from peer.core.membership.swim import LocalHealth, Ping
 from peer.core.messages import Records
 from topology.families import registry as families
 
@@ -147,7 +147,7 @@ def test_members_that_hear_badly_suspect_fewer_others(monkeypatch: pytest.Monkey
     accused = {}
     for is_aware in (False, True):
         if not is_aware:
-            monkeypatch.setattr(Awareness, "add", lambda self, evidence: None)
+            monkeypatch.setattr(LocalHealth, "add", lambda self, evidence: None)
         swarm = with_busy_members()
         swarm.run(BUSY_S)
         monkeypatch.undo()

@@ -17,11 +17,11 @@ import pytest
 
 from netsim.experiments import running
 from netsim.experiments.campaign import FOLDER as SCENARIOS
-from netsim.experiments.campaign import Shard, remove_parts, run_campaign, run_task, scenario_names, tasks_of
+from netsim.experiments.campaign import Shard, remove_parts, run_campaign, run_specs, run_task, scenario_names
 from netsim.results import run_folder
 from netsim.results.run_folder import PART, TOTALS, digest, read_run, unpack
 from netsim.scenario.reading import read_scenario, scenario_hash
-from netsim.virtual.invariants import InvariantError, Watch
+from netsim.virtual.invariants import InvariantChecker, InvariantError
 from netsim.virtual.world import World
 from peer.atomic import Disk
 from peer.cli.main import exit_code_of
@@ -85,7 +85,7 @@ def done(tasks, out, executor=None, **options):
 
 def planned(scenario, shard=None, **grid):
     grid = {key.replace("__", "."): values for key, values in grid.items()}
-    return tasks_of(read_scenario(scenario), grid, str(scenario), **({"shard": shard} if shard else {}))
+    return run_specs(read_scenario(scenario), grid, str(scenario), **({"shard": shard} if shard else {}))
 
 
 # Plans ------------------------------------------------------------------------------------------------------------
@@ -193,14 +193,14 @@ def test_threads_make_no_difference(scenario, out):
 
 
 def broken_for_seed_1(monkeypatch):
-    progress = Watch.progress
+    progress = InvariantChecker.progress
 
     def break_down(watch, now):
         if watch._run.endswith("seed 1"):
             watch._fail(0, "a test says so")
         progress(watch, now)
 
-    monkeypatch.setattr(Watch, "progress", break_down)
+    monkeypatch.setattr(InvariantChecker, "progress", break_down)
 
 
 def test_a_run_that_fails_says_how_to_repeat_it_and_the_others_go_on(scenario, out, monkeypatch):
@@ -316,7 +316,7 @@ def test_sim_says_that_a_run_failed(scenario, out, capsys, monkeypatch, inline):
 
 
 def test_brackets_in_errors_are_no_markup(scenario, out, capsys, monkeypatch, inline):
-    monkeypatch.setattr(Watch, "progress", lambda watch, now: watch._fail(0, "got [/dev/null] of [bold]"))
+    monkeypatch.setattr(InvariantChecker, "progress", lambda watch, now: watch._fail(0, "got [/dev/null] of [bold]"))
     assert exit_code_of(["sim", str(scenario), "--out", str(out), "--seed", "1"]) == 1
     assert "got [/dev/null] of [bold]" in capsys.readouterr().out
 

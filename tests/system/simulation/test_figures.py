@@ -11,10 +11,10 @@ import pytest
 from netsim.experiments.report.curves import curves_and_panels, named, pools_of
 from netsim.experiments.report.graph_plots import graph_strip, write_animation
 from netsim.experiments.report.margins import is_plain_column
-from netsim.experiments.report.measured import Measured, metric_series
+from netsim.experiments.report.measured import RunArrays, metric_series
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.run_plots import run_plots, violin
-from netsim.experiments.report.style import drawn_with, installed_font, look_of, new_figure, own_settings, svg
+from netsim.experiments.report.style import installed_font, new_figure, own_settings, parse_style, svg, using_style
 from netsim.results.histories import GRAPHS, GraphHistory, changes_of, states_at, write_metrics
 from netsim.results.run_folder import read_run
 from peer.errors import ConfigError
@@ -66,7 +66,7 @@ def nine(seeds):
 
 
 def drawn(pools, name, style="88 mm, 8 pt"):
-    with drawn_with(look_of(style)):
+    with using_style(parse_style(style)):
         (plot,) = pool_plots(pools, only=name)
         plot.figure.draw_without_rendering()
     return plot.figure
@@ -121,7 +121,7 @@ def test_the_user_chooses_panels_and_names(nine):
 
 
 def test_a_missing_font_is_reported_and_replaced(capsys):
-    with drawn_with(look_of("Times of Nowhere")):
+    with using_style(parse_style("Times of Nowhere")):
         _, (axes,) = new_figure("")
         used = axes.set_xlabel("x").get_fontname()
     assert used.startswith(("Times", "Liberation Serif", "Nimbus Roman", "TeX Gyre Termes", "STIX"))
@@ -160,8 +160,8 @@ def test_the_history_gives_the_graph_at_any_time(seeds):
 
 
 def test_the_strip_shows_the_graph_before_and_after_the_disaster(seeds):
-    with drawn_with(look_of("180 mm")):
-        (plot,) = graph_strip(Measured(seeds[0]))
+    with using_style(parse_style("180 mm")):
+        (plot,) = graph_strip(RunArrays(seeds[0]))
     pictures, record = plot.figure.axes[:4], seeds[0].record
     assert [axes.get_title().split("\n")[0] for axes in pictures] == ["1 s", "2 s, after hub-loss", "3 s", "4 s"]
     num_edges = [sum(map(len, axes.collections[0].get_segments())) / 2 for axes in pictures]

@@ -57,7 +57,7 @@ def begins_at(**tables):
 
 
 def digests(world):
-    return {world.learning.digest([peer]) for peer in world.there()}
+    return {world.learning.digest([peer]) for peer in world.online()}
 
 
 def test_all_end_with_the_mean_of_all():
@@ -79,7 +79,7 @@ def test_a_crash_in_the_middle_leaves_nobody_with_another_model(after_s):
     who = {"name": "listed", "peers": ["peer-0000", "peer-0003", "peer-0004"]}
     world, _ = played(timeline=[{"at_s": begins_at() + after_s, "event": {"name": "crash", "who": who, "for_s": 20.0}}])
     assert len(digests(world)) == 1
-    assert len(world.there()) == 8 or after_s > 0.15  # settled by then
+    assert len(world.online()) == 8 or after_s > 0.15  # settled by then
 
 
 @pytest.mark.parametrize("is_secret", [False, True])
@@ -96,7 +96,7 @@ def test_who_is_gone_is_waited_for_until_that_is_known(event, most_s, who, membe
     gone_at = begins_at(**tables) + 0.01
     event = {"name": event, "who": {"name": "listed", "peers": [who]}}
     world, _ = played(timeline=[{"at_s": gone_at, "event": event}], **tables)
-    assert len(world.there()) == 7
+    assert len(world.online()) == 7
     assert len(digests(world)) == 1
     assert world.queue.now - gone_at < most_s
 
@@ -120,4 +120,4 @@ def test_a_crash_in_a_secret_merge_leaves_nobody_with_another_model(after_s):
     event = {"name": "crash", "who": who, "for_s": 20.0}
     world, _ = played(protocol=SECRET, timeline=[{"at_s": begins_at(protocol=SECRET) + after_s, "event": event}])
     assert len(digests(world)) == 1
-    assert len(world.there()) == 8
+    assert len(world.online()) == 8

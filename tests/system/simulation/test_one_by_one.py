@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from netsim.scenario.reading import swarm_of
-from netsim.virtual import one_by_one
-from netsim.virtual.cohort import StackedCohort
-from netsim.virtual.one_by_one import OneByOne
+from netsim.virtual.cohorts import sequential
+from netsim.virtual.cohorts.base import StackedCohort
+from netsim.virtual.cohorts.sequential import SequentialCohort
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
 from peer.errors import TrainerError
@@ -37,13 +37,19 @@ def loss(model, batch):
     return nn.functional.cross_entropy(model(batch[0] * 1.0), batch[1], label_smoothing=0.1)
 """
 FILES = {
-    "running statistics": (PATIENTS.replace("nn.Dropout(0.2),", ""), OneByOne),
-    "running statistics, dropout and a loss that looks at inputs": (PATIENTS + LOOKS, OneByOne),
+    "running statistics": (PATIENTS.replace("nn.Dropout(0.2),", ""), SequentialCohort),
+    "running statistics, dropout and a loss that looks at inputs": (PATIENTS + LOOKS, SequentialCohort),
     "a perceptron": (PATIENTS + PLAIN, StackedCohort),
     "a model for vmap": (PATIENTS + PLAIN.replace("ReLU", "GELU"), StackedCohort),
     "a loss and a metric of its own": (PATIENTS + PLAIN + OWN_LOSS, StackedCohort),
-    "a metric that looks at the model": (PATIENTS + PLAIN + "metric = lambda model, batch: len(model)", OneByOne),
-    "one output for two kinds": (PATIENTS + PLAIN.replace("(4, 3)", "(4, 1)").replace(".long()", ".gt(0)"), OneByOne),
+    "a metric that looks at the model": (
+        PATIENTS + PLAIN + "metric = lambda model, batch: len(model)",
+        SequentialCohort,
+    ),
+    "one output for two kinds": (
+        PATIENTS + PLAIN.replace("(4, 3)", "(4, 1)").replace(".long()", ".gt(0)"),
+        SequentialCohort,
+    ),
 }
 
 
@@ -99,7 +105,7 @@ def test_first_weights_of_each_peers_own_are_the_trainers_to_the_bit(file, tmp_p
 
 
 def test_as_many_processes_as_may_be_change_no_bit(tmp_path, monkeypatch):
-    monkeypatch.setattr(one_by_one, "LEAST_S", 0.0)
+    monkeypatch.setattr(sequential, "MIN_S", 0.0)
     one = scenario(4, **write_patients(tmp_path, PATIENTS + LOOKS), method=METHOD, rounds={"total": 2})
     ended = []
     for processes in (1, 3):
@@ -110,7 +116,7 @@ def test_as_many_processes_as_may_be_change_no_bit(tmp_path, monkeypatch):
 
 
 def test_what_goes_wrong_in_another_process_is_said_here(monkeypatch):
-    monkeypatch.setattr(one_by_one, "LEAST_S", 0.0)
+    monkeypatch.setattr(sequential, "MIN_S", 0.0)
 
     def work(number):
         if number == 5:
@@ -119,7 +125,7 @@ def test_what_goes_wrong_in_another_process_is_said_here(monkeypatch):
             os._exit(1)
         return number * number
 
-    three = one_by_one.Forks(3)
+    three = sequential.Forks(3)
     assert list(three.each(work, 5)) == [0, 1, 4, 9, 16]
     with pytest.raises(TrainerError, match="KeyError: 'diagnosis'"):
         list(three.each(work, 6))
@@ -131,7 +137,7 @@ def test_statistics_that_a_selector_keeps_private_are_each_peers_own(tmp_path):
     """And so is how good a model is with them."""
     method = {**METHOD, "selector": {"name": "regex", "exclude": ".*running_.*"}}
     ours, theirs = both(tmp_path, method=method)
-    assert type(ours.learning._cohort) is OneByOne
+    assert type(ours.learning._cohort) is SequentialCohort
     for world in (ours, theirs):
         world.play()
     trainers = theirs.learning._trainers

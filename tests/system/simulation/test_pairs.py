@@ -67,7 +67,7 @@ def test_sums_are_kept_under_loss_crashes_and_partitions(seed, max_answers):
         timeline=UNREST,
     )
     for at_s in range(1, 40):
-        played.queue.at(float(at_s), played.look_at_sums)
+        played.queue.at(float(at_s), played.check_sums)
     played.play()
     counted = played.all_counters()
     assert counted["crashes"] > 8
@@ -87,7 +87,7 @@ def test_an_exchange_may_be_applied_by_its_other_end_a_crash_later():
         if type(message).__name__ == "Commit" and not gone:
             gone.append(to)
             played.crash([to])
-            played.queue.after(20.0, played.come, [to])
+            played.queue.after(20.0, played.start, [to])
 
     played.wire.send = send
     played.play()
@@ -179,7 +179,7 @@ def test_what_algorithms_conserve_is_kept_under_training_loss_and_crashes(algori
         timeline=UNREST,
     )
     for at_s in range(1, 40):
-        played.queue.at(float(at_s), played.look_at_sums)
+        played.queue.at(float(at_s), played.check_sums)
     played.play()
     assert played.all_counters()["pairs_committed"] > 100
 

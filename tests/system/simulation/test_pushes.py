@@ -34,7 +34,7 @@ def test_sums_are_kept_under_loss_crashes_and_partitions(seed):
         "pushes", seed=seed, params={"cancel_after_s": 5.0}, rounds={"total": 90}, links={"loss": 0.1}, timeline=UNREST
     )
     for at_s in range(1, 60):
-        played.queue.at(float(at_s), played.look_at_sums)
+        played.queue.at(float(at_s), played.check_sums)
     played.play()
     counted = played.all_counters()
     assert counted["crashes"] > 8
@@ -54,7 +54,7 @@ def test_mass_and_weight_are_kept_by_the_real_hooks_under_training():
         timeline=UNREST,
     )
     for at_s in range(1, 40):
-        played.queue.at(float(at_s), played.look_at_sums)
+        played.queue.at(float(at_s), played.check_sums)
     played.play()
     assert played.all_counters()["parcels_refunded"] > 0
     protocol = played.protocol
@@ -106,7 +106,7 @@ def test_whoever_is_given_nothing_stops_giving_when_paced():
         least = []
 
         def look():
-            least.append(min(played.learning.mass_ND1[peer, -1] for peer in played.there()))
+            least.append(min(played.learning.mass_ND1[peer, -1] for peer in played.online()))
 
         for at_s in range(1, 60):
             played.queue.at(float(at_s), look)

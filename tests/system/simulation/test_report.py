@@ -23,7 +23,7 @@ from netsim.experiments.report import page as page_module
 from netsim.experiments.report.curves import Pool
 from netsim.experiments.report.graph_layout import by_degree, by_forces, layout
 from netsim.experiments.report.graph_plots import graph_plots
-from netsim.experiments.report.measured import Measured
+from netsim.experiments.report.measured import RunArrays
 from netsim.experiments.report.page import conclusion, run_folders, write_report
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.style import (
@@ -37,7 +37,7 @@ from netsim.experiments.report.style import (
     time_unit,
 )
 from netsim.experiments.report_command import report
-from netsim.results.run_folder import EventRecord, PeerRecord, Run, RunWriter, read_run
+from netsim.results.run_folder import EventRecord, Run, RunPeer, RunWriter, read_run
 from peer.errors import ConfigError, StoreError
 from tests.netsim.experiments.synthetic import TIMING, scenario, write_synthetic
 from tests.wording import mentions
@@ -240,7 +240,7 @@ def test_a_run_of_which_little_is_known_is_shown_all_the_same(root: Path, folder
     unknown = dict.fromkeys(name for name in run.totals[0].__struct_fields__ if name.startswith("accuracy"))
     row = msgspec.structs.replace(run.totals[0], **unknown, consensus=None, loss_mean=None, bytes_sent=0)
     record = msgspec.structs.replace(
-        run.record, peers=[PeerRecord(id="lonely", group="", samples=0)], events=[], counters={}, command="",
+        run.record, peers=[RunPeer(id="lonely", group="", samples=0)], events=[], counters={}, command="",
         alive_after=[], edges_before=[], edges_after=[], scenario={},
     )  # fmt: skip
     with RunWriter(root / "little") as writer:
@@ -254,7 +254,7 @@ def test_a_run_of_which_little_is_known_is_shown_all_the_same(root: Path, folder
 
 
 def test_neither_the_dead_nor_attackers_have_a_final_accuracy(folder: Path) -> None:
-    measured = Measured(read_run(folder))
+    measured = RunArrays(read_run(folder))
     final = measured.final_accuracy()
     record = measured.record
     assert np.isnan(final[[peer for event in record.events for peer in event.peers]]).all()
@@ -267,13 +267,13 @@ def test_what_is_said_of_a_peer_that_is_gone_is_not_its_accuracy(root: Path, fol
     with RunWriter(root / "gone") as writer:
         writer.row(run.totals[0], _columns(3) | {"alive": np.array([True, False, True])})
         writer.finish(run.record, TIMING)
-    final = Measured(read_run(root / "gone")).final_accuracy()
+    final = RunArrays(read_run(root / "gone")).final_accuracy()
     assert np.isfinite(final[:3]).tolist() == [True, False, True]
 
 
 def test_an_unchanged_graph_is_drawn_once(root: Path) -> None:
     run = read_run(write_synthetic(root / "calm", num_peers=12, num_instants=3, share_lost=0.0, has_positions=True))
-    graphs = graph_plots(run.record, Measured(run).final_accuracy())
+    graphs = graph_plots(run.record, RunArrays(run).final_accuracy())
     assert [plot.name for plot in graphs] == ["graph"]
     assert mentions(graphs[0].caption, "12 peers, 20 edges. … drawn near")
 
@@ -296,7 +296,7 @@ def test_a_map_is_drawn_where_it_shows_something(root: Path) -> None:
 def test_many_edges_are_sampled_and_that_is_said(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("netsim.experiments.report.graph_plots.MOST_EDGES", 10)
     run = read_run(write_synthetic(root / "dense", num_peers=12, num_instants=3, share_lost=0.0))
-    (plot,) = graph_plots(run.record, Measured(run).final_accuracy())
+    (plot,) = graph_plots(run.record, RunArrays(run).final_accuracy())
     assert "10 of 20 edges are drawn" in plot.caption
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from netsim.virtual.invariants import InvariantError, Watch
+from netsim.virtual.invariants import InvariantChecker, InvariantError
 from tests.netsim import soak
 
 
@@ -20,7 +20,7 @@ def test_what_fails_says_how_to_play_it_again(monkeypatch, capsys):
     def fail(*_):
         raise InvariantError("made up")
 
-    monkeypatch.setattr(Watch, "mixed", fail)
+    monkeypatch.setattr(InvariantChecker, "mixed", fail)
     assert soak.main(["--seed", "3"]) == 1
     shown = capsys.readouterr().out
     assert "to play it again: python -m tests.netsim.soak --seed 3" in shown

@@ -25,21 +25,21 @@ from peer.store.ownership import Owner, claim, only_one_daemon
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 ROUNDS = 3
 EXCHANGES = ("groups_settled", "pairs_committed", "pairs_answered", "parcels_taken")
 PROTOCOLS = {
-    "rounds": Piece("rounds", {"group": True}),
-    "secret": Piece("rounds", {"group": True, "secret": True}),
-    "pairs": Piece("pairs", {"rate": 20.0}),
-    "pushes": Piece("pushes"),
+    "rounds": ComponentSpec("rounds", {"group": True}),
+    "secret": ComponentSpec("rounds", {"group": True, "secret": True}),
+    "pairs": ComponentSpec("pairs", {"rate": 20.0}),
+    "pushes": ComponentSpec("pushes"),
 }
 ALGORITHMS = {
-    "rounds": Piece("gossip"),
-    "secret": Piece("gossip"),
-    "pairs": Piece("acid", {"chi1": 2.0, "chi2": 1.0}),
-    "pushes": Piece("push-sum"),
+    "rounds": ComponentSpec("gossip"),
+    "secret": ComponentSpec("gossip"),
+    "pairs": ComponentSpec("acid", {"chi1": 2.0, "chi2": 1.0}),
+    "pushes": ComponentSpec("push-sum"),
 }
 
 
@@ -50,8 +50,8 @@ def num_devices(protocol: str) -> int:
 def swarm_file(protocol: str) -> SwarmFile:
     return SwarmFile(
         name=protocol,
-        task=Piece("digits-mlp", {"hidden": 4}),
-        topology=Piece("complete"),
+        task=ComponentSpec("digits-mlp", {"hidden": 4}),
+        topology=ComponentSpec("complete"),
         protocol=PROTOCOLS[protocol],
         method=MethodSettings(batch_size=256, algorithm=ALGORITHMS[protocol]),
         rounds=RoundSettings(total=ROUNDS, deadline_s=5.0, quorum=1.0, start_members=num_devices(protocol)),

@@ -23,7 +23,7 @@ from peer.identity import Identity
 from peer.learning.protocols.events import PairRecord, PushRecord, load_record
 from peer.learning.trainer_setup import round_of_secret_mean
 from peer.state.journal import open_journal
-from peer.status.history import History
+from peer.status.history import RoundHistory
 from peer.store.address_book import AddressBook
 from peer.store.incarnation import next_incarnation
 from peer.store.ownership import Owner, claim, only_one_daemon, owner_of
@@ -101,7 +101,7 @@ def newest(kind: Kind) -> Callable[[Path], int]:
             folder / "state" / "snapshots", max_bytes=10**9, on_damaged=lambda name, why: said.append(name)
         )
         num_removed = store.clean()
-        found = store.newest_sound(kind)
+        found = store.newest_intact(kind)
         assert found is not None
         return found.header.round if not (said or num_removed) else -1
 
@@ -133,7 +133,7 @@ def addresses(folder: Path) -> object:
 
 
 def curve(folder: Path) -> object:
-    return [point.round for point in History(folder / "state" / "history.jsonl").points]
+    return [point.round for point in RoundHistory(folder / "state" / "history.jsonl").points]
 
 
 def whose(folder: Path) -> object:

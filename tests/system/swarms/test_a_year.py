@@ -119,8 +119,8 @@ async def test_a_year(tmp_path: Path, nursery: trio.Nursery, autojump_clock: Moc
     assert len(first.desk.settings.history()) == len(CHANGES)
     for other in others:
         assert other.desk.settings.present == first.desk.settings.present
-        assert other.desk.judge.founders == first.desk.judge.founders
-        assert other.desk.judge.banned == first.desk.judge.banned == banned
+        assert other.desk.policy.founders == first.desk.policy.founders
+        assert other.desk.policy.banned == first.desk.policy.banned == banned
         assert other.desk.register().members == first.desk.register().members
         assert other.access_control.names(0) == first.access_control.names(0) != eve.access_control.names(0)
     lost = {key for key in told if key.startswith("dan/")}

@@ -12,7 +12,7 @@ import trio
 
 from peer import identity
 from peer.admission.keyring import MembershipCard, card_of, read_card, write_card
-from peer.admission.tickets import Terms
+from peer.admission.tickets import InvitationTerms
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import (
@@ -27,9 +27,9 @@ from peer.config.reading import read_peer_file
 from peer.config.template import swarm_toml
 from peer.core.admission.ticket import PREFIX, Ticket, read_ticket, ticket_text
 from peer.daemon import Daemon
-from peer.errors import ConfigError, RefusedEntryError
+from peer.errors import ConfigError, JoinRejectedError
 from peer.identity import Identity, is_encrypted
-from peer.net.admission.joining import ask_to_join, name_among_strangers
+from peer.net.admission.joining import ask_to_join, discovery_name
 from peer.net.libp2p_host import Libp2pTransport
 from peer.store.ownership import Owner, claim, only_one_daemon, owner_of
 from peer.store.pause import Pause, PauseFile
@@ -75,7 +75,7 @@ class Village:
         return daemon
 
     def ticket(self, inviter: Identity = FOUNDER, **terms: int) -> Ticket:
-        return read_ticket(self.daemons[inviter].admission.ticket(Terms(**terms)))
+        return read_ticket(self.daemons[inviter].admission.ticket(InvitationTerms(**terms)))
 
     async def admission_of(self, who: Identity, ticket: Ticket) -> MembershipCard:
         transport = Libp2pTransport(who.seed, [])
@@ -128,9 +128,9 @@ async def test_a_ban_reaches_everybody_and_spares_whom_the_banned_one_invited(
     posted = village.ticket(uses=0)
     await village.does(FOUNDER, "swarm", "withdraw", ticket_text(posted))
     assert "ticket revoked" in capsys.readouterr().out
-    with pytest.raises(RefusedEntryError, match="was withdrawn"):
+    with pytest.raises(JoinRejectedError, match="was withdrawn"):
         await village.admission_of(EVE, posted)
-    with pytest.raises(RefusedEntryError, match="banned"):
+    with pytest.raises(JoinRejectedError, match="banned"):
         await village.admission_of(ANN, village.ticket())
     await village.does(FOUNDER, "swarm", "allow", ANN.peer_id, code=EXIT_FAILED)
     assert f"is banned; `murmuration swarm unban {ANN.peer_id} /" in capsys.readouterr().err
@@ -149,7 +149,7 @@ async def test_a_ban_gives_the_swarm_another_door_key(village: Village) -> None:
     for guest, card in cards.items():
         await village.starts(guest, card)
     await village.all_see(FOUNDER, ANN, BOB, CAT)
-    village.daemons[CAT]._alone_with_key.cancel()
+    village.daemons[CAT]._learning_scope.cancel()
     await until(village.daemons[CAT]._network_over.is_set)
 
     await village.daemons[FOUNDER].admission.ban(BOB.peer_id, "stolen", with_invited=False)
@@ -164,7 +164,7 @@ async def test_a_ban_gives_the_swarm_another_door_key(village: Village) -> None:
     await until(lambda: village.daemons[CAT]._access_control.names(0) != names)
     eve = await village.admission_of(EVE, before)
     assert eve.door_key == cards[BOB].door_key, "which version 0.1.0 would go by"
-    assert name_among_strangers(eve.keys[0].key) == village.daemons[ANN]._access_control.names(0)[0]
+    assert discovery_name(eve.keys[0].key) == village.daemons[ANN]._access_control.names(0)[0]
     await village.starts(EVE, eve)
     await village.all_see(FOUNDER, ANN, CAT, EVE)
 
@@ -184,7 +184,7 @@ async def test_a_second_founder_bans_and_people_see_who_may_be_here(
     await village.does(ANN, "swarm", "demote", FOUNDER.peer_id, code=EXIT_FAILED)
     assert "only founders named before it" in capsys.readouterr().err
     assert f"{ANN.peer_id[-8:]} is a founder" in await lists(FOUNDER, "promote", ANN.peer_id[-8:])
-    await until(lambda: ANN.peer_id in village.daemons[ANN].admission.judge.founders)
+    await until(lambda: ANN.peer_id in village.daemons[ANN].admission.policy.founders)
     assert f"{FOUNDER.peer_id[-8:]} the swarm file - {ANN.peer_id[-8:]}" in await lists(BOB, "founders")
     await until(lambda: "attic" in village.daemons[ANN].admission.register().names.values())
     assert f"attic {BOB.peer_id[-8:]} member" in await lists(ANN, "members")
@@ -212,7 +212,7 @@ async def test_a_device_leaves_and_keeps_its_model(
     await ann.state.set_value("plan", "green")
 
     def end(_pid: int, _signal: int) -> None:  # the daemon is in this process
-        trio.from_thread.run_sync(ann._alone_with_key.cancel)
+        trio.from_thread.run_sync(ann._learning_scope.cancel)
 
     monkeypatch.setattr("peer.cli.device.backup.os.kill", end)
     await village.does(ANN, "leave")
@@ -273,7 +273,7 @@ async def test_a_founder_restored_from_a_backup_gets_the_rest_from_the_members(
     await founder.settings.set({"method.step.lr": 0.02}, founder.current.pace())
     assert await founder.state.handed_over() == ANN.peer_id
     assert ann.state.values.get("plan").value == "green"
-    founder._alone_with_key.cancel()
+    founder._learning_scope.cancel()
     await until(lambda: FOUNDER.peer_id not in ann.node.membership.members())
     shutil.rmtree(folder)
 
@@ -284,8 +284,8 @@ async def test_a_founder_restored_from_a_backup_gets_the_rest_from_the_members(
     restored = await elsewhere.starts(Identity.load(tmp_path / "elsewhere" / folder.name / "identity.key"), card)
     await until(lambda: restored.settings.present.method.step.params == {"lr": 0.02})
     assert restored.state.values.get("plan").value == "green"
-    assert restored.admission.judge.banned == {BOB.peer_id}
-    assert read_ticket(restored.admission.ticket(Terms())).invitation is not None
+    assert restored.admission.policy.banned == {BOB.peer_id}
+    assert read_ticket(restored.admission.ticket(InvitationTerms())).invitation is not None
     assert "both have one key" in capsys.readouterr().out
 
 
@@ -367,7 +367,7 @@ async def test_a_member_without_a_seat_learns_why_and_enters_when_the_limit_is_r
         founder = await village.starts(FOUNDER, MembershipCard(door_key=b"d" * 32))
         await village.starts(ANN, await village.admission_of(ANN, village.ticket()))
         await village.all_see(FOUNDER, ANN)
-        grants = founder.admission._gatekeeper.grant(BOB.public_key, 1, may_invite=False)  # from long ago
+        grants = founder.admission._join_handler.grant(BOB.public_key, 1, may_invite=False)  # from long ago
         bob = await village.starts(BOB, MembershipCard(door_key=b"d" * 32, grants=grants))
         await until(lambda: any("the swarm is full" in notice.says for notice in bob.notices.all()))
         await until(lambda: all("can:limit" in row.capabilities for row in founder.members().peers))

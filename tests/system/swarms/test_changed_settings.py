@@ -23,13 +23,13 @@ from peer.train.client.requests import AnyRequest, Train
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 ADA, BOB = (Identity(name.encode().ljust(32, b".")) for name in ("ada", "bob"))
 SWARM = SwarmFile(
     name="birds",
-    task=Piece("digits-mlp", {"hidden": 4}),
-    topology=Piece("complete"),
+    task=ComponentSpec("digits-mlp", {"hidden": 4}),
+    topology=ComponentSpec("complete"),
     method=MethodSettings(batch_size=256),
     rounds=RoundSettings(interval_s=0.05, deadline_s=0.2),
     membership=MembershipSettings(founder=ADA.peer_id),
@@ -139,14 +139,14 @@ async def test_a_paused_device_loads_no_trainer_when_settings_change(tmp_path: P
     at_once = settings.RoundPace(0, 1.0, counts_rounds=False)
     for rate in (0.02, 0.03):  # the second life begins with changed settings
         device = Device(tmp_path, ADA, MemoryNetwork())
-        device.daemon.breaks.set_pause(Pause())
+        device.daemon.pauses.set_pause(Pause())
         await nursery.start(device.run)
         before = device.daemon.current.learning
         await device.daemon.settings.set({"method.step.lr": rate}, at_once)
         await until(lambda device=device, before=before: device.daemon.current.learning is not before)
-        await until(lambda device=device: device.daemon.breaks._held is device.daemon.current.learning.supervisor)
+        await until(lambda device=device: device.daemon.pauses._held is device.daemon.current.learning.supervisor)
         assert device.num_opened == 0
-        device.daemon.breaks.set_pause(None)
+        device.daemon.pauses.set_pause(None)
         await until(lambda device=device: len(device.rates) > 1)
         assert device.num_opened == 1
         assert set(device.rates.values()) == {rate}
@@ -165,7 +165,7 @@ async def test_what_a_device_knows_of_the_pace_of_its_swarm(tmp_path: Path, monk
     daemon.current.learning.progress.rest_s = 600.0
     assert daemon.current.pace().pause_s == 600.0, "rounds have just become rare"
     daemon.current.learning.progress.rest_s = 0.0
-    daemon.breaks.set_pause(Pause())
+    daemon.pauses.set_pause(Pause())
     assert daemon.current.pace().round == 500, "the others have gone on"
 
     looks = []
@@ -176,7 +176,7 @@ async def test_what_a_device_knows_of_the_pace_of_its_swarm(tmp_path: Path, monk
     assert looks == [False, True], "also while the trainer starts again"
     monkeypatch.setattr("peer.runner.STUCK_LOOK_S", 0.01)
     with trio.move_on_after(0.05):
-        await daemon.current.look_while_stuck()
+        await daemon.current.poll_while_stuck()
     assert looks[2:], "the remedy may have come before the trainer failed"
 
 
@@ -188,15 +188,15 @@ async def test_a_move_is_no_news_any_more_when_its_founder_is_banned(tmp_path: P
     daemon = Device(tmp_path, ADA, MemoryNetwork()).daemon
     for ticket, topics in (("murmur1", ["moved"]), ("", [])):
         daemon.admission.successor = lambda ticket=ticket: ticket
-        daemon._hear_founders()
+        daemon._apply_founder_changes()
         assert _topics(daemon) == topics
 
 
 PROTOCOLS = {
-    "rounds": (Piece("rounds"), Piece("gossip")),
-    "modest": (Piece("modest", {"watchdog_s": 0.2}), Piece("gossip")),
-    "pairs": (Piece("pairs", {"rate": 20.0}), Piece("acid", {"chi1": 2.0, "chi2": 1.0})),
-    "pushes": (Piece("pushes"), Piece("push-sum")),
+    "rounds": (ComponentSpec("rounds"), ComponentSpec("gossip")),
+    "modest": (ComponentSpec("modest", {"watchdog_s": 0.2}), ComponentSpec("gossip")),
+    "pairs": (ComponentSpec("pairs", {"rate": 20.0}), ComponentSpec("acid", {"chi1": 2.0, "chi2": 1.0})),
+    "pushes": (ComponentSpec("pushes"), ComponentSpec("push-sum")),
 }
 
 

@@ -18,7 +18,7 @@ from peer.errors import StoreError
 from peer.identity import Identity
 from peer.learning.protocols.modest import MAX_FETCHES_EACH, ModestLearning
 from peer.learning.protocols.transfers import KEPT_RELEASED, ModelTransfers
-from peer.learning.shell import Learning
+from peer.learning.shell import LearningLoop
 from peer.node.node import Node
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, describer
 
@@ -40,7 +40,7 @@ class ModestSwarm(MemorySwarm):
         incarnation: int,
         start_members: int,
         interval_s: float,
-    ) -> Learning:
+    ) -> LearningLoop:
         rng = random.Random(identity.peer_id)
         return ModestLearning(
             node,

@@ -16,29 +16,29 @@ import trio
 from trio.testing import MockClock
 
 from peer.core.messages import Digest, Message, PeerId
-from peer.core.push_sum import Cancel, MassConfig, Parcel, PushSumCore, ShareBudget, Took, Void
+from peer.core.push_sum import Cancel, MassConfig, Parcel, ParcelTaken, ParcelVoided, PushSumCore, ShareBudget
 from peer.core.timers import Backoff, UnitTime
 from peer.errors import TrainerError
 from peer.identity import Identity
 from peer.learning.protocols.events import EventSettings
 from peer.learning.protocols.pushes import PushLearning
 from peer.learning.protocols.transfers import ModelTransfers
-from peer.learning.shell import Learning
+from peer.learning.shell import LearningLoop
 from peer.node.node import Node
 from peer.train.client.requests import (
-    Admit,
     AnyRequest,
+    ApplyHandovers,
+    CheckSnapshot,
     Evaluate,
     Evaluated,
-    Finish,
-    Finished,
-    Frozen,
-    HandOver,
+    FinishSteps,
     Handover,
-    Opened,
-    Split,
-    Standing,
-    Verdict,
+    OutgoingFile,
+    SnapshotVerdict,
+    SplitShares,
+    StepsFinished,
+    TrainerAck,
+    TrainerOpened,
 )
 from tests.node.harness import SPACE, InProcessPeer, MemorySwarm, ScriptedExecutor
 
@@ -72,13 +72,13 @@ class Holder(ScriptedExecutor):
         self.saved = [Purse(self.value), Purse(self.value)]  # the checkpoint before the newest, and that one
         self.purse = self.saved[-1]
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         self.purse = self.saved[-1]
-        return Opened(SPACE, 1, 16, 10, self.purse.round, 0, "none", self.purse.round > 0, 0.0)
+        return TrainerOpened(SPACE, 1, 16, 10, self.purse.round, 0, "none", self.purse.round > 0, 0.0)
 
     async def do(self, request: AnyRequest) -> Any:
-        if isinstance(request, Admit):
-            return Verdict()
+        if isinstance(request, CheckSnapshot):
+            return SnapshotVerdict()
         await trio.lowlevel.checkpoint()
         dies, does = self.rng.random() < self.dies, self.rng.random() < 0.5
         answer = self._answer(request) if does or not dies else None
@@ -89,22 +89,22 @@ class Holder(ScriptedExecutor):
 
     def _answer(self, request: AnyRequest) -> msgspec.Struct:
         match request:
-            case Split(count=count):
+            case SplitShares(count=count):
                 path = self.folder / f"split-{self.rng.random()}"
                 path.write_bytes(struct.pack("<dd", self.purse.mass / (count + 1), self.purse.weight / (count + 1)))
-                return Frozen(path, 16)
-            case HandOver(changes=changes, files=files):
+                return OutgoingFile(path, 16)
+            case ApplyHandovers(changes=changes, files=files):
                 for change in changes:
                     if change.number > self.purse.num_changes:
                         self._hand_over(change, files)
-            case Finish():
+            case FinishSteps():
                 self.purse = replace(self.purse, round=self.purse.round + 1)
                 if self.rng.random() < 0.5:
                     self._save()
-                return Finished(self.purse.round, 0, 0.0, 0.0, num_safe=self.saved[0].num_changes)
+                return StepsFinished(self.purse.round, 0, 0.0, 0.0, num_safe=self.saved[0].num_changes)
             case Evaluate():
                 return Evaluated(0.0)
-        return Standing(num_safe=self.saved[0].num_changes)
+        return TrainerAck(num_safe=self.saved[0].num_changes)
 
     def _hand_over(self, change: Handover, files: dict[Digest, Path]) -> None:
         for share in (*change.returned, *change.taken):
@@ -134,14 +134,14 @@ class PushSwarm(MemorySwarm):
         incarnation: int,
         start_members: int,
         interval_s: float,
-    ) -> Learning:
+    ) -> LearningLoop:
         rng = random.Random(f"{identity.peer_id} {incarnation}")
         own_id = identity.peer_id
         send = node.links.send
 
         def send_badly(peer: PeerId, message: Message) -> bool:
             times = 1
-            if isinstance(message, Parcel | Took | Void | Cancel) and not self.is_calm:
+            if isinstance(message, Parcel | ParcelTaken | ParcelVoided | Cancel) and not self.is_calm:
                 times = rng.choice([0, 2, *[1] * 8])
             return all(send(peer, message) for _ in range(times))
 

@@ -11,7 +11,7 @@ import trio
 from trio.testing import MockClock
 
 from peer.atomic import atomic_write
-from peer.train.client.requests import AnyRequest, Split
+from peer.train.client.requests import AnyRequest, SplitShares
 from peer.train.client.settings import TrainConfig
 from peer.train.tensors import tensor_file
 from tests.doubles.inline_executor import InlineExecutor
@@ -33,7 +33,7 @@ class Liar(InlineExecutor):
 
     async def do(self, request: AnyRequest) -> Any:
         answer = await super().do(request)
-        if isinstance(request, Split):
+        if isinstance(request, SplitShares):
             share = {"z": self._opened()._x.clone(), "pw": torch.tensor([self._weight])}
             atomic_write(answer.path, tensor_file(share).write)
             return msgspec.structs.replace(answer, chunks=b"")

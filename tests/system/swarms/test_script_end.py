@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import trio
 
-from peer.core.rounds.influence import Cause
-from peer.train.client.requests import Mixed, Slot, Trained
+from peer.core.rounds.influence import WeightLossCause
+from peer.train.client.requests import Mixed, Slot, SnapshotWritten
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, memory_swarm
 
 
@@ -26,7 +26,7 @@ class FiniteScript(ScriptedExecutor):
     num_skipped: int = 0  # rounds that it has lost by catching up
     has_personal_model: bool = False
 
-    async def train(self, round: int, site=None) -> Trained:
+    async def train(self, round: int, site=None) -> SnapshotWritten:
         if not self.has_loop_ended:
             await super().train(round)
             self.steps += 1
@@ -74,7 +74,7 @@ async def test_a_script_that_ends_much_earlier_than_the_others_is_left_out(tmp_p
         ]
         await until_done(swarm)
         short, *long = (peer.learning.sites.influence.of(peer.identity.peer_id) for peer in peers)
-        assert (short.is_left_out, short.cause) == (True, Cause.ENDED)
+        assert (short.is_left_out, short.cause) == (True, WeightLossCause.ENDED)
         assert not any(own.is_left_out for own in long)
 
 

@@ -16,21 +16,21 @@ import trio
 from trio.testing import MockClock
 
 from peer.core.merge.group import GroupJournal
-from peer.core.merge.secret_member import Answer, Boxes, Masks, Question
+from peer.core.merge.secret_member import ForwardedShares, Masks, MergeReply, MergeRequest
 from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.snapshots import ExchangeConfig
 from peer.core.timers import Backoff
 from peer.identity import Identity
 from peer.learning.protocols.rounds import Freeze, RoundLearning
-from peer.learning.protocols.secret_merge import Before, MaskedTransfers, SecretMerge, masked_bytes
-from peer.learning.shell import Learning
+from peer.learning.protocols.secret_merge import LegacyJournal, MaskedTransfers, SecretMergeShell, masked_bytes
+from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.probes import QUESTION_PROTOCOL
-from peer.node.content import Beginning
+from peer.node.content import StartingSnapshot
 from peer.node.node import Node
 from peer.store.record import write_record
-from peer.train.client.requests import Frozen, Masked, Mixed, Opened
+from peer.train.client.requests import Masked, Mixed, OutgoingFile, TrainerOpened
 from peer.train.tensors import PIECE_ENTRIES
 from peer.train.trainer.masking import mean_without, write_masked
 from tests.node.harness import SWARM, InProcessPeer, MemorySwarm, ScriptedExecutor, _signer, describer
@@ -44,12 +44,12 @@ class MaskingExecutor(ScriptedExecutor):
         written = write_masked(path, torch.tensor([self.value]), masks)
         return Masked(None if written is None else path)
 
-    async def unmask(self, paths: Sequence[Path], masks: Masks) -> Frozen:
+    async def unmask(self, paths: Sequence[Path], masks: Masks) -> OutgoingFile:
         mean = torch.empty(1)
         mean_without(paths, masks, mean)
         path = self.folder / "mean"
         path.write_bytes(struct.pack("<f", float(mean)))
-        return Frozen(path, 4)
+        return OutgoingFile(path, 4)
 
     async def adopt(self, path: Path, round: int) -> Mixed:
         return msgspec.structs.replace(await super().adopt(path, round), accuracy=0.9)
@@ -69,14 +69,14 @@ class SecretSwarm(MemorySwarm):
         incarnation: int,
         start_members: int,
         interval_s: float,
-    ) -> Learning:
+    ) -> LearningLoop:
         rng = random.Random(identity.peer_id)
 
-        def make_merge(supervisor: TrainerSupervisor, opened: Opened, freeze: Freeze) -> SecretMerge:
+        def make_merge(supervisor: TrainerSupervisor, opened: TrainerOpened, freeze: Freeze) -> SecretMergeShell:
             transfers = MaskedTransfers(
                 node, supervisor, size_bytes=masked_bytes(opened.width), rng=rng, purpose="merge"
             )
-            return SecretMerge(
+            return SecretMergeShell(
                 node,
                 transfers,
                 supervisor,
@@ -90,7 +90,7 @@ class SecretSwarm(MemorySwarm):
                 before=executor.folder / "secret-merge",
                 rng=rng,
                 on_read=lambda: None,
-                tell=lambda says, do: self.told.append(says),
+                notify=lambda says, do: self.told.append(says),
             )
 
         return RoundLearning(
@@ -218,8 +218,8 @@ async def test_others_go_on_when_their_leader_dies_for_good(tmp_path: Path, auto
         victim, *others = sorted(peers, key=lambda peer: peer.identity.peer_id)
         ask, died_at = victim.node.questions.ask, []
 
-        async def ask_or_die(peer: PeerId, addresses: Sequence[str], question: Question) -> Answer | None:
-            if isinstance(question.body, Boxes):
+        async def ask_or_die(peer: PeerId, addresses: Sequence[str], question: MergeRequest) -> MergeReply | None:
+            if isinstance(question.body, ForwardedShares):
                 died_at.append(trio.current_time())
                 victim.scope.cancel()
             return await ask(peer, addresses, question)
@@ -237,7 +237,7 @@ class WideExecutor(MaskingExecutor):
 
     width = PIECE_ENTRIES + 9000
 
-    async def open(self) -> Opened:
+    async def open(self) -> TrainerOpened:
         return msgspec.structs.replace(await super().open(), width=self.width)
 
     async def mask(self, masks: Masks) -> Masked:
@@ -245,13 +245,13 @@ class WideExecutor(MaskingExecutor):
         write_masked(path, torch.full((self.width,), self.value), masks)
         return Masked(path)
 
-    async def unmask(self, paths: Sequence[Path], masks: Masks) -> Frozen:
+    async def unmask(self, paths: Sequence[Path], masks: Masks) -> OutgoingFile:
         mean = torch.empty(self.width)
         mean_without(paths, masks, mean)
         assert len(mean.unique()) == 1
         path = self.folder / "mean"
         path.write_bytes(struct.pack("<f", float(mean[0])))
-        return Frozen(path, 4)
+        return OutgoingFile(path, 4)
 
 
 async def test_models_of_many_parameters_are_merged(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -266,8 +266,8 @@ async def test_a_newcomer_that_begins_with_the_mean_is_done(tmp_path: Path, auto
         (tmp_path / "x").mkdir()
         late = swarm.make("x", executor=MaskingExecutor(tmp_path / "x"), start_members=3)
 
-        async def newest(opened: Opened, admit: object) -> Beginning:
-            return Beginning(mean.path, mean.root.round)
+        async def newest(opened: TrainerOpened, admit: object) -> StartingSnapshot:
+            return StartingSnapshot(mean.path, mean.root.round)
 
         late.learning._newest = newest
         assert await finish(swarm, [late]) == [3.0]
@@ -328,7 +328,7 @@ async def test_a_device_that_opened_shares_before_its_update_only_takes_the_mean
     async with secret_swarm(tmp_path, [1.0, 2.0, 6.0, 7.0]) as (swarm, peers):
         stages = tuple(GroupJournal(stage, vectors=b"v" * 32) for stage in range(5 if has_opened else 3))
         record = tmp_path / "d" / "secret-merge"
-        write_record(record, Before(2, 4, b"s" * 32, stages))
+        write_record(record, LegacyJournal(2, 4, b"s" * 32, stages))
         assert await finish(swarm, peers) == [3.0 if has_opened else 4.0] * 4
         assert not record.exists()
 

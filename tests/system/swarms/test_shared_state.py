@@ -247,7 +247,7 @@ async def test_deleted_values_make_room_for_new_ones(tmp_path: Path, autojump_cl
 async def test_tidying_takes_nothing_that_was_written_meanwhile(
     tmp_path: Path, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peer.state.key_values.OVERTAKEN_MS", 0)
+    monkeypatch.setattr("peer.state.key_values.OVERWRITTEN_MS", 0)
     async with state_swarm(tmp_path, probe_s=10.0) as swarm:
         a, b = await swarm.start("a"), await swarm.start("b")
         await a.state.set_value("x", 1)

@@ -8,7 +8,7 @@ from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from tests.netsim.unequal import BY_ROWS, write_sites
 from tests.node.harness import memory_swarm
 from tests.node.worlds import Fault, Plan, played
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 ROUNDS = 6
 
@@ -17,10 +17,10 @@ def devices(folder, protocol=None, faults=(), large_s=20.0):
     data = [DataSettings(path=path, test=folder / "test.csv") for path in write_sites(folder)]
     swarm = SwarmFile(
         name="sites",
-        task=Piece("file", {"file": str(folder / "task.py")}),
-        topology=Piece("complete"),
-        protocol=protocol or Piece("rounds"),
-        method=MethodSettings(site_weights="rows", step=Piece("sgd", {"lr": 0.5}), local_steps=1),
+        task=ComponentSpec("file", {"file": str(folder / "task.py")}),
+        topology=ComponentSpec("complete"),
+        protocol=protocol or ComponentSpec("rounds"),
+        method=MethodSettings(site_weights="rows", step=ComponentSpec("sgd", {"lr": 0.5}), local_steps=1),
         rounds=RoundSettings(total=ROUNDS, start_members=5, deadline_s=5.0, quorum=1.0, max_wait_s=600.0),
     )
     return played(Plan(1, swarm, [large_s, 2.0, 2.0, 2.0, 2.0], 0.05, faults, data))
@@ -30,7 +30,9 @@ def weights(survivors):
     return [device.learning.progress.accuracy for device in survivors]
 
 
-@pytest.mark.parametrize("protocol", [Piece("rounds"), Piece("rounds", {"group": True})], ids=["rounds", "merge"])
+@pytest.mark.parametrize(
+    "protocol", [ComponentSpec("rounds"), ComponentSpec("rounds", {"group": True})], ids=["rounds", "merge"]
+)
 def test_the_slow_and_large_site_is_in_every_mix(tmp_path, protocol):
     large, *small = devices(tmp_path, protocol)
     assert weights([large, *small]) == pytest.approx([BY_ROWS] * 5, abs=0.01)
@@ -40,7 +42,7 @@ def test_the_slow_and_large_site_is_in_every_mix(tmp_path, protocol):
 
 
 def test_an_aggregator_weighs_its_sample_by_rows(tmp_path):
-    survivors = devices(tmp_path, Piece("modest", {"success_fraction": 1.0}), large_s=2.0)
+    survivors = devices(tmp_path, ComponentSpec("modest", {"success_fraction": 1.0}), large_s=2.0)
     assert weights(survivors) == pytest.approx([BY_ROWS] * 5, abs=0.01)
 
 

@@ -146,9 +146,9 @@ async def test_who_knows_a_former_name_finds_only_who_wants_that(settings, make,
     point.discovery.dht.set_mode("server")
     await nursery.start(point.discovery.dht.run)
     founder, member = make("founder", settings=settings), make("member", settings=settings)
-    founder.discovery.go_by([NEW, SWARM])
+    founder.discovery.use_names([NEW, SWARM])
     await start(nursery, [founder, member], point.address)
-    member.discovery.go_by([NEW])
+    member.discovery.use_names([NEW])
     await until_all_know([founder, member], within_s=200)
 
     banned, found = make("banned", settings=settings), set()

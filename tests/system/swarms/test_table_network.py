@@ -10,18 +10,18 @@ import torch
 
 from aggregation.sites import SiteRule
 from peer.config.peer_file import DataSettings
-from peer.planning.fitting import drafted
+from peer.planning.fitting import draft_settings
 from peer.planning.recipe_fits import needed_of_task
 from peer.train.readers.changes import stamps_of, version_of
 from peer.train.stored.audit import _NetworkParts
-from peer.train.tasks.table.model import Columns
+from peer.train.tasks.table.model import ColumnEncoder
 from peer.train.tasks.table.network import Calendar
 from peer.train.tasks.table.statistics import quantiles_of
 from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
 from tests.train.sites import site
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 GLUCOSE = {"target": "ill", "classes": ["no", "yes"], "numbers": ["glucose", "age"], "with_linear": True}
 
@@ -31,12 +31,12 @@ def written(path: Path, header: str, rows) -> Path:
     return path
 
 
-def founded(params: dict, data: Path) -> Piece:
-    return Piece("table", dict(TableTask.completed({**params, "embeds": True, "hidden": [16]}, str(data))))
+def founded(params: dict, data: Path) -> ComponentSpec:
+    return ComponentSpec("table", dict(TableTask.completed({**params, "embeds": True, "hidden": [16]}, str(data))))
 
 
-def opened(task: Piece, data: Path, name: str = "") -> Trainer:
-    method = drafted("d-psgd", task).method
+def opened(task: ComponentSpec, data: Path, name: str = "") -> Trainer:
+    method = draft_settings("d-psgd", task).method
     steps = {key: getattr(method, key) for key in ("step", "step_count", "local_steps", "batch_size")}
     config = site(task, data, data.with_name(name or data.stem) / "snapshots", node=data.stem, **steps)
     trainer = Trainer(msgspec.structs.replace(config, data=DataSettings(path=data), checkpoint_every_rounds=1000))
@@ -102,14 +102,14 @@ def test_dates_give_month_weekday_and_hour() -> None:
 
 def statistics(trainer: Trainer) -> tuple[float, float]:
     trainer._accuracy()
-    norm = next(layer for layer in trainer._model.modules() if isinstance(layer, Columns)).norm
+    norm = next(layer for layer in trainer._model.modules() if isinstance(layer, ColumnEncoder)).norm
     return float(norm.running_mean[0]), float(norm.running_var[0]) ** 0.5
 
 
 @pytest.mark.parametrize("embeds", [False, True])
 def test_wrong_cells_stay_out_of_the_statistics_and_their_reload_is_reported(tmp_path: Path, embeds: bool) -> None:
     data = written(tmp_path / "d.csv", "glucose,age,ill", patients(400))
-    trainer = opened(founded(GLUCOSE, data) if embeds else Piece("table", GLUCOSE), data)
+    trainer = opened(founded(GLUCOSE, data) if embeds else ComponentSpec("table", GLUCOSE), data)
     run([trainer], 2)
 
     def reloaded(rows):
@@ -126,7 +126,7 @@ def test_wrong_cells_stay_out_of_the_statistics_and_their_reload_is_reported(tmp
 
 
 def test_statistics_that_an_older_version_has_spoiled_recover(tmp_path: Path) -> None:
-    trainer = opened(Piece("table", GLUCOSE), written(tmp_path / "d.csv", "glucose,age,ill", patients(200)))
+    trainer = opened(ComponentSpec("table", GLUCOSE), written(tmp_path / "d.csv", "glucose,age,ill", patients(200)))
     run([trainer], 3)
     trainer._model.columns.norm.num_batches_tracked.fill_(1_000_000)
     views = trainer._space.views(trainer._x[None])
@@ -199,5 +199,5 @@ def test_a_founder_who_chooses_the_perceptron_shares_no_quantiles(tmp_path: Path
 
 def test_an_existing_swarm_and_recipes_with_their_own_steps_keep_the_perceptron(tmp_path: Path) -> None:
     assert TableTask.completed(GLUCOSE, str(tmp_path / "not read")) == GLUCOSE
-    task = Piece("table", GLUCOSE)
+    task = ComponentSpec("table", GLUCOSE)
     assert [needed_of_task(recipe, task, {}) for recipe in ("d-psgd", "modest")] == [{}, {"embeds": False}]

@@ -120,4 +120,4 @@ async def test_who_cannot_overwrite_a_value_of_a_wrong_clock_is_told(tmp_path, a
 
 
 def test_the_kernel_is_asked_without_rights():
-    assert shared_state.is_kept() in (True, False)
+    assert shared_state.is_clock_synced() in (True, False)

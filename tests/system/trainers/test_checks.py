@@ -12,20 +12,20 @@ import torch
 from torch import Tensor
 
 from peer.config.swarm_file import PrivacySettings
-from peer.core.merge.secret_member import Attempt, Group, Join, Masks
+from peer.core.merge.secret_member import Group, Masks, MergeAttempt, SignedKeys
 from peer.core.messages import PeerId
 from peer.errors import TrainerError
 from peer.identity import Identity, peer_id_of
 from peer.learning.protocols.masking import MaskKeys
 from peer.store.incarnation import SEQ_PER_INCARNATION
-from peer.train.client.requests import LabelDoubts
+from peer.train.client.requests import LabelSuspects
 from peer.train.tensors import PIECE_ENTRIES
 from peer.train.trainer.label_check import LATE
 from peer.train.trainer.masking import LARGEST, UNIT, mean_without, write_masked
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
 from tests.train.team import opened, team
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 AUTHORS = b"abcd"
 SITE = """
@@ -41,15 +41,17 @@ SWAPPED = "1 - y"
 def site(folder: Path, index: int, labels: str = HONEST, **changes: object) -> Trainer:
     """A device whose inputs and share of classes are its own."""
     source = SITE.format(index=index, shift=0.2 * index, level=0.8 * index - 1, labels=labels)
-    fast = Piece("adam", {"lr": 0.02})
+    fast = ComponentSpec("adam", {"lr": 0.02})
     return opened(team(folder / str(index), source, node=f"peer-{index}", step=fast, **changes))
 
 
-def doubts(trainers: list[Trainer], round: int = 0, restarted: int | None = None) -> list[LabelDoubts]:
+def suspects(trainers: list[Trainer], round: int = 0, restarted: int | None = None) -> list[LabelSuspects]:
     """Have all train a round and mix the models of all others; return whose labels each one doubts."""
     slots = []
     for index, trainer in enumerate(trainers):
-        slot = slot_of(trainer.go_on(trainer._config), trainer.train(round), round, author=AUTHORS[index : index + 1])
+        slot = slot_of(
+            trainer.reconfigure(trainer._config), trainer.train(round), round, author=AUTHORS[index : index + 1]
+        )
         seq = slot.manifest.seq + SEQ_PER_INCARNATION * (index == restarted)
         slots.append(msgspec.structs.replace(slot, manifest=msgspec.structs.replace(slot.manifest, seq=seq)))
     found = []
@@ -59,17 +61,17 @@ def doubts(trainers: list[Trainer], round: int = 0, restarted: int | None = None
     return found
 
 
-def doubts_after(trainers: list[Trainer], rounds: int) -> list[LabelDoubts]:
-    return [doubts(trainers, round) for round in range(rounds)][-1]
+def doubts_after(trainers: list[Trainer], rounds: int) -> list[LabelSuspects]:
+    return [suspects(trainers, round) for round in range(rounds)][-1]
 
 
-def named(index: int) -> LabelDoubts:
-    return LabelDoubts(members=(peer_id_of(AUTHORS[index : index + 1] * 32),), classes=("0", "1"))
+def named(index: int) -> LabelSuspects:
+    return LabelSuspects(members=(peer_id_of(AUTHORS[index : index + 1] * 32),), classes=("0", "1"))
 
 
 def test_sites_that_differ_honestly_are_in_no_doubt(tmp_path: Path) -> None:
     trainers = [site(tmp_path, index) for index in range(4)]
-    assert doubts_after(trainers, LATE) == [LabelDoubts()] * 4
+    assert doubts_after(trainers, LATE) == [LabelSuspects()] * 4
 
 
 def test_sites_that_know_other_classes_are_in_no_doubt(tmp_path: Path) -> None:
@@ -84,22 +86,22 @@ def test_sites_that_know_other_classes_are_in_no_doubt(tmp_path: Path) -> None:
     for index in range(4):
         config = team(tmp_path / str(index), source.format(index=index), node=f"peer-{index}")
         trainers.append(opened(config))
-    assert doubts_after(trainers, LATE) == [LabelDoubts()] * 4
+    assert doubts_after(trainers, LATE) == [LabelSuspects()] * 4
 
 
 @pytest.mark.parametrize("wrong", [0, *(pytest.param(index, marks=pytest.mark.slow) for index in (1, 2, 3))])
 def test_swapped_labels_are_found_there_and_by_all_others(tmp_path: Path, wrong: int) -> None:
     trainers = [site(tmp_path, index, SWAPPED if index == wrong else HONEST) for index in range(4)]
-    own = LabelDoubts(own=True, classes=("0", "1"))
+    own = LabelSuspects(own=True, classes=("0", "1"))
     assert doubts_after(trainers, LATE) == [own if index == wrong else named(wrong) for index in range(4)]
 
 
 def test_a_newcomer_that_began_with_a_wrong_model_changes_nothing(tmp_path: Path) -> None:
     trainers = [site(tmp_path, index, SWAPPED if index == 1 else HONEST) for index in range(4)]
-    wrong = slot_of(trainers[1].go_on(trainers[1]._config), trainers[1].train(0), 0)
-    doubts(trainers[:3])
+    wrong = slot_of(trainers[1].reconfigure(trainers[1]._config), trainers[1].train(0), 0)
+    suspects(trainers[:3])
     trainers[3].adopt(wrong.path, 1)
-    assert [doubts(trainers, round)[0] for round in range(1, LATE + 1)][-1] == named(1)
+    assert [suspects(trainers, round)[0] for round in range(1, LATE + 1)][-1] == named(1)
 
 
 def test_a_device_that_corrects_its_labels_is_compared_anew(tmp_path: Path) -> None:
@@ -107,14 +109,14 @@ def test_a_device_that_corrects_its_labels_is_compared_anew(tmp_path: Path) -> N
     assert doubts_after(trainers, LATE)[0] == named(3)
     trainers[3] = site(tmp_path / "again", 3)
     trainers[3].mix(0, LATE, 3, [])
-    found = [doubts(trainers, round, restarted=3)[0] for round in range(LATE, 2 * LATE)]
-    assert found == [named(3)] * (LATE - 1) + [LabelDoubts()]
+    found = [suspects(trainers, round, restarted=3)[0] for round in range(LATE, 2 * LATE)]
+    assert found == [named(3)] * (LATE - 1) + [LabelSuspects()]
 
 
 def test_with_noise_labels_are_compared_with_nothing(tmp_path: Path) -> None:
     private = PrivacySettings(noise=1e-6, clip=1e6)
     trainers = [site(tmp_path, index, SWAPPED if index == 3 else HONEST, privacy=private) for index in range(4)]
-    assert doubts_after(trainers, LATE) == [LabelDoubts()] * 4
+    assert doubts_after(trainers, LATE) == [LabelSuspects()] * 4
 
 
 # Models that were trained alone.
@@ -126,7 +128,7 @@ def test_a_model_is_alone_until_it_mixes_or_is_replaced(tmp_path: Path) -> None:
     trainer.close()
     trainer = site(tmp_path, 0)
     assert trainer.train(1).is_alone, "also after a restart"
-    slot = slot_of(other.go_on(other._config), other.train(0), 0)
+    slot = slot_of(other.reconfigure(other._config), other.train(0), 0)
     trainer.mix(1, 2, 1, [slot])
     trainer.close()
     assert not site(tmp_path, 0).train(2).is_alone
@@ -146,7 +148,7 @@ def test_measuring_a_model_changes_no_result(tmp_path: Path) -> None:
     assert trainer.train(1).sha256 == twin.train(1).sha256
 
 
-@pytest.mark.parametrize("changes", [{"hides_data": True}, {"codec": Piece("block-quant")}])
+@pytest.mark.parametrize("changes", [{"hides_data": True}, {"codec": ComponentSpec("block-quant")}])
 def test_hidden_data_and_lossy_snapshots_are_not_compared(tmp_path: Path, changes: dict[str, object]) -> None:
     trainer = site(tmp_path, 0, **changes)
     trained = trainer.train(0)
@@ -166,8 +168,8 @@ class Merge:
     def __init__(self, folder: Path, models: list[Tensor], merge: bytes = b"merge") -> None:
         self.keys = {one.peer_id: MaskKeys.of(one, one.public_key, merge) for one in IDENTITIES[: len(models)]}
         self.members = list(self.keys)
-        attempt = Attempt(1, self.members[0])
-        joins = tuple(Join(name, keys.keys(attempt)) for name, keys in self.keys.items())
+        attempt = MergeAttempt(1, self.members[0])
+        joins = tuple(SignedKeys(name, keys.keys(attempt)) for name, keys in self.keys.items())
         self.group = Group(attempt, tuple(self.members), joins)
         boxes = [keys.boxes(self.group, 3) for keys in self.keys.values()]
         self.paths, self.shares = {}, []

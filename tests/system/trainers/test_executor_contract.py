@@ -19,24 +19,24 @@ from peer.errors import StoreError, TrainerError
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import (
-    Admit,
     Adopt,
-    Average,
+    AverageModels,
+    CheckSnapshot,
     Executor,
     Mix,
     Mixed,
-    Saved,
-    Snapshot,
+    SavedCheckpoint,
+    SnapshotWritten,
     Train,
-    Trained,
     TrainFrom,
+    WriteSnapshot,
 )
 from peer.train.client.settings import TrainConfig
 from tests.doubles.inline_executor import InlineExecutor
 from tests.train.forked import fork_trainers
 from tests.train.samples import digits, manifest_of, slot_of, values, without_age
 from tests.waiting import OTHERS_GUARD_S
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 KINDS = ["inline", pytest.param("process", marks=pytest.mark.processes)]
 New = Callable[[TrainConfig], Executor]
@@ -99,7 +99,7 @@ async def test_a_round_learns_and_leaves_a_sound_snapshot(new: New, tmp_path: Pa
     assert trained.size_bytes == opened.model_bytes == trained.path.stat().st_size
     assert trained.steps == -(-opened.samples // 32)
     assert values(trained.path).shape == (opened.width,)
-    found = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_sound("snapshot")
+    found = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_intact("snapshot")
     assert found is not None
     assert (found.path, found.header.sha256) == (trained.path, trained.sha256.hex())
     mixed = await executor.do(Mix(0, 1, 0))
@@ -129,7 +129,7 @@ async def test_other_settings_are_taken_on_as_after_a_restart(new: New, tmp_path
         await rounds(executor, 0, 2)
         if name == "restarts":
             await executor.aclose()
-        executor.configure({"step": Piece("sgd", {"lr": 0.02}), "total_rounds": 50})
+        executor.configure({"step": ComponentSpec("sgd", {"lr": 0.02}), "total_rounds": 50})
         opened = await executor.open()
         assert (opened.round, opened.resumed) == (2, True)
         assert opened.saved is not None
@@ -153,7 +153,7 @@ async def test_mixing_is_metropolis_averaging(new: New, tmp_path: Path) -> None:
     x, v = (values(t.path).astype(np.float64) for t in trained)
     assert mixed.disagreement == pytest.approx(np.linalg.norm(v - x) / np.linalg.norm(x))
     await one.aclose()
-    checkpoint = SnapshotStore(tmp_path / "one", max_bytes=1 << 30).newest_sound("checkpoint")
+    checkpoint = SnapshotStore(tmp_path / "one", max_bytes=1 << 30).newest_intact("checkpoint")
     assert checkpoint is not None
     after = safetensors.numpy.load_file(checkpoint.path)["store.x"][0]
     np.testing.assert_allclose(after, x + (v - x) / (1 + 3), rtol=1e-6, atol=1e-7)
@@ -167,7 +167,7 @@ async def test_mixing_identical_models_is_identity(new: New, tmp_path: Path) -> 
     mixed = await executor.do(Mix(0, 1, 4, tuple(slots)))
     assert (mixed.num_mixed, mixed.disagreement, mixed.accuracy) == (4, 0.0, trained.accuracy)
     await executor.aclose()
-    checkpoint = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_sound("checkpoint")
+    checkpoint = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_intact("checkpoint")
     assert checkpoint is not None
     np.testing.assert_array_equal(safetensors.numpy.load_file(checkpoint.path)["store.x"][0], values(trained.path))
 
@@ -179,10 +179,10 @@ async def test_a_newcomer_goes_on_where_the_swarm_is(new: New, tmp_path: Path) -
     trained = await member.do(Train(5))
     await newcomer.open()
     manifest = slot_of(opened, trained, 5, author=b"m", degree=0).manifest
-    assert (await newcomer.do(Admit(trained.path, manifest))).reason == ""
+    assert (await newcomer.do(CheckSnapshot(trained.path, manifest))).reason == ""
     adopted = await newcomer.do(Adopt(trained.path, 6))
-    assert (adopted.round, adopted.accuracy, without_age(adopted.saved)) == (6, trained.accuracy, Saved(6))
-    assert (await newcomer.do(Snapshot())).sha256 == trained.sha256, "its model, to the bit"
+    assert (adopted.round, adopted.accuracy, without_age(adopted.saved)) == (6, trained.accuracy, SavedCheckpoint(6))
+    assert (await newcomer.do(WriteSnapshot())).sha256 == trained.sha256, "its model, to the bit"
     await kill(newcomer)
     again = await newcomer.open()
     assert (again.round, again.resumed, again.accuracy) == (6, True, trained.accuracy)
@@ -201,22 +201,22 @@ async def test_once_the_rounds_are_over_it_is_and_for_good(new: New, tmp_path: P
     """All may then take the mean of all; who is killed after that still has it."""
     executor = new(digits(tmp_path, total_rounds=1))
     await executor.open()
-    initial = await executor.do(Snapshot())
+    initial = await executor.do(WriteSnapshot())
     trained = await executor.do(Train(0))
     await executor.do(Mix(0, 1, 0))
-    mean = await executor.do(Average((initial.path, trained.path)))
+    mean = await executor.do(AverageModels((initial.path, trained.path)))
     adopted = await executor.do(Adopt(mean.path, 1))
-    assert (adopted.accuracy, without_age(adopted.saved)) == (mean.accuracy, Saved(1))
+    assert (adopted.accuracy, without_age(adopted.saved)) == (mean.accuracy, SavedCheckpoint(1))
     await kill(executor)
     await executor.open()
-    assert (await executor.do(Snapshot())).sha256 == mean.sha256
+    assert (await executor.do(WriteSnapshot())).sha256 == mean.sha256
 
 
 async def exchange(
     kind: str, folder: Path, order: int, after_first: Callable[[], None] = lambda: None
-) -> tuple[list[Trained], list[Mixed]]:
+) -> tuple[list[SnapshotWritten], list[Mixed]]:
     """Three peers, complete graph, three rounds; `order` is that in which the models arrive."""
-    all_trained: list[Trained] = []
+    all_trained: list[SnapshotWritten] = []
     all_mixed: list[Mixed] = []
     peers = [make(kind, digits(folder / str(index), index, local_epochs=2)) for index in range(3)]
     try:
@@ -305,7 +305,7 @@ async def test_a_damaged_checkpoint_costs_a_round(new: New, tmp_path: Path) -> N
     await executor.open()
     expected = await rounds(executor, 0, 3)
     await executor.aclose()
-    newest = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_sound("checkpoint")
+    newest = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_intact("checkpoint")
     assert newest is not None
     data = bytearray(newest.path.read_bytes())
     data[-1] ^= 1
@@ -368,7 +368,7 @@ async def test_admission(new: New, tmp_path: Path) -> None:
     for name, (content, _) in files.items():
         path = tmp_path / "received"
         path.write_bytes(content)
-        verdicts[name] = (await executor.do(Admit(path, manifest))).reason
+        verdicts[name] = (await executor.do(CheckSnapshot(path, manifest))).reason
     assert verdicts == {name: reason for name, (_, reason) in files.items()}
 
 
@@ -403,7 +403,7 @@ async def test_a_full_disk_loses_nothing_but_the_file(new: New, small_disk: Path
     assert trained.saved is not None
     assert (trained.saved.round, "the disk is full" in trained.saved.error) == (0, True)
     await executor.do(Mix(2, 3, 0))
-    assert without_age((await executor.do(Train(3))).saved) == Saved(3)
+    assert without_age((await executor.do(Train(3))).saved) == SavedCheckpoint(3)
 
 
 async def test_too_small_a_bound_is_said_not_exceeded(new: New, tmp_path: Path) -> None:
@@ -419,10 +419,10 @@ async def test_too_small_a_bound_is_said_not_exceeded(new: New, tmp_path: Path) 
 
 
 WRONG: list[tuple[dict[str, object], str]] = [
-    ({"task": Piece("digits-mpl")}, "did you mean 'digits-mlp'"),
-    ({"task": Piece("digits-mlp", {"hiden": 3})}, "has no parameter 'hiden'"),
-    ({"step": Piece("sgd", {"lr": "fast"})}, "lr"),
-    ({"mixer": Piece("median-of-none")}, "unknown mixer"),
+    ({"task": ComponentSpec("digits-mpl")}, "did you mean 'digits-mlp'"),
+    ({"task": ComponentSpec("digits-mlp", {"hiden": 3})}, "has no parameter 'hiden'"),
+    ({"step": ComponentSpec("sgd", {"lr": "fast"})}, "lr"),
+    ({"mixer": ComponentSpec("median-of-none")}, "unknown mixer"),
     ({"device": "cuda:99"}, "torch finds"),
     ({"plugins": (Path("/absent/task.py"),)}, "no such Python file"),
 ]
@@ -456,7 +456,7 @@ async def test_the_model_of_another_swarm_or_task_is_not_taken(new: New, tmp_pat
     with pytest.raises(TrainerError, match="another swarm"):
         await new(digits(tmp_path, swarm=b"t" * 32)).open()
     with pytest.raises(TrainerError, match=r"does not fit"):
-        await new(digits(tmp_path, task=Piece("digits-mlp", {"hidden": 8}))).open()
+        await new(digits(tmp_path, task=ComponentSpec("digits-mlp", {"hidden": 8}))).open()
 
 
 async def test_closing_before_opening_is_nothing(new: New, tmp_path: Path) -> None:
@@ -494,8 +494,8 @@ async def test_averages_models_and_keeps_its_own(new: New, tmp_path: Path) -> No
         author = new(digits(tmp_path / str(index), index))
         await author.open()
         paths.append((await author.do(Train(0))).path)
-    mean = await executor.do(Average(tuple(paths)))
+    mean = await executor.do(AverageModels(tuple(paths)))
     stacked = np.stack([values(path) for path in paths]).astype(np.float64)
     assert np.array_equal(values(mean.path), stacked.mean(axis=0).astype(np.float32))
     assert 0.0 < mean.accuracy <= 1.0
-    assert (await executor.do(Snapshot())).sha256 == own
+    assert (await executor.do(WriteSnapshot())).sha256 == own

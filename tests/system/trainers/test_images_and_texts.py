@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from peer.cli.main import EXIT_CONFIG, exit_code_of
-from peer.cli.swarm.join import fitted
+from peer.cli.swarm.join import map_columns
 from peer.config.column_map import SAME
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_swarm_file
@@ -23,7 +23,7 @@ from tests.cli.model.test_export import loaded_by_readme
 from tests.cli.trained_device import make_device, trained
 from tests.train.pretrained import image_model, text_model, write_sentences
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 __all__ = ["clinic", "says"]
 
@@ -47,7 +47,7 @@ def test_x_rays_in_parts_from_the_founder_to_the_export(capsys, monkeypatch: pyt
     )
     assert mentions(capsys.readouterr().err, shown)
     task = read_swarm_file(Path("lab/swarm.toml")).task
-    fitted(task, Path("scans"), SAME)
+    map_columns(task, Path("scans"), SAME)
     assert mentions(capsys.readouterr().err, shown)
 
     sets = split_data(tasks.build(task.name, task.params), DataSettings(path=Path("scans")), tmp_path / "state")
@@ -70,10 +70,10 @@ def test_a_model_that_knows_none_of_the_texts_stops_the_founder_and_warns_a_memb
     found = ("swarm", "new", "desk", "--task", "text", "--data", "thai.csv", "--param", f"model={model}", "-y")
     assert mentions(says(*found, code=EXIT_CONFIG), "100.0 % of the tokens … unknown … --param model=google-bert/")
     assert not Path("desk").exists()
-    task = Piece("text", {"model": model, "classes": ["food", "money", "sport"]})
-    fitted(task, Path("thai.csv"), SAME)
+    task = ComponentSpec("text", {"model": model, "classes": ["food", "money", "sport"]})
+    map_columns(task, Path("thai.csv"), SAME)
     assert mentions(capsys.readouterr().err, "20 texts: food 10, money 10, sport 0 … 100.0 % … warning … multilingual")
-    fitted(task, write_sentences(tmp_path / "own.csv", ["food"]), SAME)
+    map_columns(task, write_sentences(tmp_path / "own.csv", ["food"]), SAME)
     said = capsys.readouterr().err
     assert "tokens  0.0 %" in said
     assert "warning" not in said

@@ -14,7 +14,7 @@ from torch.utils.data import Subset, TensorDataset, default_collate
 from peer.errors import TrainerError
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Train
-from peer.train.data.loaders import Pick, picked_loader
+from peer.train.data.loaders import BatchIndices, picked_loader
 from tests.system.trainers.test_process import end_of, needs_pidfd
 from tests.train.data.test_local_data import NOISY, rounds
 from tests.train.team import opened, team
@@ -81,7 +81,7 @@ TELLING = """
 def test_rows_of_tensors_are_taken_at_once() -> None:
     """They are what samples one by one give."""
     samples = Subset(TensorDataset(torch.randn(20, 3), torch.arange(20)), range(3, 20, 2))
-    picks = [Pick([4, 0], 0), Pick([7], 0)]
+    picks = [BatchIndices([4, 0], 0), BatchIndices([7], 0)]
     one_by_one = picked_loader(samples, picks, default_collate)
     at_once = picked_loader(samples, picks, default_collate, is_stacked=True)
     for expected, found in zip(one_by_one, at_once, strict=True):

@@ -26,7 +26,7 @@ from tests.train.pretrained import KINDS, image_model, language_model, text_mode
 from tests.train.sites import accuracies, site
 from tests.train.tasks.test_table_task import answers, in_file
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 DIGITS = [str(digit) for digit in range(10)]
 
@@ -64,8 +64,8 @@ def test_three_sites_with_two_kinds_of_texts_each_learn_all_four(texts: Path, tm
     names = list(KINDS)
     files = [write_sentences(tmp_path / f"{n}.csv", names[n : n + 2], seed=n) for n in range(3)]
     test = write_sentences(tmp_path / "test.csv", names, seed=9)
-    learned = Piece("text", {"classes": names, "model": str(texts), "train": "all", "test": str(test)})
-    step = Piece("adam", {"lr": 0.005})
+    learned = ComponentSpec("text", {"classes": names, "model": str(texts), "train": "all", "test": str(test)})
+    step = ComponentSpec("adam", {"lr": 0.005})
     *_, last = accuracies([site(learned, file, tmp_path / file.stem, step=step) for file in files], rounds=6)
     assert min(last) > 0.9
 
@@ -74,8 +74,8 @@ def test_two_sites_learn_each_others_language(tokens: Path, tmp_path: Path) -> N
     names = list(KINDS)
     files = [write_sentences(tmp_path / f"{n}.csv", names[2 * n : 2 * n + 2], seed=n) for n in range(2)]
     test = write_sentences(tmp_path / "test.csv", names, seed=9)
-    learned = Piece("language", {"model": str(tokens), "train": "all", "block": 16, "test": str(test)})
-    step = Piece("adam", {"lr": 0.005})
+    learned = ComponentSpec("language", {"model": str(tokens), "train": "all", "block": 16, "test": str(test)})
+    step = ComponentSpec("adam", {"lr": 0.005})
     first, *_, last = accuracies([site(learned, file, tmp_path / file.stem, step=step) for file in files], rounds=5)
     assert max(first) < 1 / 50
     assert min(last) > 1 / 20
@@ -88,7 +88,9 @@ def test_two_sites_learn_each_others_language(tokens: Path, tmp_path: Path) -> N
 def test_only_what_is_trained_is_sent(part: str, sent: set[str], texts: Path, tmp_path: Path) -> None:
     file = write_sentences(tmp_path / "own.csv", KINDS)
     trainer = Trainer(
-        site(Piece("text", {"classes": list(KINDS), "model": str(texts), "train": part}), file, tmp_path / "own")
+        site(
+            ComponentSpec("text", {"classes": list(KINDS), "model": str(texts), "train": part}), file, tmp_path / "own"
+        )
     )
     trainer.open()
     segments = [segment.name.split(".") for segment in trainer._space.segments]
@@ -103,7 +105,7 @@ def test_prototypes_of_texts_are_means_of_sentence_embeddings(texts: Path, tmp_p
     names = list(KINDS)
     file, test = (write_sentences(tmp_path / f"{seed}.csv", names, count=40, seed=seed) for seed in (1, 9))
     params = {"classes": names, "model": str(texts), "train": "sentence", "test": str(test)}
-    config = site(Piece("text", params), file, tmp_path / "own", algorithm=Piece("prototypes"))
+    config = site(ComponentSpec("text", params), file, tmp_path / "own", algorithm=ComponentSpec("prototypes"))
     _, (found,) = accuracies([config], rounds=1)
 
     learned, encoder = task("text", texts, classes=names), AutoModel.from_pretrained(texts).eval()
@@ -287,7 +289,7 @@ def test_a_text_is_embedded_once_and_learned_as_before(texts: Path, tmp_path: Pa
 
 
 def test_counters_of_a_frozen_model_stand_still(images: Path, tmp_path: Path) -> None:
-    learned = Piece("images", {"classes": DIGITS, "model": str(images)})
+    learned = ComponentSpec("images", {"classes": DIGITS, "model": str(images)})
     trainer = Trainer(site(learned, write_digits(tmp_path / "own", range(20)), tmp_path / "state"))
     trainer.open()
     trainer.train(0)

@@ -20,17 +20,17 @@ from trio.testing import MockClock
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError, UnfitDataError
 from peer.train.client import protocol
-from peer.train.client.liveness import Work
+from peer.train.client.liveness import ResourceUsage
 from peer.train.client.output import KEPT_LINES
 from peer.train.client.process import ProcessExecutor
-from peer.train.client.requests import Admit, Mix, Train
+from peer.train.client.requests import CheckSnapshot, Mix, Train
 from peer.train.client.settings import TrainConfig
 from peer.train.task import tasks
 from tests.train.forked import fork_trainers
 from tests.train.samples import digits, rogue
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
 needs_pidfd = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="waits for a stranger's end: Linux only")
@@ -114,7 +114,7 @@ CRASHES = {
 async def test_data_that_only_a_person_can_correct_are_named(new: New, tmp_path: Path) -> None:
     table = tmp_path / "a.csv"
     table.write_text("age,ill\nold,yes\n")
-    task = Piece("table", {"target": "ill", "classes": ["no", "yes"], "numbers": ["age"]})
+    task = ComponentSpec("table", {"target": "ill", "classes": ["no", "yes"], "numbers": ["age"]})
     config = msgspec.structs.replace(digits(tmp_path), task=task, data=DataSettings(path=table))
     with (
         trio.fail_after(OTHERS_GUARD_S),
@@ -149,7 +149,7 @@ async def test_after_a_crash_open_starts_the_next_one(new: New, tmp_path: Path) 
         with pytest.raises(TrainerError):
             await executor.do(Train(2))
         with pytest.raises(TrainerError, match="killed by signal 9"):
-            await executor.do(Admit(tmp_path, None))  # type: ignore[arg-type]  # nobody is there to look at it
+            await executor.do(CheckSnapshot(tmp_path, None))  # type: ignore[arg-type]  # nobody is there to look at it
         again = await executor.open()
         assert (again.round, again.resumed, again.space) == (2, True, first.space)
         assert (await executor.do(Train(2))).steps == 6
@@ -201,7 +201,9 @@ async def test_who_is_busy_may_be_silent_for_long_but_not_for_ever(
     executor = new(rogue(tmp_path, "hang"), hang_timeout_s=300.0)
     await executor.open()
     seconds = itertools.count()
-    monkeypatch.setattr("peer.train.client.liveness.work_of", lambda pid: Work(4.0 * next(seconds), moved_bytes=0))
+    monkeypatch.setattr(
+        "peer.train.client.liveness.usage_of", lambda pid: ResourceUsage(4.0 * next(seconds), moved_bytes=0)
+    )
     for least_s in (3000, 30_000):  # its successor gets more time: the step may have been an honest one
         async with trio.open_nursery() as nursery:
 
@@ -312,13 +314,15 @@ async def test_a_trainer_that_does_not_end_in_time_is_killed(new: New, tmp_path:
     assert executor.notices == [("stopped_unsaved", unsaved)]
 
 
-@pytest.mark.parametrize("work", [Work(0.0, 0, waits_for_disk=True), None], ids=["a slow disk", "a long first step"])
+@pytest.mark.parametrize(
+    "work", [ResourceUsage(0.0, 0, waits_for_disk=True), None], ids=["a slow disk", "a long first step"]
+)
 async def test_closing_waits_as_long_as_there_is_work_and_says_so(
-    new: New, tmp_path: Path, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch, work: Work | None
+    new: New, tmp_path: Path, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch, work: ResourceUsage | None
 ) -> None:
     seconds = itertools.count()
     monkeypatch.setattr(
-        "peer.train.client.liveness.work_of", lambda pid: work or Work(1000.0 * next(seconds), moved_bytes=0)
+        "peer.train.client.liveness.usage_of", lambda pid: work or ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
     )
     gate = tmp_path / "gate"
     config = msgspec.structs.replace(rogue(tmp_path / "state", f"wait for {gate}", after=0), local_steps=1)
@@ -344,7 +348,9 @@ async def test_closing_waits_for_the_end_of_a_long_step(
 ) -> None:
     """As long as steps were known to take; then it saves what was there."""
     seconds = itertools.count()
-    monkeypatch.setattr("peer.train.client.liveness.work_of", lambda pid: Work(1000.0 * next(seconds), moved_bytes=0))
+    monkeypatch.setattr(
+        "peer.train.client.liveness.usage_of", lambda pid: ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
+    )
     gate = tmp_path / "gate"
     task = rogue(tmp_path / "state", f"wait for {gate}", after=0)
     config = msgspec.structs.replace(task, local_steps=1, checkpoint_every_rounds=100)
@@ -410,7 +416,7 @@ async def test_it_tells_where_it_is_and_files_in_the_working_directory_are_not_i
     assert (executor.state, executor.pid, executor.progress) == ("stopped", None, None)
     async with aclosing(executor):
         assert (await executor.open()).round == 0
-        assert isinstance(executor.progress, protocol.Progress)
+        assert isinstance(executor.progress, protocol.CommandProgress)
         if sys.platform == "linux":
             resident = executor.resident_bytes()
             assert resident is not None
@@ -473,7 +479,7 @@ def test_digits_are_read_without_importing_scikit_learn(monkeypatch: pytest.Monk
 
 
 async def test_a_wrong_parameter_names_itself(new: New, tmp_path: Path) -> None:
-    executor = new(digits(tmp_path, task=Piece("digits-mlp", {"hidden": -1})))
+    executor = new(digits(tmp_path, task=ComponentSpec("digits-mlp", {"hidden": -1})))
     with pytest.raises(TrainerError, match=r"trainer open: task 'digits-mlp': parameter 'hidden'"):
         await executor.open()
     assert executor.notices == []

@@ -15,23 +15,23 @@ from peer.config.peer_file import TrainSettings
 from peer.errors import TrainerError
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import (
-    Average,
-    Begin,
+    AverageModels,
+    BeginSteps,
+    ContinueSteps,
     Evaluate,
     Evaluated,
-    Finish,
-    GoOn,
+    FinishSteps,
     Mix,
-    Snapshot,
+    SnapshotWritten,
     Train,
-    Trained,
     TrainFrom,
+    WriteSnapshot,
 )
 from peer.train.client.settings import TrainConfig
 from tests.train.forked import fork_trainers
 from tests.train.samples import SWARM, slot_of, without_age
 from tests.waiting import OTHERS_GUARD_S, until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 pytestmark = pytest.mark.processes
 SCRIPTS = Path(__file__).parents[2] / "train" / "scripts"
@@ -46,7 +46,7 @@ def _fork(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def config(folder: Path, **changes: object) -> TrainConfig:
-    made = TrainConfig(swarm=SWARM, seed=1, node="a", task=Piece("script"), folder=folder, local_steps=STEPS)
+    made = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, local_steps=STEPS)
     return msgspec.structs.replace(made, **changes)
 
 
@@ -63,7 +63,7 @@ class Device(ProcessExecutor):
             on_notice=lambda *notice: self.notices.append(notice),
         )
 
-    async def rounds(self, begin: int, end: int) -> list[Trained]:
+    async def rounds(self, begin: int, end: int) -> list[SnapshotWritten]:
         """Alone."""
         done = []
         for number in range(begin, end):
@@ -119,7 +119,7 @@ async def test_after_the_last_round_the_script_goes_on_with_the_final_model(tmp_
         await device.open()
         last = (await device.rounds(0, 2))[-1]
         assert await device.last_line() == f"final {last.accuracy:.6f} after 9 steps"
-        assert (await device.do(Snapshot())).sha256 == last.sha256, "it stays for those who want its model"
+        assert (await device.do(WriteSnapshot())).sha256 == last.sha256, "it stays for those who want its model"
         await device.aclose()
         assert (await device.open()).round == 2
         await device.aclose()
@@ -139,7 +139,7 @@ async def test_a_sampled_script_trains_from_the_model_it_is_sent(tmp_path: Path)
             await until(lambda: sampled.progress is not None and 0 < sampled.progress.done < 300)
             nursery.cancel_scope.cancel()
         again = await sampled.do(TrainFrom(start.path, 6))
-        mean = await sampled.do(Average((start.path,)))
+        mean = await sampled.do(AverageModels((start.path,)))
         await sampled.aclose()
     assert expected.loss < start.loss
     assert (again.sha256, again.steps) == (expected.sha256, 600)
@@ -162,18 +162,18 @@ async def test_exchanges_may_come_between_the_steps_of_a_script(tmp_path: Path, 
     finished = []
     with trio.fail_after(OTHERS_GUARD_S):
         for name, budget_s in (("at once", 1e6), ("in slices", 0.0)):
-            device = Device(tmp_path / name, protocol=protocol, algorithm=Piece(algorithm))
+            device = Device(tmp_path / name, protocol=protocol, algorithm=ComponentSpec(algorithm))
             opened = await device.open()
             for number in range(2):
-                await device.do(Begin(number, 0.0))
+                await device.do(BeginSteps(number, 0.0))
                 slices = 1
-                while not (await device.do(GoOn(budget_s))).is_done:
+                while not (await device.do(ContinueSteps(budget_s))).is_done:
                     assert await device.do(Evaluate()) == Evaluated(
                         finished[-1].accuracy if number else opened.accuracy
                     )
                     slices += 1
                 assert slices == (1 if budget_s else STEPS)
-                done = await device.do(Finish(0.0))
+                done = await device.do(FinishSteps(0.0))
                 finished.append(msgspec.structs.replace(done, saved=without_age(done.saved)))
             await device.aclose()
     assert [one.steps for one in finished] == [5, 10, 5, 10]
@@ -182,7 +182,7 @@ async def test_exchanges_may_come_between_the_steps_of_a_script(tmp_path: Path, 
 
 
 async def test_differences_of_a_scripts_model_are_sent_too(tmp_path: Path) -> None:
-    device = Device(tmp_path, algorithm=Piece("choco"))
+    device = Device(tmp_path, algorithm=ComponentSpec("choco"))
     with trio.fail_after(OTHERS_GUARD_S):
         opened = await device.open()
         first, second = await device.rounds(0, 2)
@@ -222,7 +222,7 @@ async def test_the_last_lines_run_once(tmp_path: Path, monkeypatch: pytest.Monke
         await device.open()
         last = (await device.rounds(0, 4))[-1]
         assert await device.last_line() == f"final {last.accuracy:.6f} after {steps} steps"
-        assert (await device.do(Snapshot())).sha256 == last.sha256
+        assert (await device.do(WriteSnapshot())).sha256 == last.sha256
         assert device.num_starts == 1
         await device.aclose()
         await device.open()
@@ -321,14 +321,14 @@ async def test_an_exit_code_is_no_regular_end(tmp_path: Path, monkeypatch: pytes
 
 
 async def test_a_loop_may_end_between_two_slices(tmp_path: Path) -> None:
-    device = Device(tmp_path, "finite.py", protocol="pairs", algorithm=Piece("ad-psgd"))
+    device = Device(tmp_path, "finite.py", protocol="pairs", algorithm=ComponentSpec("ad-psgd"))
     with trio.fail_after(OTHERS_GUARD_S):
         await device.open()
         for number in range(3):
-            await device.do(Begin(number, 0.0))
-            while not (await device.do(GoOn(0.0))).is_done:
+            await device.do(BeginSteps(number, 0.0))
+            while not (await device.do(ContinueSteps(0.0))).is_done:
                 pass
-            done = await device.do(Finish(0.0))
+            done = await device.do(FinishSteps(0.0))
         assert device.has_loop_ended
         assert await device.last_line() == f"final {done.accuracy:.6f} after 12 steps"
         await device.aclose()
@@ -339,7 +339,7 @@ async def test_sampled_rounds_without_an_end_do_not_keep_a_script_waiting(tmp_pa
     device = Device(tmp_path, "finite.py", protocol="modest")
     with trio.fail_after(OTHERS_GUARD_S):
         await device.open()
-        trained = await device.do(Snapshot())
+        trained = await device.do(WriteSnapshot())
         for number in range(4):
             trained = await device.do(TrainFrom(trained.path, number))
         await device.aclose()

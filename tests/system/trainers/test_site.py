@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from peer.errors import TrainerError
-from peer.train.client.liveness import family_of
+from peer.train.client.liveness import process_tree
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Mix, Train
 from tests.system.trainers.test_script import config
@@ -87,7 +87,7 @@ async def test_torchrun_starts_a_site(tmp_path: Path, monkeypatch: pytest.Monkey
         assert (await device.do(Train(0))).steps == 5
         await device.do(Mix(0, 1, 0))
         assert device.pid is not None
-        ranks = [process for process in family_of(device.pid) if "RANK" in process.environ()]
+        ranks = [process for process in process_tree(device.pid) if "RANK" in process.environ()]
         ranks[1].kill()
         with pytest.raises(TrainerError, match=r"two_processes.py: Signal 9 \(SIGKILL\) received by PID \d+$"):
             await device.do(Train(1))

@@ -16,34 +16,44 @@ from torch.utils.data import DataLoader
 
 from peer.errors import TrainerError
 from peer.train.client import protocol
-from peer.train.client.protocol import Frames
-from peer.train.client.requests import Admit, Mix, Mixed, Opened, Saved, Slot, Train, Trained, Verdict
+from peer.train.client.protocol import FrameDecoder
+from peer.train.client.requests import (
+    CheckSnapshot,
+    Mix,
+    Mixed,
+    SavedCheckpoint,
+    Slot,
+    SnapshotVerdict,
+    SnapshotWritten,
+    Train,
+    TrainerOpened,
+)
 from peer.train.failures import describe_error, describe_exit, describe_script_end
 from tests.train.samples import digits, manifest_of
 from tests.wording import mentions
 
-OPENED = Opened(b"p" * 32, 4810, 19312, 163, 2, 22, "cpu", True, 0.5)
-TRAINED = Trained(Path("/a/snapshot"), b"h" * 32, 19312, 33, 0.25, 0.75)
+OPENED = TrainerOpened(b"p" * 32, 4810, 19312, 163, 2, 22, "cpu", True, 0.5)
+TRAINED = SnapshotWritten(Path("/a/snapshot"), b"h" * 32, 19312, 33, 0.25, 0.75)
 MANIFEST = manifest_of(OPENED, TRAINED, 2)
 ODD = Path("/a/\udcff b")  # a byte that is not UTF-8: file names are bytes
 
 COMMANDS = [
-    protocol.Open(1, digits(ODD)),
-    protocol.Do(2, Train(7)),
-    protocol.Do(3, Admit(ODD, MANIFEST)),
-    protocol.Do(4, Mix(7, 9, 4, (Slot(ODD, MANIFEST, 2), Slot(Path("/b"), MANIFEST, 0)))),
+    protocol.OpenTrainer(1, digits(ODD)),
+    protocol.RunRequest(2, Train(7)),
+    protocol.RunRequest(3, CheckSnapshot(ODD, MANIFEST)),
+    protocol.RunRequest(4, Mix(7, 9, 4, (Slot(ODD, MANIFEST, 2), Slot(Path("/b"), MANIFEST, 0)))),
     protocol.Close(5),
 ]
-RESULTS = [OPENED, TRAINED, Verdict("not_finite"), Mixed(3, 2, 0.5, 0.1, Saved(3, "full"))]
+RESULTS = [OPENED, TRAINED, SnapshotVerdict("not_finite"), Mixed(3, 2, 0.5, 0.1, SavedCheckpoint(3, "full"))]
 REPORTS = [
-    protocol.Progress("training", 3, 11),
-    protocol.Notice("snapshot_damaged", "x" * protocol.MAX_TEXT),
-    protocol.Failed(4, "no", True, "traceback"),
+    protocol.CommandProgress("training", 3, 11),
+    protocol.WorkerNotice("snapshot_damaged", "x" * protocol.MAX_TEXT),
+    protocol.CommandFailed(4, "no", True, "traceback"),
 ]
 
 
 def through(frame: bytes, size: int) -> list[bytes]:
-    frames = Frames()
+    frames = FrameDecoder()
     return [body for i in range(0, len(frame), size) for body in frames.feed(frame[i : i + size])]
 
 
@@ -57,22 +67,22 @@ def test_commands_and_reports_come_through(size: int) -> None:
 
 @pytest.mark.parametrize("result", RESULTS, ids=lambda result: type(result).__name__)
 def test_results_come_through(result: msgspec.Struct) -> None:
-    (body,) = through(protocol.encode_frame(protocol.Done(1, protocol.encode_result(result))), 1 << 20)
+    (body,) = through(protocol.encode_frame(protocol.CommandDone(1, protocol.encode_result(result))), 1 << 20)
     report = protocol.decode_report(body)
-    assert isinstance(report, protocol.Done)
+    assert isinstance(report, protocol.CommandDone)
     assert protocol.decode_result(report.result, type(result)) == result
 
 
 def test_the_wrong_result_is_refused() -> None:
     with pytest.raises(TrainerError, match="invalid message"):
-        protocol.decode_result(protocol.encode_result(Verdict("")), Opened)
+        protocol.decode_result(protocol.encode_result(SnapshotVerdict("")), TrainerOpened)
 
 
 def test_too_long_a_frame_is_refused_on_both_sides() -> None:
     with pytest.raises(ValueError, match="allowed"):
-        protocol.encode_frame(protocol.Notice("x", "y" * protocol.MAX_FRAME_BYTES))
+        protocol.encode_frame(protocol.WorkerNotice("x", "y" * protocol.MAX_FRAME_BYTES))
     with pytest.raises(TrainerError, match="a frame of 4294967295 bytes"):
-        list(Frames().feed(struct.pack(">I", 0xFFFFFFFF)))
+        list(FrameDecoder().feed(struct.pack(">I", 0xFFFFFFFF)))
 
 
 @given(st.binary(max_size=200))

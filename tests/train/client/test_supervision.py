@@ -12,13 +12,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.train.client.liveness import FACTOR, Patience, Work, family_of, work_of
-from peer.train.client.output import BURST_LINES, KEPT_LINES, LINES_PER_S, MAX_LINE_BYTES, Output
+from peer.train.client.liveness import FACTOR, ResourceUsage, SilenceTimeout, process_tree, usage_of
+from peer.train.client.output import BURST_LINES, KEPT_LINES, LINES_PER_S, MAX_LINE_BYTES, OutputSplitter
 
 
-def collected() -> tuple[Output, list[str]]:
+def collected() -> tuple[OutputSplitter, list[str]]:
     lines: list[str] = []
-    return Output(lines.append, lambda event, detail: None), lines
+    return OutputSplitter(lines.append, lambda event, detail: None), lines
 
 
 def test_lines_arrive_whole_however_they_are_cut() -> None:
@@ -66,37 +66,37 @@ def test_no_bytes_raise_and_nothing_short_is_lost(pieces: list[bytes]) -> None:
 
 
 def test_computing_is_work() -> None:
-    before = work_of(os.getpid())
+    before = usage_of(os.getpid())
     began = time.process_time()
     while time.process_time() < began + 0.05:
         pass
-    after = work_of(os.getpid())
+    after = usage_of(os.getpid())
     assert after.is_busy_since(before, seconds=1.0)
     assert not after.is_busy_since(before, seconds=1000.0)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts bytes")
 def test_moving_bytes_is_work(tmp_path: Path) -> None:
-    before = work_of(os.getpid())
+    before = usage_of(os.getpid())
     (tmp_path / "download").write_bytes(bytes(100_000))
-    after = work_of(os.getpid())
-    assert Work(before.cpu_s, after.moved_bytes).is_busy_since(before, seconds=50.0)
+    after = usage_of(os.getpid())
+    assert ResourceUsage(before.cpu_s, after.moved_bytes).is_busy_since(before, seconds=50.0)
 
 
 def test_what_a_process_started_belongs_to_it() -> None:
     """Also what has a session of its own."""
     child = subprocess.Popen(["sleep", "60"], start_new_session=True)
     try:
-        assert child.pid in {process.pid for process in family_of(os.getpid())}
+        assert child.pid in {process.pid for process in process_tree(os.getpid())}
     finally:
         child.kill()
         child.wait()
-    assert family_of(child.pid) == []
-    assert work_of(child.pid) == Work(0.0, 0)
+    assert process_tree(child.pid) == []
+    assert usage_of(child.pid) == ResourceUsage(0.0, 0)
 
 
 def test_patience_grows_with_what_was_seen() -> None:
-    patience = Patience(120.0)
+    patience = SilenceTimeout(120.0)
     assert patience.most_s == FACTOR * 120.0
     patience.note(30.0)
     assert patience.most_s == FACTOR * 120.0

@@ -24,7 +24,7 @@ from peer.train.oracles.local import LocalOracle
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
 from tests.train.team import opened, team
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 SCORER = """
     class Scorer(nn.Module):
@@ -85,7 +85,7 @@ SHAPES = {
         def data(path): return TensorDataset(*pairs())
     """,
 }
-FAST = Piece("adam", {"lr": 0.02})
+FAST = ComponentSpec("adam", {"lr": 0.02})
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -166,7 +166,7 @@ def test_the_mixed_model_is_measured_in_sums(tmp_path: Path) -> None:
 
 
 def test_a_step_that_looks_twice_sees_the_same_batch_twice(tmp_path: Path) -> None:
-    trainer = opened(team(tmp_path, MARKED + "    # twice", step=Piece("sam")))
+    trainer = opened(team(tmp_path, MARKED + "    # twice", step=ComponentSpec("sam")))
     trainer.train(0)
     batches = seen_by(trainer)
     assert len(batches) == 12
@@ -266,8 +266,8 @@ FROZEN = """
 @pytest.mark.parametrize("name", steps.names())
 def test_frozen_layers_stay_as_they_are(name: str, selector: str, tmp_path: Path) -> None:
     decays = "weight_decay" in {field.name for field in msgspec.structs.fields(steps.piece(name).Config)}
-    step = Piece(name, {"weight_decay": 0.1} if decays else {})
-    trainer = opened(team(tmp_path, FROZEN, step=step, selector=Piece(selector), local_steps=2))
+    step = ComponentSpec(name, {"weight_decay": 0.1} if decays else {})
+    trainer = opened(team(tmp_path, FROZEN, step=step, selector=ComponentSpec(selector), local_steps=2))
     before = {key: tensor.clone() for key, tensor in trainer._model.state_dict().items()}
     rounds(trainer, 0, 2)
     trainer._space.unflatten_(trainer._model, trainer._x)
@@ -276,7 +276,7 @@ def test_frozen_layers_stay_as_they_are(name: str, selector: str, tmp_path: Path
 
 
 def newest_checkpoint(folder: Path) -> Path:
-    found = SnapshotStore(folder, max_bytes=1 << 30).newest_sound("checkpoint")
+    found = SnapshotStore(folder, max_bytes=1 << 30).newest_intact("checkpoint")
     assert found is not None
     return found.path
 
@@ -360,20 +360,20 @@ def test_a_device_without_samples_mixes_alone(tmp_path: Path) -> None:
     other = Trainer(team(tmp_path / "other", PAIRS))
     slot = slot_of(other.open(), other.train(0), 0)
     assert trainer.mix(0, 1, 1, [slot]).num_mixed == 1
-    judge = trainer._oracle.judge(torch.Generator())
-    assert judge.loss(trainer._x[None, None]).isnan().all()
+    evaluator = trainer._oracle.evaluator(torch.Generator())
+    assert evaluator.loss(trainer._x[None, None]).isnan().all()
 
 
 def test_rules_that_judge_by_loss_or_class(tmp_path: Path) -> None:
     trainer = opened(team(tmp_path, PAIRS, local_steps=60, step=FAST))
     bad = trainer._x.clone()
     trainer.train(0)
-    judge = trainer._oracle.judge(torch.Generator().manual_seed(1))
+    evaluator = trainer._oracle.evaluator(torch.Generator().manual_seed(1))
     models = torch.stack([bad, trainer._x])[None]
-    worse, better = judge.loss(models)[0].tolist()
+    worse, better = evaluator.loss(models)[0].tolist()
     assert better < worse
-    assert judge.per_class_f1(models).shape == (1, 2, 2)
-    assert (judge.per_class_f1(models)[0, 1] > 0.8).all()
+    assert evaluator.per_class_f1(models).shape == (1, 2, 2)
+    assert (evaluator.per_class_f1(models)[0, 1] > 0.8).all()
 
 
 LARGE_FILE = """

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset,
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.train.data.splits import Sets, held_out_mask, split_data
+from peer.train.data.splits import LocalSets, held_out_mask, split_data
 from peer.train.local_task import LocalConfig, LocalTask
 
 
@@ -30,7 +30,7 @@ class Given(LocalTask):
         return self._samples[path]
 
 
-def split(given: Any, others: Any = None, /, **settings: Any) -> Sets:
+def split(given: Any, others: Any = None, /, **settings: Any) -> LocalSets:
     return split_data(Given(given, others), DataSettings(path=Path("here"), **settings))
 
 

@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 from sklearn import metrics
 
-from peer.train.evaluation.alone import BOOSTING, LINEAR, Alternatives, Table
+from peer.train.evaluation.alone import BOOSTING, LINEAR, LocalBaselines, TableArrays
 
 
 def table(rows, seed, target):
     rng = np.random.default_rng(seed)
     inputs = np.column_stack([rng.normal(size=(rows, 2)), np.full(rows, np.nan), rng.integers(-2, 300, rows)])
-    return Table(inputs.astype(np.float32), target(inputs, rng))
+    return TableArrays(inputs.astype(np.float32), target(inputs, rng))
 
 
 def test_boosting_is_the_alternative_for_a_product_of_columns():
@@ -18,7 +18,7 @@ def test_boosting_is_the_alternative_for_a_product_of_columns():
         return (x[:, 0] * x[:, 1] + 0.3 * rng.normal(size=len(x)) > 1).astype(np.int64)
 
     test = table(1000, 2, rare)
-    alone = Alternatives(table(1000, 1, rare), test, 3, 2)
+    alone = LocalBaselines(table(1000, 1, rare), test, 3, 2)
     assert (alone.best, alone.metric) == (BOOSTING, "AUC")
     poor = 1 / (1 + np.exp(-test.inputs[:, :1] * [-1, 1]))
     gain = alone.gain(poor, "the data held out here")
@@ -34,7 +34,7 @@ def test_a_linear_model_is_the_alternative_for_few_rows_despite_wrong_cells():
 
     train, test = table(60, 1, amounts), table(200, 2, amounts)
     train.inputs[0, 0] = train.targets[1] = 9999999
-    alone = Alternatives(train, test, 3, 0)
+    alone = LocalBaselines(train, test, 3, 0)
     assert (alone.best, alone.value) == (LINEAR, pytest.approx(0.98, abs=0.02))
     answers = 2.9 * test.inputs[:, 0] - test.inputs[:, 1]
     assert alone.gain(answers, "").together == pytest.approx(metrics.r2_score(test.targets, answers))
@@ -42,7 +42,7 @@ def test_a_linear_model_is_the_alternative_for_few_rows_despite_wrong_cells():
 
 def test_a_site_with_one_class_always_answers_it():
     test = table(100, 2, lambda x, _: np.arange(len(x)) % 3)
-    alone = Alternatives(table(30, 1, lambda x, _: np.full(len(x), 2)), test, 3, 3)
+    alone = LocalBaselines(table(30, 1, lambda x, _: np.full(len(x), 2)), test, 3, 3)
     assert (alone.metric, alone.value) == ("accuracy", 0.33)
     assert "no clear difference" in alone.gain(np.eye(3)[np.zeros(100, dtype=int)], "").basis
     assert alone.gain(np.eye(3)[test.targets], "").basis.endswith("on this site's rows.")

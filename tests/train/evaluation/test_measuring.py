@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from peer.errors import TrainerError
-from peer.results.metrics import Measured, Sums, name_of, total
+from peer.results.metrics import EvaluationResult, Sums, name_of, total
 from peer.train.evaluation import measuring
 from peer.train.evaluation.measuring import auc_of
-from peer.train.evaluation.micro_batches import computing_in_pieces, pieces_of, terms_of
+from peer.train.evaluation.micro_batches import micro_batches, micro_batching, terms_of
 from peer.train.local_task import sums_of
 from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.rounds import Trainer
@@ -37,7 +37,7 @@ RANKS = """
 """
 
 
-def measured(folder: Path, source: str, **changes: object) -> Measured:
+def measured(folder: Path, source: str, **changes: object) -> EvaluationResult:
     """Return what the held-out data of a device says of the initial model."""
     trainer = opened(team(folder, source, **changes))
     found = trainer._oracle.accuracy(trainer._x).own
@@ -176,7 +176,7 @@ def test_a_model_in_pieces_gives_what_it_gives_at_once() -> None:
     model, x = Scorer(), torch.randn(7, 3, generator=torch.Generator().manual_seed(1))
     labels = torch.tensor([0, 1, -100, -100, -100, 2, 1])
     whole = model(x=x, labels=labels)
-    with computing_in_pieces(model, 2):
+    with micro_batching(model, 2):
         found = model(x=x, labels=labels)
     assert calls == [7, 2, 2, 2, 1]
     assert torch.equal(found.logits, whole.logits)
@@ -212,23 +212,23 @@ class Pair(NamedTuple):
 
 def test_pieces_of_any_nesting() -> None:
     batch = {"x": torch.arange(5), "more": Pair((torch.zeros(5, 3), torch.ones(1, 7)), list("abcde")), "scale": 2.0}
-    pieces = list(pieces_of(batch, 2))
+    pieces = list(micro_batches(batch, 2))
     assert [piece["x"].tolist() for piece in pieces] == [[0, 1], [2, 3], [4]]
     assert [piece["more"].names for piece in pieces] == [["a", "b"], ["c", "d"], ["e"]]
     assert [piece["more"].inputs[0].shape for piece in pieces] == [(2, 3), (2, 3), (1, 3)]
     assert all(piece["more"].inputs[1].shape == (1, 7) and piece["scale"] == 2.0 for piece in pieces)
-    assert list(pieces_of(batch, 5)) == [batch]
+    assert list(micro_batches(batch, 5)) == [batch]
 
 
 def test_two_samples_are_no_pair() -> None:
-    pieces = list(pieces_of([torch.zeros(2, 4), torch.ones(2)], 1))
+    pieces = list(micro_batches([torch.zeros(2, 4), torch.ones(2)], 1))
     assert [[part.shape for part in piece] for piece in pieces] == [[(1, 4), (1,)]] * 2
 
 
 def test_a_batch_that_cannot_be_cut() -> None:
     """Texts laid end to end, and where each begins."""
     with pytest.raises(TrainerError, match=r"3 samples cannot be cut.*\(12,\)"):
-        list(pieces_of([torch.zeros(3), torch.zeros(12)], 2))
+        list(micro_batches([torch.zeros(3), torch.zeros(12)], 2))
 
 
 def test_what_a_mean_loss_is_over() -> None:

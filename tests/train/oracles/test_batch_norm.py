@@ -19,15 +19,15 @@ from peer.cli.terminal import peer_file_in
 from peer.config.column_map import ColumnMap
 from peer.config.reading import read_swarm_file
 from peer.errors import TrainerError
-from peer.train.data.splits import Part
+from peer.train.data.splits import StreamSplit
 from peer.train.local_task import LocalTask
-from peer.train.oracles.batch_norm import NUM_SAMPLES, averaged_layers, fit_statistics, some_of
+from peer.train.oracles.batch_norm import NUM_SAMPLES, averaged_layers, calibration_subset, fit_statistics
 from peer.train.stored.model import load_model
 from peer.train.task import tasks
-from peer.train.tasks.table.model import Columns, perceptron
+from peer.train.tasks.table.model import ColumnEncoder, perceptron
 from tests.cli.trained_device import make_device, trained
 from tests.train.team import opened, team
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 Site = tuple[Tensor, Tensor]
 
@@ -151,17 +151,19 @@ def test_which_layers_have_averaged_statistics() -> None:
     assert layers_of(model) == [model[1]]
     space = ParamSpace.from_module(model, lambda name, _, kind: None if name.startswith("1.running") else kind)
     assert not averaged_layers(model, space), "each device keeps its own already"
-    assert not layers_of(perceptron(Columns(3, []), [4], 2)), "a table's columns are learned from by their averages"
+    assert not layers_of(perceptron(ColumnEncoder(3, []), [4], 2)), (
+        "a table's columns are learned from by their averages"
+    )
 
 
 def test_samples_to_recalibrate_on() -> None:
-    chosen = [int(number) for number in some_of(range(1000))]
+    chosen = [int(number) for number in calibration_subset(range(1000))]
     assert len(set(chosen)) == NUM_SAMPLES
     assert max(chosen) > 900, "from all over the set"
-    assert chosen == list(some_of(range(1000)))
-    assert len(some_of(range(5))) == 5
-    stream = Part(samples=range(9), share=0.0, held_out=False)
-    assert some_of(stream) is stream
+    assert chosen == list(calibration_subset(range(1000)))
+    assert len(calibration_subset(range(5))) == 5
+    stream = StreamSplit(samples=range(9), share=0.0, held_out=False)
+    assert calibration_subset(stream) is stream
 
 
 @pytest.mark.parametrize("choice", ["auto", "shared", "local"])
@@ -223,7 +225,7 @@ def test_the_common_test_set_has_the_columns_of_the_swarm(tmp_path: Path) -> Non
 
 def test_a_trained_model_reads_new_rows_by_their_own_names(tmp_path: Path) -> None:
     (tmp_path / "own.csv").write_text("kg,smoker,euros\n50,yes,10\n60,no,20\n70,yes,30\n")
-    config = make_device(tmp_path, Piece("table", SCHEMA), data=tmp_path / "own.csv")
+    config = make_device(tmp_path, ComponentSpec("table", SCHEMA), data=tmp_path / "own.csv")
     data = msgspec.structs.replace(config.data, columns=OWN.columns, values=OWN.values)
     trained(config, data=data)
     peer = msgspec.structs.replace(peer_file_in(tmp_path), data=data)

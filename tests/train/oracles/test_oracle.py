@@ -14,7 +14,7 @@ from peer.train.task import Data
 from peer.train.trainer.rounds import Trainer
 from tests.train.sites import accuracies, site
 from tests.train.tasks.test_table_task import wine
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 class Linear:
@@ -70,7 +70,7 @@ LABELS = np.arange(300) % 10
 
 
 def knfu(**params):
-    return {"algorithm": Piece("knfu", {"samples": 200, "classes": 10, **params})}
+    return {"algorithm": ComponentSpec("knfu", {"samples": 200, "classes": 10, **params})}
 
 
 def test_nobody_trains_on_public_samples(tmp_path):
@@ -94,7 +94,7 @@ def test_devices_with_tables_learn_from_what_others_say_of_a_common_one(tmp_path
     task, files = wine(tmp_path)
     with pytest.raises(TrainerError, match=r"task\.public"):
         Trainer(site(task, files[0], tmp_path / "none", **knfu(samples=9, classes=3))).open()
-    task = Piece(task.name, {**task.params, "public": task.params["test"]})
+    task = ComponentSpec(task.name, {**task.params, "public": task.params["test"]})
     with pytest.raises(TrainerError, match=r"scores \(3,\).*set algorithm\.classes"):
         Trainer(site(task, files[0], tmp_path / "more", **knfu())).open()
     configs = [site(task, file, tmp_path / file.stem, **knfu(samples=60, classes=3, smoothing=1.0)) for file in files]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.config.column_map import SAME, Column, ColumnMap, OwnColumn
+from peer.config.column_map import SAME, ColumnMap, OwnColumn, SwarmColumn
 from peer.config.peer_file import DataSettings
 from peer.train.tasks.table.matching import alike, is_same, match
 from peer.train.tasks.table.rows import read_columns
@@ -68,12 +68,12 @@ def test_names_that_may_mean_the_same_are_guesses() -> None:
 
 
 WANTED = {
-    "age": Column(()),
-    "smoker": Column(()),
-    "sex": Column(("f", "m")),
-    "town": Column(("Rome", "Sankt Pölten")),
-    "height": Column(()),
-    "ill": Column(("no", "yes"), takes_others=False),
+    "age": SwarmColumn(()),
+    "smoker": SwarmColumn(()),
+    "sex": SwarmColumn(("f", "m")),
+    "town": SwarmColumn(("Rome", "Sankt Pölten")),
+    "height": SwarmColumn(()),
+    "ill": SwarmColumn(("no", "yes"), takes_others=False),
 }
 
 

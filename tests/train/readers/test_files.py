@@ -12,7 +12,7 @@ import pytest
 
 from peer.errors import TrainerError
 from peer.train.readers import hub as hub_module
-from peer.train.readers.sample_lists import sample_numbers
+from peer.train.readers.sample_lists import read_sample_indices
 
 SAVED = {
     "lines": b"17\n0\n3\n3\n",
@@ -28,9 +28,9 @@ SAVED = {
 def test_ordinary_lists_say_the_same(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "samples.txt"
     path.write_bytes(content)
-    assert sample_numbers(path, 18).tolist() == [0, 3, 17]
+    assert read_sample_indices(path, 18).tolist() == [0, 3, 17]
     with pytest.raises(TrainerError, match=r"0 to 16, not 0 to 17"):
-        sample_numbers(path, 17)
+        read_sample_indices(path, 17)
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_others_are_refused_with_the_line(tmp_path: Path, content: bytes, messag
     path = tmp_path / "samples.txt"
     path.write_bytes(content)
     with pytest.raises(TrainerError, match=message):
-        sample_numbers(path, 100)
+        read_sample_indices(path, 100)
 
 
 # Models of the Hugging Face hub, with a server on loopback in its place.
@@ -65,18 +65,18 @@ def test_an_error_is_an_answer_and_silence_is_none(monkeypatch: pytest.MonkeyPat
     with HTTPServer(("127.0.0.1", 0), Refuses) as server:
         thread = threading.Thread(target=server.handle_request)
         thread.start()
-        assert hub_module.answers(f"http://127.0.0.1:{server.server_port}")
+        assert hub_module.is_reachable(f"http://127.0.0.1:{server.server_port}")
         thread.join()
     monkeypatch.setattr(hub_module, "ANSWER_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        assert not hub_module.answers(f"{address}/silent")
-    assert not hub_module.answers(f"{address}/closed")
+        assert not hub_module.is_reachable(f"{address}/silent")
+    assert not hub_module.is_reachable(f"{address}/closed")
 
 
 @pytest.mark.parametrize("is_online", [True, False])
 def test_a_silent_hub_leaves_the_cache(monkeypatch: pytest.MonkeyPatch, is_online: bool) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
-    monkeypatch.setattr(hub_module, "answers", lambda _url: is_online)
+    monkeypatch.setattr(hub_module, "is_reachable", lambda _url: is_online)
     hub_module.prefer_cache()
     assert huggingface_hub.is_offline_mode() is not is_online

@@ -28,7 +28,7 @@ from peer.train.readers.plain import Inputs, encoded_rows
 from peer.train.tasks.table.proposal import propose_columns
 from peer.train.tasks.table.rows import TableRows
 from peer.train.tasks.table.task import TableTask
-from peer.train.team.task_files import is_there
+from peer.train.team.task_files import path_exists
 from tests.train.readers.test_tables import columns_of
 
 
@@ -193,7 +193,7 @@ def test_a_workbook_with_several_tables_needs_a_choice(tmp_path: Path) -> None:
         columns_of(path)
     chosen = Path(f"{path}#codes")
     assert columns_of(chosen) == {"name": ["age"], "unit": ["years"]}
-    assert is_there(chosen)
+    assert path_exists(chosen)
     assert list(stamps_of([chosen])) == [str(path)]
     with pytest.raises(ConfigError, match="has no sheet 'x'"):
         columns_of(Path(f"{path}#x"))

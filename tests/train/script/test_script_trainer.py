@@ -11,11 +11,11 @@ from torch import nn
 
 from aggregation.sites import Weighting
 from peer.store.snapshots import SnapshotStore
-from peer.train.client.requests import AnyRequest, Mix, Saved, Train
+from peer.train.client.requests import AnyRequest, Mix, SavedCheckpoint, Train
 from peer.train.client.settings import TrainConfig
-from peer.train.script.trainers import Script, Scripted
+from peer.train.script.trainers import Script, ScriptTrainer
 from tests.train.samples import SWARM, without_age
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 class Loop:
@@ -25,8 +25,8 @@ class Loop:
         torch.manual_seed(1)
         self.model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 2))
         settings = {"local_steps": 2, **settings}
-        config = TrainConfig(swarm=SWARM, seed=1, node="a", task=Piece("script"), folder=folder, **settings)
-        self.trainer = Scripted(
+        config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, **settings)
+        self.trainer = ScriptTrainer(
             config, Script(self.model, 24, by_epochs=by_epochs), on_progress=_ignore, on_notice=_ignore
         )
         self.trainer.open()
@@ -70,11 +70,11 @@ def test_who_is_asked_again_for_a_mixing_that_is_done_needs_no_local_steps(tmp_p
 
 def test_a_scripts_own_layers_are_saved_before_it_moves_them(tmp_path: Path) -> None:
     """Written while they move, they would not have the hash that is written with them."""
-    loop = Loop(tmp_path, selector=Piece("head", {"layers": ["1"]}))
+    loop = Loop(tmp_path, selector=ComponentSpec("head", {"layers": ["1"]}))
     assert loop.do(Train(0))
     loop.trainer.train(0)
-    assert without_age(loop.trainer.mix(0, 1, 0, []).saved) == Saved(1)
-    checkpoint = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_sound("checkpoint")
+    assert without_age(loop.trainer.mix(0, 1, 0, []).saved) == SavedCheckpoint(1)
+    checkpoint = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_intact("checkpoint")
     assert checkpoint is not None
     written = safetensors.torch.load_file(checkpoint.path)
     assert torch.equal(written["local.0.weight"], loop.model[0].weight)
@@ -86,12 +86,12 @@ def test_a_scripts_model_is_written_beside_its_next_steps_where_others_have_all_
     assert loop.do(Train(0))
     loop.trainer.train(0)
     assert loop.trainer.mix(0, 1, 0, []).saved is None
-    copy = loop.trainer._copy
+    copy = loop.trainer._state_copy
     assert copy is not None
     assert loop.do(Train(1))
     assert loop.trainer._before is copy
-    assert without_age(loop.trainer.train(1).saved) == Saved(1)
-    assert loop.trainer._copy is None
+    assert without_age(loop.trainer.train(1).saved) == SavedCheckpoint(1)
+    assert loop.trainer._state_copy is None
 
 
 def test_a_script_whose_steps_are_dropped_stands_where_they_began(tmp_path: Path) -> None:

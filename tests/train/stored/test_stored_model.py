@@ -11,15 +11,15 @@ from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MethodSettings
 from peer.errors import TrainerError
-from peer.train.stored.model import Given, StoredModel, load_model
+from peer.train.stored.model import GivenSnapshot, StoredModel, load_model
 from peer.train.trainer.kinds import new_trainer
 from tests.cli.trained_device import make_device, trained
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-DIGITS = Piece("digits-mlp", {"hidden": 4})
+DIGITS = ComponentSpec("digits-mlp", {"hidden": 4})
 
 
-def load(folder: Path, given: Given | None = None) -> StoredModel:
+def load(folder: Path, given: GivenSnapshot | None = None) -> StoredModel:
     peer = peer_file_in(folder)
     return load_model(peer, read_swarm_file(peer.swarm.file), given)
 
@@ -85,9 +85,9 @@ def test_rounds_are_those_of_the_method(tmp_path: Path) -> None:
 
 def test_a_snapshot_of_somebody_else_is_completed_from_here(tmp_path: Path) -> None:
     """A layer that each device keeps to itself is this device's own."""
-    method = MethodSettings(selector=Piece("head", {"layers": ["2"]}))
+    method = MethodSettings(selector=ComponentSpec("head", {"layers": ["2"]}))
     other = trained(make_device(tmp_path / "other", DIGITS, method=method))
-    given = Given(other.snapshot().path, 7)
+    given = GivenSnapshot(other.snapshot().path, 7)
     config = make_device(tmp_path / "own", DIGITS, method=method)
     with pytest.raises(TrainerError, match=r"without 0\.weight"):
         load(tmp_path / "own", given)
@@ -101,8 +101,8 @@ def test_a_snapshot_of_somebody_else_is_completed_from_here(tmp_path: Path) -> N
 @pytest.mark.parametrize("name", ["pairs", "pushes"])
 def test_devices_without_common_rounds(name: str, tmp_path: Path) -> None:
     algorithm = {"pairs": "ad-psgd", "pushes": "push-sum"}[name]
-    method = MethodSettings(algorithm=Piece(algorithm))
-    config = make_device(tmp_path, DIGITS, method=method, protocol=Piece(name))
+    method = MethodSettings(algorithm=ComponentSpec(algorithm))
+    config = make_device(tmp_path, DIGITS, method=method, protocol=ComponentSpec(name))
     trainer = new_trainer(config)
     trainer.open()
     trainer.close()

@@ -20,13 +20,13 @@ from peer.notices import Notices
 from peer.train.client.settings import UNLIKE, TrainConfig
 from peer.train.stored.model import load_model
 from peer.train.task import tasks
-from peer.train.tasks.table.model import LEAST_SHARE, Blend
+from peer.train.tasks.table.model import MIN_SHARE, Blend
 from peer.train.tasks.table.task import TableTask, columns_unlike
 from peer.train.trainer import checkpoint
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of, values
 from tests.train.sites import site
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 FRUIT = {
     "target": "ripe",
@@ -75,7 +75,9 @@ def test_a_released_swarm_keeps_its_model_to_the_bit() -> None:
 def trainers(folder: Path, /, *settings: dict[str, Any], **changes: Any) -> list[Trainer]:
     """Return devices with their own fruit, whose swarm.toml lists the columns in these orders."""
     configs = [
-        msgspec.structs.replace(site(Piece("table", params), fruit(folder, f"{n}.csv", n), folder / str(n)), **changes)
+        msgspec.structs.replace(
+            site(ComponentSpec("table", params), fruit(folder, f"{n}.csv", n), folder / str(n)), **changes
+        )
         for n, params in enumerate(settings)
     ]
     return [Trainer(config) for config in configs]
@@ -108,7 +110,7 @@ def test_a_founder_goes_on_from_a_released_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_sorted: bool
 ) -> None:
     """Its model may follow swarm.toml, or the sorted order of all others by whom it was mixed."""
-    swarm = SwarmFile(name="fruit", task=Piece("table", FRUIT), seed=7)
+    swarm = SwarmFile(name="fruit", task=ComponentSpec("table", FRUIT), seed=7)
     told = {"swarm": swarm_id(swarm), "folder": tmp_path / "state" / "snapshots"}
     (device,) = trainers(tmp_path, SORTED if was_sorted else FRUIT, local_epochs=10, **told)
     monkeypatch.setattr(checkpoint, "SORTED", "trainer.unknown")
@@ -171,7 +173,7 @@ def test_the_worse_part_loses_its_share_and_can_come_back() -> None:
     _, model = blend()
     for _ in range(20):
         model.fit_shares(torch.tensor([0.2, 0.9]))
-    assert model.shares[1] == pytest.approx(LEAST_SHARE, rel=0.01)
+    assert model.shares[1] == pytest.approx(MIN_SHARE, rel=0.01)
     for _ in range(20):
         model.fit_shares(torch.tensor([0.9, 0.2]))
     assert model.shares[1] > 0.99
@@ -179,9 +181,9 @@ def test_the_worse_part_loses_its_share_and_can_come_back() -> None:
     assert model.shares.sum() == pytest.approx(1.0)
 
 
-def new_swarm(task: Piece, data: Path, folder: Path) -> TrainConfig:
+def new_swarm(task: ComponentSpec, data: Path, folder: Path) -> TrainConfig:
     """Return a device with the settings that new swarms have for tables."""
-    bounds = Piece("between", {"least": 10, "most": 200})
+    bounds = ComponentSpec("between", {"least": 10, "most": 200})
     config = site(task, data, folder, step=TableTask.step_for(task.params), step_count=bounds, batch_size=32)
     return msgspec.structs.replace(config, data=DataSettings(path=data))
 
@@ -192,7 +194,7 @@ def test_a_product_of_columns_is_for_the_perceptron(tmp_path: Path) -> None:
     lines = [f"{a:.3f},{b:.3f},{a * b:.3f}" for a, b in x]
     (tmp_path / "rows.csv").write_text("\n".join(["a,b,y", *lines]))
     params = {"target": "y", "numbers": ["a", "b"], "with_linear": True}
-    device = Trainer(new_swarm(Piece("table", params), tmp_path / "rows.csv", tmp_path / "state"))
+    device = Trainer(new_swarm(ComponentSpec("table", params), tmp_path / "rows.csv", tmp_path / "state"))
     device.open()
     for round in range(6):
         accuracy = device.train(round).accuracy
@@ -204,7 +206,7 @@ def test_a_product_of_columns_is_for_the_perceptron(tmp_path: Path) -> None:
 def test_a_device_without_held_out_rows_passes_on_the_shares_that_it_received(tmp_path: Path) -> None:
     (tmp_path / "row.csv").write_text("n,m,y\n1,2,a\n")
     params = {"target": "y", "classes": ["a", "b"], "numbers": ["n", "m"], "with_linear": True}
-    device = Trainer(new_swarm(Piece("table", params), tmp_path / "row.csv", tmp_path / "state"))
+    device = Trainer(new_swarm(ComponentSpec("table", params), tmp_path / "row.csv", tmp_path / "state"))
     device.open()
     shares = next(segment for segment in device._space.segments if segment.name == "shares")
     device._x[shares.span] = torch.tensor([0.3, 0.7])
@@ -215,7 +217,7 @@ def test_a_device_without_held_out_rows_passes_on_the_shares_that_it_received(tm
 
 def test_shares_stay_as_they_are_where_only_the_model_may_depend_on_data(tmp_path: Path) -> None:
     data = fruit(tmp_path, "rows.csv", 1)
-    config = new_swarm(Piece("table", {**FRUIT, "with_linear": True}), data, tmp_path / "state")
+    config = new_swarm(ComponentSpec("table", {**FRUIT, "with_linear": True}), data, tmp_path / "state")
     device = Trainer(msgspec.structs.replace(config, hides_data=True))
     device.open()
     device.train(0)
@@ -258,7 +260,9 @@ def test_a_correct_site_is_not_blamed_for_the_zeros_of_another() -> None:
 
 def test_two_sites_with_other_units_hear_of_it_once(tmp_path: Path) -> None:
     draw = random.Random(1)
-    task = Piece("table", {"target": "ill", "classes": ["no", "yes"], "numbers": ["weight", "age"], "hidden": []})
+    task = ComponentSpec(
+        "table", {"target": "ill", "classes": ["no", "yes"], "numbers": ["weight", "age"], "hidden": []}
+    )
     said: dict[str, list[tuple[str, str]]] = {}
     trainers = []
     for name, factor in (("kilograms", 1.0), ("pounds", 2.2)):

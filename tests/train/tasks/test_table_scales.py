@@ -13,7 +13,7 @@ from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import digits
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 CLEVELAND = Path(__file__).parents[3] / "examples" / "heart" / "cleveland.csv"
 NUMBERS = {"target": "disease", "classes": ["no", "yes"], "numbers": ["age", "cholesterol"], "with_linear": True}
@@ -23,14 +23,14 @@ NOISE = PrivacySettings(noise=0.01, clip=0.5)
 
 
 def trainer_of(params, folder, **changes):
-    trainer = Trainer(digits(folder, task=Piece("table", params), data=DataSettings(path=CLEVELAND), **changes))
+    trainer = Trainer(digits(folder, task=ComponentSpec("table", params), data=DataSettings(path=CLEVELAND), **changes))
     trainer.open()
     return trainer
 
 
 def test_noise_needs_scales_before_any_device_starts():
     def check(params):
-        check_privacy(NOISE, Piece("table", params), Piece("rounds"), MethodSettings())
+        check_privacy(NOISE, ComponentSpec("table", params), ComponentSpec("rounds"), MethodSettings())
 
     with pytest.raises(BadParameterError, match="--param scales=rounded"):
         check(NUMBERS)

@@ -19,7 +19,7 @@ from peer.train.tasks.table.task import TableTask
 from tests.train.sites import accuracies, site
 from tests.wording import mentions
 from topology.errors import BadParameterError
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 SCHEMA: dict[str, Any] = {
     "target": "outcome",
@@ -286,7 +286,7 @@ def test_the_limit_of_a_container_counts_as_its_memory(
     assert spill.memory_bytes() == 4096
 
 
-def wine(folder: Path) -> tuple[Piece, list[Path]]:
+def wine(folder: Path) -> tuple[ComponentSpec, list[Path]]:
     """Write three files of scikit-learn's wine, each without one of the three kinds, and a common test set."""
     from sklearn.datasets import load_wine
 
@@ -304,7 +304,7 @@ def wine(folder: Path) -> tuple[Piece, list[Path]]:
         own = [n for kind in (place, (place + 2) % 3) for n in rest[data.target[rest] == kind][kind != place :: 2]]
         files.append(written(f"wine{place}", own))
     schema = {"target": "cultivar", "classes": ["kind 0", "kind 1", "kind 2"], "numbers": names}
-    return Piece("table", {**schema, "test": str(written("test", test))}), files
+    return ComponentSpec("table", {**schema, "test": str(written("test", test))}), files
 
 
 def test_three_sites_that_each_lack_a_kind_of_wine_learn_all_three(tmp_path: Path) -> None:
@@ -327,7 +327,7 @@ def test_amounts_are_learned_in_their_own_unit(tmp_path: Path) -> None:
         Path(in_file(tmp_path, "\n".join([header, *lines[part::4]]), f"part{part}.csv")) for part in range(4)
     )
     proposed = tasks.piece("table").propose(str(files[0]), answers("progress", "amount"))  # type: ignore[union-attr]
-    learned = Piece("table", {**TableTask.completed(proposed, str(files[0])), "test": str(test)})
+    learned = ComponentSpec("table", {**TableTask.completed(proposed, str(files[0])), "test": str(test)})
     first, *_, last = accuracies([site(learned, file, tmp_path / file.stem) for file in files], rounds=5)
     assert max(first) < 0.1
     assert min(last) > 0.4  # a linear model of all data: 0.46

@@ -21,20 +21,20 @@ from peer.train.team.task_files import (
     content_to_send,
     dependencies_of,
     imports_of,
-    is_meant,
-    located,
+    matches_hash_prefix,
     missing_for,
     task_files,
+    with_absolute_paths,
 )
 from tests.wording import mentions
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 CODE = b"def model(): ...\ndef data(path): ...\n"
 SHA256 = hashlib.sha256(CODE).hexdigest()
 
 
-def task(**changes: object) -> Piece:
-    return Piece("file", {"file": "x.py", "sha256": SHA256, **changes})
+def task(**changes: object) -> ComponentSpec:
+    return ComponentSpec("file", {"file": "x.py", "sha256": SHA256, **changes})
 
 
 ODD = (
@@ -78,9 +78,9 @@ def test_only_what_was_agreed_on_is_sent(tmp_path: Path) -> None:
 
 
 def test_parameters_of_other_packages_are_left_alone(tmp_path: Path) -> None:
-    theirs = Piece("of-another-package", {"file": "relative/to/whatever"})
+    theirs = ComponentSpec("of-another-package", {"file": "relative/to/whatever"})
     assert not list(task_files(theirs))
-    assert located(theirs, tmp_path) == theirs
+    assert with_absolute_paths(theirs, tmp_path) == theirs
 
 
 @pytest.fixture
@@ -133,12 +133,12 @@ def test_a_relay_needs_nothing_and_a_device_without_consent_no_data(device: Peer
 
 def test_a_hash_is_named_by_its_beginning() -> None:
     (file,) = task_files(task())
-    assert is_meant(file, SHA256[:16].upper())
-    assert is_meant(file, SHA256[:20] + "…")
-    assert not is_meant(file, "0" * 16)
+    assert matches_hash_prefix(file, SHA256[:16].upper())
+    assert matches_hash_prefix(file, SHA256[:20] + "…")
+    assert not matches_hash_prefix(file, "0" * 16)
     for short in (SHA256[:15], "", "yes", "*" * 16):
         with pytest.raises(ConfigError, match="16 digits or more"):
-            is_meant(file, short)
+            matches_hash_prefix(file, short)
 
 
 @pytest.mark.parametrize(

@@ -16,20 +16,20 @@ from netsim.virtual.models.events import PlannedPairs
 from peer.atomic import atomic_write
 from peer.errors import TrainerError
 from peer.train.client.requests import (
-    Apply,
-    Begin,
-    Change,
-    Compare,
-    Finish,
-    Finished,
-    Freeze,
-    Frozen,
-    GoOn,
-    HandOver,
+    ApplyChanges,
+    ApplyHandovers,
+    BeginSteps,
+    ComputeChange,
+    ContinueSteps,
+    ExchangeChange,
+    FinishSteps,
+    FreezeState,
     Handover,
-    Keep,
-    Split,
-    Standing,
+    KeepExchanges,
+    OutgoingFile,
+    SplitShares,
+    StepsFinished,
+    TrainerAck,
 )
 from peer.train.tensors import tensor_file
 from peer.train.trainer.events import MAX_UNSAVED, PairTrainer, PushTrainer
@@ -37,12 +37,12 @@ from peer.train.trainer.kinds import new_trainer
 from tests.train.own_steps import TheirOwnSteps
 from tests.train.resting import RestingClock
 from tests.train.samples import SWARM, digits
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-ACID = Piece("acid", {"chi1": 3.4, "chi2": 0.9})
+ACID = ComponentSpec("acid", {"chi1": 3.4, "chi2": 0.9})
 
 
-def trainer(folder: Path, index: int = 0, algorithm: Piece = ACID, **changes: object) -> PairTrainer:
+def trainer(folder: Path, index: int = 0, algorithm: ComponentSpec = ACID, **changes: object) -> PairTrainer:
     folder.mkdir(exist_ok=True)
     made = new_trainer(digits(folder, index, protocol="pairs", algorithm=algorithm, local_steps=5, **changes))
     made.open()
@@ -53,16 +53,16 @@ def trainer(folder: Path, index: int = 0, algorithm: Piece = ACID, **changes: ob
 def do_steps(one: PairTrainer, budget_s: float = math.inf) -> int:
     """Do the local steps that were begun; return in how many slices."""
     for count in itertools.count(1):
-        answer = one.do(GoOn(budget_s))
-        assert isinstance(answer, Standing)
+        answer = one.do(ContinueSteps(budget_s))
+        assert isinstance(answer, TrainerAck)
         if answer.is_done:
             return count
     raise AssertionError
 
 
 def freeze(one: PairTrainer, name: str, at: float) -> Path:
-    frozen = one.do(Freeze(name, at))
-    assert isinstance(frozen, Frozen)
+    frozen = one.do(FreezeState(name, at))
+    assert isinstance(frozen, OutgoingFile)
     assert frozen.path.stat().st_size == frozen.size_bytes
     return frozen.path
 
@@ -70,8 +70,8 @@ def freeze(one: PairTrainer, name: str, at: float) -> Path:
 def exchange(one: PairTrainer, other: PairTrainer, name: str, at: float) -> None:
     """Have both write their changes."""
     of_one, of_other = freeze(one, name, at), freeze(other, name, at)
-    one.do(Compare(name, of_other))
-    other.do(Compare(name, of_one))
+    one.do(ComputeChange(name, of_other))
+    other.do(ComputeChange(name, of_one))
 
 
 def x_of(one: PairTrainer) -> np.ndarray[Any, Any]:
@@ -79,9 +79,15 @@ def x_of(one: PairTrainer) -> np.ndarray[Any, Any]:
 
 
 @pytest.mark.parametrize(
-    "algorithm", [Piece("ad-psgd"), ACID, Piece("noloco"), Piece("dadao", {"mu": 1.0, "smoothness": 4.0, "chi1": 0.5})]
+    "algorithm",
+    [
+        ComponentSpec("ad-psgd"),
+        ACID,
+        ComponentSpec("noloco"),
+        ComponentSpec("dadao", {"mu": 1.0, "smoothness": 4.0, "chi1": 0.5}),
+    ],
 )
-def test_the_simulator_gives_the_same_to_the_bit(tmp_path: Path, algorithm: Piece) -> None:
+def test_the_simulator_gives_the_same_to_the_bit(tmp_path: Path, algorithm: ComponentSpec) -> None:
     """Two peers that train while they exchange, twice at once, and commit at different times."""
     peers = [trainer(tmp_path / str(index), index, algorithm) for index in range(2)]
     method = Composition(algorithm=algorithm, step=peers[0]._config.step).build()
@@ -89,23 +95,23 @@ def test_the_simulator_gives_the_same_to_the_bit(tmp_path: Path, algorithm: Piec
         cast(Any, TheirOwnSteps(peers, 5)), method, swarm=SWARM, seed=7, names=["peer-0", "peer-1"], total_rounds=0
     )
     for peer in (0, 1):
-        peers[peer].do(Begin(0, 0.0))
+        peers[peer].do(BeginSteps(0, 0.0))
         do_steps(peers[peer])
         started = planned.freeze(peer, 0, 0.0)
-        peers[peer].do(Finish(0.5))
+        peers[peer].do(FinishSteps(0.5))
         planned.steps(peer, 0, 0.5, started)
     for peer in (0, 1):
-        peers[peer].do(Begin(1, 0.5))
+        peers[peer].do(BeginSteps(1, 0.5))
     begun = [planned.freeze(peer, 1, 0.5) for peer in (0, 1)]
     exchange(peers[0], peers[1], "first", 0.7)
     exchange(peers[0], peers[1], "second", 0.9)
     copies = [[planned.freeze(peer, 1, at) for peer in (0, 1)] for at in (0.7, 0.9)]
     for peer, times in ((0, (1.0, 1.1)), (1, (1.2, 1.6))):
         for number, (name, own, at) in enumerate(zip(("first", "second"), copies, times, strict=True), start=1):
-            peers[peer].do(Apply((Change(number, name, at),)))
+            peers[peer].do(ApplyChanges((ExchangeChange(number, name, at),)))
             planned.meet(peer, 1, at, own[peer], own[1 - peer])
         do_steps(peers[peer], 0.0)
-        peers[peer].do(Finish(1.75))
+        peers[peer].do(FinishSteps(1.75))
         planned.steps(peer, 1, 1.75, begun[peer])
     planned.compute()
     for peer in (0, 1):
@@ -116,54 +122,54 @@ def test_the_simulator_gives_the_same_to_the_bit(tmp_path: Path, algorithm: Piec
 def test_slices_change_nothing(tmp_path: Path) -> None:
     whole, sliced = trainer(tmp_path / "whole"), trainer(tmp_path / "sliced")
     for one, budget_s in ((whole, math.inf), (sliced, 0.0)):
-        one.do(Begin(0, 0.0))
+        one.do(BeginSteps(0, 0.0))
         assert do_steps(one, budget_s) == (1 if budget_s else 7)
-        answer = one.do(Finish(1.0))
-        assert isinstance(answer, Finished)
+        answer = one.do(FinishSteps(1.0))
+        assert isinstance(answer, StepsFinished)
         assert (answer.round, answer.steps, answer.saved) == (1, 5, None)
     assert (x_of(whole) == x_of(sliced)).all()
 
 
 def test_exchanges_need_not_wait_until_a_paced_step_is_over(tmp_path: Path, resting: RestingClock) -> None:
     one = trainer(tmp_path / "one", step_s=1.0)
-    one.do(Begin(0, 0.0))
+    one.do(BeginSteps(0, 0.0))
     assert do_steps(one, 0.0) > 5 * 90, "a slice ends within the rests"
     slept_until = resting.now
     assert slept_until == pytest.approx(105.0)
-    assert isinstance(one.do(Finish(1.0)), Finished)
+    assert isinstance(one.do(FinishSteps(1.0)), StepsFinished)
     assert resting.now == slept_until, "nothing is left to rest for"
 
 
 def test_what_was_committed_is_there_after_a_crash_once(tmp_path: Path) -> None:
     one, other = trainer(tmp_path / "a"), trainer(tmp_path / "b", 1)
     for peer in (one, other):
-        peer.do(Begin(0, 0.0))
+        peer.do(BeginSteps(0, 0.0))
         do_steps(peer)
-        peer.do(Finish(1.0))
+        peer.do(FinishSteps(1.0))
     exchange(one, other, "n-1", 1.0)
-    changes = (Change(1, "n-1", 1.0),)
-    one.do(Apply(changes))
-    one.do(Apply(changes))
+    changes = (ExchangeChange(1, "n-1", 1.0),)
+    one.do(ApplyChanges(changes))
+    one.do(ApplyChanges(changes))
     after = x_of(one)
     again = trainer(tmp_path / "a")
     assert not (x_of(again) == after).all(), "the checkpoint is older"
-    again.do(Apply(changes))
+    again.do(ApplyChanges(changes))
     assert (x_of(again) == after).all()
     again.close()
     third = trainer(tmp_path / "a")
-    third.do(Apply(changes))
+    third.do(ApplyChanges(changes))
     assert (x_of(third) == after).all()
 
 
 def test_checkpoints_are_written_for_the_sake_of_many_changes(tmp_path: Path) -> None:
     one, other = trainer(tmp_path / "a"), trainer(tmp_path / "b", 1)
-    changes = tuple(Change(number, f"n-{number}") for number in range(1, 2 * MAX_UNSAVED + 1))
+    changes = tuple(ExchangeChange(number, f"n-{number}") for number in range(1, 2 * MAX_UNSAVED + 1))
     for change in changes:
         exchange(one, other, change.name, 0.0)
-        answer = one.do(Apply((change,)))
-    assert isinstance(answer, Standing)
+        answer = one.do(ApplyChanges((change,)))
+    assert isinstance(answer, TrainerAck)
     assert answer.num_safe == MAX_UNSAVED
-    one.do(Keep(tuple(change.name for change in changes[answer.num_safe :])))
+    one.do(KeepExchanges(tuple(change.name for change in changes[answer.num_safe :])))
     assert len(list((tmp_path / "a" / "exchanges").glob("*.change"))) == MAX_UNSAVED
 
 
@@ -186,7 +192,7 @@ def test_what_a_partner_sends_is_looked_at(tmp_path: Path, vector: torch.Tensor,
 
 def test_an_algorithm_of_another_kind_is_refused(tmp_path: Path) -> None:
     with pytest.raises(TrainerError, match=r"not support.*pairs"):
-        trainer(tmp_path, algorithm=Piece("gossip"))
+        trainer(tmp_path, algorithm=ComponentSpec("gossip"))
 
 
 # The trainer of peers that give shares away: what was given is gone once, whenever it dies; shares are looked at.
@@ -196,7 +202,7 @@ SHARE = b"s" * 32
 BACK = b"b" * 32
 
 
-def push_trainer(folder: Path, index: int = 0, algorithm: Piece = Piece("push-sum")) -> PushTrainer:  # noqa: B008  frozen
+def push_trainer(folder: Path, index: int = 0, algorithm: ComponentSpec = ComponentSpec("push-sum")) -> PushTrainer:  # noqa: B008  frozen
     folder.mkdir(exist_ok=True)
     made = new_trainer(digits(folder, index, protocol="pushes", algorithm=algorithm, local_steps=3))
     made.open()
@@ -205,14 +211,14 @@ def push_trainer(folder: Path, index: int = 0, algorithm: Piece = Piece("push-su
 
 
 def train(one: PushTrainer, round: int) -> None:
-    one.do(Begin(round, 0.0))
-    one.do(GoOn(math.inf))
-    one.do(Finish(0.0))
+    one.do(BeginSteps(round, 0.0))
+    one.do(ContinueSteps(math.inf))
+    one.do(FinishSteps(0.0))
 
 
 def split(one: PushTrainer, count: int) -> Path:
-    frozen = one.do(Split(count, 0.0))
-    assert isinstance(frozen, Frozen)
+    frozen = one.do(SplitShares(count, 0.0))
+    assert isinstance(frozen, OutgoingFile)
     return frozen.path
 
 
@@ -229,10 +235,10 @@ def test_a_share_moves_mass_and_a_refund_brings_it_back(tmp_path: Path) -> None:
         train(peer, 0)
     before = mass_of(one) + mass_of(other)
     files = {SHARE: split(one, 2)}
-    one.do(HandOver((Handover(1, num_given=2),), files))
+    one.do(ApplyHandovers((Handover(1, num_given=2),), files))
     assert float(one._state.store["push-sum.p"]) == pytest.approx(1 / 3)
-    other.do(HandOver((Handover(1, taken=(SHARE,)),), files))
-    one.do(HandOver((Handover(2, returned=(SHARE,)),), files))
+    other.do(ApplyHandovers((Handover(1, taken=(SHARE,)),), files))
+    one.do(ApplyHandovers((Handover(2, returned=(SHARE,)),), files))
     assert float((mass_of(one) + mass_of(other) - before).abs().max()) < 1e-5
     assert float(other._state.store["push-sum.p"]) == pytest.approx(4 / 3)
 
@@ -243,16 +249,16 @@ def test_handovers_outlive_the_trainer_and_are_done_once(tmp_path: Path) -> None
     files = {SHARE: split(other, 1), BACK: split(one, 1)}
     changes = (Handover(1, num_given=1), Handover(2, returned=(BACK,), taken=(SHARE,)), Handover(3, num_given=3))
     for _ in range(2):
-        one.do(HandOver(changes, files))
+        one.do(ApplyHandovers(changes, files))
     after = mass_of(one)
     assert float(after[-1]) == pytest.approx(1.5 / 4)
     again = push_trainer(tmp_path / "a")
     assert float(again._state.store["push-sum.p"]) == 1.0, "there is no checkpoint yet"
-    again.do(HandOver(changes, files))
+    again.do(ApplyHandovers(changes, files))
     assert torch.equal(mass_of(again), after)
     again.close()
     third = push_trainer(tmp_path / "a")
-    third.do(HandOver(changes, {}))
+    third.do(ApplyHandovers(changes, {}))
     assert torch.equal(mass_of(third), after)
 
 
@@ -280,4 +286,4 @@ def test_the_share_of_another_peer_is_looked_at(tmp_path: Path, mass: float, wei
 
 def test_an_algorithm_that_gives_no_shares_is_refused(tmp_path: Path) -> None:
     with pytest.raises(TrainerError, match="gives no shares"):
-        push_trainer(tmp_path / "a", algorithm=Piece("gossip"))
+        push_trainer(tmp_path / "a", algorithm=ComponentSpec("gossip"))

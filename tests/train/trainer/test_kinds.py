@@ -14,15 +14,22 @@ import safetensors.numpy
 import torch
 
 from peer.errors import TrainerError
-from peer.train.client.requests import Begin, Follow, Followed, GoOn, Keep, Trained
+from peer.train.client.requests import (
+    BeginSteps,
+    ContinueSteps,
+    CopyUpdated,
+    KeepExchanges,
+    SnapshotWritten,
+    UpdateCopy,
+)
 from peer.train.trainer import events
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import STEP_S, Trainer
 from peer.train.trainer.stream import StreamTrainer
 from tests.train.samples import digits, slot_of, values
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-ADAM = Piece("adam", {"lr": 0.01})
+ADAM = ComponentSpec("adam", {"lr": 0.01})
 
 
 def opened(folder: Path, index: int = 0, overlap: float = 0.5) -> tuple[Trainer, object]:
@@ -39,9 +46,9 @@ def test_the_mixing_is_added_to_what_was_learned_meanwhile(slices_s: tuple[float
     for one in (trainer, alone):
         one.train(0)
     published = trainer._x.clone()
-    trainer.do(Begin(1, 0.0))
+    trainer.do(BeginSteps(1, 0.0))
     for budget_s in slices_s:
-        trainer.do(GoOn(budget_s))
+        trainer.do(ContinueSteps(budget_s))
     trainer.mix(0, 1, 1, [slot])
     mixed = trainer._x.clone()
     assert not torch.equal(mixed, published)
@@ -56,7 +63,7 @@ def test_who_was_in_a_hurry_gets_all_steps_all_the_same(tmp_path: Path) -> None:
     trainers = [opened(tmp_path / name)[0] for name in "ab"]
     for trainer in trainers:
         trainer.train(0)
-        trainer.do(Begin(1, 0.0))
+        trainer.do(BeginSteps(1, 0.0))
         trainer.mix(0, 1, 0, [])
     hurries = iter([False, True, True, False, True])
     trainers[0].is_hurried = lambda: next(hurries, False)
@@ -71,8 +78,8 @@ def test_steps_of_another_round_are_forgotten(tmp_path: Path) -> None:
     plain, _ = opened(tmp_path / "plain")
     for one in (trainer, plain):
         one.train(0)
-    trainer.do(Begin(1, 0.0))
-    trainer.do(GoOn(0.0))
+    trainer.do(BeginSteps(1, 0.0))
+    trainer.do(ContinueSteps(0.0))
     for one in (trainer, plain):
         one.mix(0, 5, 0, [])
         one.train(5)
@@ -82,8 +89,8 @@ def test_steps_of_another_round_are_forgotten(tmp_path: Path) -> None:
 def test_a_trainer_that_stops_meanwhile_saves_the_mixed_model(tmp_path: Path) -> None:
     trainer, _ = opened(tmp_path)
     trainer.train(0)
-    trainer.do(Begin(1, 0.0))
-    trainer.do(GoOn(0.0))
+    trainer.do(BeginSteps(1, 0.0))
+    trainer.do(ContinueSteps(0.0))
     trainer.mix(0, 1, 0, [])
     expected = trainer._x.clone()
     trainer.close()
@@ -97,7 +104,7 @@ def test_a_device_without_local_steps_takes_the_mixed_model(tmp_path: Path) -> N
     trainer, _ = opened(tmp_path / "own")
     trainer.train(0)
     trainer._oracle.begin_round = lambda *_: 0
-    trainer.do(Begin(1, 0.0))
+    trainer.do(BeginSteps(1, 0.0))
     trainer.mix(0, 1, 1, [slot])
     mixed = trainer._x.clone()
     trainer.train(1)
@@ -110,8 +117,8 @@ def test_steps_that_were_interrupted_are_done_again(tmp_path: Path) -> None:
     for trainer in trainers:
         trainer.train(0)
     interrupted, plain = trainers
-    interrupted.do(Begin(1, 0.0))
-    interrupted.do(GoOn(0.0))
+    interrupted.do(BeginSteps(1, 0.0))
+    interrupted.do(ContinueSteps(0.0))
     interrupted._heartbeat = _interrupt
     for trainer in trainers:
         trainer.mix(0, 1, 0, [])
@@ -130,7 +137,7 @@ def _interrupt(stage: str, done: int, total: int) -> None:
 
 def test_the_time_of_mixing_is_not_that_of_local_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a device that does as many steps as its speed allows would do too few."""
-    config = digits(tmp_path, overlap=0.5, step_count=Piece("dylu", {"round_s": 100.0}), local_steps=8)
+    config = digits(tmp_path, overlap=0.5, step_count=ComponentSpec("dylu", {"round_s": 100.0}), local_steps=8)
     trainer = new_trainer(config)
     times = [0.0]
 
@@ -142,8 +149,8 @@ def test_the_time_of_mixing_is_not_that_of_local_steps(tmp_path: Path, monkeypat
     monkeypatch.setattr(events, "time", SimpleNamespace(monotonic=clock))
     trainer.open()
     trainer.train(0)
-    trainer.do(Begin(1, 0.0))
-    trainer.do(GoOn(0.0))
+    trainer.do(BeginSteps(1, 0.0))
+    trainer.do(ContinueSteps(0.0))
     times.append(times[-1] + 100.0)
     trainer.mix(0, 1, 0, [])
     trainer.train(1)
@@ -165,20 +172,20 @@ every_codec = pytest.mark.parametrize("codec", CODECS.values(), ids=CODECS)
 def opened_with_copies(
     folder: Path, index: int = 0, codec: dict[str, object] | None = None, wrapper: str = "hat", **changes: object
 ) -> StreamTrainer:
-    algorithm = Piece("choco", {"codec": codec or CODECS["largest"], "wrapper": {"name": wrapper}})
+    algorithm = ComponentSpec("choco", {"codec": codec or CODECS["largest"], "wrapper": {"name": wrapper}})
     trainer = new_trainer(digits(folder / str(index), index, algorithm=algorithm, local_steps=5, **changes))
     assert isinstance(trainer, StreamTrainer)
     trainer.initial = trainer.open().initial  # type: ignore[attr-defined]
     return trainer
 
 
-def follow(trainer: StreamTrainer, name: str, base: Path | None, *steps: Path) -> Followed:
-    answer = trainer.do(Follow(name, base, steps))
-    assert isinstance(answer, Followed)
+def follow(trainer: StreamTrainer, name: str, base: Path | None, *steps: Path) -> CopyUpdated:
+    answer = trainer.do(UpdateCopy(name, base, steps))
+    assert isinstance(answer, CopyUpdated)
     return answer
 
 
-def kept(trained: Trained, folder: Path, name: str) -> Path:
+def kept(trained: SnapshotWritten, folder: Path, name: str) -> Path:
     """Keep a difference, as the content store does: the trainer's file is that of the newest."""
     assert trained.difference is not None
     return Path(shutil.copyfile(trained.difference.path, folder / name))
@@ -305,7 +312,7 @@ def test_copies_go_when_they_are_not_kept(tmp_path: Path) -> None:
     sender, receiver = opened_with_copies(tmp_path), opened_with_copies(tmp_path, 1)
     step = kept(sender.train(0), tmp_path, "step")
     one, two = follow(receiver, "one", None, step), follow(receiver, "two", None, step)
-    receiver.do(Keep(("two",)))
+    receiver.do(KeepExchanges(("two",)))
     assert (one.path.exists(), two.path.exists()) == (False, True)
 
 

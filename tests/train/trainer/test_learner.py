@@ -23,20 +23,20 @@ from peer.errors import StoreError, TrainerError
 from peer.identity import Identity, peer_id_of
 from peer.learning.trainer_setup import train_config
 from peer.train.client import protocol
-from peer.train.client.requests import Compare, Freeze, Frozen, Slot, Trained
+from peer.train.client.requests import ComputeChange, FreezeState, OutgoingFile, Slot, SnapshotWritten
 from peer.train.trainer import learner
 from peer.train.trainer.events import PairTrainer
 from peer.train.trainer.kinds import new_trainer
-from peer.train.trainer.pace import Pace
+from peer.train.trainer.pace import StepPacer
 from peer.train.trainer.privacy import epsilon
 from peer.train.trainer.rounds import Trainer
 from tests.train.resting import RestingClock
 from tests.train.samples import digits, manifest_of, slot_of, values
 from tests.train.team import team
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
-def attacker(folder: Path, piece: Piece, *accomplices: PeerId, **changes: object) -> Trainer:
+def attacker(folder: Path, piece: ComponentSpec, *accomplices: PeerId, **changes: object) -> Trainer:
     settings = AttackerSettings(attack=piece, accomplices=accomplices)
     made = new_trainer(digits(folder, attacker=settings, **changes))
     made.open()
@@ -59,7 +59,7 @@ def vectors(slots: list[Slot]) -> np.ndarray[tuple[int, int], np.dtype[np.float3
 
 
 def test_the_mean_of_what_it_mixed_last_is_negated(tmp_path: Path) -> None:
-    bad = attacker(tmp_path / "bad", Piece("sign-flip", {"factor": 3.0}))
+    bad = attacker(tmp_path / "bad", ComponentSpec("sign-flip", {"factor": 3.0}))
     own = values(bad.train(0).path)
     assert np.allclose(own, -3 * bad._x.numpy()), "it has heard nobody, and takes its own model for the honest mean"
     slots = heard(tmp_path, b"a", b"b", b"c")
@@ -68,7 +68,7 @@ def test_the_mean_of_what_it_mixed_last_is_negated(tmp_path: Path) -> None:
 
 
 def test_accomplices_are_not_taken_for_honest(tmp_path: Path) -> None:
-    bad = attacker(tmp_path / "bad", Piece("alie", {"z": 1.5}), peer_id_of(b"b" * 32))
+    bad = attacker(tmp_path / "bad", ComponentSpec("alie", {"z": 1.5}), peer_id_of(b"b" * 32))
     slots = heard(tmp_path, b"a", b"b", b"c")
     bad.mix(0, 1, 3, slots)
     honest = vectors([slots[0], slots[2]])
@@ -78,10 +78,10 @@ def test_accomplices_are_not_taken_for_honest(tmp_path: Path) -> None:
 
 def test_its_own_learning_is_that_of_an_honest_peer(tmp_path: Path) -> None:
     """An attacker whose model were as bad as what it sends would know nothing worth sending."""
-    honest, bad = Trainer(digits(tmp_path / "honest")), attacker(tmp_path / "bad", Piece("sign-flip"))
+    honest, bad = Trainer(digits(tmp_path / "honest")), attacker(tmp_path / "bad", ComponentSpec("sign-flip"))
     honest.open()
     slots = heard(tmp_path, b"a", b"b")
-    outcomes: list[Trained] = []
+    outcomes: list[SnapshotWritten] = []
     for one in (honest, bad):
         one.train(0)
         one.mix(0, 1, 2, slots)
@@ -92,7 +92,7 @@ def test_its_own_learning_is_that_of_an_honest_peer(tmp_path: Path) -> None:
 
 
 def test_flipped_labels_leave_the_share_of_the_data_as_it_is(tmp_path: Path) -> None:
-    honest, bad = Trainer(digits(tmp_path / "honest")), attacker(tmp_path / "bad", Piece("label-flip"))
+    honest, bad = Trainer(digits(tmp_path / "honest")), attacker(tmp_path / "bad", ComponentSpec("label-flip"))
     honest.open()
     assert torch.equal(honest._oracle._data.inputs, bad._oracle._data.inputs)
     assert torch.equal(9 - honest._oracle._data.targets, bad._oracle._data.targets)
@@ -102,29 +102,29 @@ def test_flipped_labels_leave_the_share_of_the_data_as_it_is(tmp_path: Path) -> 
 
 def test_labels_of_own_data_are_not_flipped_silently(tmp_path: Path) -> None:
     config = team(tmp_path, "def data(path): return TensorDataset(*pairs())")
-    settings = AttackerSettings(attack=Piece("label-flip"))
+    settings = AttackerSettings(attack=ComponentSpec("label-flip"))
     with pytest.raises(TrainerError, match=r"attack on labels.*public set"):
         new_trainer(msgspec.structs.replace(config, attacker=settings)).open()
 
 
 def test_a_sampled_peer_attacks_with_what_it_averages(tmp_path: Path) -> None:
-    bad = attacker(tmp_path / "bad", Piece("ipm", {"epsilon": 0.5}))
+    bad = attacker(tmp_path / "bad", ComponentSpec("ipm", {"epsilon": 0.5}))
     slots = heard(tmp_path, b"a", b"b")
     averaged = bad.average([slot.path for slot in slots])
     assert np.allclose(values(averaged.path), -0.5 * vectors(slots).mean(axis=0), atol=1e-6)
 
 
 def test_partners_in_pairs_are_attacked(tmp_path: Path) -> None:
-    settings = {"protocol": "pairs", "algorithm": Piece("ad-psgd")}
-    bad = attacker(tmp_path / "bad", Piece("sign-flip", {"factor": 2.0}), **settings)
+    settings = {"protocol": "pairs", "algorithm": ComponentSpec("ad-psgd")}
+    bad = attacker(tmp_path / "bad", ComponentSpec("sign-flip", {"factor": 2.0}), **settings)
     assert isinstance(bad, PairTrainer)
     theirs = heard(tmp_path, b"a")[0].path
     for name in ("first", "second"):
-        sent = bad.do(Freeze(name, 0.0))
-        assert isinstance(sent, Frozen)
+        sent = bad.do(FreezeState(name, 0.0))
+        assert isinstance(sent, OutgoingFile)
         known = bad._x.numpy() if name == "first" else values(theirs)
         assert np.allclose(values(sent.path), -2 * known, atol=1e-6)
-        bad.do(Compare(name, theirs))
+        bad.do(ComputeChange(name, theirs))
 
 
 # Local steps that rest until they have taken their time, on a clock that only resting moves.
@@ -135,7 +135,7 @@ def ignore(*_: Any) -> None:
 
 
 def test_each_step_takes_its_time_and_nothing_else_does(resting: RestingClock) -> None:
-    hook, began = Pace(0.5, ignore), []
+    hook, began = StepPacer(0.5, ignore), []
     for stage, done in [("training", 0), ("training", 0), ("training", 1), ("training", 2), ("evaluating", 0)]:
         hook(stage, done, 2)
         began.append(round(resting.now - 100.0, 6))
@@ -147,7 +147,7 @@ def test_each_step_takes_its_time_and_nothing_else_does(resting: RestingClock) -
 
 
 def test_a_slow_step_is_not_made_slower(resting: RestingClock) -> None:
-    hook = Pace(0.5, ignore)
+    hook = StepPacer(0.5, ignore)
     hook("training", 0, 2)
     resting.now += 3.0
     hook("training", 1, 2)
@@ -159,7 +159,7 @@ def test_a_rest_can_be_interrupted(resting: RestingClock) -> None:
         if resting.now > 100.2:
             raise InterruptedError
 
-    hook = Pace(60.0, report)
+    hook = StepPacer(60.0, report)
     hook("training", 0, 1)
     with pytest.raises(InterruptedError):
         hook("evaluating", 0, 1)
@@ -171,7 +171,7 @@ def test_whoever_was_stopped_rests_no_less(resting: RestingClock) -> None:
         if resting.now < 110.0:
             resting.now += 50.0
 
-    hook = Pace(1.0, report)
+    hook = StepPacer(1.0, report)
     resting.now = 110.0
     hook("training", 0, 1)
     resting.now = 109.9
@@ -277,7 +277,7 @@ def test_a_round_that_diverged_is_hidden_as_others_are(tmp_path: Path) -> None:
 
 
 def test_own_data_has_no_say_in_mixing(tmp_path: Path) -> None:
-    one, other = opened(tmp_path / "a"), opened(tmp_path / "b", node="b", mixer=Piece("loss-weighted"))
+    one, other = opened(tmp_path / "a"), opened(tmp_path / "b", node="b", mixer=ComponentSpec("loss-weighted"))
     slot = slot_of(one.open(), one.train(0), 0)
     with pytest.raises(ValueError, match="gives no evaluator"):
         other.mix(0, 1, 1, [slot])
@@ -288,12 +288,12 @@ def test_running_statistics_are_not_learned_but_brought_along(tmp_path: Path) ->
     rows.write_text("age,ill\n" + "".join(f"{20 + i},{i % 2}\n" for i in range(40)))
     params = {"target": "ill", "numbers": ["age"], "classes": ["0", "1"]}
     with pytest.raises(TrainerError, match=r"learns .*running_mean from the data"):
-        opened(tmp_path / "state", task=Piece("table", params), data=DataSettings(path=rows))
+        opened(tmp_path / "state", task=ComponentSpec("table", params), data=DataSettings(path=rows))
 
     known = {"0.norm.running_mean": torch.tensor([45.0]), "0.norm.running_var": torch.tensor([200.0])}
     start.write_bytes(safetensors.torch.save(known))
     params |= {"start": str(start), "start_sha256": hashlib.sha256(start.read_bytes()).hexdigest()}
-    trainer = opened(tmp_path / "state", task=Piece("table", params), data=DataSettings(path=rows))
+    trainer = opened(tmp_path / "state", task=ComponentSpec("table", params), data=DataSettings(path=rows))
     before = trainer._x.clone()
     trainer.train(0)
     moved = trainer._x != before
@@ -303,18 +303,18 @@ def test_running_statistics_are_not_learned_but_brought_along(tmp_path: Path) ->
 
 def test_each_device_has_a_secret_of_its_own() -> None:
     one, other = Identity(b"1" * 32), Identity(b"2" * 32)
-    private = SwarmFile(name="d", task=Piece("digits-mlp"), privacy=PrivacySettings(noise=1.0))
+    private = SwarmFile(name="d", task=ComponentSpec("digits-mlp"), privacy=PrivacySettings(noise=1.0))
     secrets = {train_config(PeerFile(), private, identity).secret for identity in (one, other)}
     assert len(secrets) == 2
     assert all(len(secret) == 32 for secret in secrets)
     assert not secrets & {one.seed, other.seed, one.public_key, other.public_key}
-    plain = SwarmFile(name="d", task=Piece("digits-mlp"))
+    plain = SwarmFile(name="d", task=ComponentSpec("digits-mlp"))
     assert train_config(PeerFile(), plain, one).secret == b""
 
 
 def test_each_round_is_saved_because_a_repeated_one_gives_more_away() -> None:
-    private = SwarmFile(name="d", task=Piece("digits-mlp"), privacy=PrivacySettings(noise=1.0))
-    plain = SwarmFile(name="d", task=Piece("digits-mlp"))
+    private = SwarmFile(name="d", task=ComponentSpec("digits-mlp"), privacy=PrivacySettings(noise=1.0))
+    plain = SwarmFile(name="d", task=ComponentSpec("digits-mlp"))
     found = [
         train_config(PeerFile(), swarm, Identity(b"1" * 32)).train.checkpoint_every_s for swarm in (private, plain)
     ]
@@ -322,19 +322,19 @@ def test_each_round_is_saved_because_a_repeated_one_gives_more_away() -> None:
 
 
 def test_accuracies_that_members_read_depend_on_the_model_alone() -> None:
-    private = SwarmFile(name="d", task=Piece("digits-mlp"), privacy=PrivacySettings(noise=1.0))
-    plain = SwarmFile(name="d", task=Piece("digits-mlp"))
+    private = SwarmFile(name="d", task=ComponentSpec("digits-mlp"), privacy=PrivacySettings(noise=1.0))
+    plain = SwarmFile(name="d", task=ComponentSpec("digits-mlp"))
     found = [train_config(PeerFile(), swarm, Identity(b"1" * 32)).train.statistics for swarm in (private, plain)]
     assert found == ["shared", "auto"]
 
 
 def test_the_trainer_gets_whole_sections_of_the_settings() -> None:
     """So a new setting needs no copy. They also pass the pipe to the trainer process."""
-    method = MethodSettings(mixer=Piece("krum"), local_epochs=7, first_weights="own")
+    method = MethodSettings(mixer=ComponentSpec("krum"), local_epochs=7, first_weights="own")
     peer = PeerFile(train=TrainSettings(threads=3, hang_timeout_s=77.0))
     config = train_config(peer, msgspec.structs.replace(example_swarm(), method=method), Identity(b"1" * 32))
-    (body,) = protocol.Frames().feed(protocol.encode_frame(protocol.Open(1, config)))
+    (body,) = protocol.FrameDecoder().feed(protocol.encode_frame(protocol.OpenTrainer(1, config)))
     received = protocol.decode_command(body)
-    assert isinstance(received, protocol.Open)
+    assert isinstance(received, protocol.OpenTrainer)
     assert received.config.train == peer.train
     assert {name: getattr(received.config, name) for name in method.__struct_fields__} == msgspec.structs.asdict(method)

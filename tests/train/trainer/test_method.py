@@ -15,13 +15,13 @@ from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Delivery
 from peer.config.swarm_file import MethodSettings, example_swarm
 from peer.errors import ConfigError, TrainerError
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from peer.train.client.requests import Slot
 from peer.train.oracles.base import LocalEvaluator
 from peer.train.task import Data, tasks
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import digits, slot_of
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 class Watches(Gossip):
@@ -71,7 +71,7 @@ def pair(folder: Path, **changes: object) -> tuple[Trainer, Slot]:
 
 def test_the_outer_optimizer_acts_on_the_progress_of_the_round(tmp_path: Path) -> None:
     plain, slot = pair(tmp_path / "plain")
-    halved, same = pair(tmp_path / "half", outer=Piece("half"))
+    halved, same = pair(tmp_path / "half", outer=ComponentSpec("half"))
     start = halved._state.store["outer.phi"][0].clone()
     plain.mix(0, 1, 1, [slot])
     halved.mix(0, 1, 1, [same])
@@ -79,7 +79,7 @@ def test_the_outer_optimizer_acts_on_the_progress_of_the_round(tmp_path: Path) -
 
 
 def test_an_outer_optimizer_resumes_where_it_was(tmp_path: Path) -> None:
-    config = digits(tmp_path / "a", outer=Piece("half"))
+    config = digits(tmp_path / "a", outer=ComponentSpec("half"))
     whole = Trainer(config)
     whole.open()
     for round in range(2):
@@ -91,13 +91,13 @@ def test_an_outer_optimizer_resumes_where_it_was(tmp_path: Path) -> None:
 
 
 def test_who_is_catching_up_makes_no_momentum_of_the_jump(tmp_path: Path) -> None:
-    trainer, slot = pair(tmp_path, outer=Piece("half"))
+    trainer, slot = pair(tmp_path, outer=ComponentSpec("half"))
     trainer.mix(0, 9, 1, [slot])
     assert torch.equal(trainer._state.store["outer.phi"], trainer._state.store["x"])
 
 
 def test_the_algorithm_hears_when_its_neighbours_change(tmp_path: Path) -> None:
-    trainer, slot = pair(tmp_path, algorithm=Piece("watches"))
+    trainer, slot = pair(tmp_path, algorithm=ComponentSpec("watches"))
     changes = []
     for round, slots in enumerate([[slot], [slot], [], [], [slot]]):
         trainer.train(round)
@@ -107,30 +107,30 @@ def test_the_algorithm_hears_when_its_neighbours_change(tmp_path: Path) -> None:
 
 
 def test_an_algorithm_that_sends_more_than_the_model_is_refused_early(tmp_path: Path) -> None:
-    swarm = msgspec.structs.replace(example_swarm(), method=MethodSettings(algorithm=Piece("two-channels")))
-    check_pieces(swarm, tmp_path / "swarm.toml")  # another package's: only the trainer looks into it
+    swarm = msgspec.structs.replace(example_swarm(), method=MethodSettings(algorithm=ComponentSpec("two-channels")))
+    check_components(swarm, tmp_path / "swarm.toml")  # another package's: only the trainer looks into it
     with pytest.raises(TrainerError, match="which rounds do not carry"):
-        Trainer(digits(tmp_path, algorithm=Piece("two-channels"))).open()
+        Trainer(digits(tmp_path, algorithm=ComponentSpec("two-channels"))).open()
 
 
 @pytest.mark.parametrize(
     ("method", "line"),
     [
         (
-            MethodSettings(algorithm=Piece("gosip")),
+            MethodSettings(algorithm=ComponentSpec("gosip")),
             "method.algorithm: unknown algorithm 'gosip'",
         ),
-        (MethodSettings(outer=Piece("dilocco")), "method.outer: unknown outer optimizer 'dilocco'"),
+        (MethodSettings(outer=ComponentSpec("dilocco")), "method.outer: unknown outer optimizer 'dilocco'"),
     ],
 )
 def test_a_wrong_algorithm_or_outer_optimizer_is_named(method: MethodSettings, line: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=line):
-        check_pieces(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
+        check_components(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
 
 
 def test_a_selector_says_what_is_trained_and_exchanged(tmp_path: Path) -> None:
     """The rest of the model keeps its first values."""
-    trainer = Trainer(digits(tmp_path, selector=Piece("regex", {"include": "2[.].*"})))
+    trainer = Trainer(digits(tmp_path, selector=ComponentSpec("regex", {"include": "2[.].*"})))
     width = trainer.open().width
     before = {name: tensor.clone() for name, tensor in trainer._state.local.items()}
     assert width == 16 * 10 + 10
@@ -143,37 +143,40 @@ def test_a_selector_says_what_is_trained_and_exchanged(tmp_path: Path) -> None:
     ("method", "line"),
     [
         (
-            MethodSettings(algorithm=Piece("push-sum")),
+            MethodSettings(algorithm=ComponentSpec("push-sum")),
             "algorithm 'push-sum' sends z .mass., pw .mass.",
         ),
-        (MethodSettings(selector=Piece("partition")), r"method.selector: .*'partition'.*programs"),
-        (MethodSettings(mixer=Piece("nna", {"f": 3})), r"method.mixer: .* needs n >= 2f\+1; got n = 5, f = 3"),
+        (MethodSettings(selector=ComponentSpec("partition")), r"method.selector: .*'partition'.*programs"),
+        (MethodSettings(mixer=ComponentSpec("nna", {"f": 3})), r"method.mixer: .* needs n >= 2f\+1; got n = 5, f = 3"),
     ],
 )
 def test_what_the_daemon_cannot_do_is_refused_before_it_starts(
     method: MethodSettings, line: str, tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError, match=line):
-        check_pieces(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
+        check_components(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
 
 
 @pytest.mark.parametrize(
     "method",
     [
-        {"algorithm": Piece("d2")},
-        {"algorithm": Piece("extra")},
-        {"algorithm": Piece("qgm")},
-        {"step": Piece("sam"), "mixer": Piece("premixed", {"pre": [{"name": "nnm"}], "rule": {"name": "krum"}})},
-        {"step": Piece("adam"), "mixer": Piece("ubar")},
-        {"step": Piece("momentum"), "mixer": Piece("trimmed-mean")},
-        {"step": Piece("apfl"), "mixer": Piece("variance-corrected")},
-        {"mixer": Piece("balance"), "total_rounds": 4},
-        {"mixer": Piece("update-clustering"), "outer": Piece("fedopt")},
-        {"weights": Piece("interval")},
+        {"algorithm": ComponentSpec("d2")},
+        {"algorithm": ComponentSpec("extra")},
+        {"algorithm": ComponentSpec("qgm")},
+        {
+            "step": ComponentSpec("sam"),
+            "mixer": ComponentSpec("premixed", {"pre": [{"name": "nnm"}], "rule": {"name": "krum"}}),
+        },
+        {"step": ComponentSpec("adam"), "mixer": ComponentSpec("ubar")},
+        {"step": ComponentSpec("momentum"), "mixer": ComponentSpec("trimmed-mean")},
+        {"step": ComponentSpec("apfl"), "mixer": ComponentSpec("variance-corrected")},
+        {"mixer": ComponentSpec("balance"), "total_rounds": 4},
+        {"mixer": ComponentSpec("update-clustering"), "outer": ComponentSpec("fedopt")},
+        {"weights": ComponentSpec("interval")},
     ],
     ids=str,
 )
-def test_any_method_on_the_model_channel_resumes_to_the_bit(method: dict[str, Piece], tmp_path: Path) -> None:
+def test_any_method_on_the_model_channel_resumes_to_the_bit(method: dict[str, ComponentSpec], tmp_path: Path) -> None:
     """Trained and mixed for three rounds at a stretch, or stopped and started after each: the same bytes."""
     neighbour, slot = pair(tmp_path / "neighbour", **method)
     del neighbour
@@ -200,8 +203,8 @@ def test_models_are_judged_on_own_training_samples() -> None:
     space = ParamSpace.from_module(model)
     data = task.train_data()
     x = space.flatten(model)
-    judge = LocalEvaluator(model, space, task, data, torch.Generator().manual_seed(3))
-    losses = judge.loss(torch.stack([x, torch.zeros_like(x), x])[None])
+    evaluator = LocalEvaluator(model, space, task, data, torch.Generator().manual_seed(3))
+    losses = evaluator.loss(torch.stack([x, torch.zeros_like(x), x])[None])
     assert losses.shape == (1, 3)
     assert losses[0, 0] == losses[0, 2]
     assert losses[0, 1] == pytest.approx(2.302585, abs=1e-5)  # ln 10: all classes alike
@@ -216,8 +219,8 @@ def test_f1_per_class_is_that_of_scikit_learn() -> None:
     space = ParamSpace.from_module(model)
     whole = task.train_data()
     data = Data(whole.inputs[:200], whole.targets[:200].clamp_max(8))  # nobody has a 9
-    judge = LocalEvaluator(model, space, task, data, torch.Generator().manual_seed(3))
-    found = judge.per_class_f1(space.flatten(model)[None, None])
+    evaluator = LocalEvaluator(model, space, task, data, torch.Generator().manual_seed(3))
+    found = evaluator.per_class_f1(space.flatten(model)[None, None])
     guessed = model(data.inputs).argmax(dim=1)
     expected = f1_score(data.targets, guessed, average=None, labels=range(10), zero_division=0.0)
     torch.testing.assert_close(found[0, 0], torch.from_numpy(expected))

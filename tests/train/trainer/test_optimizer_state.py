@@ -14,7 +14,7 @@ from aggregation.store import Store
 from peer.errors import TrainerError
 from peer.train.trainer.optimizer_state import mean_moments, moments_of, start_moments
 from tests.conformance.codec_checks import context, vectors
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 SPACE = ParamSpace([Segment("w", 0, (2, 3), "weight"), Segment("b", 6, (2,), "bias")])
 ADAM = ("adam.k", "adam.m", "adam.s")
@@ -22,7 +22,7 @@ ADAM = ("adam.k", "adam.m", "adam.s")
 
 def task_with(tensors, folder):
     (folder / "start.safetensors").write_bytes(safetensors.torch.save(tensors))
-    return Piece("digits-mlp", {"start": str(folder / "start.safetensors")})
+    return ComponentSpec("digits-mlp", {"start": str(folder / "start.safetensors")})
 
 
 def test_any_number_of_devices_get_the_mean_of_those_that_trained(tmp_path):
@@ -48,11 +48,14 @@ def test_an_optimizer_with_incomplete_moments_starts_again(tmp_path):
 
 
 STEPS = [
-    Piece("sgd", {"momentum": 0.9, "keep": True}),
-    Piece("growing-batches", {"step": {"name": "adam"}, "most": 1}),
-    *map(Piece, ["momentum", "adam", "qh-adam", "lion"]),
+    ComponentSpec("sgd", {"momentum": 0.9, "keep": True}),
+    ComponentSpec("growing-batches", {"step": {"name": "adam"}, "most": 1}),
+    *map(ComponentSpec, ["momentum", "adam", "qh-adam", "lion"]),
 ]
-OUTER = [Piece("delayed-nesterov", {"window": 1}), *(Piece(name) for name in outer.names() if "delayed" not in name)]
+OUTER = [
+    ComponentSpec("delayed-nesterov", {"window": 1}),
+    *(ComponentSpec(name) for name in outer.names() if "delayed" not in name),
+]
 
 
 @pytest.mark.parametrize(

@@ -16,13 +16,13 @@ import pytest
 import safetensors.numpy
 import torch
 
-from aggregation.neighbourhood import Rows
+from aggregation.neighbourhood import VectorValues
 from peer import atomic
 from peer.config.peer_file import DataSettings
 from peer.core.merge.secret_member import Masks
 from peer.errors import TrainerError
 from peer.store.snapshots import SnapshotStore
-from peer.train.client.requests import Mask, Saved, Slot, Unmask
+from peer.train.client.requests import Mask, SavedCheckpoint, Slot, Unmask
 from peer.train.client.settings import TrainConfig
 from peer.train.failures import describe_error
 from peer.train.oracles.base import Batches
@@ -31,7 +31,7 @@ from peer.train.tensors import distances, norm
 from peer.train.trainer import checkpoint
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import digits, manifest_of, rogue, slot_of, values, without_age
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 GUARD_S = 30.0
 
@@ -143,9 +143,9 @@ def test_the_copy_of_a_large_state_is_a_file_and_changes_no_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def files_after_rounds(name: str, *, is_file: bool) -> dict[str, bytes]:
-        trainer = opened(digits(tmp_path / name, step=Piece("adam"), local_steps=2))
+        trainer = opened(digits(tmp_path / name, step=ComponentSpec("adam"), local_steps=2))
         trainer.train(0)
-        assert (trainer._spare is None) == is_file
+        assert (trainer._reusable_buffer is None) == is_file
         trainer.mix(0, 1, 0, [])
         trainer.train(1)
         trainer.close()
@@ -175,14 +175,14 @@ def test_the_checkpoint_of_a_large_state_is_also_its_copy(tmp_path: Path, monkey
             raise StopError
 
     monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1)
-    config = digits(tmp_path, step=Piece("adam"), local_steps=2)
+    config = digits(tmp_path, step=ComponentSpec("adam"), local_steps=2)
     trainer = Trainer(config, on_progress=stop_in_round_1)
     trainer.open()
     trainer.train(0)
     monkeypatch.setattr(checkpoint, "copy_to_file", lambda *_: pytest.fail("the state was written twice"))
     trainer.mix(0, 1, 0, [])
-    assert trainer._copy is not None
-    assert trainer._copy.is_mapped
+    assert trainer._state_copy is not None
+    assert trainer._state_copy.is_mapped
     before = trainer._state.store.copied()
     with pytest.raises(StopError):
         trainer.train(1)
@@ -196,7 +196,7 @@ def test_a_large_state_without_room_for_a_checkpoint_reports_that(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint, "LARGE_STATE_BYTES", 1)
-    trainer = opened(digits(tmp_path, step=Piece("adam"), local_steps=2, max_bytes=12_000))
+    trainer = opened(digits(tmp_path, step=ComponentSpec("adam"), local_steps=2, max_bytes=12_000))
     trainer.mix(0, 1, 0, [])
     saved = trainer.train(1).saved
     assert saved is not None
@@ -213,7 +213,7 @@ def test_a_long_look_at_a_model_is_no_hang(tmp_path: Path, monkeypatch: pytest.M
         assert said_so.wait(GUARD_S)
         return "", 1.0
 
-    monkeypatch.setattr(trainer._form, "look", long_look)
+    monkeypatch.setattr(trainer._format, "look", long_look)
     assert trainer.admit(path).reason == ""
 
 
@@ -292,7 +292,7 @@ def test_old_files_go_and_new_ones_stay(tmp_path: Path) -> None:
     for number in range(5):
         newest = trainer.train(number).path
         trainer.mix(number, number + 1, 0, [])
-    trainer._saving.wait()  # the last checkpoint is written, and older ones are removed, by a thread
+    trainer._checkpoints.wait()  # the last checkpoint is written, and older ones are removed, by a thread
     assert newest.exists()
     assert len(list(tmp_path.glob("snapshot-*.safetensors"))) == 2
     assert len(list(tmp_path.glob("checkpoint-*.safetensors"))) == 2
@@ -301,16 +301,16 @@ def test_old_files_go_and_new_ones_stay(tmp_path: Path) -> None:
 def test_checkpoints_come_when_they_are_due(tmp_path: Path) -> None:
     trainer = opened(digits(tmp_path, checkpoint_every_rounds=3))
     saved = [trainer.mix(number, number + 1, 0, []).saved for number in range(7)]
-    assert list(map(without_age, saved)) == [None, None, None, Saved(3), None, None, Saved(6)]
+    assert list(map(without_age, saved)) == [None, None, None, SavedCheckpoint(3), None, None, SavedCheckpoint(6)]
     trainer.close()
-    newest = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_sound("checkpoint")
+    newest = SnapshotStore(tmp_path, max_bytes=1 << 30).newest_intact("checkpoint")
     assert newest is not None
     assert newest.header.round == 7
 
 
 def test_checkpoints_are_a_minute_apart_but_for_the_last(tmp_path: Path) -> None:
     trainer, now = opened(digits(tmp_path, checkpoint_every_s=60.0, total_rounds=7)), 0.0
-    trainer._saving.clock = lambda: now
+    trainer._checkpoints.clock = lambda: now
     saved = []
     for number in range(7):
         saved.append(trainer.mix(number, number + 1, 0, []).saved)
@@ -321,15 +321,15 @@ def test_checkpoints_are_a_minute_apart_but_for_the_last(tmp_path: Path) -> None
 def test_the_age_of_a_checkpoint_is_that_of_its_file(tmp_path: Path) -> None:
     """It is told after the local steps beside which it was written, or by the next trainer."""
     trainer, now = opened(digits(tmp_path)), 100.0
-    trainer._saving.clock = lambda: now
+    trainer._checkpoints.clock = lambda: now
     trainer.mix(0, 1, 0, [])
-    trainer._saving.wait()
+    trainer._checkpoints.wait()
     now += 50.0
-    assert trainer.train(1).saved == Saved(1, age_s=50.0)
+    assert trainer.train(1).saved == SavedCheckpoint(1, age_s=50.0)
     (newest,) = tmp_path.glob("checkpoint-*.safetensors")
     os.utime(newest, (time.time() - 1000.0,) * 2)
     saved = Trainer(digits(tmp_path)).open().saved
-    assert without_age(saved) == Saved(1)
+    assert without_age(saved) == SavedCheckpoint(1)
     assert saved is not None
     assert 1000.0 <= saved.age_s < 1000.0 + GUARD_S
 
@@ -337,7 +337,7 @@ def test_the_age_of_a_checkpoint_is_that_of_its_file(tmp_path: Path) -> None:
 def test_the_last_round_is_saved_however_few_are(tmp_path: Path) -> None:
     trainer = opened(digits(tmp_path, checkpoint_every_rounds=3, total_rounds=5))
     saved = [trainer.mix(number, number + 1, 0, []).saved for number in range(5)]
-    assert list(map(without_age, saved)) == [None, None, None, Saved(3), Saved(5)]
+    assert list(map(without_age, saved)) == [None, None, None, SavedCheckpoint(3), SavedCheckpoint(5)]
 
 
 def test_a_round_that_is_added_after_the_last_one_has_local_steps(tmp_path: Path) -> None:
@@ -347,7 +347,7 @@ def test_a_round_that_is_added_after_the_last_one_has_local_steps(tmp_path: Path
         trainer.mix(number, number + 1, 0, [])
     before = trainer.snapshot()
     assert trainer.train(2).steps == before.steps, "the rounds are over"
-    trainer.go_on(msgspec.structs.replace(config, total_rounds=3))
+    trainer.reconfigure(msgspec.structs.replace(config, total_rounds=3))
     assert trainer.train(2).steps > before.steps
 
 
@@ -361,10 +361,10 @@ def test_what_no_disk_refused_is_not_called_saved_either(tmp_path: Path, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr(atomic, "flush_to_disk", fail)
         trainer.mix(0, 1, 0, [])
-        assert without_age(trainer.train(1).saved) == Saved(0, describe_error(MemoryError()))
+        assert without_age(trainer.train(1).saved) == SavedCheckpoint(0, describe_error(MemoryError()))
     assert not list(tmp_path.glob("checkpoint-*"))
     assert trainer.mix(1, 2, 0, []).saved is None
-    assert without_age(trainer.train(2).saved) == Saved(2)
+    assert without_age(trainer.train(2).saved) == SavedCheckpoint(2)
 
 
 def test_local_steps_go_on_while_the_checkpoint_waits_for_the_disk(
@@ -391,7 +391,7 @@ def test_local_steps_go_on_while_the_checkpoint_waits_for_the_disk(
     steps_done.clear()
     monkeypatch.setattr(atomic, "flush_to_disk", flush)
     trainer.mix(0, 1, 0, [])
-    assert without_age(trainer.train(1).saved) == Saved(1)
+    assert without_age(trainer.train(1).saved) == SavedCheckpoint(1)
     assert heard[-1] == "saving"
 
 
@@ -456,7 +456,7 @@ def test_norms_are_right_at_any_scale_and_say_what_is_not_finite() -> None:
     x = torch.randn(300_000, generator=torch.Generator().manual_seed(1))
     y = x + 1e-3
     assert norm(x) == pytest.approx(float(x.double().norm()), rel=1e-4)
-    assert distances(x, Rows([y], len(x))) == [pytest.approx(float((y - x).double().norm()), rel=1e-4)]
+    assert distances(x, VectorValues([y], len(x))) == [pytest.approx(float((y - x).double().norm()), rel=1e-4)]
     for number in (torch.finfo(torch.float32).max, 1e-30):  # their squares are no float32
         assert norm(torch.full((4,), number)) == pytest.approx(2 * number)
     for bad in (math.nan, math.inf, -math.inf):
@@ -465,7 +465,7 @@ def test_norms_are_right_at_any_scale_and_say_what_is_not_finite() -> None:
 
 
 def test_with_too_few_for_the_guarantee_of_its_rule_a_peer_keeps_its_own_model(tmp_path: Path) -> None:
-    trainer = Trainer(digits(tmp_path / "own", mixer=Piece("nna", {"f": 1})))
+    trainer = Trainer(digits(tmp_path / "own", mixer=ComponentSpec("nna", {"f": 1})))
     state = trainer.open()
     slots = []
     for index, author in ((1, b"a"), (2, b"b")):
@@ -521,7 +521,7 @@ def test_rounds_are_the_same_whatever_the_number_of_exchanges(tmp_path: Path) ->
 
 def test_a_round_is_finished_once(tmp_path: Path) -> None:
     """The outer optimizer acts on the progress of the whole round, not of each exchange."""
-    trainer = opened(stepping(tmp_path / "a", outer=Piece("slowmo", {"momentum": 0.0, "lr": 0.5})))
+    trainer = opened(stepping(tmp_path / "a", outer=ComponentSpec("slowmo", {"momentum": 0.0, "lr": 0.5})))
     before = trainer._x.clone()
     trainer.train(0)
     trained = trainer._x.clone()
@@ -563,11 +563,11 @@ def test_checkpoints_are_due_by_rounds(tmp_path: Path) -> None:
     for exchange in range(13):
         saved.append(trainer.train(exchange).saved)
         saved.append(trainer.mix(exchange, exchange + 1, 0, []).saved)
-    assert [without_age(one) for one in saved if one] == [Saved(6), Saved(12)]
+    assert [without_age(one) for one in saved if one] == [SavedCheckpoint(6), SavedCheckpoint(12)]
 
 
 def test_a_part_of_the_model_is_another_one_in_each_exchange(tmp_path: Path) -> None:
-    trainer = opened(stepping(tmp_path / "a", codec=Piece("random-k", {"ratio": 0.1})))
+    trainer = opened(stepping(tmp_path / "a", codec=ComponentSpec("random-k", {"ratio": 0.1})))
     sent = []
     for exchange in range(3):
         sent.append(trainer.train(exchange).path.read_bytes())

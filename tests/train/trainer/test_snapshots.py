@@ -14,37 +14,37 @@ import torch
 from aggregation import codecs
 from aggregation.algorithms import registry as algorithms
 from aggregation.codecs import Codec
-from aggregation.codecs.quantizers import Identity
+from aggregation.codecs.quantizers import IdentityCodec
 from aggregation.method import SENT
 from aggregation.neighbourhood import Ctx, block
 from aggregation.param_space import ParamSpace
-from aggregation.store import MessageForm, Store
-from peer.atomic import Disk, Sink
+from aggregation.store import MessageLayout, Store
+from peer.atomic import Disk, HashingWriter
 from peer.config.swarm_file import MethodSettings, example_swarm
 from peer.errors import ConfigError, TrainerError
-from peer.planning.checks import check_pieces
+from peer.planning.checks import check_components
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.requests import Slot
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import snapshot_form
 from tests.train.samples import digits, slot_of
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-BYTE = Piece("block-quant")
-PARTS = Piece("top-k", {"ratio": 0.1})
+BYTE = ComponentSpec("block-quant")
+PARTS = ComponentSpec("top-k", {"ratio": 0.1})
 CODECS = {
     "a byte an entry": BYTE,
-    "half a byte, drawn": Piece("block-quant", {"bits": 4, "rounding": "stochastic"}),
-    "float32": Piece("identity"),
-    "bfloat16": Piece("identity", {"dtype": "bfloat16"}),
-    "float16": Piece("half"),
+    "half a byte, drawn": ComponentSpec("block-quant", {"bits": 4, "rounding": "stochastic"}),
+    "float32": ComponentSpec("identity"),
+    "bfloat16": ComponentSpec("identity", {"dtype": "bfloat16"}),
+    "float16": ComponentSpec("half"),
     "largest changes": PARTS,
-    "at random": Piece("random-k", {"ratio": 0.2}),
+    "at random": ComponentSpec("random-k", {"ratio": 0.2}),
 }
 every_codec = pytest.mark.parametrize("codec", CODECS.values(), ids=CODECS)
 
 
-def trained(folder: Path, codec: Piece | None, index: int = 0, **changes: object) -> tuple[Trainer, Slot]:
+def trained(folder: Path, codec: ComponentSpec | None, index: int = 0, **changes: object) -> tuple[Trainer, Slot]:
     """Return a trainer after the local steps of its first round, and its snapshot."""
     trainer = Trainer(digits(folder / str(index), index, codec=codec, **changes))
     opened = trainer.open()
@@ -52,15 +52,15 @@ def trained(folder: Path, codec: Piece | None, index: int = 0, **changes: object
 
 
 @every_codec
-def test_what_is_written_is_read_and_mixed(codec: Piece, tmp_path: Path) -> None:
+def test_what_is_written_is_read_and_mixed(codec: ComponentSpec, tmp_path: Path) -> None:
     """Two peers mix what the other's file decodes to with weight 1/2, entry by entry where it arrived."""
     (one, _), (two, slot) = trained(tmp_path, codec), trained(tmp_path, codec, 1)
     own, theirs = one._x.clone(), two._x.clone()
     assert one.admit(slot.path, slot.manifest).reason == ""
-    read = one._form.read([slot.path], own)
+    read = one._format.read([slot.path], own)
     decoded = read.models.slot(0, slice(None), own.device)[0].clone()
     error = float((decoded - theirs).norm() / theirs.norm())
-    if one._form.is_whole:
+    if one._format.is_whole:
         assert read.arrived is None
         assert error < (0.2 if codec.params.get("bits") == 4 else 0.01)
     else:
@@ -74,10 +74,10 @@ def test_what_is_written_is_read_and_mixed(codec: Piece, tmp_path: Path) -> None
 
 
 @every_codec
-def test_a_snapshot_is_a_safetensors_file_of_the_size_that_was_announced(codec: Piece, tmp_path: Path) -> None:
+def test_a_snapshot_is_a_safetensors_file_of_the_size_that_was_announced(codec: ComponentSpec, tmp_path: Path) -> None:
     trainer, slot = trained(tmp_path, codec)
     size_bytes = slot.path.stat().st_size
-    assert slot.manifest.size_bytes == size_bytes == trainer._form.size_bytes
+    assert slot.manifest.size_bytes == size_bytes == trainer._format.size_bytes
     tensors = safetensors.numpy.load_file(slot.path) if codec.params.get("dtype") != "bfloat16" else {}
     assert all(np.isfinite(tensor).all() for tensor in tensors.values())
     if codec.name != "identity":
@@ -85,7 +85,7 @@ def test_a_snapshot_is_a_safetensors_file_of_the_size_that_was_announced(codec: 
 
 
 def test_a_byte_an_entry_is_a_quarter_of_the_bytes(tmp_path: Path) -> None:
-    trainer, slot = trained(tmp_path, BYTE, task=Piece("digits-mlp", {"hidden": 512}))
+    trainer, slot = trained(tmp_path, BYTE, task=ComponentSpec("digits-mlp", {"hidden": 512}))
     assert slot.manifest.size_bytes < 0.26 * snapshot_size(trainer._space.width)
 
 
@@ -100,19 +100,19 @@ def test_the_own_model_is_not_rounded(tmp_path: Path) -> None:
 
 
 @every_codec
-def test_a_snapshot_can_be_written_again_and_is_the_same(codec: Piece, tmp_path: Path) -> None:
+def test_a_snapshot_can_be_written_again_and_is_the_same(codec: ComponentSpec, tmp_path: Path) -> None:
     """As after a full disk: what the codec remembers changes once per exchange, not with each writing."""
     trainer, slot = trained(tmp_path, codec)
     assert trainer.snapshot().sha256 == trainer.train(0).sha256 == slot.manifest.sha256
 
 
 @every_codec
-def test_it_resumes_to_the_bit(codec: Piece, tmp_path: Path) -> None:
+def test_it_resumes_to_the_bit(codec: ComponentSpec, tmp_path: Path) -> None:
     _, slot = trained(tmp_path / "neighbour", codec)
     assert resumed(tmp_path / "parts", codec, slot) == unbroken(tmp_path / "whole", codec, slot)
 
 
-def unbroken(folder: Path, codec: Piece, slot: Slot) -> list[bytes]:
+def unbroken(folder: Path, codec: ComponentSpec, slot: Slot) -> list[bytes]:
     trainer = Trainer(digits(folder, 2, codec=codec, local_steps=2))
     trainer.open()
     found = []
@@ -122,7 +122,7 @@ def unbroken(folder: Path, codec: Piece, slot: Slot) -> list[bytes]:
     return [*found, trainer.snapshot().sha256]
 
 
-def resumed(folder: Path, codec: Piece, slot: Slot) -> list[bytes]:
+def resumed(folder: Path, codec: ComponentSpec, slot: Slot) -> list[bytes]:
     """The same, stopped and started after each step, or killed after publishing: a new trainer does it again."""
     found = []
     for round in range(2):
@@ -136,7 +136,7 @@ def resumed(folder: Path, codec: Piece, slot: Slot) -> list[bytes]:
         part = Trainer(digits(folder, 2, codec=codec, local_steps=2))
         part.open()
         part.mix(round, round + 1, 1, [slot])
-        part._saving.wait()  # a thread writes the checkpoint
+        part._checkpoints.wait()  # a thread writes the checkpoint
     last = Trainer(digits(folder, 2, codec=codec, local_steps=2))
     last.open()
     return [*found, last.snapshot().sha256]
@@ -149,8 +149,8 @@ def test_what_was_not_sent_is_sent_later(tmp_path: Path) -> None:
     moved = store["x"].clone()
     told = torch.zeros(width, dtype=torch.bool)
     for _ in range(10):
-        told |= trainer._form.read([trainer.snapshot().path], torch.zeros(width)).arrived[0, 0]  # type: ignore[index]
-        trainer._form.note_sent(store, moved, trainer._outgoing()[1])
+        told |= trainer._format.read([trainer.snapshot().path], torch.zeros(width)).arrived[0, 0]  # type: ignore[index]
+        trainer._format.note_sent(store, moved, trainer._outgoing()[1])
     assert bool((told | (store[SENT][0] == moved[0])).all())
     assert torch.equal(store[SENT], moved)
 
@@ -160,7 +160,7 @@ def test_one_begins_with_a_whole_model_and_not_with_a_part(tmp_path: Path) -> No
     newcomer = Trainer(digits(tmp_path / "new", 3, codec=BYTE))
     assert newcomer.open().is_whole
     newcomer.adopt(slot.path, 5)
-    decoded = newcomer._form.read([slot.path], newcomer._x).models.slot(0, slice(None), newcomer._x.device)[0]
+    decoded = newcomer._format.read([slot.path], newcomer._x).models.slot(0, slice(None), newcomer._x.device)[0]
     assert torch.equal(newcomer._x, decoded)
     _, part = trained(tmp_path / "parts", PARTS)
     other = Trainer(digits(tmp_path / "other", 3, codec=PARTS))
@@ -181,7 +181,7 @@ def changed(slot: Slot, name: str, change: Callable[[torch.Tensor], object]) -> 
     return msgspec.structs.replace(slot, path=path)
 
 
-BAD_VALUES: list[tuple[str, Piece, str, Callable[[torch.Tensor], object], str]] = [
+BAD_VALUES: list[tuple[str, ComponentSpec, str, Callable[[torch.Tensor], object], str]] = [
     ("a scale that is NaN", BYTE, "scale", lambda t: t[0].fill_(torch.nan), "not_finite"),
     ("an infinite scale", BYTE, "scale", lambda t: t[0].fill_(torch.inf), "not_finite"),
     ("a scale below zero", BYTE, "scale", lambda t: t[0].neg_(), "bad_file"),
@@ -198,7 +198,7 @@ BAD_VALUES: list[tuple[str, Piece, str, Callable[[torch.Tensor], object], str]] 
     ("codec", "name", "change", "reason"), [bad[1:] for bad in BAD_VALUES], ids=[bad[0] for bad in BAD_VALUES]
 )
 def test_values_that_no_codec_writes_are_refused(
-    codec: Piece, name: str, change: Callable[[torch.Tensor], object], reason: str, tmp_path: Path
+    codec: ComponentSpec, name: str, change: Callable[[torch.Tensor], object], reason: str, tmp_path: Path
 ) -> None:
     (one, _), (_, slot) = trained(tmp_path, codec), trained(tmp_path, codec, 1)
     assert one.admit(changed(slot, name, lambda tensor: tensor).path, slot.manifest).reason == ""
@@ -211,8 +211,8 @@ def test_a_file_of_another_form_is_refused(tmp_path: Path) -> None:
         [
             (None, "bad_file"),
             (PARTS, "bad_file"),
-            (Piece("block-quant", {"block": 64}), "wrong_shape"),
-            (Piece("block-quant", {"bits": 4}), "wrong_shape"),
+            (ComponentSpec("block-quant", {"block": 64}), "wrong_shape"),
+            (ComponentSpec("block-quant", {"bits": 4}), "wrong_shape"),
         ]
     ):
         _, slot = trained(tmp_path / str(number), other, 1)
@@ -232,41 +232,41 @@ def test_a_file_that_changed_after_admission_is_no_crash_of_native_code(tmp_path
 @pytest.mark.parametrize(
     ("method", "line"),
     [
-        (MethodSettings(codec=Piece("top-q")), "method.codec: unknown codec 'top-q'"),
-        (MethodSettings(codec=Piece("top-k", {"ratio": 2})), "method.codec: .*ratio"),
-        (MethodSettings(codec=Piece("sign")), r"method.codec: codec 'sign'.*too much"),
-        (MethodSettings(codec=Piece("sketch")), "without memory at the receivers"),
-        (MethodSettings(codec=Piece("powersgd")), r"increments.*'choco'"),
-        (MethodSettings(codec=Piece("dct-top-k")), "blurs too much"),
-        (MethodSettings(codec=Piece("random-k", {"unbiased": True})), "blurs too much"),
-        (MethodSettings(codec=PARTS, algorithm=Piece("d2")), r"algorithm 'd2'.*whole models"),
-        (MethodSettings(codec=PARTS, mixer=Piece("bristle")), r"mixer 'bristle'.*whole"),
+        (MethodSettings(codec=ComponentSpec("top-q")), "method.codec: unknown codec 'top-q'"),
+        (MethodSettings(codec=ComponentSpec("top-k", {"ratio": 2})), "method.codec: .*ratio"),
+        (MethodSettings(codec=ComponentSpec("sign")), r"method.codec: codec 'sign'.*too much"),
+        (MethodSettings(codec=ComponentSpec("sketch")), "without memory at the receivers"),
+        (MethodSettings(codec=ComponentSpec("powersgd")), r"increments.*'choco'"),
+        (MethodSettings(codec=ComponentSpec("dct-top-k")), "blurs too much"),
+        (MethodSettings(codec=ComponentSpec("random-k", {"unbiased": True})), "blurs too much"),
+        (MethodSettings(codec=PARTS, algorithm=ComponentSpec("d2")), r"algorithm 'd2'.*whole models"),
+        (MethodSettings(codec=PARTS, mixer=ComponentSpec("bristle")), r"mixer 'bristle'.*whole"),
     ],
 )
 def test_what_cannot_be_sent_is_refused_before_it_starts(method: MethodSettings, line: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=line):
-        check_pieces(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
+        check_components(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
 
 
 @pytest.mark.parametrize(
     "method",
     [
         *(MethodSettings(codec=codec) for codec in CODECS.values()),
-        MethodSettings(codec=BYTE, mixer=Piece("krum", {"f": 1})),
-        MethodSettings(codec=PARTS, mixer=Piece("coverage-mean")),
-        MethodSettings(codec=PARTS, mixer=Piece("median")),
-        MethodSettings(codec=PARTS, mixer=Piece("krum", {"f": 1})),
+        MethodSettings(codec=BYTE, mixer=ComponentSpec("krum", {"f": 1})),
+        MethodSettings(codec=PARTS, mixer=ComponentSpec("coverage-mean")),
+        MethodSettings(codec=PARTS, mixer=ComponentSpec("median")),
+        MethodSettings(codec=PARTS, mixer=ComponentSpec("krum", {"f": 1})),
     ],
     ids=str,
 )
 def test_what_can_be_sent_is_not(method: MethodSettings, tmp_path: Path) -> None:
-    check_pieces(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
+    check_components(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
 
 
-class Foreign(Identity):
+class Foreign(IdentityCodec):
     """Of another package, and says nothing of models."""
 
-    def __init__(self, config: Identity.Config) -> None:
+    def __init__(self, config: IdentityCodec.Config) -> None:
         super().__init__(config)
         self.carries = Codec.carries
 
@@ -274,10 +274,10 @@ class Foreign(Identity):
 def test_a_codec_of_another_package_that_does_not_say_so_is_refused_by_the_trainer(tmp_path: Path) -> None:
     codecs.registry.register("foreign")(Foreign)
     try:
-        method = MethodSettings(codec=Piece("foreign"))
-        check_pieces(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
+        method = MethodSettings(codec=ComponentSpec("foreign"))
+        check_components(msgspec.structs.replace(example_swarm(), method=method), tmp_path / "swarm.toml")
         with pytest.raises(TrainerError, match="without memory at the receivers"):
-            Trainer(digits(tmp_path, codec=Piece("foreign"))).open()
+            Trainer(digits(tmp_path, codec=ComponentSpec("foreign"))).open()
     finally:
         codecs.registry.unregister("foreign")
 
@@ -287,9 +287,9 @@ def test_the_ctx_of_a_snapshot_is_that_of_its_round(tmp_path: Path) -> None:
     trainer, slot = trained(tmp_path, CODECS["at random"])
     ctx: Ctx = trainer._outgoing()[1]
     assert ctx.t.tolist() == [0]
-    first = trainer._form.read([slot.path], trainer._x).arrived
+    first = trainer._format.read([slot.path], trainer._x).arrived
     trainer.mix(0, 1, 0, [])
-    second = trainer._form.read([trainer.train(1).path], trainer._x).arrived
+    second = trainer._format.read([trainer.train(1).path], trainer._x).arrived
     assert first is not None
     assert second is not None
     assert not torch.equal(first, second)
@@ -299,7 +299,7 @@ def test_the_ctx_of_a_snapshot_is_that_of_its_round(tmp_path: Path) -> None:
 
 
 SPACE = ParamSpace.from_module(torch.nn.Linear(4, 3))
-FORM = MessageForm(algorithms.build("distributed-lion", {}).channels, SPACE)
+FORM = MessageLayout(algorithms.build("distributed-lion", {}).channels, SPACE)
 FILES = snapshot_form(None, FORM)
 
 
@@ -311,7 +311,7 @@ def message(**changes):
 def written(folder, row):
     path = folder / "message"
     with path.open("wb") as file:
-        FILES.written(Store(x=row), row, None).write(Sink(Disk(), file.fileno()))
+        FILES.written(Store(x=row), row, None).write(HashingWriter(Disk(), file.fileno()))
     return path
 
 

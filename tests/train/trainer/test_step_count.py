@@ -9,9 +9,9 @@ import torch
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import digits
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
-DYLU = Piece("dylu", {"round_s": 6.0})
+DYLU = ComponentSpec("dylu", {"round_s": 6.0})
 
 
 def steps_per_round(trainer: Trainer, rounds: range) -> list[int]:
@@ -34,13 +34,13 @@ def opened(config: TrainConfig, step_s: float = 0.0) -> Trainer:
     return trainer
 
 
-def counting(folder: Path, count: Piece, **changes: object) -> TrainConfig:
+def counting(folder: Path, count: ComponentSpec, **changes: object) -> TrainConfig:
     return digits(folder, local_steps=4, step_count=count, **changes)
 
 
 def test_rounds_grow_as_the_learning_rate_falls(tmp_path: Path) -> None:
-    step = Piece("sgd", {"lr": 0.1, "decay": 0.5})
-    trainer = opened(counting(tmp_path, Piece("qsr", {"a": 0.1, "most": 50}), step=step))
+    step = ComponentSpec("sgd", {"lr": 0.1, "decay": 0.5})
+    trainer = opened(counting(tmp_path, ComponentSpec("qsr", {"a": 0.1, "most": 50}), step=step))
     assert steps_per_round(trainer, range(5)) == [4, 4, 16, 50, 50]
 
 
@@ -53,7 +53,7 @@ def test_the_steps_of_a_pass_are_brought_into_their_bounds(tmp_path: Path) -> No
     """A pass has 11 batches here; the 30 steps go over more than two."""
 
     def counted(**bounds: int) -> list[int]:
-        config = digits(tmp_path / str(bounds), step_count=Piece("between", bounds), batch_size=32)
+        config = digits(tmp_path / str(bounds), step_count=ComponentSpec("between", bounds), batch_size=32)
         return steps_per_round(opened(config), range(2))
 
     assert counted(least=1) == [11, 11]
@@ -64,7 +64,7 @@ def test_the_steps_of_a_pass_are_brought_into_their_bounds(tmp_path: Path) -> No
 def test_a_rule_that_ignores_speed_keeps_the_clock_out_of_the_results(tmp_path: Path) -> None:
     states = []
     for step_s in (1.0, 2.0):
-        trainer = opened(counting(tmp_path / str(step_s), Piece("between", {"most": 3})), step_s)
+        trainer = opened(counting(tmp_path / str(step_s), ComponentSpec("between", {"most": 3})), step_s)
         steps_per_round(trainer, range(2))
         states.append(trainer._state.store)
     first, second = states

@@ -22,7 +22,7 @@ def model(width=16):
     return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(4 * width, len(classes)))
 
 
-class Images(torch.utils.data.Dataset):
+class ImageDataset(torch.utils.data.Dataset):
     """Images that are read when they are needed."""
 
     def __init__(self, files):
@@ -39,4 +39,6 @@ class Images(torch.utils.data.Dataset):
 
 def data(path):
     """Return pairs of an image [3, SIZE, SIZE] and the index of its class."""
-    return Images([(file, classes.index(kind)) for kind in classes for file in sorted(Path(path, kind).iterdir())])
+    return ImageDataset(
+        [(file, classes.index(kind)) for kind in classes for file in sorted(Path(path, kind).iterdir())]
+    )

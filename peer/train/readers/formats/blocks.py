@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from peer.errors import ConfigError
 from peer.quoting import excerpt
-from peer.train.readers.formats.layout import Layout
+from peer.train.readers.formats.layout import CsvLayout
 from peer.train.readers.formats.other_rows import only_samples
 
 MAX_ROW_CHARS = 1 << 26
@@ -25,19 +25,19 @@ class Block(NamedTuple):
     line: int
 
 
-def blocks(text: str, layout: Layout, pieces: Iterator[str], path: Path) -> Iterator[Block]:
-    """Split the rows in `text` and `pieces` into blocks. Raises `ConfigError` for a stray quote or an overlong row."""
+def blocks(text: str, layout: CsvLayout, chunks: Iterator[str], path: Path) -> Iterator[Block]:
+    """Split the rows in `text` and `chunks` into blocks. Raises `ConfigError` for a stray quote or an overlong row."""
     line = text.count("\n", 0, layout.start) + 1
     text, is_first = text[layout.start :], True
     size = usual_size = min(len(layout.names) * CHARS_PER_COLUMN, MAX_ROW_CHARS // 4)
     while True:
         parts, length = [text], len(text)
-        while (piece := next(pieces, None)) is not None:
-            parts.append(piece)
-            length += len(piece)
+        while (chunk := next(chunks, None)) is not None:
+            parts.append(chunk)
+            length += len(chunk)
             if length >= size:
                 break
-        text, is_last = "".join(parts), piece is None
+        text, is_last = "".join(parts), chunk is None
         if is_last and not text:
             return
         if is_last and not text.endswith("\n"):
@@ -64,7 +64,7 @@ def blocks(text: str, layout: Layout, pieces: Iterator[str], path: Path) -> Iter
         size = usual_size if end else min(2 * len(text), MAX_ROW_CHARS * 8 // 7 + 1)
 
 
-def _with_plain_quotes(text: str, end: int, layout: Layout) -> str:
+def _with_plain_quotes(text: str, end: int, layout: CsvLayout) -> str:
     """Return `text[:end]`. If each line of a tab-separated text is a whole row, escape the quotes that stay open."""
     if layout.delimiter != "\t" or '"' not in text or len(layout.names) < 2:
         return text[:end]
@@ -74,7 +74,7 @@ def _with_plain_quotes(text: str, end: int, layout: Layout) -> str:
     return re.sub(open_cell, lambda cell: '"' + cell[0].replace('"', '""') + '"', text[:end])
 
 
-def _end_of_rows(text: str, layout: Layout, path: Path, line: int) -> int:
+def _end_of_rows(text: str, layout: CsvLayout, path: Path, line: int) -> int:
     """Return where the last whole row ends. Raises `ConfigError` if a quoted cell has whole rows in it."""
     if '"' not in text:
         return len(text)
@@ -93,7 +93,7 @@ def _end_of_rows(text: str, layout: Layout, path: Path, line: int) -> int:
             )
 
 
-def _swallows_rows(row: str, layout: Layout) -> bool:
+def _swallows_rows(row: str, layout: CsvLayout) -> bool:
     """Return whether a row of several lines results from two stray quotes, because each line is a row by itself."""
     lines, delimiter = row.split("\n"), layout.delimiter
     if len(layout.names) < 2 or any(line.count(delimiter) != len(layout.names) - 1 for line in lines):

@@ -18,8 +18,8 @@ from peer.train.readers.files import cause_of, seekable
 if TYPE_CHECKING:
     from pyarrow import Array, RecordBatch
 
-PIECE_ROWS = 65_536
-PIECE_CELLS = 1 << 22
+CHUNK_ROWS = 65_536
+CHUNK_CELLS = 1 << 22
 _PER_SECOND = {"s": 1, "ms": 1e3, "us": 1e6, "ns": 1e9}
 
 
@@ -29,7 +29,7 @@ def chooser(names: Iterable[str]) -> Callable[[str], bool]:
     return functools.cache(lambda name: key(name) in keys)
 
 
-def columnar_pieces(file: Path, form: str, is_wanted: Callable[[str], bool]) -> Iterator[RecordBatch]:
+def columnar_chunks(file: Path, form: str, is_wanted: Callable[[str], bool]) -> Iterator[RecordBatch]:
     """Yield the rows of a file in pieces. A column that is not wanted is empty. Raises `ConfigError`."""
     need("pyarrow")
     import pyarrow
@@ -43,8 +43,8 @@ def columnar_pieces(file: Path, form: str, is_wanted: Callable[[str], bool]) -> 
         raise ConfigError(f"{file}: cannot be read as {form}: {cause_of(error)}") from None
 
 
-def _piece_rows(num_columns: int) -> int:
-    return min(PIECE_ROWS, max(1000, PIECE_CELLS // max(1, num_columns)))
+def _chunk_rows(num_columns: int) -> int:
+    return min(CHUNK_ROWS, max(1000, CHUNK_CELLS // max(1, num_columns)))
 
 
 def _parquet(source: Any, is_wanted: Callable[[str], bool]) -> Iterator[tuple[list[str], RecordBatch]]:
@@ -55,7 +55,7 @@ def _parquet(source: Any, is_wanted: Callable[[str], bool]) -> Iterator[tuple[li
         places = [place for place, name in enumerate(names) if is_wanted(name)]
         are_plain = len(set(names)) == len(names) and not any("." in name for name in names)  # a point selects a part
         wanted = [names[place] for place in places] if are_plain else None
-        for rows in opened.iter_batches(_piece_rows(len(places)), columns=wanted, use_threads=False):
+        for rows in opened.iter_batches(_chunk_rows(len(places)), columns=wanted, use_threads=False):
             yield names, rows if are_plain else rows.select(places)
 
 
@@ -75,7 +75,7 @@ def _feather(source: Any, is_wanted: Callable[[str], bool]) -> Iterator[tuple[li
             batch.validate(full=True)
             names = batch.schema.names
             rows = batch.select([place for place, name in enumerate(names) if is_wanted(name)])
-            size = _piece_rows(rows.num_columns)
+            size = _chunk_rows(rows.num_columns)
             yield from ((names, rows.slice(begin, size)) for begin in range(0, len(rows), size))
 
 
@@ -92,7 +92,7 @@ def _simple(column: Array) -> Array:
         return _simple(pc.run_end_decode(column))
     if types.is_dictionary(kind):  # a factor of R, or a categorical of pandas
         values = _simple(column.dictionary)
-        if fault_of(values) or types.is_temporal(values.type):
+        if why_unusable(values) or types.is_temporal(values.type):
             return values.take(column.indices)
         return pyarrow.DictionaryArray.from_arrays(column.indices, values.cast(pyarrow.string()))
     if types.is_timestamp(kind):  # in UTC; the name of a zone may be unknown here
@@ -110,7 +110,7 @@ def _simple(column: Array) -> Array:
     return column
 
 
-def fault_of(column: Array) -> str:
+def why_unusable(column: Array) -> str:
     """Return why the cells of a column cannot be used, or ""."""
     from pyarrow import types
 
@@ -123,7 +123,7 @@ def fault_of(column: Array) -> str:
 
 def usable(column: Array, name: str, file: Path) -> Array:
     """Return a column that the swarm needs. Raises `ConfigError` if its cells cannot be used."""
-    if fault := fault_of(column):
+    if fault := why_unusable(column):
         raise ConfigError(f"{file}: column {name!r} {fault}; store a number, a date or a text in each cell")
     return column
 

@@ -19,13 +19,13 @@ from peer.train.readers.files import (
     is_hidden,
     note_once,
     suffix_of,
-    text_pieces,
+    text_chunks,
     unpacked,
 )
 from peer.train.readers.formats.blocks import Block, blocks
-from peer.train.readers.formats.layout import DELIMITERS, Layout, layout_in
-from peer.train.readers.formats.spreadsheets import sheet_pieces
-from peer.train.readers.formats.statistics import READERS, statistics_pieces
+from peer.train.readers.formats.layout import DELIMITERS, CsvLayout, layout_in
+from peer.train.readers.formats.spreadsheets import sheet_chunks
+from peer.train.readers.formats.statistics import READERS, statistics_chunks
 
 MORE_SUFFIXES = (
     *(".xlsx", ".xlsm", ".xlsb", ".xls", ".ods", ".sav", ".zsav", ".por", ".dta", ".sas7bdat", ".xpt"),
@@ -132,22 +132,22 @@ def format_of(file: Path) -> str:
 
 def delimited(
     file: Path, form: str, wanted: Collection[str] = (), amounts: Collection[str] = ()
-) -> tuple[Layout, Iterator[Block]]:
+) -> tuple[CsvLayout, Iterator[Block]]:
     """Return the layout and the rows of a file that is CSV or is converted to it. Raises `ConfigError`.
 
     The names `wanted` identify the header line. The columns `amounts` get no value labels.
     """
     if form in READERS:
-        pieces = statistics_pieces(file, form, amounts)
-        names = next(csv.reader([next(pieces)]))
-        return Layout(",", names, 0), _numbered_blocks(pieces)
-    pieces = text_pieces(file) if form == "CSV" else sheet_pieces(file)
-    layout, head = layout_in(pieces, file, wanted, DELIMITERS if form == "CSV" else ",")
-    return layout, blocks(head, layout, pieces, file)
+        chunks = statistics_chunks(file, form, amounts)
+        names = next(csv.reader([next(chunks)]))
+        return CsvLayout(",", names, 0), _numbered_blocks(chunks)
+    chunks = text_chunks(file) if form == "CSV" else sheet_chunks(file)
+    layout, head = layout_in(chunks, file, wanted, DELIMITERS if form == "CSV" else ",")
+    return layout, blocks(head, layout, chunks, file)
 
 
-def _numbered_blocks(pieces: Iterator[str]) -> Iterator[Block]:
+def _numbered_blocks(chunks: Iterator[str]) -> Iterator[Block]:
     line = 1
-    for piece in pieces:
-        yield Block(piece, line)
-        line += piece.count("\n")
+    for chunk in chunks:
+        yield Block(chunk, line)
+        line += chunk.count("\n")

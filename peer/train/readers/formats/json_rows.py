@@ -10,7 +10,7 @@ from typing import Any
 
 from peer.errors import ConfigError
 from peer.quoting import excerpt
-from peer.train.readers.files import lines_of, text_pieces
+from peer.train.readers.files import lines_of, text_chunks
 from peer.train.readers.formats.blocks import MAX_ROW_CHARS
 
 MAX_DOCUMENT_CHARS = 1 << 28  # a document is parsed at once, in about ten times its size
@@ -20,15 +20,15 @@ Record = dict[str, str | None]
 
 def json_records(file: Path) -> Iterator[Record]:
     """Yield the rows of a JSON file. Each value is text, or None if it is missing. Raises `ConfigError`."""
-    pieces = text_pieces(file)
-    first = next(pieces, "")
+    chunks = text_chunks(file)
+    first = next(chunks, "")
     opening, _, rest = first.lstrip().partition("\n")
-    pieces = itertools.chain([first], pieces)
+    chunks = itertools.chain([first], chunks)
     are_lines = opening.startswith("{") and opening.rstrip().endswith("}") and bool(rest.strip())
     if opening.startswith("[") or opening.strip() == "{" or not (are_lines or _is_named_lines(file)):
-        yield from (_record(entry, file, 1) for entry in _entries(_whole(pieces, file), file))
+        yield from (_record(entry, file, 1) for entry in _entries(_whole(chunks, file), file))
         return
-    for number, line in enumerate(lines_of(pieces, file, MAX_ROW_CHARS), 1):
+    for number, line in enumerate(lines_of(chunks, file, MAX_ROW_CHARS), 1):
         if line.strip():
             yield _record(_decoded(line, file, number), file, number)
 
@@ -37,11 +37,11 @@ def _is_named_lines(file: Path) -> bool:
     return not {".jsonl", ".ndjson"}.isdisjoint(suffix.lower() for suffix in file.suffixes)
 
 
-def _whole(pieces: Iterable[str], file: Path) -> str:
+def _whole(chunks: Iterable[str], file: Path) -> str:
     kept, size = [], 0
-    for piece in pieces:
-        kept.append(piece)
-        size += len(piece)
+    for chunk in chunks:
+        kept.append(chunk)
+        size += len(chunk)
         if size > MAX_DOCUMENT_CHARS:
             raise ConfigError(
                 f"{file}: has more than {MAX_DOCUMENT_CHARS:,} characters, which is the limit for one JSON document;"

@@ -30,7 +30,7 @@ _NUMBERED = re.compile(r"column \d+")
 _YEARS = range(1800, 2101)
 
 
-class Layout(NamedTuple):
+class CsvLayout(NamedTuple):
     """The layout of a CSV file. `start` is the offset of its first data row, and `header` is the line above."""
 
     delimiter: str
@@ -39,7 +39,7 @@ class Layout(NamedTuple):
     header: str = ""
 
 
-class _Line(NamedTuple):
+class _CsvLine(NamedTuple):
     """The cells of a line, and its offsets in the text."""
 
     cells: list[str]
@@ -48,17 +48,17 @@ class _Line(NamedTuple):
 
 
 def layout_in(
-    pieces: Iterator[str], path: Path, wanted: Collection[str] = (), delimiters: str = DELIMITERS
-) -> tuple[Layout, str]:
-    """Detect the layout at the start of `pieces`. Return it with the text that was consumed.
+    chunks: Iterator[str], path: Path, wanted: Collection[str] = (), delimiters: str = DELIMITERS
+) -> tuple[CsvLayout, str]:
+    """Detect the layout at the start of `chunks`. Return it with the text that was consumed.
 
     `wanted` are the expected column names. Raises `ConfigError` if there is no table.
     """
     text, is_whole = "", False
     for size in HEAD_CHARS:
         while len(text) < size and not is_whole:
-            piece = next(pieces, None)
-            text, is_whole = text + (piece or ""), piece is None
+            chunk = next(chunks, None)
+            text, is_whole = text + (chunk or ""), chunk is None
         if text.count("\n", 0, size) >= MIN_HEAD_LINES:
             break
     head = text[:size]
@@ -67,7 +67,7 @@ def layout_in(
     return _layout(head, delimiter, found[delimiter], path, set(map(key, wanted))), text
 
 
-def _delimiter(found: Mapping[str, Sequence[_Line]]) -> str:
+def _delimiter(found: Mapping[str, Sequence[_CsvLine]]) -> str:
     """Return the delimiter that gives the most regular lines, unless it is only within the cells of another one.
 
     The other one then also splits the line above, which is the header.
@@ -85,7 +85,7 @@ def _delimiter(found: Mapping[str, Sequence[_Line]]) -> str:
     return best
 
 
-def _layout(head: str, delimiter: str, lines: Sequence[_Line], path: Path, wanted: set[str]) -> Layout:
+def _layout(head: str, delimiter: str, lines: Sequence[_CsvLine], path: Path, wanted: set[str]) -> CsvLayout:
     if not lines:
         cause = "is empty" if not head.strip() else "has no cells"
         if len(head) == HEAD_CHARS[-1]:
@@ -94,16 +94,16 @@ def _layout(head: str, delimiter: str, lines: Sequence[_Line], path: Path, wante
     width = _usual_width(lines)
     for line in lines:
         if wanted and wanted <= set(map(key, line.cells)):
-            return Layout(delimiter, _names(line, lines, width), line.end, head[line.start : line.end])
+            return CsvLayout(delimiter, _names(line, lines, width), line.end, head[line.start : line.end])
     filled = max(_num_filled(line.cells) for line in lines if len(line.cells) == width)
     place = next(place for place, line in enumerate(lines) if len(line.cells) <= width and _is_full(line.cells, filled))
     first, below = lines[place], [line.cells for line in lines[place + 1 :]]
     if (wanted and all(map(_NUMBERED.fullmatch, wanted))) or _is_data(first.cells, below):
-        return Layout(delimiter, [f"column {number}" for number in range(1, width + 1)], first.start)
-    return Layout(delimiter, _names(first, lines, width), first.end, head[first.start : first.end])
+        return CsvLayout(delimiter, [f"column {number}" for number in range(1, width + 1)], first.start)
+    return CsvLayout(delimiter, _names(first, lines, width), first.end, head[first.start : first.end])
 
 
-def _names(line: _Line, lines: Sequence[_Line], width: int) -> list[str]:
+def _names(line: _CsvLine, lines: Sequence[_CsvLine], width: int) -> list[str]:
     """Return a name for each column. R omits the first name, and other programs omit trailing empty ones."""
     names = list(map(on_one_line, line.cells))
     missing = [""] * (width - len(names))
@@ -148,7 +148,7 @@ def _are_steps(columns: Sequence[tuple[str, Sequence[str]]]) -> bool:
     return are_years or len(tops) > 2
 
 
-def _lines(head: str, delimiter: str, *, is_whole: bool) -> list[_Line]:
+def _lines(head: str, delimiter: str, *, is_whole: bool) -> list[_CsvLine]:
     """Return the first non-empty lines, without a truncated last one."""
     text = io.StringIO(head, newline="")
     found, start = [], 0
@@ -157,14 +157,14 @@ def _lines(head: str, delimiter: str, *, is_whole: bool) -> list[_Line]:
         for cells in itertools.islice(csv.reader(text, delimiter=delimiter, skipinitialspace=True), MAX_HEAD_LINES):
             end = text.tell()
             if _num_filled(cells) and (is_whole or end < len(head)):
-                found.append(_Line([cell.strip() for cell in cells], start, end))
+                found.append(_CsvLine([cell.strip() for cell in cells], start, end))
             start = end
     finally:
         csv.field_size_limit(usual)
     return found
 
 
-def _regularity(lines: Sequence[_Line]) -> float:
+def _regularity(lines: Sequence[_CsvLine]) -> float:
     """Score how table-like the lines are: many cells, and the same number in each line."""
     if not lines:
         return 0.0
@@ -172,7 +172,7 @@ def _regularity(lines: Sequence[_Line]) -> float:
     return (width - 1) * (sum(1 for line in lines if len(line.cells) == width) / len(lines)) ** 2
 
 
-def _usual_width(lines: Sequence[_Line]) -> int:
+def _usual_width(lines: Sequence[_CsvLine]) -> int:
     widths = Counter(len(line.cells) for line in lines)
     return max(widths, key=lambda width: (widths[width], width))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from peer.quoting import excerpt
 from peer.train.readers.files import note_once
-from peer.train.readers.formats.layout import Layout
+from peer.train.readers.formats.layout import CsvLayout
 
 _TOTAL = re.compile(
     r"(grand |overall )?(totals?|sum|mean|average)|totale|total général|summe|gesamt(summe|ergebnis)?|insgesamt"
@@ -28,7 +28,7 @@ _MAX_SUMMARY_CHARS = 100_000
 _MIN_SUMMED, _MIN_UNIQUE = 3, 50  # rows that show a sum, and rows that show that a word is no category
 
 
-def only_samples(text: str, layout: Layout, path: Path, line: int, *, is_first: bool, is_last: bool) -> str:
+def only_samples(text: str, layout: CsvLayout, path: Path, line: int, *, is_first: bool, is_last: bool) -> str:
     """Empty the lines that are no samples. `text` has whole rows, and begins in the file's line `line`."""
     header = layout.header.rstrip("\n")
     if len(layout.names) < 2 or not (is_first or is_last or (header and header in text) or _has_subtotal(text)):
@@ -90,7 +90,9 @@ def _label(cells: Sequence[str]) -> int | None:
     return words[0] if len(words) == 1 and _TOTAL.fullmatch(cells[words[0]].rstrip(":")) else None
 
 
-def _why_no_sample(lines: Sequence[str], place: int, others: Sequence[int], layout: Layout, *, is_whole: bool) -> str:
+def _why_no_sample(
+    lines: Sequence[str], place: int, others: Sequence[int], layout: CsvLayout, *, is_whole: bool
+) -> str:
     """Return why the first or last row is no sample, or "". `is_whole` means that `others` are all other rows."""
     cells, width = _cells_in(lines[place], layout.delimiter), len(layout.names)
     filled = [column for column, cell in enumerate(cells) if cell]

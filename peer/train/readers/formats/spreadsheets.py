@@ -23,7 +23,7 @@ MAX_UNPACKED_BYTES = 1 << 31
 _ROWS_AT_ONCE = 1000
 
 
-def csv_pieces(rows: Iterable[Iterable[Any]]) -> Iterator[str]:
+def csv_chunks(rows: Iterable[Iterable[Any]]) -> Iterator[str]:
     """Yield typed rows as comma-separated text, in which no number is ambiguous."""
     rows = iter(rows)
     while some := list(itertools.islice(rows, _ROWS_AT_ONCE)):
@@ -43,7 +43,7 @@ def _written(cell: Any) -> Any:
     return cell
 
 
-def sheet_pieces(path: Path) -> Iterator[str]:
+def sheet_chunks(path: Path) -> Iterator[str]:
     """Yield the sheet of `book.xlsx#Sheet`, or the only sheet with a table, as CSV. Raises `ConfigError`."""
     need("python_calamine")
     from python_calamine import CalamineError, load_workbook
@@ -59,7 +59,7 @@ def sheet_pieces(path: Path) -> Iterator[str]:
             book = load_workbook(opened)  # without its name, because the ending may be wrong
         sheet = _named_sheet(book, file, name) if name else _only_table(book, file)
         if sheet.start is not None:
-            yield from csv_pieces(sheet.iter_rows())
+            yield from csv_chunks(sheet.iter_rows())
     except BaseException as error:
         is_panic = type(error).__name__ == "PanicException"  # of the library's Rust code, which exports no such class
         if not (is_panic or isinstance(error, (CalamineError, ValueError, OverflowError, *DAMAGED))):

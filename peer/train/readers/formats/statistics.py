@@ -12,7 +12,7 @@ from typing import Any
 from peer.config.column_map import key
 from peer.errors import ConfigError, need
 from peer.train.readers.files import cause_of, seekable
-from peer.train.readers.formats.spreadsheets import csv_pieces
+from peer.train.readers.formats.spreadsheets import csv_chunks
 
 READERS = {"SPSS": "sav", "SPSS portable": "por", "Stata": "dta", "SAS": "sas7bdat", "SAS transport": "xport"}
 _CELLS_AT_ONCE = 1 << 22
@@ -23,12 +23,12 @@ _NO_ANSWER = re.compile(
 )
 
 
-def statistics_pieces(file: Path, form: str, amounts: Collection[str] = ()) -> Iterator[str]:
+def statistics_chunks(file: Path, form: str, amounts: Collection[str] = ()) -> Iterator[str]:
     """Yield a file as CSV with a header. The columns `amounts` keep their numbers. Raises `ConfigError`."""
     source = seekable(file)
     _, about = _read(source, file, form, metadataonly=True)
     names, labels = about.column_names, _value_labels(about, file, form)
-    yield from csv_pieces([names])
+    yield from csv_chunks([names])
     size, numeric = max(1, _CELLS_AT_ONCE // max(1, len(names))), set(map(key, amounts))
     words: dict[str, Mapping[Any, str]] = {}
     for offset in itertools.count(0, size):
@@ -39,7 +39,7 @@ def statistics_pieces(file: Path, form: str, amounts: Collection[str] = ()) -> I
             if name not in words:
                 words[name] = _words_for(labels[name], columns[name], is_amount=key(name) in numeric)
             columns[name] = [words[name].get(cell, cell) for cell in columns[name]]
-        yield from csv_pieces(zip(*columns.values(), strict=False))
+        yield from csv_chunks(zip(*columns.values(), strict=False))
         if max(map(len, columns.values()), default=0) < size:
             return
 

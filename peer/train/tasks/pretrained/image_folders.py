@@ -11,8 +11,8 @@ from peer.config.column_map import category_key, command_to_add
 from peer.errors import ConfigError
 from peer.quoting import excerpt
 from peer.train.local_task import Ask
-from peer.train.readers.class_folders import below_common_parent, placed, repeated_inside
-from peer.train.readers.media import ImageFile, Images, image_files
+from peer.train.readers.class_folders import assign_splits, below_common_parent, repeated_inside
+from peer.train.readers.media import ImageFile, ImageListing, image_files
 from peer.train.tasks.prompts import MAX_NAMED, ask_classes, class_sizes, ordered
 
 NUM_LOOKED_AT = 24  # images that are decoded for the description
@@ -29,7 +29,7 @@ class Labelled(NamedTuple):
 
 def labelled(images: Sequence[ImageFile], classes: Sequence[str]) -> Labelled:
     """Label each image by the outermost folder with the name of a class. Raises `ConfigError` if there is none."""
-    kept = [one for one in placed(images, classes) if one.part != "test"]
+    kept = [one for one in assign_splits(images, classes) if one.part != "test"]
     files = [one.file for one in kept]
     numbers = {category_key(name): number for number, name in enumerate(classes)}
     labels = [_label_of(file, numbers) for file in files]
@@ -67,7 +67,7 @@ def ask_image_classes(ask: Ask, paths: Sequence[str]) -> list[str]:
 def _classes_in(path: str) -> tuple[set[str], str]:
     """Return the names of the class folders in `path`, and a doubt about them or "". Raises `ConfigError`."""
     images = image_files(path)
-    every = [one.file for one in placed([*images.sound, *images.unread]) if one.part != "test"]
+    every = [one.file for one in assign_splits([*images.sound, *images.unread]) if one.part != "test"]
     folders = dict(zip(every, below_common_parent([file.folders for file in every]), strict=True))
     unread = {(file.path, file.entry) for file in images.unread}
     read = {parts for file, parts in folders.items() if (file.path, file.entry) not in unread}
@@ -94,7 +94,7 @@ def _option(classes: set[str]) -> str:
     return f"--param {shlex.quote(f'classes={names}')}{more}"
 
 
-def described(images: Images, classes: Sequence[str], *, stretches: bool) -> Iterator[str]:
+def described(images: ImageListing, classes: Sequence[str], *, stretches: bool) -> Iterator[str]:
     """Yield lines on the classes, the parts and the range of `images`. Raises `ConfigError` as `labelled` does."""
     files, labels, is_held_out, num_for_test = labelled(images.sound, classes)
     yield f"read    {len(files):,} images: {class_sizes(classes, labels)}"

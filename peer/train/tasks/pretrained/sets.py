@@ -20,14 +20,14 @@ from peer.train.readers.media import ImageFile, documents
 from peer.train.readers.spill import memory_bytes
 
 if TYPE_CHECKING:
-    from peer.train.tasks.table.rows import Texts
+    from peer.train.tasks.table.rows import TextChunk
 
 
 SET_SHARE = 1 / 4  # a set that needs more than this share of the device's memory is streamed
 WINDOW_SHARE = 1 / 32  # a stream is shuffled within this share of the device's memory
 
 
-class Piece(Protocol):
+class SampleChunk(Protocol):
     """Some samples."""
 
     @property
@@ -35,28 +35,28 @@ class Piece(Protocol):
         """The memory size."""
 
 
-P = TypeVar("P", bound=Piece)
+P = TypeVar("P", bound=SampleChunk)
 Joined = Callable[[list[P]], Any]  # joins pieces into an indexable set
 
 
-def fitting_set(pieces: Iterable[P], joined: Joined[P], *, in_order: bool = False) -> Any:
-    """Return `joined(pieces)` if the pieces fit into memory, and a `Stream` otherwise."""
-    windows = _windows(pieces, _memory(SET_SHARE))
+def fitting_set(chunks: Iterable[P], joined: Joined[P], *, in_order: bool = False) -> Any:
+    """Return `joined(pieces)` if the pieces fit into memory, and a `ShuffledStream` otherwise."""
+    windows = _windows(chunks, _memory(SET_SHARE))
     whole = next(windows, [])
     if next(windows, None) is None:
         return joined(whole)
-    return Stream(pieces, joined, _memory(WINDOW_SHARE), in_order=in_order)
+    return ShuffledStream(chunks, joined, _memory(WINDOW_SHARE), in_order=in_order)
 
 
-class Stream(IterableDataset[Any], Generic[P]):
+class ShuffledStream(IterableDataset[Any], Generic[P]):
     """Streams samples, shuffled within windows of `window_bytes` unless `in_order`. Each pass has the same order."""
 
-    def __init__(self, pieces: Iterable[P], joined: Joined[P], window_bytes: int, *, in_order: bool = False) -> None:
-        self._pieces, self._joined, self._window_bytes = pieces, joined, window_bytes
+    def __init__(self, chunks: Iterable[P], joined: Joined[P], window_bytes: int, *, in_order: bool = False) -> None:
+        self._chunks, self._joined, self._window_bytes = chunks, joined, window_bytes
         self._in_order = in_order
 
     def __iter__(self) -> Iterator[Any]:
-        for number, window in enumerate(_windows(self._pieces, self._window_bytes)):
+        for number, window in enumerate(_windows(self._chunks, self._window_bytes)):
             samples = self._joined(window)
             places = torch.arange(len(samples))
             if not self._in_order:
@@ -69,16 +69,16 @@ def _memory(share: float) -> int:
     return int(memory_bytes() * share)
 
 
-def _windows(pieces: Iterable[P], most: int) -> Iterator[list[P]]:
+def _windows(chunks: Iterable[P], most: int) -> Iterator[list[P]]:
     """Group pieces into windows of at most `most` bytes."""
     window: list[P] = []
     taken = 0
-    for piece in pieces:
-        if window and taken + piece.nbytes > most:
+    for chunk in chunks:
+        if window and taken + chunk.nbytes > most:
             yield window
             window, taken = [], 0
-        window.append(piece)
-        taken += piece.nbytes
+        window.append(chunk)
+        taken += chunk.nbytes
     if window:
         yield window
 
@@ -118,7 +118,7 @@ class ImageSet(Dataset[Any]):
         return {PIXELS: pixels} if self.labels is None else {PIXELS: pixels, LABELS: self.labels[place]}
 
 
-PIECE_TOKENS = 1 << 16
+CHUNK_TOKENS = 1 << 16
 
 
 class Tokens(NamedTuple):
@@ -141,7 +141,7 @@ class TokenStream:
         found: list[int] = []
         for number in self._numbers():
             found += number
-            if len(found) >= PIECE_TOKENS:
+            if len(found) >= CHUNK_TOKENS:
                 yield Tokens(np.array(found, dtype=np.int32))
                 found = []
         if found:
@@ -153,8 +153,8 @@ class TokenStream:
         begin, end = _begin(tokenizer), tokenizer.eos_token_id
         for text in documents(self._path, self._column):
             yield [begin]
-            for piece in text:
-                yield tokenizer(piece, add_special_tokens=False, verbose=False)["input_ids"]
+            for chunk in text:
+                yield tokenizer(chunk, add_special_tokens=False, verbose=False)["input_ids"]
             if end != begin:
                 yield [end]
 
@@ -174,9 +174,9 @@ def _begin(tokenizer: Any) -> int:
 class BlockSet(Dataset[Any]):
     """Tokens in blocks of `size`. Blocks overlap by one token, so every token but the first is predicted once."""
 
-    def __init__(self, size: int, pieces: list[Tokens]) -> None:
+    def __init__(self, size: int, chunks: list[Tokens]) -> None:
         self._size = size
-        self._numbers = np.concatenate([piece.numbers for piece in pieces] or [np.empty(0, dtype=np.int32)])
+        self._numbers = np.concatenate([chunk.numbers for chunk in chunks] or [np.empty(0, dtype=np.int32)])
 
     def __len__(self) -> int:
         return max(0, -(-(len(self._numbers) - 1) // (self._size - 1)))
@@ -191,11 +191,11 @@ class BlockSet(Dataset[Any]):
 class TextSet(Dataset[Any]):
     """Texts in memory, {"text": ..., "labels": ...}."""
 
-    def __init__(self, pieces: list[Texts]) -> None:
+    def __init__(self, chunks: list[TextChunk]) -> None:
         import pyarrow  # not needed for images and plain texts
 
-        self._texts = pyarrow.chunked_array([piece.texts for piece in pieces], pyarrow.large_string()).combine_chunks()
-        labels = [piece.labels for piece in pieces if piece.labels is not None]
+        self._texts = pyarrow.chunked_array([chunk.texts for chunk in chunks], pyarrow.large_string()).combine_chunks()
+        labels = [chunk.labels for chunk in chunks if chunk.labels is not None]
         self._labels = np.concatenate(labels) if labels else None
 
     def __len__(self) -> int:

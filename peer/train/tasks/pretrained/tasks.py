@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import msgspec
 
-from peer.config.column_map import Column
+from peer.config.column_map import SwarmColumn
 from peer.errors import ConfigError
 from peer.train.local_task import FEATURES, LABELS, Answers, Ask, LocalConfig, LocalTask, default_loss, note
 from peer.train.tasks.prompts import ask_column, ask_texts
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -71,7 +71,7 @@ class PretrainedTask(LocalTask):
     embedding: ClassVar[Mapping[str, str]] = {}
     """Parameters that give the last layer good embeddings, for methods without gradient steps."""
 
-    few_steps: ClassVar[Piece] = Piece("between", {"least": 10, "most": 200})
+    few_steps: ClassVar[ComponentSpec] = ComponentSpec("between", {"least": 10, "most": 200})
     """The default step count if only a small part is sent. `most` limits the drift between devices' classes."""
 
     suits_bfloat16 = True
@@ -79,15 +79,15 @@ class PretrainedTask(LocalTask):
     config: Any
 
     @classmethod
-    def step_count_for(cls, params: Mapping[str, Any]) -> Piece:
+    def step_count_for(cls, params: Mapping[str, Any]) -> ComponentSpec:
         """Allow more local steps if each exchange sends the whole model."""
         return PretrainedTask.few_steps if params.get("train") == "all" else cls.few_steps
 
     @classmethod
-    def step_for(cls, params: Mapping[str, Any]) -> Piece:
+    def step_for(cls, params: Mapping[str, Any]) -> ComponentSpec:
         """Use a small learning rate for the whole model, so that it does not forget, and a large one for one layer."""
         rate = {"all": 5e-5, "sentence": 0.01}.get(params.get("train", ""))
-        return cls.step if rate is None else Piece("adam", {"lr": rate})
+        return cls.step if rate is None else ComponentSpec("adam", {"lr": rate})
 
     def __init__(self, config: Any) -> None:
         super().__init__(config)
@@ -212,8 +212,8 @@ class ImageTask(PretrainedTask):
         ] = "fixed"
 
     kind = "AutoModelForImageClassification"
-    step = Piece("adam", {"lr": 0.001})
-    few_steps = Piece("between", {"least": 10, "most": 50})
+    step = ComponentSpec("adam", {"lr": 0.001})
+    few_steps = ComponentSpec("between", {"least": 10, "most": 50})
 
     config: Config
 
@@ -304,7 +304,7 @@ class LanguageTask(PretrainedTask):
         ] = "text"
 
     kind = "AutoModelForCausalLM"
-    step = Piece("adam", {"lr": 0.002})
+    step = ComponentSpec("adam", {"lr": 0.002})
     metric_name = "token chance"
 
     config: Config
@@ -318,7 +318,7 @@ class LanguageTask(PretrainedTask):
         files = document_files(path)
         table = next(filter(is_table, files), None)
         if table is not None:
-            text = ask_texts(ask, str(table), profiles(str(table), max_pieces=1))
+            text = ask_texts(ask, str(table), profiles(str(table), max_chunks=1))
             return {"text": text, **ask_model(ask, LANGUAGE_MODEL)}
         if not any(map(has_words, files)):
             raise ConfigError(f"{path}: has no texts; --task table learns from numbers")
@@ -331,12 +331,12 @@ class LanguageTask(PretrainedTask):
 
     def data(self, path: str) -> Any:
         from peer.train.readers.media import document_files
-        from peer.train.tasks.pretrained.sets import BlockSet, Stream, TokenStream, fitting_set
+        from peer.train.tasks.pretrained.sets import BlockSet, ShuffledStream, TokenStream, fitting_set
 
         tokens = TokenStream(path, self.config.text, self.processor)
         blocks = partial(BlockSet, self.config.block)
         if sum(file.stat().st_size for file in document_files(path)) > MAX_BYTES:
-            return Stream(tokens, blocks, WINDOW_BYTES)
+            return ShuffledStream(tokens, blocks, WINDOW_BYTES)
         return fitting_set(tokens, blocks)
 
     def unlabelled(self, path: str) -> Any:
@@ -395,8 +395,8 @@ class TextTask(PretrainedTask):
 
     kind = "AutoModelForSequenceClassification"
     embedding: ClassVar[Mapping[str, str]] = {"model": SENTENCE_MODEL, "train": "sentence"}
-    step = Piece("adam", {"lr": 0.002})
-    few_steps = Piece("between", {"least": 10, "most": 10})
+    step = ComponentSpec("adam", {"lr": 0.002})
+    few_steps = ComponentSpec("between", {"least": 10, "most": 10})
 
     config: Config
 
@@ -452,8 +452,8 @@ class TextTask(PretrainedTask):
 
         return load_sentence_classifier(self.config, len(self.classes))
 
-    def columns(self) -> Mapping[str, Column]:
-        return {self.config.text: Column(), self.config.label: Column(self.classes, takes_others=False)}
+    def columns(self) -> Mapping[str, SwarmColumn]:
+        return {self.config.text: SwarmColumn(), self.config.label: SwarmColumn(self.classes, takes_others=False)}
 
     def data(self, path: str) -> Any:
         """Return labelled texts, as a stream if they do not fit into memory."""

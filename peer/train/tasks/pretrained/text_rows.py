@@ -15,7 +15,7 @@ from peer.config.column_map import (
     ColumnMap,
 )
 from peer.train.readers.cells import Cells
-from peer.train.tasks.table.rows import Texts, read_columns
+from peer.train.tasks.table.rows import TextChunk, read_columns
 
 if TYPE_CHECKING:
     from peer.train.tasks.pretrained.tasks import TextTask
@@ -35,14 +35,14 @@ class TextRows:
         self._text, self._label = columns.own(config.text), columns.own(config.label)
         self.num_left_out = 0
 
-    def __iter__(self) -> Iterator[Texts]:
+    def __iter__(self) -> Iterator[TextChunk]:
         self.num_left_out = 0
         for file, rows in read_columns(self._path, [self._text, *([self._label] if self._with_labels else [])]):
             texts = rows.column(0).cast(pyarrow.large_string()).fill_null("")
             if not self._with_labels:
-                yield Texts(texts)
+                yield TextChunk(texts)
                 continue
             labels = Cells(file).classes(self._label.name, rows.column(1), self._config.classes)
             is_whole = (labels != ABSENT) & np.asarray(pc.not_equal(texts, ""))
             self.num_left_out += int((~is_whole).sum())
-            yield Texts(texts.filter(pyarrow.array(is_whole)), labels[is_whole])
+            yield TextChunk(texts.filter(pyarrow.array(is_whole)), labels[is_whole])

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from peer.train.tasks.table.model import ADAPTATION, Columns
+from peer.train.tasks.table.model import ADAPTATION, ColumnEncoder
 from peer.train.tasks.table.network import NetworkBlend, Ranks
 from peer.train.tasks.table.statistics import masses_at, summary_of
 
@@ -22,7 +22,7 @@ class ColumnStatistics:
     def __init__(self, model: nn.Module, batches: Iterable[Any], num_rows: int) -> None:
         self._model, self._num_rows = model, num_rows
         layers = list(model.modules())
-        self._columns = next(layer for layer in layers if isinstance(layer, Columns))
+        self._columns = next(layer for layer in layers if isinstance(layer, ColumnEncoder))
         self._ranks = next((layer for layer in layers if isinstance(layer, Ranks)), None)
         rows_NK = torch.cat([batch[0][:, : self._columns.missing.start] for batch in batches])
         values_NK = rows_NK.cpu().numpy()

@@ -18,7 +18,7 @@ MARGIN = 2.0  # with a ridge, the numbers of a row may be this much longer than 
 ROUNDED = "rounded"  # the value of `scales` that `swarm new` replaces
 
 
-class TableConfig(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class TableTaskConfig(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The agreed columns, and the size of the model."""
 
     target: Annotated[str, msgspec.Meta(min_length=1, description="Column to predict.")]

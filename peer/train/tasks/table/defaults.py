@@ -9,7 +9,7 @@ import msgspec
 
 from peer.config.column_map import on_one_line
 from peer.train.local_task import Ask, note
-from peer.train.tasks.table.config import ROUNDED, TableConfig
+from peer.train.tasks.table.config import ROUNDED, TableTaskConfig
 from peer.train.tasks.table.proposal import propose_columns
 from peer.train.tasks.table.rows import TableRows
 from peer.train.tasks.table.statistics import Floats, quantiles_of, rounded_scales, sampled, summary_of
@@ -41,7 +41,7 @@ def completed(params: Params, path: str) -> Params:
     if not (lacks_quantiles or params.get("scales") == ROUNDED):
         return params
     try:
-        config = msgspec.convert({name: params[name] for name in COLUMNS if name in params}, TableConfig)
+        config = msgspec.convert({name: params[name] for name in COLUMNS if name in params}, TableTaskConfig)
     except msgspec.ValidationError:  # the check of the swarm file explains it
         return {name: value for name, value in params.items() if name != "scales"}
     names = (*config.numbers, *config.dates)

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from peer.config.column_map import Column, ColumnMap, category_key, key
-from peer.train.readers.profile import Profile, profiles
+from peer.config.column_map import ColumnMap, SwarmColumn, category_key, key
+from peer.train.readers.profile import ColumnProfile, profiles
 
 if TYPE_CHECKING:
     pass
@@ -38,7 +38,7 @@ class Match(NamedTuple):
     names: list[str]  # all columns of the table
 
 
-def match(path: str, wanted: Mapping[str, Column], given: ColumnMap) -> Match:
+def match(path: str, wanted: Mapping[str, SwarmColumn], given: ColumnMap) -> Match:
     """Match the table in `path` to the swarm's columns. The map `given` has priority. Raises `ConfigError`.
 
     Certain matches are applied: `Age (years)`, `age_years` or `AGE` for `age`, and `false` or `no` for `0`. A name that
@@ -97,7 +97,7 @@ def _parts(name: str) -> tuple[str, str]:
     return "".join(words), unit
 
 
-def _words(profile: Profile, words: Sequence[str], given: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+def _words(profile: ColumnProfile, words: Sequence[str], given: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
     """Return the swarm's value for each local value with another spelling, and the values without a match."""
     if not words and profile.content != "categories":
         return {}, []

@@ -20,7 +20,7 @@ from peer.train.data.splits import HASHED_AT_ONCE, mixed_bits
 from peer.train.readers.spill import joined
 
 if TYPE_CHECKING:
-    from peer.train.tasks.table.rows import Rows
+    from peer.train.tasks.table.rows import RowChunk
 
 FARTHEST = 10.0  # normalised numbers are clipped at this number of standard deviations
 MIN_RATIO, MAX_RATIO = 1 / 4, 16.0  # of the swarm's variance to a site's; beyond them, the site corrects it
@@ -28,10 +28,10 @@ SETTLING_BATCHES = 20  # before that, the cumulative average still moves quickly
 ADAPTATION = 0.3  # the part of the way towards a site's statistics that the model's go in one round
 SPEED = 2.0  # in each round, the share of the worse part is multiplied by exp(-SPEED * difference of the losses)
 MISSING_RIDGE = 0.01  # the penalty on the squared weights of missing numbers
-LEAST_SHARE = 1e-3  # the minimum share of a part, so that it can recover when there are more rows
+MIN_SHARE = 1e-3  # the minimum share of a part, so that it can recover when there are more rows
 
 
-class Columns(nn.Module):
+class ColumnEncoder(nn.Module):
     """Encodes rows [N, K] as features [N, width]. A row has `num_numbers` numbers, then category codes.
 
     Numbers are normalised by running statistics, which are mixed with the rest of the model. Training also uses the
@@ -110,8 +110,8 @@ class Columns(nn.Module):
         return torch.where(is_missing, torch.where(is_missing.all(dim=0), self.norm.running_mean, present), numbers)
 
 
-class ConstantColumns(Columns):
-    """`Columns` whose `scales` are not part of the model's state, so no mixing rule measures or moves them.
+class ConstantColumnEncoder(ColumnEncoder):
+    """`ColumnEncoder` whose `scales` are not part of the model's state, so no mixing rule measures or moves them.
 
     With a `radius` above 0, longer rows are shortened to that length. This bounds the curvature of a linear model's
     loss on any device's data.
@@ -133,7 +133,7 @@ class ConstantColumns(Columns):
         return features * (self._radius / length.clamp_min(self._radius))
 
 
-class Amount(nn.Module):
+class TargetScaler(nn.Module):
     """Scales the last layer's output [N, 1] to an amount [N] with the agreed mean and spread."""
 
     def __init__(self, mean: float, spread: float) -> None:
@@ -152,7 +152,9 @@ class Blend(nn.Module):
     with the rest of the model. `amount` is the last layer for regression, and None for classification.
     """
 
-    def __init__(self, columns: Columns, linear: nn.Linear, perceptron: nn.Sequential, amount: Amount | None) -> None:
+    def __init__(
+        self, columns: ColumnEncoder, linear: nn.Linear, perceptron: nn.Sequential, amount: TargetScaler | None
+    ) -> None:
         super().__init__()
         self.columns = columns
         self.linear = linear
@@ -197,9 +199,9 @@ class Blend(nn.Module):
     @torch.no_grad()
     def fit_shares(self, loss_P: Tensor) -> None:
         """Lower the share of the part with the greater loss on held-out rows."""
-        fitted = (self.shares.clamp_min(LEAST_SHARE).log() - SPEED * loss_P.to(self.shares)).softmax(0)
+        fitted = (self.shares.clamp_min(MIN_SHARE).log() - SPEED * loss_P.to(self.shares)).softmax(0)
         if fitted.isfinite().all():
-            fitted = fitted.clamp_min(LEAST_SHARE)
+            fitted = fitted.clamp_min(MIN_SHARE)
             self.shares.copy_(fitted / fitted.sum())
 
 
@@ -216,12 +218,14 @@ def table_model(
 ) -> nn.Module:
     """Return a new model. Without classes, it predicts an amount whose mean and spread are `scale`.
 
-    `constant_scales` and `radius` are for `ConstantColumns`.
+    `constant_scales` and `radius` are for `ConstantColumnEncoder`.
     """
     columns = (
-        Columns(num_numbers, sizes) if constant_scales is None else ConstantColumns(sizes, constant_scales, radius)
+        ColumnEncoder(num_numbers, sizes)
+        if constant_scales is None
+        else ConstantColumnEncoder(sizes, constant_scales, radius)
     )
-    amount = None if num_classes else Amount(*scale)
+    amount = None if num_classes else TargetScaler(*scale)
     if with_linear:
         linear = nn.Linear(columns.width, num_classes or 1)
         return Blend(
@@ -234,7 +238,7 @@ def table_model(
     return model if amount is None else model.append(amount)
 
 
-def perceptron(columns: Columns, hidden: Sequence[int], num_outputs: int) -> nn.Sequential:
+def perceptron(columns: ColumnEncoder, hidden: Sequence[int], num_outputs: int) -> nn.Sequential:
     """Return `columns`, then a layer with ReLU for each of `hidden`, then a linear one."""
     return nn.Sequential(columns, *perceptron_layers(columns.width, hidden, num_outputs))
 
@@ -274,8 +278,8 @@ def sorted_places(num_numbers: int, written: Mapping[str, Sequence[str]], space:
 class RowSet(Dataset[Any]):
     """Rows [N, K], with targets [N] or without, in memory or mapped into it."""
 
-    def __init__(self, pieces: Iterable[Rows]) -> None:
-        inputs, targets, self._persons = joined(pieces) or [None] * 3
+    def __init__(self, chunks: Iterable[RowChunk]) -> None:
+        inputs, targets, self._persons = joined(chunks) or [None] * 3
         self._parts = [torch.from_numpy(part) for part in (inputs, targets) if part is not None]
 
     def __len__(self) -> int:

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from peer.train.tasks.table.model import Amount, Blend, Columns, perceptron_layers
+from peer.train.tasks.table.model import Blend, ColumnEncoder, TargetScaler, perceptron_layers
 
 VECTOR = 12  # E
 FREQUENCIES = 16  # F
@@ -104,7 +104,7 @@ class Calendar(nn.Module):
         return torch.where(is_missing[:, :, None], -1, codes).flatten(1)
 
 
-class Encoded(NamedTuple):
+class EncodedRows(NamedTuple):
     """Rows as both parts of the model take them."""
 
     numbers: Tensor  # normalised numbers, then 1 for each missing one, [N, 2K]
@@ -132,12 +132,12 @@ class NetworkBlend(Blend):
         num_classes: int,
         scale: tuple[float, float],
     ) -> None:
-        columns, num_outputs = Columns(len(quantiles), ()), num_classes or 1
+        columns, num_outputs = ColumnEncoder(len(quantiles), ()), num_classes or 1
         counts = [*(size + 2 for size in sizes), *(size + 1 for size in CALENDAR * num_dates)]
         linear = nn.Linear(columns.width + sum(counts), num_outputs)
         layers = perceptron_layers(VECTOR * (len(quantiles) + len(counts)), hidden, num_outputs, nn.SiLU)
         layers[1:1] = [nn.Dropout(DROPOUT)] if hidden else []
-        super().__init__(columns, linear, nn.Sequential(*layers), None if num_classes else Amount(*scale))
+        super().__init__(columns, linear, nn.Sequential(*layers), None if num_classes else TargetScaler(*scale))
         self.num_numbers, self.sizes = len(quantiles), tuple(sizes)
         self._num_dates = num_dates
         self.num_rows = math.inf  # of the site that trains
@@ -152,12 +152,12 @@ class NetworkBlend(Blend):
         self.register_buffer("is_present", torch.ones(sum(counts)).index_fill(0, self.starts, 0.0), persistent=False)
         self.register_buffer("held_out_votes", torch.zeros(2))
 
-    def encoded(self, rows: Tensor) -> Encoded:
+    def encoded(self, rows: Tensor) -> EncodedRows:
         numbers, codes = rows[:, : self.num_numbers], rows[:, self.num_numbers :].long()
         if self.calendar is not None:
             codes = torch.cat([codes, self.calendar(numbers[:, -self._num_dates :])], dim=1)
         ranks = numbers if self.ranks is None else self.ranks(numbers)
-        return Encoded(self.columns(numbers), ranks, self.starts + 1 + codes.clamp_min(-1))
+        return EncodedRows(self.columns(numbers), ranks, self.starts + 1 + codes.clamp_min(-1))
 
     def parts(self, rows: Tensor) -> Tensor:
         numbers, ranks, places = self.encoded(rows)

@@ -13,7 +13,7 @@ from peer.train.local_task import Ask, note
 from peer.train.readers.files import MOSTLY
 from peer.train.readers.identifiers import MIN_ROWS
 from peer.train.readers.numbers import MISSING
-from peer.train.readers.profile import COMMON, FEW, Profile, counts_in, profiles
+from peer.train.readers.profile import COMMON, FEW, ColumnProfile, counts_in, profiles
 from peer.train.tasks.prompts import TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
 
 MAX_CATEGORIES = 254
@@ -66,13 +66,13 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
     return {"target": target, **what_it_is, **inputs, **({"missing": missing} if missing else {})}
 
 
-def _note_spellings(column: Profile) -> None:
+def _note_spellings(column: ColumnProfile) -> None:
     merged = [" = ".join(same) for same in column.spellings if len(same) > 1 and any(map(str.isalpha, "".join(same)))]
     if merged:
         note(f"same    in {column.name}: {'; '.join(merged)[: 4 * MAX_EXAMPLE]}")
 
 
-def _default_target(columns: Sequence[Profile]) -> tuple[str, str]:
+def _default_target(columns: Sequence[ColumnProfile]) -> tuple[str, str]:
     """Return the column to propose as the target. If there is none, return "" and the reason."""
     names = {key(column.name) for column in columns}
     are_places = {"x", "y"} <= names and key(columns[-1].name) != "y"
@@ -89,7 +89,7 @@ def _default_target(columns: Sequence[Profile]) -> tuple[str, str]:
     return last.name, ""
 
 
-def _is_form_status(column: Profile) -> bool:
+def _is_form_status(column: ColumnProfile) -> bool:
     """Return whether REDCap added the column to a form: 0 is incomplete, 1 unverified, and 2 complete."""
     if not re.fullmatch(r".*_complete|complete\?( \(\d+\))?", key(column.name)):
         return False
@@ -97,7 +97,7 @@ def _is_form_status(column: Profile) -> bool:
     return ("2" in values and values <= {"0", "1", "2"}) or values <= {"incomplete", "unverified", "complete"}
 
 
-def _is_amount(column: Profile) -> bool:
+def _is_amount(column: ColumnProfile) -> bool:
     """Return whether a target's numbers look like amounts. Two values, or a few whole ones that repeat, are classes."""
     if column.content != "numbers" or column.num_different > 10 * MAX_GUESSED_CLASSES:
         return column.content == "numbers" and not column.is_coded
@@ -107,25 +107,25 @@ def _is_amount(column: Profile) -> bool:
     return not (len(classes) == 2 or (are_few and not are_distinct) or column.is_coded)
 
 
-def _marks(column: Profile) -> list[str]:
+def _marks(column: ColumnProfile) -> list[str]:
     """Return the values of a target that mean no class. Beside words, "-" and "unknown" may be classes."""
     marks = [name for name in column.counts() if name.lower() in MISSING]
     return [name for name in marks if column.content == "numbers" or name.startswith(("?", ".", "#", "\\"))]
 
 
-def _classes_in(column: Profile) -> list[str]:
+def _classes_in(column: ColumnProfile) -> list[str]:
     """Return the values of a target without marks. A rare word among numbers is a slip, which reading reports."""
     counts, marks = column.counts(), _marks(column)
     slips = {name for name in counts if counts[name] < COMMON and any(map(str.isalpha, name))}
     return [name for name in counts if name not in marks and not (column.content == "numbers" and name in slips)]
 
 
-def usual_target(columns: Iterable[Profile]) -> str | None:
+def usual_target(columns: Iterable[ColumnProfile]) -> str | None:
     """Return the column with a usual name for targets, unless it has remarks on single persons."""
     return named((column.name for column in columns if not column.has_rare_texts), TARGETS)
 
 
-def ask_classes_of(column: Profile, ask: Ask, more: Iterable[str], values: Sequence[str] = ()) -> list[str]:
+def ask_classes_of(column: ColumnProfile, ask: Ask, more: Iterable[str], values: Sequence[str] = ()) -> list[str]:
     """Prompt for the classes in a column, or for its `values`, and propose `more` too.
 
     Free text is never proposed. Raises `ConfigError`.
@@ -145,7 +145,7 @@ def ask_classes_of(column: Profile, ask: Ask, more: Iterable[str], values: Seque
     return ask_classes(ask, column.name, found, own)
 
 
-def _target(column: Profile, ask: Ask, more: dict[str, int]) -> dict[str, Any]:
+def _target(column: ColumnProfile, ask: Ask, more: dict[str, int]) -> dict[str, Any]:
     """Return the target's classes, or the rounded mean and spread of an amount."""
     if column.content == "numbers":
         kind = ask(f"Is {column.name} a class or an amount", "amount" if _is_amount(column) else "class", KIND)
@@ -161,7 +161,7 @@ def _target(column: Profile, ask: Ask, more: dict[str, int]) -> dict[str, Any]:
     return {"classes": ask_classes_of(column, ask, more, _classes_in(column))}
 
 
-def _inputs(columns: list[Profile], ask: Ask, shown: Sequence[str]) -> dict[str, Any]:
+def _inputs(columns: list[ColumnProfile], ask: Ask, shown: Sequence[str]) -> dict[str, Any]:
     """Show the founder what members will see, with the lines `shown`, and return the confirmed input columns."""
     unfit = {column.name: why for column in columns if (why := _unfit(column))}
     usable = [column for column in columns if column.name not in unfit]
@@ -194,7 +194,7 @@ def _inputs(columns: list[Profile], ask: Ask, shown: Sequence[str]) -> dict[str,
     return {**_by_type(kept), **({"person": person} if is_grouped else {})}
 
 
-def _by_type(columns: Iterable[Profile]) -> dict[str, Any]:
+def _by_type(columns: Iterable[ColumnProfile]) -> dict[str, Any]:
     """Return the parameters that make `columns` the inputs."""
     found: dict[str, Any] = {"numbers": [], "dates": [], "categories": {}, "spares": 0}
     for column in columns:
@@ -215,15 +215,15 @@ def _line(column: str, names: Sequence[str]) -> str:
     return f"  {listed([column])}: {shown}"
 
 
-def _is_categorical(column: Profile) -> bool:
+def _is_categorical(column: ColumnProfile) -> bool:
     return column.content == "categories" or (column.is_coded and not column.identifies)
 
 
-def _is_remarks(column: Profile) -> bool:
+def _is_remarks(column: ColumnProfile) -> bool:
     return column.content == "categories" and column.is_remarks
 
 
-def _person(columns: Iterable[Profile]) -> str:
+def _person(columns: Iterable[ColumnProfile]) -> str:
     """Return the column that identifies persons, or "". Without a telling name, it is an id that repeats.
 
     A telling name counts even if no person has two rows here, because that may differ at other sites.
@@ -233,7 +233,7 @@ def _person(columns: Iterable[Profile]) -> str:
     return ids[0].name if ids else ""
 
 
-def _unfit(column: Profile) -> str:
+def _unfit(column: ColumnProfile) -> str:
     """Return the reason why a column is unusable, or ""."""
     if column.content == "nothing":
         return column.fault or "empty"
@@ -259,12 +259,12 @@ def _unfit(column: Profile) -> str:
     return f"most cells differ, and are not numbers or dates: {example!r}"
 
 
-def _require_clear(column: Profile) -> None:
+def _require_clear(column: ColumnProfile) -> None:
     if column.question:
         raise ConfigError(column.question)
 
 
-def _named(column: Profile) -> list[str]:
+def _named(column: ColumnProfile) -> list[str]:
     """Return the most common categories, which get an input each."""
     counts = column.counts()
     common = sorted((name for name in counts if counts[name] >= COMMON), key=lambda name: (-counts[name], name))

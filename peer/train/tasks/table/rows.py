@@ -26,16 +26,16 @@ from peer.config.column_map import (
     OwnColumn,
     category_key,
     code_of,
+    hashed_code,
     numbered,
-    spare_code,
 )
 from peer.quoting import MAX_EXCERPT
 from peer.train.readers.cells import Cells, categories
 from peer.train.readers.formats.columnar import usable
-from peer.train.readers.tables import Piece, read_table
+from peer.train.readers.tables import TableChunk, read_table
 
 if TYPE_CHECKING:
-    from peer.train.tasks.table.config import TableConfig
+    from peer.train.tasks.table.config import TableTaskConfig
 
 MAX_SHOWN = 5
 MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
@@ -43,7 +43,7 @@ MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
 
 def read_columns(
     path: str, columns: Sequence[OwnColumn], optional: Sequence[str] = (), amounts: Sequence[str] = ()
-) -> Iterator[Piece]:
+) -> Iterator[TableChunk]:
     """Yield the rows in `path` in pieces, with `columns` in order and the swarm's values in the cells.
 
     Raises `ConfigError` if a column is missing. `optional` and `amounts` are as in `read_table`.
@@ -55,7 +55,7 @@ def read_columns(
             _replaced(next(there), column) if column.name else pyarrow.nulls(rows.num_rows, pyarrow.string())
             for column in columns
         ]
-        yield Piece(
+        yield TableChunk(
             file, pyarrow.RecordBatch.from_arrays([*cells, *there], [*names, *optional], metadata=rows.schema.metadata)
         )
 
@@ -68,7 +68,7 @@ def _replaced(cells: Array, column: OwnColumn) -> Array:
     return pyarrow.array(words, pyarrow.string()).take(encoded.indices)
 
 
-class Rows(NamedTuple):
+class RowChunk(NamedTuple):
     """Some rows. `inputs` is float32 [N, K] for `table_model.Columns`, and `targets` is int64 or float32 [N].
 
     `persons` has a hash of each row's person, [N], or 0 for a row without one.
@@ -93,7 +93,9 @@ class TableRows:
     Raises `ConfigError`, with file and column, for invalid cells. Skipped rows and unknown categories are counted.
     """
 
-    def __init__(self, schema: TableConfig, path: str, columns: ColumnMap = SAME, *, with_targets: bool = True) -> None:
+    def __init__(
+        self, schema: TableTaskConfig, path: str, columns: ColumnMap = SAME, *, with_targets: bool = True
+    ) -> None:
         self._schema, self._path, self._with_targets = schema, path, with_targets
         self._numbers, self._dates, self._categories = (
             [columns.own(name, schema.missing.get(name, ())) for name in names]
@@ -107,7 +109,7 @@ class TableRows:
         self._others: dict[str, Counter[str]] = {}
         self._unseen: dict[str, set[int]] = {}  # the codes of listed categories that no row has
 
-    def __iter__(self) -> Iterator[Rows]:
+    def __iter__(self) -> Iterator[RowChunk]:
         schema = self._schema
         inputs = [*self._numbers, *self._dates, *self._categories]
         own = [*inputs, self._target] if self._with_targets else inputs
@@ -127,9 +129,9 @@ class TableRows:
                     rows, found = rows.filter(pyarrow.array(is_there)), found[is_there]
                 persons = _person_hashes(rows.column(len(own))) if self._person else None
                 self._has_persons |= persons is not None and bool(persons.any())
-                yield Rows(self._inputs(rows, reader), found, persons)
+                yield RowChunk(self._inputs(rows, reader), found, persons)
             else:
-                yield Rows(self._inputs(rows, reader), None)
+                yield RowChunk(self._inputs(rows, reader), None)
 
     def notes(self) -> Iterator[str]:
         """Yield log lines about the skipped rows and the unknown categories of the last pass.
@@ -166,7 +168,7 @@ class TableRows:
             self._unseen[name] -= set(found_D.tolist())
             counts_D = np.bincount(places, minlength=len(different))
             for place in np.flatnonzero(found_D == UNKNOWN).tolist():
-                found_D[place] = spare_code(different[place], len(known), self._schema.spares)
+                found_D[place] = hashed_code(different[place], len(known), self._schema.spares)
                 if len(self._others[name]) < MAX_COUNTED or different[place] in self._others[name]:
                     self._others[name][different[place]] += int(counts_D[place])
                 else:
@@ -179,7 +181,7 @@ class TableRows:
         return inputs
 
 
-class Texts(NamedTuple):
+class TextChunk(NamedTuple):
     """Some texts, with or without labels, int64 [N]."""
 
     texts: Any

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
-    from peer.train.tasks.table.rows import Rows
+    from peer.train.tasks.table.rows import RowChunk
 
 Floats = NDArray[np.float64]
 
@@ -65,12 +65,12 @@ def masses_at(knots_KJ: NDArray[np.floating], values_NK: NDArray[np.floating]) -
     return masses_KJ / len(values_NK)
 
 
-def sampled(pieces: Iterable[Rows], num_numbers: int) -> Floats:
+def sampled(chunks: Iterable[RowChunk], num_numbers: int) -> Floats:
     """Return evenly spaced rows, [N, K + 1]: the first `num_numbers` inputs, then the target or 0."""
     kept, stride = np.empty((0, num_numbers + 1)), 1
-    for piece in pieces:
-        targets = np.zeros(len(piece.inputs)) if piece.targets is None else piece.targets
-        rows = np.column_stack([piece.inputs[::stride, :num_numbers], targets[::stride]])
+    for chunk in chunks:
+        targets = np.zeros(len(chunk.inputs)) if chunk.targets is None else chunk.targets
+        rows = np.column_stack([chunk.inputs[::stride, :num_numbers], targets[::stride]])
         kept = np.concatenate([kept, rows])
         while kept.size > SAMPLED_CELLS and len(kept) > MAX_QUANTILES * ROWS_PER_QUANTILE:
             kept, stride = kept[::2], 2 * stride

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from peer.config.column_map import Column
+from peer.config.column_map import SwarmColumn
 from peer.results.metrics import Sums
 from peer.train.local_task import Ask, LocalStatistics, LocalTask, Score, default_loss, note
-from peer.train.tasks.table.config import TableConfig
-from topology.registry import Piece
+from peer.train.tasks.table.config import TableTaskConfig
+from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -31,11 +31,11 @@ VERY_FAR = 3.0
 A factor between units changes both. Otherwise another site has moved the swarm's mean, for example by zeros.
 """
 
-LEAST_SHARE = 0.25
+MIN_SHARE = 0.25
 """The means must also differ by this share of the larger one. A smaller gap suggests other patients."""
 
 MIN_ROWS = 20
-LEAST_BATCH, LEAST_BATCHES = 16, 6  # rows of a batch, and batches of an epoch
+MIN_BATCH, MIN_BATCHES = 16, 6  # rows of a batch, and batches of an epoch
 
 FAR_ERROR = 10.0  # in spreads; beyond it the loss grows only linearly, because the target is probably a wrong cell
 
@@ -56,27 +56,27 @@ class TableTask(LocalTask):
     1 is perfect, and 0 is no better than predicting the mean.
     """
 
-    Config = TableConfig
+    Config = TableTaskConfig
 
-    step = Piece("adam", {"lr": 0.005})
+    step = ComponentSpec("adam", {"lr": 0.005})
 
     fits_batches = False  # the founder may have many rows, and others few
 
     @classmethod
-    def step_count_for(cls, params: Mapping[str, Any]) -> Piece:  # noqa: ARG003  the interface
+    def step_count_for(cls, params: Mapping[str, Any]) -> ComponentSpec:  # noqa: ARG003  the interface
         """Return bounds that let a small table converge in few rounds, and make large tables mix often."""
-        return Piece("between", {"least": 10, "most": 200})
+        return ComponentSpec("between", {"least": 10, "most": 200})
 
     @classmethod
-    def step_for(cls, params: Mapping[str, Any]) -> Piece:
+    def step_for(cls, params: Mapping[str, Any]) -> ComponentSpec:
         """Add weight decay for a model with a linear part."""
         if params.get("embeds"):
-            return Piece("adam", {"lr": 0.005, "weight_decay": 0.05})
-        return Piece("adam", {"lr": 0.005, "weight_decay": 0.01}) if params.get("with_linear") else cls.step
+            return ComponentSpec("adam", {"lr": 0.005, "weight_decay": 0.05})
+        return ComponentSpec("adam", {"lr": 0.005, "weight_decay": 0.01}) if params.get("with_linear") else cls.step
 
-    config: TableConfig
+    config: TableTaskConfig
 
-    def __init__(self, config: TableConfig) -> None:
+    def __init__(self, config: TableTaskConfig) -> None:
         super().__init__(config)
         self.classes = config.classes
         self.metric_name = "accuracy" if config.classes else "R²"
@@ -99,25 +99,25 @@ class TableTask(LocalTask):
         config = self.config
         return bool(config.numbers or config.dates) and not (config.scales or config.start)
 
-    def columns(self) -> Mapping[str, Column]:
+    def columns(self) -> Mapping[str, SwarmColumn]:
         config = self.config
         return {
-            **{name: Column(()) for name in config.numbers},
-            **{name: Column() for name in config.dates},
-            **{name: Column(words) for name, words in config.categories.items()},
-            **({config.person: Column(is_optional=True)} if config.person else {}),
-            config.target: Column(self.classes, takes_others=False),
+            **{name: SwarmColumn(()) for name in config.numbers},
+            **{name: SwarmColumn() for name in config.dates},
+            **{name: SwarmColumn(words) for name, words in config.categories.items()},
+            **({config.person: SwarmColumn(is_optional=True)} if config.person else {}),
+            config.target: SwarmColumn(self.classes, takes_others=False),
         }
 
     def model(self) -> nn.Module:
-        from peer.train.tasks.table.model import Columns, table_model
+        from peer.train.tasks.table.model import ColumnEncoder, table_model
         from peer.train.tasks.table.network import NetworkBlend
 
         if self.config.embeds:
             return NetworkBlend(**self.architecture)
         model, config = table_model(**self.architecture), self.config
         if config.scales and config.sends_scales:
-            columns = next(layer for layer in model.modules() if isinstance(layer, Columns))
+            columns = next(layer for layer in model.modules() if isinstance(layer, ColumnEncoder))
             columns.fix(self._scales)
         return model
 
@@ -166,8 +166,8 @@ class TableTask(LocalTask):
         from peer.train.tasks.table.rows import TableRows
 
         rows = TableRows(self.config, path, self.own_columns, with_targets=False)
-        for piece in rows:
-            yield from torch.split(torch.from_numpy(piece.inputs), self.evaluated_at_once) if len(piece.inputs) else ()
+        for chunk in rows:
+            yield from torch.split(torch.from_numpy(chunk.inputs), self.evaluated_at_once) if len(chunk.inputs) else ()
         for line in rows.notes():
             note(line)
 
@@ -211,7 +211,7 @@ class TableTask(LocalTask):
 
         Without the noise of batches, Adam follows only the sign of each site's gradient, and their mean is biased.
         """
-        return min(usual, max(LEAST_BATCH, -(-num_samples // LEAST_BATCHES))) if self.config.embeds else usual
+        return min(usual, max(MIN_BATCH, -(-num_samples // MIN_BATCHES))) if self.config.embeds else usual
 
     @property
     def evaluated_at_once(self) -> int:
@@ -251,10 +251,10 @@ class TableTask(LocalTask):
         """Report the numeric columns whose mean is far from the swarm's."""
         import torch
 
-        from peer.train.tasks.table.model import Columns
+        from peer.train.tasks.table.model import ColumnEncoder
 
         names = self.config.numbers
-        norm = next(layer for layer in model.modules() if isinstance(layer, Columns)).norm
+        norm = next(layer for layer in model.modules() if isinstance(layer, ColumnEncoder)).norm
         if not names or norm is None or norm.running_mean is None or norm.running_var is None:
             return ()
         rows = torch.cat([batch[0][:, : len(names)] for batch in batches])
@@ -284,7 +284,7 @@ def columns_unlike(names: Sequence[str], rows: Tensor, mean: Tensor, variance: T
         local, local_spread = float(here.mean()), float(here.var(correction=0))
         is_scaled = (abs(local) > abs(there)) == (local_spread > spread)
         limit = (FAR if is_scaled or not local_spread else VERY_FAR) * max(local_spread, spread) ** 0.5
-        if abs(local - there) <= max(limit, LEAST_SHARE * max(abs(local), abs(there))):
+        if abs(local - there) <= max(limit, MIN_SHARE * max(abs(local), abs(there))):
             continue
         if local_spread:
             yield f"{name}: mean {local:.4g} here, {there:.4g} in the swarm so far; other units?"

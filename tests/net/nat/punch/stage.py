@@ -13,10 +13,10 @@ from libp2p.peer.id import ID
 from libp2p.peer.peerstore import PeerStoreError
 
 from peer.core.messages import PeerId
-from peer.core.routing.hole_punching import PunchRole, Target
+from peer.core.routing.hole_punching import PunchRole, PunchTarget
 from peer.errors import NetError
 from peer.identity import Identity
-from peer.net.nat.punch import PROTOCOL, Punching
+from peer.net.nat.punch import PROTOCOL, HolePuncher
 from peer.net.transport import FaultLog, Path
 
 from .pipes import Pipe, pipe
@@ -130,10 +130,10 @@ class FakeVolley:
         self.lasts_s = 2.5
         self.path = "direct"  # of the hit
 
-    def accepting(self, peer: ID, aims: list[Target]):
+    def accepting(self, peer: ID, aims: list[PunchTarget]):
         return nullcontext()
 
-    async def fire(self, peer: ID, aims: list[Target], part: PunchRole):
+    async def fire(self, peer: ID, aims: list[PunchTarget], part: PunchRole):
         self.fired.append((trio.current_time(), [aim.endpoint.address for aim in aims], part))
         if len(self.fired) == self.hits_at:
             await self.swarm.become_direct(peer, self.path)
@@ -153,7 +153,7 @@ class Scene:
         self.transport = FakeTransport(self.swarm, me, delay_s)
         self.host = SimpleNamespace(swarm=self.swarm, agents={self.id: "x"}, on_identified=[], on_gone=[])
         self.fault_log = FaultLog("punch_test")
-        self.punching = Punching(self.transport, self.host, lambda: OWN, random.Random(1), self.fault_log)
+        self.punching = HolePuncher(self.transport, self.host, lambda: OWN, random.Random(1), self.fault_log)
         self.volley = self.punching._attempt = FakeVolley(self.swarm)  # type: ignore[assignment]
         self.run = self.punching.run
 

@@ -20,8 +20,8 @@ from peer.net.nat.punch import (
     MAX_AT_ONCE,
     MAX_BYTES,
     UNILATERAL_S,
-    Agreement,
-    Message,
+    PunchMessage,
+    PunchPlan,
     accept,
     encode,
     propose,
@@ -255,24 +255,24 @@ A, B = PeerId("a"), PeerId("b")
 OURS, OFFERED = ("/ip4/25.1.0.10/tcp/4001",), ("/ip4/25.2.0.10/udp/4001/quic-v1", "/ip6/2a00::1/tcp/4001")
 
 
-async def received(data: bytes) -> Message | None:
+async def received(data: bytes) -> PunchMessage | None:
     return await receive(Bytes(data))
 
 
 def test_a_connect_is_the_protobuf_of_the_specification():
     expected = HolePunch(type=100, ObsAddrs=[Multiaddr(address).to_bytes() for address in OFFERED]).SerializeToString()
-    assert encode(Message("connect", OFFERED)) == bytes([len(expected)]) + expected
-    assert encode(Message("sync")) == b"\x03\x08\xac\x02"
+    assert encode(PunchMessage("connect", OFFERED)) == bytes([len(expected)]) + expected
+    assert encode(PunchMessage("sync")) == b"\x03\x08\xac\x02"
 
 
 @given(st.lists(st.tuples(st.ip_addresses(v=4), st.integers(0, 65535)), max_size=MAX_READ))
 async def test_what_is_written_is_read(endpoints):
-    message = Message("connect", tuple(f"/ip4/{ip}/tcp/{port}" for ip, port in endpoints))
+    message = PunchMessage("connect", tuple(f"/ip4/{ip}/tcp/{port}" for ip, port in endpoints))
     assert await received(encode(message)) == message
 
 
 async def test_addresses_beyond_the_bound_are_not_sent():
-    assert len((await received(encode(Message("connect", OURS * 100)))).addresses) == MAX_READ
+    assert len((await received(encode(PunchMessage("connect", OURS * 100)))).addresses) == MAX_READ
 
 
 async def test_addresses_that_nobody_knows_are_left_out():
@@ -282,14 +282,14 @@ async def test_addresses_that_nobody_knows_are_left_out():
 
 async def test_messages_may_arrive_in_pieces(autojump_clock):
     one, other = pipe(A, B)
-    for i, byte in enumerate(encode(Message("connect", OFFERED * 8))):  # a length of two bytes
+    for i, byte in enumerate(encode(PunchMessage("connect", OFFERED * 8))):  # a length of two bytes
         await one.send_all(bytes([byte]))
         if i == 50:
             break
-    data = encode(Message("connect", OFFERED * 8))
+    data = encode(PunchMessage("connect", OFFERED * 8))
     assert data[0] >= 0x80
     await one.send_all(data[51:])
-    assert await receive(other) == Message("connect", OFFERED * 8)
+    assert await receive(other) == PunchMessage("connect", OFFERED * 8)
 
 
 async def test_both_begin_at_the_same_moment(autojump_clock):
@@ -299,7 +299,7 @@ async def test_both_begin_at_the_same_moment(autojump_clock):
 
     async def start() -> None:
         agreement = await propose(b, OURS)
-        assert agreement == Agreement(OFFERED, pytest.approx(0.3))
+        assert agreement == PunchPlan(OFFERED, pytest.approx(0.3))
         await trio.sleep(agreement.begin_in_s)
         began["b"] = trio.current_time()
 
@@ -325,7 +325,7 @@ async def test_the_end_of_the_stream_is_no_offence(autojump_clock):
 @pytest.mark.parametrize(
     "sent",
     [
-        encode(Message("sync")),
+        encode(PunchMessage("sync")),
         b"\x00",
         b"\x02\x08\x05",
         b"\x05hello",
@@ -333,7 +333,7 @@ async def test_the_end_of_the_stream_is_no_offence(autojump_clock):
         b"\xff\xff\x01",
         b"\xff",
         b"\x10short",
-        encode(Message("connect", OFFERED)) * 2,
+        encode(PunchMessage("connect", OFFERED)) * 2,
     ],
 )
 async def test_anything_else_is(autojump_clock, sent):
@@ -351,6 +351,6 @@ async def test_anything_else_is(autojump_clock, sent):
 
 async def test_an_answer_must_be_a_connect(autojump_clock):
     one, other = pipe(A, B)
-    await send(one, Message("sync"))
+    await send(one, PunchMessage("sync"))
     with pytest.raises(FramingError):
         await propose(other, OURS)

@@ -14,7 +14,7 @@ from multiaddr import Multiaddr
 
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import Endpoint
-from peer.core.routing.hole_punching import Budget, PunchRole
+from peer.core.routing.hole_punching import PacketBudget, PunchRole
 from peer.errors import ConfigError, NetError
 from peer.net.dialing import Dialer
 from peer.net.libp2p_host import Libp2pTransport
@@ -207,7 +207,7 @@ async def test_a_cancelled_dial_leaves_no_socket():
 async def test_a_punched_connection_frees_its_pair_of_endpoints_and_loses_nothing(nursery, two):
     """It ends by RST: the same two endpoints can connect anew at once, instead of after a minute in TIME_WAIT."""
     one, other = two
-    opener = Opener(one.tcp.source_of, Budget(), random.Random(1))
+    opener = Opener(one.tcp.source_of, PacketBudget(), random.Random(1))
     target = Endpoint("tcp", *other.listener.endpoints()[0])
     for number in (1, 2, 3):
         punched = await opener.open(target, PunchRole.CLIENT)
@@ -222,7 +222,7 @@ async def test_a_punched_connection_frees_its_pair_of_endpoints_and_loses_nothin
 
 
 async def test_an_opener_that_listens_nowhere_gives_up():
-    opener = Opener(Tcp().source_of, Budget(), random.Random(1))
+    opener = Opener(Tcp().source_of, PacketBudget(), random.Random(1))
     assert await opener.open(Endpoint("tcp", "127.0.0.1", 1), PunchRole.CLIENT) is None
 
 
@@ -259,7 +259,7 @@ class Linking:
     def is_linked(self, peer: PeerId) -> bool:
         return False
 
-    def is_lonely(self) -> bool:
+    def has_no_links(self) -> bool:
         return True
 
     def is_known(self, peer: PeerId) -> bool:

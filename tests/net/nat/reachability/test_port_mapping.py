@@ -22,12 +22,12 @@ from peer.net.nat.port_mapping import (
     RETRY_MAX_S,
     RETRY_S,
     SPREAD_S,
+    AnnouncementGroup,
     MappingError,
+    MappingRouter,
     NatPmp,
-    Place,
     PortMapper,
     PortMapping,
-    Router,
     Upnp,
     default_gateway,
     watch_router,
@@ -51,7 +51,7 @@ class Gateway:
         self.taken: set[int] = set()
         self.num_found = 0
 
-    async def find(self) -> Router:
+    async def find(self) -> MappingRouter:
         self.num_found += 1
         await self._answer()
         return self
@@ -252,7 +252,7 @@ async def test_nothing_to_map_asks_nobody(nursery, autojump_clock):
 async def test_other_interfaces_make_it_look_again_at_once(start, autojump_clock):
     world = await start()
     world.gateways[0].outer = "25.3.3.3"
-    world.mapper.look_again()
+    world.mapper.refresh()
     await trio.testing.wait_all_tasks_blocked()
     assert world.addresses[0] == "/ip4/25.3.3.3/tcp/4001"
 
@@ -460,10 +460,10 @@ ALIVE = b"NOTIFY * HTTP/1.1\r\nNTS: ssdp:alive\r\nNT: urn:schemas-upnp-org:devic
 
 
 @pytest.fixture
-def place() -> Place:
+def place() -> AnnouncementGroup:
     with socket.socket(type=socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
-        return Place("127.0.0.1", free.getsockname()[1], (b"ssdp:alive", b"InternetGatewayDevice"))
+        return AnnouncementGroup("127.0.0.1", free.getsockname()[1], (b"ssdp:alive", b"InternetGatewayDevice"))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from libp2p.crypto.keys import KeyPair
 from libp2p.peer.id import ID
 
 from peer.net.stack import quic_connection, quic_stream
-from peer.net.stack.connection import Unread
+from peer.net.stack.connection import UnreadBudget
 from peer.net.stack.quic_connection import QuicConnection
 from peer.net.stack.quic_stream import Session
 from peer.net.stack.quic_tls import QuicIdentity
@@ -58,7 +58,7 @@ class End:
         if self.make is not None and datagram[0] & 0x80:
             self.connection = self.make(datagram[6 : 6 + datagram[5]])
             self.make = None
-            self._nursery.start_soon(self.connection.keep_time)
+            self._nursery.start_soon(self.connection.run_timers)
         if self.make is None and not self.connection.is_closed:
             self.connection.receive(datagram, sender, trio.current_time())
             self.connection.settle()
@@ -97,13 +97,13 @@ class Pair:
         self.client_end.other, self.server_end.other = self.server_end, self.client_end
         self.client_session = session(1, is_client=True, limits=Limits())
         self.client_end.connection = QuicConnection(
-            self.client_end, self.client_session, Limits(), Unread(1 << 30), is_initiator=True, expected=expected
+            self.client_end, self.client_session, Limits(), UnreadBudget(1 << 30), is_initiator=True, expected=expected
         )
         self.server_end.make = lambda original: QuicConnection(
             self.server_end,
             session(2, is_client=False, limits=limits, original=original),
             limits,
-            Unread(limits.max_unread_bytes),
+            UnreadBudget(limits.max_unread_bytes),
             is_initiator=False,
             expected=None,
         )
@@ -119,7 +119,7 @@ class Pair:
     async def dial(self) -> None:
         self.client_session.connect(SERVER, trio.current_time())
         self.client.settle()
-        self.nursery.start_soon(self.client.keep_time)
+        self.nursery.start_soon(self.client.run_timers)
         await self.client.handshaken()
 
     async def serve(self) -> None:

@@ -14,7 +14,7 @@ from peer.core.messages import PeerId
 from peer.core.routing.relaying import RelayLimits
 from peer.identity import Identity
 from peer.net.stack import circuits
-from peer.net.stack.relay import Hop
+from peer.net.stack.relay import RelayServer
 from peer.net.transport import FaultLog
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 
@@ -67,7 +67,7 @@ class Stage:
         self.ips: dict[PeerId, str] = {}
         self.kept: set[PeerId] = set()
         self.fault_log = FaultLog("test")
-        self.hop = Hop(
+        self.hop = RelayServer(
             self.relay,
             limits,
             self.fault_log,

@@ -14,7 +14,7 @@ from peer.identity import Identity
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.stack import circuits
 from peer.net.stack.circuits import Reservations
-from peer.net.stack.relay import Hop
+from peer.net.stack.relay import RelayServer
 from peer.net.transport import FaultLog, Limits
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.waiting import until
@@ -88,7 +88,7 @@ async def test_traffic_moves_to_the_direct_connection_and_the_circuit_is_given_b
     await until(lambda: sorted(changes) == sorted([hidden.peer_id, dialing.peer_id]))
     new = await dialing.open_stream(hidden.peer_id, ECHO)
     assert (old.path, new.path) == ("relayed", "direct")
-    dialing.swarm.tend(trio.current_time() + 1)
+    dialing.swarm.prune_connections(trio.current_time() + 1)
     assert await say(old, b"still here") == b"still here"
     before = relay.hop.relayed_bytes
     assert await say(new, bytes(100_000)) == bytes(100_000)
@@ -101,7 +101,7 @@ async def test_traffic_moves_to_the_direct_connection_and_the_circuit_is_given_b
 
 
 def _tended(transport) -> bool:
-    transport.swarm.tend(trio.current_time() + 1)
+    transport.swarm.prune_connections(trio.current_time() + 1)
     return True
 
 
@@ -286,11 +286,11 @@ class Relay:
         self.address = f"/memory/{self.name}/p2p/{self.peer_id}"
         self.scope = trio.CancelScope()
         self.asked: list[float] = []
-        self.hop: Hop | None = None
+        self.hop: RelayServer | None = None
 
     async def run(self, *, task_status=trio.TASK_STATUS_IGNORED):
         transport = self.network.transport(self.name, self.peer_id)
-        self.hop = Hop(
+        self.hop = RelayServer(
             transport,
             LIMITS,
             FaultLog("test"),
@@ -561,6 +561,6 @@ async def test_a_reserved_connection_is_not_idle(start):
     await until(lambda: all(not c.muxed_conn.num_streams for c in relay.swarm.all_connections()))
     before = relay.connection_of(hidden.peer_id)
     relay.swarm.limits = type(relay.swarm.limits)(idle_s=0.0, keepalive_s=1e9)
-    relay.swarm.tend(trio.current_time() + 1)
+    relay.swarm.prune_connections(trio.current_time() + 1)
     await until(lambda: list(relay.connected_peers()) == [hidden.peer_id])
     assert relay.connection_of(hidden.peer_id) is before

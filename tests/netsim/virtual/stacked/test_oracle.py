@@ -11,7 +11,7 @@ from torch import nn
 from netsim.virtual.stacked.functional import FunctionalModel
 from netsim.virtual.stacked.oracle import RowBatches, StackedEvaluator, num_steps
 from netsim.virtual.stacked.perceptron import stacked_model
-from peer.train.oracles.base import MAX_JUDGED_SAMPLES, LocalEvaluator
+from peer.train.oracles.base import MAX_EVAL_SAMPLES, LocalEvaluator
 from peer.train.task import Data
 from tests.netsim.virtual.stacked.cases import (
     Labels,
@@ -263,7 +263,7 @@ def test_nobody_has_samples():
     assert made.H.tolist() == [0, 0]
 
 
-SIZES = [20, MAX_JUDGED_SAMPLES + 30, 7, 20, 700]
+SIZES = [20, MAX_EVAL_SAMPLES + 30, 7, 20, 700]
 
 
 @pytest.mark.parametrize(
@@ -275,8 +275,8 @@ def test_losses_and_scores_are_the_daemons(model, monkeypatch):
     space, x = rows_of(model, len(SIZES) * 3)
     models = x.view(len(SIZES), 3, -1)
     shards = shards_of(SIZES, 900)
-    judge = StackedEvaluator(stacked_model(Labels(), model, space), data, shards, rng(len(SIZES)))
-    loss, f1 = judge.loss(models), judge.per_class_f1(models)
+    evaluator = StackedEvaluator(stacked_model(Labels(), model, space), data, shards, rng(len(SIZES)))
+    loss, f1 = evaluator.loss(models), evaluator.per_class_f1(models)
     for row, shard in enumerate(shards):
         own = Data(data.inputs[shard], data.targets[shard])
         alone = LocalEvaluator(model, space, Labels(), own, rng(len(SIZES))(row, "samples to judge by"))
@@ -292,7 +292,7 @@ def test_losses_and_scores_are_the_daemons(model, monkeypatch):
 def test_who_has_no_sample_does_not_judge():
     model = perceptron(4, 5, 3)
     space, x = rows_of(model, 2)
-    judge = StackedEvaluator(stacked_model(Labels(), model, space), labelled(9, 4), shards_of([3, 0], 9), rng(2))
-    assert judge.loss(x[:, None]).isnan().tolist() == [[False], [True]]
-    assert judge.per_class_f1(x[:, None]).isnan().any(dim=2).tolist() == [[False], [True]]
-    assert judge.loss(x[:, None][:, :0]).shape == (2, 0)
+    evaluator = StackedEvaluator(stacked_model(Labels(), model, space), labelled(9, 4), shards_of([3, 0], 9), rng(2))
+    assert evaluator.loss(x[:, None]).isnan().tolist() == [[False], [True]]
+    assert evaluator.per_class_f1(x[:, None]).isnan().any(dim=2).tolist() == [[False], [True]]
+    assert evaluator.loss(x[:, None][:, :0]).shape == (2, 0)

@@ -15,18 +15,18 @@ import pytest
 import trio
 from libp2p.peer.id import ID
 
-from peer.core.messages import Hello, Seen
-from peer.core.routing.kademlia import TableConfig
+from peer.core.messages import Hello, OfferAck
+from peer.core.routing.kademlia import RoutingTableConfig
 from peer.core.routing.kademlia_lookup import LookupConfig
-from peer.net.content.download import Fetcher, Wanted
-from peer.net.content.protocol import ContentServer, Pace
+from peer.net.content.download import Fetcher, FetchSpec
+from peer.net.content.protocol import ContentServer, TransferDeadlines
 from peer.net.dht.dht import Dht
 from peer.net.dht.settings import DhtSettings
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.link import LinkSettings
-from peer.net.links import Links, Received
+from peer.net.links import Links, MessageReceived
 from peer.net.nat.autonat import AUTONAT, AutonatServer, DialBackLimits
-from peer.net.nat.punch import Punching
+from peer.net.nat.punch import HolePuncher
 from peer.net.stack.connection import Connection
 from peer.net.transport import Limits, inline
 from peer.store.content import ContentStore
@@ -39,9 +39,9 @@ from .wires import Wire, wires
 SWARM = bytes(32)
 DATA = hashlib.shake_256(b"model").digest(300_000)
 CHUNK = 64 * 1024
-PACE = Pace(stall_s=5.0, min_bytes_per_s=1e4)
+PACE = TransferDeadlines(stall_s=5.0, min_bytes_per_s=1e4)
 LINKS = LinkSettings(handshake_s=5.0, keepalive_s=10.0)
-DHT = DhtSettings(table=TableConfig(k=4), lookup=LookupConfig(k=4))
+DHT = DhtSettings(table=RoutingTableConfig(k=4), lookup=LookupConfig(k=4))
 DIAL_BACK = DialBackLimits()
 VICTIM_IP, FRIEND_IP = "25.0.0.1", "25.0.1.1"
 
@@ -93,12 +93,12 @@ class Member(Peer):
 
     async def _listen(self):
         async for event in self.links.events:
-            if isinstance(event, Received):
+            if isinstance(event, MessageReceived):
                 self.heard.append(event.message)
 
     async def get(self, other: Member) -> bytes:
         """Fetch the other's model, all of it every time."""
-        stored = await self.fetcher.fetch(Wanted(other.digest, durable=False), [other.peer_id])
+        stored = await self.fetcher.fetch(FetchSpec(other.digest, durable=False), [other.peer_id])
         data = stored.path.read_bytes()
         self.received.remove(other.digest)
         return data
@@ -118,7 +118,7 @@ class Victim(Member):
         self.dialed_back: list[object] = []
         self.autonat = AutonatServer(self._dial_back, faults, DIAL_BACK)
         self.transport.host.set_stream_handler(AUTONAT, self.autonat.handle)
-        self.punching = Punching(self.transport, self.transport.host, self.own_addresses, random.Random(1), faults)
+        self.punching = HolePuncher(self.transport, self.transport.host, self.own_addresses, random.Random(1), faults)
         self.dht = Dht(self.transport, random.Random(1), DHT, validators(), addresses=self.own_addresses)
         self.dht.set_mode("server")
 
@@ -192,7 +192,7 @@ class Stage:
         await stream.send_all(b"honest")
         assert await stream.receive_some(100) == b"honest"
         await stream.aclose()
-        message = Seen(next(self._count))
+        message = OfferAck(next(self._count))
         assert self.friend.links.send(self.victim.peer_id, message)
         assert await self.friend.get(self.victim) == DATA
         assert await self.victim.get(self.friend) == DATA

@@ -9,11 +9,11 @@ from dataclasses import replace
 import pytest
 import trio
 
-from peer.core.routing.kademlia import Contact, TableConfig, ip_of, position_of, position_of_peer
+from peer.core.routing.kademlia import Contact, RoutingTableConfig, ip_of, position_of, position_of_peer
 from peer.core.routing.kademlia_records import ProviderStore
 from peer.errors import NetError
 from peer.net.dht.settings import DhtSettings
-from peer.net.dht.wire import KadMessage, Kind, receive, send
+from peer.net.dht.wire import KadMessage, KadMessageType, receive, send
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.net.dht.conftest import SETTINGS, Node, Village
 
@@ -78,9 +78,9 @@ async def test_a_crowd_of_one_subnet_gets_a_few_places_in_a_routing_table(autoju
     await trio.sleep(300)
     for node in scene.honest:
         inside = [contact.peer for contact in node.dht.table if contact.peer in ids]
-        assert len(inside) <= TableConfig().max_per_subnet
+        assert len(inside) <= RoutingTableConfig().max_per_subnet
         for count in bucket_counts(node, ids):
-            assert count <= TableConfig().max_per_subnet_in_bucket
+            assert count <= RoutingTableConfig().max_per_subnet_in_bucket
         assert sum(contact.peer not in ids for contact in node.dht.table) >= 4
     await scene.honest_peers_go_on()
 
@@ -92,7 +92,7 @@ def bucket_counts(node: Node, ids: set[str]) -> list[int]:
 
 async def test_servers_without_a_place_for_each_other_do_not_ask_back_for_ever(autojump_clock, scene):
     """Two of a full subnet: each finds the other in no table, and asks back who it is, which is a question again."""
-    crowded = replace(SETTINGS, table=TableConfig(k=4, max_per_subnet=0))
+    crowded = replace(SETTINGS, table=RoutingTableConfig(k=4, max_per_subnet=0))
     await scene.begin()
     one = await scene.add("25.9.9.1", settings=crowded, joins=False)
     other = await scene.add("25.9.9.2", settings=crowded, joins=False)
@@ -115,7 +115,7 @@ async def test_a_flood_of_announcements_is_bounded_and_honest_ones_stay(autojump
             itself = Contact(attacker.id, ("/ip4/25.9.9.9/tcp/1",))
             for _ in range(8):
                 key = b"\x12\x20" + far_from(victim, rng)
-                await send(stream, KadMessage(Kind.ADD_PROVIDER, key, providers=(itself,)))
+                await send(stream, KadMessage(KadMessageType.ADD_PROVIDER, key, providers=(itself,)))
             await stream.send_eof()
             with suppress(NetError):  # beyond its share, an announcement costs the stream
                 await stream.receive_some(1)
@@ -144,8 +144,8 @@ async def test_many_who_claim_one_content_do_not_push_out_who_has_it(autojump_cl
         attacker = await scene.add(f"25.9.{number}.1", serves=False)
         stream = await attacker.transport.open_stream(victim.id, SETTINGS.protocol)
         itself = Contact(attacker.id, ("/ip4/25.9.9.9/tcp/1",))
-        await send(stream, KadMessage(Kind.ADD_PROVIDER, KEY, providers=(itself,)))
-        await send(stream, KadMessage(Kind.GET_PROVIDERS, KEY))
+        await send(stream, KadMessage(KadMessageType.ADD_PROVIDER, KEY, providers=(itself,)))
+        await send(stream, KadMessage(KadMessageType.GET_PROVIDERS, KEY))
         answer = await receive(stream)
         assert answer is not None
         assert len(answer.providers) <= SMALL["max_per_key"]

@@ -158,7 +158,7 @@ async def test_made_up_authors_drive_out_neither_the_founder_nor_each_other_diff
     """The founder is away, and its bans must outlive a thousand documents that say nothing."""
     monkeypatch.setattr(shared_state, "MAX_STRANGERS", 3)
     founder, state = Author("founder"), stage.victim.state
-    state.keeping.founders = frozenset({founder.key})
+    state.retention.founders = frozenset({founder.key})
     eve = await stage.attacker()
     made_up = [Author(f"nobody {number}") for number in range(12)]
     for number, author in enumerate(made_up):

@@ -13,40 +13,48 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from peer.config.components import why_hidden
+from peer.config.components import why_metrics_hidden
 from peer.config.swarm_file import MethodSettings, PrivacySettings, example_swarm
 from peer.learning.held_out import HeldOutMetric, _jump
-from peer.monitoring.reporting import people
-from peer.quoting import short
+from peer.monitoring.reporting import peer_rows
+from peer.quoting import short_id
 from peer.results.histograms import Histogram
 from peer.results.metrics import Sums, total
-from peer.state.held_out import AloneModel, common_figure, shared_sums, sums_in
-from peer.state.member_report import CAPABILITIES, LEAST_PAUSE_S, MAX_JUDGED, SAMPLES, Facts, pause_s, publish_facts
-from peer.state.schema import JUDGED, MAX_KEYS, Entries, Figure, Snapshot, as_text
+from peer.state.held_out import SoloModel, common_metric, shared_sums, sums_in
+from peer.state.member_report import (
+    CAPABILITIES,
+    MAX_JUDGED,
+    MIN_PAUSE_S,
+    SAMPLES,
+    MemberReport,
+    pause_s,
+    publish_report,
+)
+from peer.state.schema import CONTRIBUTION_PREFIX, MAX_KEYS, Entries, MetricValue, OfferedModel, as_text
 from peer.status.device import CommonStatus, GainStatus
 from tests.state.swarm import state_swarm, until
-from topology.registry import Piece
+from topology.registry import ComponentSpec
 
 
 async def test_others_read_what_a_daemon_tells_of_itself(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with state_swarm(tmp_path, probe_s=10.0) as swarm:
         a, b = await swarm.start("a"), await swarm.start("b")
-        now = Facts()
-        tell = partial(publish_facts, a.state, name="desk", num_members=lambda: 2, rng=random.Random(1))
-        swarm.nursery.start_soon(partial(tell, facts=lambda: now))
+        now = MemberReport()
+        tell = partial(publish_report, a.state, name="desk", num_members=lambda: 2, rng=random.Random(1))
+        swarm.nursery.start_soon(partial(tell, report=lambda: now))
         await trio.sleep(20)
         begin = trio.current_time()
-        now = Facts(3, 0.51239, float("nan"), "cpu", ("baf", Snapshot(2, 100)))
+        now = MemberReport(3, 0.51239, float("nan"), "cpu", ("baf", OfferedModel(2, 100)))
         await until(lambda: ("snapshots", "baf") in b.state.documents.entries(a.identity.public_key), within_s=10)
         assert trio.current_time() - begin < 10
-        told = people(b.membership, b.state, lambda _: "direct", 0.0).peers[1]
+        told = peer_rows(b.membership, b.state, lambda _: "direct", 0.0).peers[1]
         assert (told.name, told.state, told.path, told.round) == ("desk", "alive", "direct", 3)
         assert (told.accuracy, told.loss, told.capabilities) == (0.5124, None, ("cpu", *CAPABILITIES))
         seq = a.state.core.head(a.identity.public_key)[0]
-        await trio.sleep(10 * LEAST_PAUSE_S)
+        await trio.sleep(10 * MIN_PAUSE_S)
         assert a.state.core.head(a.identity.public_key)[0] == seq, "nothing new, nothing written"
         for round in range(600):
-            now = Facts(round, 0.5, 0.1, "cpu", (f"baf{round}", Snapshot(round, 100)))
+            now = MemberReport(round, 0.5, 0.1, "cpu", (f"baf{round}", OfferedModel(round, 100)))
             await trio.sleep(1)
         assert 5 <= a.state.core.head(a.identity.public_key)[0] - seq <= 20
         assert len([key for key in a.state.own_entries if key[0] == "snapshots"]) == 1
@@ -56,12 +64,12 @@ async def test_others_read_what_a_daemon_tells_of_itself(tmp_path: Path, autojum
 async def test_what_members_think_of_each_other_is_told_sparingly(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with state_swarm(tmp_path, probe_s=10.0) as swarm:
         a, b, c = [await swarm.start(name) for name in "abc"]
-        now = Facts(1, standings={b.identity.peer_id: 0.754, a.identity.peer_id: 1.0})
+        now = MemberReport(1, standings={b.identity.peer_id: 0.754, a.identity.peer_id: 1.0})
         swarm.nursery.start_soon(
-            partial(publish_facts, a.state, name="", facts=lambda: now, num_members=lambda: 3, rng=random.Random(1))
+            partial(publish_report, a.state, name="", report=lambda: now, num_members=lambda: 3, rng=random.Random(1))
         )
-        await trio.sleep(2 * LEAST_PAUSE_S)
-        rows = people(c.membership, c.state, lambda _: "direct", 0.0).peers
+        await trio.sleep(2 * MIN_PAUSE_S)
+        rows = peer_rows(c.membership, c.state, lambda _: "direct", 0.0).peers
         assert {row.peer: row.worth for row in rows} == {
             a.identity.peer_id: None,  # what it says of itself does not count
             b.identity.peer_id: 0.75,
@@ -69,37 +77,37 @@ async def test_what_members_think_of_each_other_is_told_sparingly(tmp_path: Path
         }
         nonsense = [-0.1, 1.01, 1e308]
         for value, whose in zip(nonsense, (a, c, a), strict=True):
-            b.state.put({("bench", f"{JUDGED}{whose.identity.peer_id}"): as_text(Figure(1, value))})
+            b.state.put({("bench", f"{CONTRIBUTION_PREFIX}{whose.identity.peer_id}"): as_text(MetricValue(1, value))})
             await trio.sleep(5)
-            rows = people(c.membership, c.state, lambda _: "direct", 0.0).peers
+            rows = peer_rows(c.membership, c.state, lambda _: "direct", 0.0).peers
             assert {row.worth for row in rows} == {None, 0.75}
         seq = a.state.core.head(a.identity.public_key)[0]
-        now = Facts(1, standings={b.identity.peer_id: 0.7512})
-        await trio.sleep(3 * LEAST_PAUSE_S)
+        now = MemberReport(1, standings={b.identity.peer_id: 0.7512})
+        await trio.sleep(3 * MIN_PAUSE_S)
         assert a.state.core.head(a.identity.public_key)[0] == seq, "a change of nothing worth mentioning"
         for round in range(2, 8):
-            now = Facts(round, 0.5, 0.1, standings={f"peer {round} {i}": 0.5 for i in range(10)})
-            await trio.sleep(2 * LEAST_PAUSE_S)
-        told = [key for _, key in a.state.own_entries if key.startswith(JUDGED)]
+            now = MemberReport(round, 0.5, 0.1, standings={f"peer {round} {i}": 0.5 for i in range(10)})
+            await trio.sleep(2 * MIN_PAUSE_S)
+        told = [key for _, key in a.state.own_entries if key.startswith(CONTRIBUTION_PREFIX)]
         assert len(told) == MAX_JUDGED
-        assert {f"{JUDGED}peer 7 {i}" for i in range(10)} < set(told)
+        assert {f"{CONTRIBUTION_PREFIX}peer 7 {i}" for i in range(10)} < set(told)
         swarm.nursery.cancel_scope.cancel()
 
 
 async def test_held_out_sums_are_told_with_the_other_figures(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with state_swarm(tmp_path, probe_s=10.0) as swarm:
         a, b = await swarm.start("a"), await swarm.start("b")
-        now = Facts(1, 0.5, held_out=Sums("mean", (18.0, 20.0)))
+        now = MemberReport(1, 0.5, held_out=Sums("mean", (18.0, 20.0)))
         swarm.nursery.start_soon(
-            partial(publish_facts, a.state, name="", facts=lambda: now, num_members=lambda: 2, rng=random.Random(1))
+            partial(publish_report, a.state, name="", report=lambda: now, num_members=lambda: 2, rng=random.Random(1))
         )
-        await trio.sleep(2 * LEAST_PAUSE_S)
+        await trio.sleep(2 * MIN_PAUSE_S)
         curve = HeldOutMetric(example_swarm(), b.state, b.membership)
         curve.look(1)
-        missing = (short(b.identity.peer_id),)
+        missing = (short_id(b.identity.peer_id),)
         assert curve.newest == CommonStatus(value=0.9, members=1, rows=20, num_missing=1, missing=missing)
-        now = Facts(2, 0.5)  # the founder has switched noise on
-        await trio.sleep(2 * LEAST_PAUSE_S)
+        now = MemberReport(2, 0.5)  # the founder has switched noise on
+        await trio.sleep(2 * MIN_PAUSE_S)
         curve.look(2)
         assert curve.newest is None
         swarm.nursery.cancel_scope.cancel()
@@ -109,11 +117,11 @@ async def test_the_gain_compares_both_models_on_the_same_rows(tmp_path: Path, au
     def right(number: float, rows: float) -> Sums:
         return Sums("mean", (number, rows))
 
-    model = AloneModel("baf", 12)
+    model = SoloModel("baf", 12)
     standings = {f"peer {i}": 0.5 for i in range(MAX_JUDGED)}
-    others = {AloneModel(f"other{i}", 1): right(1, 20) for i in range(3)}
-    facts = {
-        "a": Facts(
+    others = {SoloModel(f"other{i}", 1): right(1, 20) for i in range(3)}
+    report = {
+        "a": MemberReport(
             1,
             0.5,
             0.1,
@@ -122,38 +130,38 @@ async def test_the_gain_compares_both_models_on_the_same_rows(tmp_path: Path, au
             alone=model,
             alone_here={model: right(19, 20), **others},
         ),
-        "b": Facts(1, held_out=right(25, 30)),
-        "c": Facts(1, held_out=right(9, 10), alone_here={model: right(2, 40)}),  # its rows have changed since
+        "b": MemberReport(1, held_out=right(25, 30)),
+        "c": MemberReport(1, held_out=right(9, 10), alone_here={model: right(2, 40)}),  # its rows have changed since
     }
     async with state_swarm(tmp_path, probe_s=10.0) as swarm:
-        devices = {name: await swarm.start(name) for name in facts}
+        devices = {name: await swarm.start(name) for name in report}
         news = trio.Semaphore(0)
         for name, device in devices.items():
-            publish = partial(publish_facts, device.state, name=name, num_members=lambda: 3, rng=random.Random(1))
+            publish = partial(publish_report, device.state, name=name, num_members=lambda: 3, rng=random.Random(1))
             wait = news.acquire if name == "b" else trio.sleep_forever
-            swarm.nursery.start_soon(partial(publish, facts=partial(facts.get, name), news=wait))
-        await trio.sleep(LEAST_PAUSE_S + 5)
+            swarm.nursery.start_soon(partial(publish, report=partial(report.get, name), news=wait))
+        await trio.sleep(MIN_PAUSE_S + 5)
         metric = HeldOutMetric(example_swarm(), devices["a"].state, devices["a"].membership)
         metric.look(1)
         assert (metric.offered, metric.gain) == ([model], None), "local rows alone would hide the gain"
-        facts["b"] = facts["b"]._replace(alone_here={model: right(11, 30)})
+        report["b"] = report["b"]._replace(alone_here={model: right(11, 30)})
         news.release()
         await trio.sleep(10)
         metric.look(2)
         assert metric.gain == GainStatus(together=42 / 50, alone=30 / 50, rounds_alone=12, members=2, rows=50)
-        facts["a"] = facts["a"]._replace(held_out=None)  # as under [privacy]
-        await trio.sleep(2 * LEAST_PAUSE_S)
+        report["a"] = report["a"]._replace(held_out=None)  # as under [privacy]
+        await trio.sleep(2 * MIN_PAUSE_S)
         assert not [key for _, key in devices["a"].state.own_entries if key.startswith("alone")]
         swarm.nursery.cancel_scope.cancel()
 
 
 def test_noise_and_a_secret_merge_keep_held_out_results_on_the_device() -> None:
     swarm = example_swarm()
-    assert why_hidden(swarm) == ""
+    assert why_metrics_hidden(swarm) == ""
     noisy = msgspec.structs.replace(swarm, privacy=PrivacySettings(noise=1.0))
-    secret = msgspec.structs.replace(swarm, protocol=Piece("rounds", {"group": True, "secret": True}))
-    assert "[privacy]" in why_hidden(noisy)
-    assert "protocol.secret" in why_hidden(secret)
+    secret = msgspec.structs.replace(swarm, protocol=ComponentSpec("rounds", {"group": True, "secret": True}))
+    assert "[privacy]" in why_metrics_hidden(noisy)
+    assert "protocol.secret" in why_metrics_hidden(secret)
 
 
 def test_members_that_come_or_go_are_no_progress() -> None:
@@ -180,7 +188,7 @@ def document(sums: Sums | None, before: Entries | None = None) -> Entries:
 
 
 def figure_of(documents: Iterable[Entries]) -> CommonStatus | None:
-    return common_figure([sums for entries in documents if (sums := sums_in(entries)) is not None])
+    return common_metric([sums for entries in documents if (sums := sums_in(entries)) is not None])
 
 
 def right(right: float, rows: float) -> Sums:
@@ -195,7 +203,7 @@ def value_of(told: Iterable[Sums]) -> float:
 
 def test_the_figure_is_that_of_all_rows_together() -> None:
     told = [right(40, 50), right(9, 10), right(30, 60)]
-    members = [document(sums) for sums in told] + [{("bench", "accuracy"): as_text(Figure(1, 0.5))}]
+    members = [document(sums) for sums in told] + [{("bench", "accuracy"): as_text(MetricValue(1, 0.5))}]
     assert figure_of(members) == CommonStatus(value=79 / 120, members=3, rows=120)
     assert figure_of(members[3:]) is None
 
@@ -219,7 +227,7 @@ def test_targets_of_regression_are_compared_with_the_mean_of_all() -> None:
 def test_what_is_shared_is_written_once_and_goes_with_its_kind() -> None:
     first = document(right(40, 50))
     assert shared_sums(right(40, 50), 8, first) == {}
-    assert shared_sums(right(41, 50), 8, first) == {("bench", "held-out/mean/0"): as_text(Figure(8, 41.0))}
+    assert shared_sums(right(41, 50), 8, first) == {("bench", "held-out/mean/0"): as_text(MetricValue(8, 41.0))}
     loss = Sums("loss", (12.5, 50))
     assert document(loss, first) == document(loss)
     assert document(None, first) == {}
@@ -269,19 +277,19 @@ async def test_the_figure_weighs_online_sites_as_the_mix_does_and_names_the_miss
 ) -> None:
     settings = msgspec.structs.replace(example_swarm(), method=MethodSettings(**{"site_weights": "rows", **choice}))
     right, wrong = Histogram(100, (0, 100), (900, 0)), Histogram(100, (2, 0), (0, 18))
-    facts = {
-        "large": (100_000, Facts(1, held_out=Sums("mean", (900.0, 1000.0)), log_loss=0.2, histograms=(right,))),
-        "small": (200, Facts(1, held_out=Sums("mean", (10.0, 20.0)), log_loss=0.7, histograms=(wrong,))),
-        "starting": (0, Facts()),
+    report = {
+        "large": (100_000, MemberReport(1, held_out=Sums("mean", (900.0, 1000.0)), log_loss=0.2, histograms=(right,))),
+        "small": (200, MemberReport(1, held_out=Sums("mean", (10.0, 20.0)), log_loss=0.7, histograms=(wrong,))),
+        "starting": (0, MemberReport()),
     }
     async with state_swarm(tmp_path, probe_s=10.0) as swarm:
-        devices = {name: await swarm.start(name) for name in facts}
+        devices = {name: await swarm.start(name) for name in report}
         for name, device in devices.items():
-            rows, known = facts[name]
-            device.state.put({SAMPLES: as_text(Figure(0, rows))} if rows else {})
-            publish = partial(publish_facts, device.state, name=name, num_members=lambda: 3, rng=random.Random(1))
-            swarm.nursery.start_soon(partial(publish, facts=lambda known=known: known))
-        await trio.sleep(2 * LEAST_PAUSE_S)
+            rows, known = report[name]
+            device.state.put({SAMPLES: as_text(MetricValue(0, rows))} if rows else {})
+            publish = partial(publish_report, device.state, name=name, num_members=lambda: 3, rng=random.Random(1))
+            swarm.nursery.start_soon(partial(publish, report=lambda known=known: known))
+        await trio.sleep(2 * MIN_PAUSE_S)
         metric = HeldOutMetric(settings, devices["starting"].state, devices["starting"].membership)
         metric.look(1)
         found = metric.newest
@@ -290,5 +298,5 @@ async def test_the_figure_weighs_online_sites_as_the_mix_does_and_names_the_miss
         assert found.effective_rows == round(1 / (large_share**2 / 1000 + (1 - large_share) ** 2 / 20))
         assert found.ranked.auc.value == pytest.approx(large_share, abs=1e-4)
         loss = 0.2 * large_share + 0.7 * (1 - large_share)
-        assert list(metric.progress._figures) == [(1, pytest.approx(math.exp(-loss)))]
+        assert list(metric.progress._values) == [(1, pytest.approx(math.exp(-loss)))]
         swarm.nursery.cancel_scope.cancel()

@@ -29,13 +29,13 @@ from aggregation.param_space import ParamSpace
 from aggregation.seeding import Rng, torch_seeded
 from aggregation.store import Store
 from netsim.local_swarm import die_with_parent
-from netsim.virtual.cohort import Cohort, Pass
+from netsim.virtual.cohorts.base import Cohort, RoundLength
 from netsim.virtual.stacked.training import finite_rows
 from peer.errors import TrainerError
 from peer.train.failures import as_trainer_error
 from peer.train.oracles.base import Count, GradientOracle, PublicOfRows, PublicSamples
 
-LEAST_S = 0.1  # work that is worth forking for; forking takes about a tenth of this
+MIN_S = 0.1  # work that is worth forking for; forking takes about a tenth of this
 
 T = TypeVar("T")
 Named = dict[str, Tensor]
@@ -61,7 +61,7 @@ class Forks:
             began = time.perf_counter()
             yield work(0)
             done, self._each_s = 1, time.perf_counter() - began
-        if self._count > 1 and (total - done) * self._each_s > LEAST_S:
+        if self._count > 1 and (total - done) * self._each_s > MIN_S:
             yield from _forked(work, range(done, total), self._count)
         else:
             yield from map(work, range(done, total))
@@ -120,7 +120,7 @@ class _Trained(NamedTuple):
     buffers: Named
 
 
-class OneByOne(Cohort):
+class SequentialCohort(Cohort):
     """A `Cohort` whose oracles all use the module `model`. Each of the `processes` gets a copy of it."""
 
     def __init__(
@@ -129,7 +129,7 @@ class OneByOne(Cohort):
         space: ParamSpace,
         oracle_of: OracleOf,
         shares: Sequence[Tensor],
-        each_round: Pass,
+        each_round: RoundLength,
         *,
         processes: int = 1,
     ) -> None:
@@ -143,7 +143,7 @@ class OneByOne(Cohort):
     def private_of(self, peer: int) -> Mapping[str, Tensor]:
         return self._buffers.of(peer)
 
-    def know_private(self, peer: int, state: Mapping[str, Tensor]) -> None:
+    def set_private_state(self, peer: int, state: Mapping[str, Tensor]) -> None:
         self._buffers.keep(peer, {**self._buffers.of(None), **state})
 
     def train(
@@ -173,15 +173,15 @@ class OneByOne(Cohort):
         oracle.end_round()
         return _Trained(st if bool(finite_rows(st["x"])[0]) else None, loss, self._buffers.copied())
 
-    def judge(self, peers: Sequence[int], rng: Rng) -> Evaluator:
+    def evaluator(self, peers: Sequence[int], rng: Rng) -> Evaluator:
 
-        def judge_of(row: int) -> Evaluator | None:
+        def evaluator_of(row: int) -> Evaluator | None:
             if not self.num_samples(peers[row]):
                 return None
             self._buffers.load(self._buffers.of(peers[row]))
-            return self._oracle_of(self._shares[peers[row]]).judge(rng(row, "samples to judge by"))
+            return self._oracle_of(self._shares[peers[row]]).evaluator(rng(row, "samples to judge by"))
 
-        return _RowEvaluators(judge_of)
+        return _RowEvaluators(evaluator_of)
 
     def public(self, peers: Sequence[int]) -> Public | None:
         public_of = self.public_of
@@ -222,17 +222,17 @@ class OneByOne(Cohort):
 class _RowEvaluators:
     """An `Evaluator` with a separate evaluator for each row. Rows without one get NaN."""
 
-    def __init__(self, judge_of: Callable[[int], Evaluator | None]) -> None:
-        self._judge_of = judge_of
+    def __init__(self, evaluator_of: Callable[[int], Evaluator | None]) -> None:
+        self._evaluator_of = evaluator_of
 
     def loss(self, models: Tensor) -> Tensor:
-        return self._each(models, lambda judge, own: judge.loss(own))
+        return self._each(models, lambda evaluator, own: evaluator.loss(own))
 
     def per_class_f1(self, models: Tensor) -> Tensor:
-        return self._each(models, lambda judge, own: judge.per_class_f1(own))
+        return self._each(models, lambda evaluator, own: evaluator.per_class_f1(own))
 
     def held_out_losses(self, models: Tensor) -> Tensor:
-        found = self._each(models, lambda judge, own: cast(HeldOutEvaluator, judge).held_out_losses(own))
+        found = self._each(models, lambda evaluator, own: cast(HeldOutEvaluator, evaluator).held_out_losses(own))
         return (
             found if found.shape[1] > models.shape[1] else found.new_full((len(models), models.shape[1] + 1), torch.nan)
         )
@@ -240,8 +240,8 @@ class _RowEvaluators:
     def _each(self, models: Tensor, look: Callable[[Evaluator, Tensor], Tensor]) -> Tensor:
         found = {}
         for row in range(len(models) if models.shape[1] else 0):
-            if (judge := self._judge_of(row)) is not None:
-                found[row] = look(judge, models[row : row + 1])[0]
+            if (evaluator := self._evaluator_of(row)) is not None:
+                found[row] = look(evaluator, models[row : row + 1])[0]
         shape = next(iter(found.values())).shape if found else models.shape[1:2]
         scores = torch.full((len(models), *shape), torch.nan, dtype=torch.float64)
         for row, score in found.items():

@@ -28,15 +28,23 @@ from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.store import Store
 from netsim.scenario.reading import entries
 from netsim.scenario.scenario_file import SplitSettings
+from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.stacked.model import StackedModel
 from netsim.virtual.stacked.oracle import StackedEvaluator, StackedOracle, num_steps
 from netsim.virtual.stacked.training import train_rows
-from netsim.virtual.user_metrics import UserMetrics
 from peer.config.peer_file import DataSettings
 from peer.errors import ConfigError
-from peer.train.data.loaders import moved
+from peer.train.data.loaders import to_device
 from peer.train.data.partition import Indices, Labels
-from peer.train.data.splits import Sets, held_out_mask, is_indexable, labels_of, parted, split_data, unwrapped
+from peer.train.data.splits import (
+    LocalSets,
+    held_out_mask,
+    is_indexable,
+    labels_of,
+    split_data,
+    split_held_out,
+    unwrapped,
+)
 from peer.train.local_task import LocalTask
 from peer.train.oracles.base import PublicOfRows, PublicSamples
 from peer.train.task import Data
@@ -45,7 +53,7 @@ from peer.train.trainer.prototypes import ClassSums, ClassSumsOfRows
 PLAIN = ("answers", "collate")  # a task that overrides one of these cannot have its samples read as tensors
 
 
-class Listed(NamedTuple):
+class DeviceData(NamedTuple):
     """The data settings of a real device: `data.path`, if any, and the numbers for `data.samples`."""
 
     path: Path | None
@@ -65,7 +73,7 @@ class _Joined(ConcatDataset[Any]):
         return at_once([place - begin for place in places])
 
 
-class OwnSet:
+class UserDataset:
     """The samples of the files in `data.path`. Raises `ConfigError` if they cannot be split.
 
     `free` has the numbers of the training samples. `test` is the set on which all models are measured.
@@ -127,28 +135,28 @@ class OwnSet:
         """The file of each free sample, or None if there is only one file."""
         return np.repeat(np.arange(len(self._files)), self._sizes)[self.free] if len(self._files) > 1 else None
 
-    def listed(self, share: Tensor) -> Listed:
+    def listed(self, share: Tensor) -> DeviceData:
         """Return the settings of a real device that trains on `share` and holds out the common samples.
 
         Raises `ConfigError` if the samples are in several files, because a device reads only one.
         """
         if not len(share):
-            return Listed(self._files[0], share)
+            return DeviceData(self._files[0], share)
         ends = np.cumsum(self._sizes)
         files = np.unique(np.searchsorted(ends, share.numpy(), side="right"))
         if len(files) > 1:
             raise ConfigError(f"peers.count: each daemon reads one file of data.path: write {len(self._files)}")
         begin, end = ends[files[0]] - self._sizes[files[0]], ends[files[0]]
         held_out = np.flatnonzero(self._is_held_out[begin:end])
-        return Listed(self._files[files[0]], torch.cat([share - begin, torch.from_numpy(held_out)]))
+        return DeviceData(self._files[files[0]], torch.cat([share - begin, torch.from_numpy(held_out)]))
 
-    def of(self, share: Tensor) -> Sets:
+    def of(self, share: Tensor) -> LocalSets:
         """Return the sets of a device with the samples `share` (int64) and no local test data."""
         if not self._task.needs_unseen or not len(share):
-            return Sets(Subset(self._samples, share.tolist()), None, self._loader)
+            return LocalSets(Subset(self._samples, share.tolist()), None, self._loader)
         own = np.concatenate([share.numpy(), np.flatnonzero(self._is_held_out)])
-        train, unseen = parted(self._samples, own, self._is_unseen[own])
-        return Sets(train, None, self._loader, unseen)
+        train, unseen = split_held_out(self._samples, own, self._is_unseen[own])
+        return LocalSets(train, None, self._loader, unseen)
 
     def keep_tests(self, chosen: Tensor) -> None:
         """Reduce the test set to these samples."""
@@ -183,11 +191,11 @@ def _in_tensors(samples: Any) -> Data | None:
         whole, places = _in_tensors(samples.dataset), torch.as_tensor(samples.indices, dtype=torch.int64)
         return None if whole is None else Data(whole.inputs[places], whole.targets[places])
     if type(samples) is TensorDataset and len(samples.tensors) == 2:
-        return Data(*moved(samples.tensors, torch.device("cpu")))
+        return Data(*to_device(samples.tensors, torch.device("cpu")))
     return None
 
 
-class Pass(NamedTuple):
+class RoundLength(NamedTuple):
     """The length of a round of local steps: `steps` batches, or `epochs` epochs if `steps` is 0."""
 
     batch_size: int
@@ -201,20 +209,20 @@ class Cohort(ABC):
     `shares[i]` has the indices of peer i's samples in the training set. It is empty for a peer without data.
     """
 
-    own_set: OwnSet | None = None
+    own_set: UserDataset | None = None
     """The source of the samples, if they are in files."""
     label_counts: Sequence[dict[int, int]] = ()
     """The number of each peer's samples by label, if the labels were read."""
     user_metrics: UserMetrics | None = None
     """The functions of `measure.metrics`, if it is set."""
-    own_first: Callable[[str], Tensor] | None = None
+    own_first_model: Callable[[str], Tensor] | None = None
     """Returns the initial model [D] for a peer's name. None if all peers start from the common one."""
     public_of: Callable[[int], PublicSamples] | None = None
     """Returns a peer's outputs on the public samples, if the algorithm needs them."""
     sums_of: Callable[[int], ClassSums] | None = None
     """Returns the sums of a peer's embeddings, if the algorithm needs them."""
 
-    def __init__(self, space: ParamSpace, first: Tensor, shares: Sequence[Tensor], each_round: Pass) -> None:
+    def __init__(self, space: ParamSpace, first: Tensor, shares: Sequence[Tensor], each_round: RoundLength) -> None:
         self.space = space
         self._first = first
         self._shares = shares
@@ -222,9 +230,9 @@ class Cohort(ABC):
 
     def first_models(self, names: Sequence[str]) -> Tensor:
         """Return the initial models of these peers, [len(names), D]."""
-        if self.own_first is None:
+        if self.own_first_model is None:
             return self._first.repeat(len(names), 1)
-        return torch.stack([self.own_first(name) for name in names])
+        return torch.stack([self.own_first_model(name) for name in names])
 
     def samples_of(self, peer: int) -> Tensor:
         """Return the sorted indices of the peer's samples in the training set, int64 [N]."""
@@ -234,10 +242,10 @@ class Cohort(ABC):
         """Return the names of the files with the peer's samples, if the set was split by file."""
         return [] if self.own_set is None else self.own_set.files_of(self._shares[peer])
 
-    def listed(self, peer: int) -> Listed:
+    def listed(self, peer: int) -> DeviceData:
         """Return the data settings of a real device with the peer's samples."""
         share = self._shares[peer]
-        return Listed(None, share) if self.own_set is None else self.own_set.listed(share)
+        return DeviceData(None, share) if self.own_set is None else self.own_set.listed(share)
 
     @property
     def batch_size(self) -> int:
@@ -255,7 +263,7 @@ class Cohort(ABC):
         """Return the buffers of a peer's model that it does not exchange."""
         return {}
 
-    def know_private(self, peer: int, state: Mapping[str, Tensor]) -> None:  # noqa: B027  most cohorts have none
+    def set_private_state(self, peer: int, state: Mapping[str, Tensor]) -> None:  # noqa: B027  most cohorts have none
         """Store the parts of a real device's model that it does not exchange."""
 
     @abstractmethod
@@ -268,7 +276,7 @@ class Cohort(ABC):
         """
 
     @abstractmethod
-    def judge(self, peers: Sequence[int], rng: Rng) -> Evaluator:
+    def evaluator(self, peers: Sequence[int], rng: Rng) -> Evaluator:
         """Return an evaluator on the peers' local data, for mixing rules that use losses."""
 
     def public(self, peers: Sequence[int]) -> Public | None:
@@ -296,7 +304,7 @@ class StackedCohort(Cohort):
         test_set: Data,
         first: Tensor,
         shares: Sequence[Tensor],
-        each_round: Pass,
+        each_round: RoundLength,
         *,
         threads: int = 1,
     ) -> None:
@@ -326,7 +334,7 @@ class StackedCohort(Cohort):
         loss_B = train_rows(method, st, torch.arange(len(peers)), H, oracle_of, ctx.rows, threads=self._threads)
         return np.asarray(loss_B.numpy())
 
-    def judge(self, peers: Sequence[int], rng: Rng) -> StackedEvaluator:
+    def evaluator(self, peers: Sequence[int], rng: Rng) -> StackedEvaluator:
         return StackedEvaluator(self.model, self.train_set, [self._shares[peer] for peer in peers], rng)
 
     def metric(self, x_BD: Tensor, peers: Sequence[int] | None = None) -> Tensor:  # noqa: ARG002  all rows are alike

@@ -58,7 +58,7 @@ class Measurable(Protocol):
 
 
 class Reports(Protocol):
-    """Receives the models at the two measured points of a round. `probe.Probe` describes the members."""
+    """Receives the models at the two measured points of a round. `probe.ModelProbe` describes the members."""
 
     peers: frozenset[int]
     has_trained: bool
@@ -71,7 +71,7 @@ class Reports(Protocol):
     def mixed(self, peers: Sequence[int], rounds: Sequence[int | None], x_BD: Tensor) -> None: ...
 
 
-class Learning(Measurable, Protocol):
+class RoundModels(Measurable, Protocol):
     """The models of peers 0 .. n − 1 under `rounds` and `modest`. The calls for one peer are in time order."""
 
     model_bytes: int  # the largest size of a snapshot on the wire

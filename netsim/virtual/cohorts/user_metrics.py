@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import torch_seeded
 from peer.errors import ConfigError
-from peer.train.data.loaders import moved
+from peer.train.data.loaders import to_device
 from peer.train.failures import describe_error
-from peer.train.team.running import run_team_file
+from peer.train.team.running import run_user_file
 
 KEY = "measure.metrics"
 
@@ -34,10 +34,10 @@ class UserMetrics:
     def __init__(self, path: str, model: nn.Module, space: ParamSpace, batch: Any) -> None:
         self._model, self._space = copy.deepcopy(model), space
         self._device = next(model.parameters()).device
-        self._batch = moved(batch, self._device)
+        self._batch = to_device(batch, self._device)
         try:
             with torch_seeded(0, self._device):
-                module = run_team_file(Path(path), "")
+                module = run_user_file(Path(path), "")
         except Exception as error:
             raise ConfigError(f"{KEY}: {describe_error(error)}") from error
         self._functions: dict[str, Callable[[nn.Module, Any], Any]] = {

@@ -20,12 +20,12 @@ from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.selectors import registry as selectors
 from netsim.scenario.data_by_node import files_by_name, partition_of
 from netsim.scenario.scenario_file import Scenario, SplitSettings
-from netsim.virtual.cohort import Cohort, OwnSet, Pass, StackedCohort
-from netsim.virtual.one_by_one import OneByOne
+from netsim.virtual.cohorts.base import Cohort, RoundLength, StackedCohort, UserDataset
+from netsim.virtual.cohorts.sequential import SequentialCohort
+from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.population import Population
 from netsim.virtual.stacked.model import PairTask, StackedModel, can_measure
-from netsim.virtual.stacked.perceptron import can_stack, pays_off, stacked_model
-from netsim.virtual.user_metrics import UserMetrics
+from netsim.virtual.stacked.perceptron import can_stack, is_stacking_faster, stacked_model
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.errors import ConfigError
 from peer.train.client.settings import TrainConfig
@@ -173,7 +173,7 @@ def cohort_of(
     cohort = builder.of_files(task) if isinstance(task, LocalTask) else builder.of_public_set(task)
     if scenario.method.first_weights == "own":
         [common] = cohort.first_models([""])
-        cohort.own_first = partial(builder.own_first, task, cohort.space, common)
+        cohort.own_first_model = partial(builder.own_first_model, task, cohort.space, common)
     return cohort
 
 
@@ -238,7 +238,7 @@ class _CohortBuilder:
             own = Data(train.inputs[share], train.targets[share])
             return ModelOracle(model, space, task, own, _ignore, test=test, config=config)
 
-        return OneByOne(model, space, oracle_of, shares, each_round, processes=self.threads)
+        return SequentialCohort(model, space, oracle_of, shares, each_round, processes=self.threads)
 
     @property
     def _public_size(self) -> tuple[int, int] | None:
@@ -259,7 +259,7 @@ class _CohortBuilder:
         """Split the data set in `data.path`."""
         data, partition = self.scenario.data, partition_of(self.scenario)
         with self._seeded("data"):
-            own = OwnSet(task, data, is_by_file=partition is not None and partition.names_files)
+            own = UserDataset(task, data, is_by_file=partition is not None and partition.names_files)
         model, space = self._model_of(task)
         is_by_label = data.how in ("dirichlet", "shards") or any(one.labels for one in self.scenario.peers.classes)
         is_by_label |= self.scenario.topology.sampler.name == "affinity"
@@ -292,7 +292,7 @@ class _CohortBuilder:
         return cohort
 
     def _of_own_set(
-        self, own: OwnSet, shares: list[Tensor], task: LocalTask, model: nn.Module, space: ParamSpace
+        self, own: UserDataset, shares: list[Tensor], task: LocalTask, model: nn.Module, space: ParamSpace
     ) -> Cohort:
         if (chosen := self._tested(own.num_tests)) is not None:
             own.keep_tests(chosen)
@@ -312,9 +312,9 @@ class _CohortBuilder:
             return LocalOracle(model, space, task, own.of(share), own.test, config, device, _ignore)
 
         lasting = cache(oracle_of) if task.evaluated_at_once else oracle_of  # those oracles keep batches and statistics
-        return OneByOne(model, space, lasting, shares, each_round, processes=self.threads)
+        return SequentialCohort(model, space, lasting, shares, each_round, processes=self.threads)
 
-    def own_first(self, task: Task | LocalTask, space: ParamSpace, common: Tensor, name: str) -> Tensor:
+    def own_first_model(self, task: Task | LocalTask, space: ParamSpace, common: Tensor, name: str) -> Tensor:
         """Return the `common` initial model [D] with its trained weights drawn again for the peer `name`."""
         first = common.clone()
         with self._seeded("model", name):
@@ -354,9 +354,9 @@ class _CohortBuilder:
         generator = torch.Generator().manual_seed(derived_seed(self.seed, self.swarm, "", 0, "test samples"))
         return torch.randperm(count, generator=generator)[:wanted].sort().values
 
-    def _pass(self, batch_size: int | None) -> Pass:
+    def _pass(self, batch_size: int | None) -> RoundLength:
         method = self.scenario.method
-        return Pass(batch_size or method.batch_size, method.local_epochs, method.local_steps)
+        return RoundLength(batch_size or method.batch_size, method.local_epochs, method.local_steps)
 
     def _trainer_config(self, num_tests: int) -> TrainConfig:
         """Return the configuration of the trainer's oracles."""
@@ -399,7 +399,7 @@ def _stacked(task: Task | PairTask, model: nn.Module, space: ParamSpace, data: D
     stacked = stacked_model(task, model, space)
     # Other models are always stacked, so that their results stay the same to the bit.
     has_choice = stacked.moves or isinstance(task, PairTask | DatasetTask)
-    if (has_choice and not pays_off(stacked, model)) or not can_stack(task, stacked, model, data):
+    if (has_choice and not is_stacking_faster(stacked, model)) or not can_stack(task, stacked, model, data):
         return None
     is_measured = not isinstance(task, PairTask) or can_measure(stacked, space.flatten(model), data)
     return stacked if is_measured else None
