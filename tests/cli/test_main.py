@@ -47,7 +47,7 @@ def test_help_of_each_command_imports_nothing_heavy() -> None:
 def test_status_imports_nothing_heavy(tmp_path: Path) -> None:
     (tmp_path / "peer.toml").touch()
     program = (
-        "import msgspec, peer.status.device; from peer.cli.main import exit_code_of;"
+        "import msgspec, peer.control.client; from peer.cli.main import exit_code_of;"
         "from tests.control.a_status import a_status;"
         "peer.control.client.http_get = lambda *_: msgspec.json.encode(a_status());"
         f"assert exit_code_of(['status', {str(tmp_path)!r}]) == 0"

@@ -41,7 +41,7 @@ def device(says: Says, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 def asked(device: Path, monkeypatch: pytest.MonkeyPatch, *answers: str, trust: str = "") -> PeerFile:
     """Go through the question on a terminal, with these answers."""
     left = list(answers)
-    monkeypatch.setattr("peer.cli.terminal.is_terminal", lambda: bool(answers))
+    monkeypatch.setattr("peer.cli.consent.is_terminal", lambda: bool(answers))
     monkeypatch.setattr("click.prompt", lambda *_args, **_options: left.pop(0))
     peer = with_consent(peer_file_in(device), read_swarm_file(device / "swarm.toml"), device, trust)
     assert not left, "each answer was asked for"

@@ -98,7 +98,7 @@ def test_what_differs_from_the_defaults_is_written_live(tmp_path: Path) -> None:
         control=ControlSettings(http="[::1]:0"),
     )
     read = read_peer_file(written(tmp_path, peer_toml(peer)))
-    assert (read.net, read.swarm.bootstrap, read.control.http) == (peer.net, peer.swarm.bootstrap, peer.control.server)
+    assert (read.net, read.swarm.bootstrap, read.control.http) == (peer.net, peer.swarm.bootstrap, peer.control.http)
 
 
 def test_the_swarm_template_is_the_example(tmp_path: Path) -> None:

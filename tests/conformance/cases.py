@@ -84,7 +84,7 @@ class Case:
     meta: Meta
     ctx: Ctx
 
-    def hood(self):
+    def neighbourhood(self):
         return Neighbourhood.dense(self.own, self.v, self.meta)
 
     def single(self, b):

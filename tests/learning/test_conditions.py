@@ -94,7 +94,7 @@ def test_answers_of_the_system_bus(monkeypatch: pytest.MonkeyPatch) -> None:
     def run(command: list[str], **_: object) -> object:
         return type("Answer", (), {"stdout": said[command[-1]] + "\n"})
 
-    monkeypatch.setattr(pauses.subprocess, "run", run)
+    monkeypatch.setattr(conditions.subprocess, "run", run)
     seen = read_machine_state(WhenSettings(metered=False, idle_min=1))
     assert seen.is_metered
     assert seen.idle_s is not None

@@ -99,7 +99,7 @@ async def test_a_device_that_trained_alone_shows_its_gain_also_after_a_restart(
         (metrics_history, "LOOK_S"),
         (node_gain, "LOOK_S"),
         (member_report, "LOOK_S"),
-        (member_report, "LEAST_PAUSE_S"),
+        (member_report, "MIN_PAUSE_S"),
     ):
         monkeypatch.setattr(module, name, 0.1)
     monkeypatch.setattr(member_report, "ENTRIES_PER_S", 100.0)

@@ -90,7 +90,7 @@ class ScriptedExecutor:
         self.value += 1.0
         return self._written()
 
-    async def snapshot(self) -> SnapshotWritten:
+    async def write_snapshot(self) -> SnapshotWritten:
         self._enter("snapshot")
         return self._written()
 
@@ -100,7 +100,7 @@ class ScriptedExecutor:
         path.write_bytes(data)
         return SnapshotWritten(path, hashlib.sha256(data).digest(), 4, 1, loss=0.0, accuracy=0.5)
 
-    async def admit(self, path: Path, manifest: Manifest | None = None) -> SnapshotVerdict:
+    async def check_snapshot(self, path: Path, manifest: Manifest | None = None) -> SnapshotVerdict:
         assert not self.is_busy, "executor calls come one at a time"
         self._enter("admit")
         if manifest is None:
@@ -129,7 +129,7 @@ class ScriptedExecutor:
         self.value = struct.unpack("<f", path.read_bytes())[0]
         return await self.train(round)
 
-    async def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> SnapshotWritten:
+    async def average_models(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> SnapshotWritten:
         self._enter("average")
         values = [struct.unpack("<f", path.read_bytes())[0] for path in paths]
         return self._written(statistics.fmean(values, weights or None))

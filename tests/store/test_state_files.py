@@ -133,7 +133,7 @@ def test_largest_sequence_number_fits_the_wire_format(tmp_path: Path) -> None:
 HOLDER = """
 import sys, time
 from pathlib import Path
-from peer.store.state_files import only_one_daemon
+from peer.store.ownership import only_one_daemon
 with only_one_daemon(Path(sys.argv[1]), "store.folder"):
     print("held", flush=True)
     sys.stdin.read()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from peer.train.trainer import learner
+from peer.train.trainer import pace
 
 
 class RestingClock:
-    """What `peer.train.trainer.learner` asks of the module `time`."""
+    """What `peer.train.trainer.pace` asks of the module `time`."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -23,5 +23,5 @@ class RestingClock:
 @pytest.fixture
 def resting(monkeypatch: pytest.MonkeyPatch) -> RestingClock:
     made = RestingClock()
-    monkeypatch.setattr(learner, "time", made)
+    monkeypatch.setattr(pace, "time", made)
     return made

@@ -150,7 +150,6 @@ def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> N
 
         with tempfile.TemporaryDirectory(prefix="murmuration-") as empty:
             rehearsal = DryRunTrainer(_config(device, Path(empty)), on_progress=lambda stage, *_: on_step(stage, 0.0))
-            rehearsal.open()
             message = rehearsal.message()
             samples = rehearsal.samples(message, MAX_SAMPLES)
             subject = AuditedModel(*rehearsal.model(), is_private=device.swarm.privacy.is_on)

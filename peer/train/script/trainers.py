@@ -21,7 +21,7 @@ from dataclasses import replace
 from enum import IntEnum
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, Unpack, runtime_checkable
 
 import torch
 import torch.distributed as dist
@@ -52,11 +52,12 @@ from peer.train.models.layout import space_of, unfreezable_parameters
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import FrozenMonitor, named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ProgressHook, ignore
-from peer.train.team.plugins import run_plugins
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
 from peer.train.trainer.events import EventTrainer, PairTrainer, PushTrainer
 from peer.train.trainer.kinds import trainer_kind
+from peer.train.trainer.learner import TrainerOptions
 from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_method, load_extensions
 from peer.train.trainer.slices import SlicedWork
 from peer.train.trainer.stream import StreamTrainer
 
@@ -262,16 +263,17 @@ class ScriptTrainer(Trainer):
     `on_checkpoint()` is called with each checkpoint, so that the script's state can be saved too.
     """
 
-    _has_own_model = False
-    _frozen_space: ParamSpace | None = None  # the layout that the script had without `unfreezes=True`
-    has_loop_ended = False
-
-    def __init__(
-        self, config: TrainConfig, script: Script, *, on_progress: ProgressHook, on_notice: NoticeHook
-    ) -> None:
-        super().__init__(config, on_progress=on_progress, on_notice=on_notice)
-        self._script = script
+    def __init__(self, config: TrainConfig, script: Script, **options: Unpack[TrainerOptions]) -> None:
         self.on_checkpoint: Callable[[], None] = lambda: None
+        self.has_loop_ended = False
+        self._script = script
+        self._before: TrainerState | None = None  # a copy of the state before the script's steps of this round
+        super().__init__(config, **options)
+
+    @property
+    def _loop(self) -> ScriptLoop:
+        assert isinstance(self._oracle, ScriptLoop)
+        return self._oracle
 
     @property
     def _steps_per_round(self) -> int:
@@ -365,7 +367,7 @@ class ScriptTrainer(Trainer):
     def drop(self) -> None:
         """Undo the script's steps of this round."""
         self._checkpoints.wait()  # the checkpoint thread may still read `_before`
-        self._state.restore(self._before)
+        self._state.restore(self._before_steps())
 
     def show(self) -> None:
         """Load the trainer's current model into the script's model."""
@@ -387,23 +389,6 @@ class ScriptTrainer(Trainer):
     def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> SnapshotWritten:  # noqa: ARG002  see `begin`
         return self.train(round, site)
 
-    def _prepare(self) -> None:
-        run_plugins(self._config.plugins)
-        self._device = next(self._script.model.parameters()).device
-        self._speed_up_mixing()
-
-    def _new_model(self) -> nn.Module:
-        return self._script.model
-
-    def _space_of(self, model: nn.Module) -> ParamSpace:
-        config, unfreezes = self._config, self._script.unfreezes
-        if unfreezes is None and config.layout == "written":
-            unfreezes = False
-        thawing = unfreezable_parameters(model, unfreezes)
-        if unfreezes and thawing and any(parameter.requires_grad for parameter in model.parameters()):
-            self._frozen_space = space_of(model, config)
-        return space_of(model, config, thawing)
-
     def _new_watch(self) -> FrozenMonitor:
         script = self._script
         return self._watch_on(script.model if script.original is None else script.original, UNFREEZES)
@@ -422,9 +407,10 @@ class ScriptTrainer(Trainer):
         try:
             return super()._resume()
         except TrainerError:
-            if self._frozen_space is None:
+            if not self._may_have_been_frozen():
                 raise
-        space, model = self._frozen_space, self._model
+        model = self._model
+        space = space_of(model, self._config)
         saving = CheckpointWriter(self._config, space.space_hash, on_progress=ignore, on_notice=self._on_notice)
         snapshot = saving.newest()
         if snapshot is None:
@@ -438,12 +424,19 @@ class ScriptTrainer(Trainer):
         self._init_state(before.round)
         return True
 
-    def _make_oracle(self) -> GradientOracle:
-        self._loop = ScriptLoop(self._script, self._space, self._config.batch_size, self._on_progress)
-        self._method = replace(self._method, step=self._loop)
-        return self._loop
+    def _may_have_been_frozen(self) -> bool:
+        """Return whether the script had another layout before it got `unfreezes=True`."""
+        if not self._script.unfreezes or not unfreezable_parameters(self._model, True):
+            return False
+        return any(parameter.requires_grad for parameter in self._model.parameters())
+
+    def _load_data(self) -> LoadedData:
+        loop = ScriptLoop(self._script, self._space, self._config.batch_size, self._on_progress)
+        self._method = replace(self._method, step=loop)
+        return LoadedData(loop)
 
     def _before_steps(self) -> TrainerState:
+        assert self._before is not None, "`begin` came before"
         return self._before
 
 
@@ -521,9 +514,11 @@ class ScriptPushTrainer(ScriptEventTrainer, PushTrainer):
 class ScriptStreamTrainer(ScriptTrainer, StreamTrainer):
     """A script whose device sends differences of its model."""
 
-    def _build_model(self) -> None:
-        super()._build_model()
-        self._first = self._x.clone()
+    def __init__(self, config: TrainConfig, script: Script, **options: Unpack[TrainerOptions]) -> None:
+        setup = options["setup"]
+        assert setup is not None
+        self._first = setup.space.flatten(setup.model, out=torch.empty(setup.space.width))
+        super().__init__(config, script, **options)
 
     def _initial(self) -> Tensor:
         return self._first
@@ -540,5 +535,18 @@ _KINDS: dict[type[Trainer], type[ScriptTrainer]] = {
 def new_script_trainer(
     config: TrainConfig, script: Script, *, on_progress: ProgressHook, on_notice: NoticeHook
 ) -> ScriptTrainer:
-    """Return an unopened trainer whose local steps run in `script`."""
-    return _KINDS[trainer_kind(config)](config, script, on_progress=on_progress, on_notice=on_notice)
+    """Return a trainer whose local steps run in `script`."""
+    load_extensions(config, on_notice)
+    unfreezes = script.unfreezes
+    if unfreezes is None and config.layout == "written":
+        unfreezes = False
+    setup = Setup(
+        device=next(script.model.parameters()).device,
+        task=None,
+        method=build_method(config),
+        attacker=build_attacker(config),
+        model=script.model,
+        space=space_of(script.model, config, unfreezable_parameters(script.model, unfreezes)),
+    )
+    kind = _KINDS[trainer_kind(config)]
+    return kind(config, script, on_progress=on_progress, on_notice=on_notice, setup=setup)

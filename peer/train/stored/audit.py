@@ -32,6 +32,7 @@ from peer.train.stored.model import as_local
 from peer.train.tasks.table.model import Blend, ColumnEncoder
 from peer.train.tasks.table.network import NetworkBlend
 from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.setup import share_of_public_set
 
 
 class ObservedUpdate(NamedTuple):
@@ -55,7 +56,7 @@ class AuditSamples(NamedTuple):
 class DryRunTrainer(Trainer):
     """Runs one round to find the message that a device would send next, with codec, selector and noise.
 
-    It works in a separate folder, on a copy of the device's newest checkpoint. Call `open` first.
+    It works in a separate folder, on a copy of the device's newest checkpoint.
     """
 
     def message(self) -> ObservedUpdate:
@@ -77,8 +78,9 @@ class DryRunTrainer(Trainer):
         seen = self._numbers(message)
         some = seen[torch.linspace(0, len(seen) - 1, min(most, len(seen))).long()]
         task = self._task
+        assert task is not None
         if not isinstance(task, LocalTask):
-            train, test = self._public_sets(task)
+            train, test = share_of_public_set(self._setup, task, self._config)
             return AuditSamples((train.inputs[some].cpu(), train.targets[some].cpu()), len(seen), (test.inputs.cpu(),))
         sets = split_data(task, self._config.data, self._config.folder)
         if not is_indexable(sets.train):
@@ -91,6 +93,7 @@ class DryRunTrainer(Trainer):
 
     def model(self) -> tuple[nn.Module, ParamSpace, LocalTask]:
         """Return the model in evaluation mode on the CPU, its layout and its task. Do not train after this."""
+        assert self._task is not None
         return self._model.cpu().eval(), self._space, as_local(self._task, self._config.task.name)
 
     def _is_merging(self, round: int) -> bool:  # noqa: ARG002  an audit needs local steps, even after the last round

@@ -14,12 +14,14 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Unpack
 
 import msgspec
 import safetensors.torch
 import torch
 from torch import Tensor
 
+from aggregation.algorithms import Algorithm
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.push_sum import PushSum
 from aggregation.errors import PacketError
@@ -44,8 +46,10 @@ from peer.train.client.requests import (
     TrainerAck,
     TrainerOpened,
 )
+from peer.train.client.settings import TrainConfig
 from peer.train.tensors import map_packet, norm, packet_layout, tensor_file
 from peer.train.trainer.checkpoint import heartbeats
+from peer.train.trainer.learner import TrainerOptions
 from peer.train.trainer.slices import SlicedTrainer
 from topology.registry import ComponentSpec
 
@@ -60,18 +64,18 @@ class EventTrainer(SlicedTrainer):
     Before each event, the algorithm advances by the time since the previous event.
     """
 
-    _at: float | None = None
-
-    def open(self) -> TrainerOpened:
-        """Open the trainer, and keep the files of earlier exchanges."""
-        self._folder = self._config.folder / "exchanges"
+    def __init__(self, config: TrainConfig, **options: Unpack[TrainerOptions]) -> None:
+        super().__init__(config, **options)
+        self._at: float | None = None  # the time of the last event
         self._count = itertools.count()
-        opened = super().open()
         self._channels = ChannelCodec(self._model_codec(), self._method.algorithm.channels, self._space)
         self._layout = packet_layout(self._channels.fields)
+        self._folder = config.folder / "exchanges"  # keeps the files of exchanges from before a restart
         with as_store_errors(self._folder):
             self._folder.mkdir(mode=0o700, exist_ok=True)
-        return msgspec.structs.replace(opened, model_bytes=self._layout.size_bytes)
+
+    def open(self) -> TrainerOpened:
+        return msgspec.structs.replace(super().open(), model_bytes=self._layout.size_bytes)
 
     def handlers(self) -> Handlers:
         return super().handlers() | {
@@ -151,7 +155,7 @@ class EventTrainer(SlicedTrainer):
             accuracy,
             self._save_if_due(),
             num_safe=self._num_safe,
-            own_accuracy=self._own_accuracy,
+            own_accuracy=self._measured.own,
             learning_rate=self._rate,
         )
 
@@ -209,9 +213,9 @@ class PairTrainer(EventTrainer):
     steps     F ← copy of the state at their start;   F' ← local steps on F;   state ← state + (F' − F)
     """
 
-    def open(self) -> TrainerOpened:
+    def __init__(self, config: TrainConfig, **options: Unpack[TrainerOptions]) -> None:
+        super().__init__(config, **options)
         self._frozen: dict[str, Store] = {}
-        return super().open()
 
     def handlers(self) -> Handlers:
         return super().handlers() | {
@@ -284,8 +288,8 @@ class PairTrainer(EventTrainer):
     def _apply_steps(self, before: Store, after: Store) -> None:
         self._state.store.add(after.changes_since(before))
 
-    def _check_channels(self) -> None:
-        if any(channel.delivery is not Delivery.PAIR for channel in self._method.algorithm.channels):
+    def _check_channels(self, algorithm: Algorithm) -> None:
+        if any(channel.delivery is not Delivery.PAIR for channel in algorithm.channels):
             raise TrainerError(f"algorithm {self._config.algorithm.name!r} does not support exchanges in pairs")
 
 
@@ -362,6 +366,6 @@ class PushTrainer(EventTrainer):
     def _apply_steps(self, before: Store, after: Store) -> None:  # noqa: ARG002  nothing else changes the state meanwhile
         self._state.store = after
 
-    def _check_channels(self) -> None:
-        if not isinstance(self._method.algorithm, PushSum):
+    def _check_channels(self, algorithm: Algorithm) -> None:
+        if not isinstance(algorithm, PushSum):
             raise TrainerError(f"algorithm {self._config.algorithm.name!r} gives no shares of a model away")

@@ -1,10 +1,6 @@
-"""Variants of the trainer for synchronous rounds, the choice of a trainer, and `InlineExecutor`. Imports torch."""
+"""Chooses the kind of trainer for a protocol and an algorithm. Imports torch."""
 
 from __future__ import annotations
-
-from typing import TypeVar
-
-import structlog
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.store import public_copy_alone
@@ -21,7 +17,7 @@ _BY_EVENTS: dict[str, type[Trainer]] = {"pairs": PairTrainer, "pushes": PushTrai
 
 
 def new_trainer(config: TrainConfig, *, on_progress: ProgressHook = ignore, on_notice: NoticeHook = ignore) -> Trainer:
-    """Return an unopened trainer for the protocol and the algorithm of `config`."""
+    """Return a trainer for the protocol and the algorithm of `config`."""
     return trainer_kind(config)(config, on_progress=on_progress, on_notice=on_notice)
 
 
@@ -37,9 +33,5 @@ def trainer_kind(config: TrainConfig) -> type[Trainer]:
 def _sends_differences(algorithm: ComponentSpec) -> bool:
     try:
         return public_copy_alone(algorithms.build(algorithm.name, algorithm.params).channels)
-    except ComponentError:  # `open` reports the error
+    except ComponentError:  # the trainer reports the error
         return False
-
-
-T = TypeVar("T")
-log = structlog.get_logger()

@@ -5,8 +5,8 @@
     mix(r, next)    mix the admitted snapshots into the model x; write a checkpoint for the start of `next`
 
 The trainer is synchronous and knows nothing about processes or the network. Its public methods answer the requests in
-`peer.train.client.requests`. `Learner` builds the model, the data and the method. The subclasses for other protocols
-are in `peer.train.trainer.kinds` and `peer.train.trainer.events`.
+`peer.train.client.requests`. `setup.py` builds the model, the data and the method, and `kinds.py` lists the subclasses
+for other protocols.
 
 If a round has several exchanges (`gossip_steps`), r counts exchanges. The local steps precede the first of them.
 
@@ -25,7 +25,7 @@ import weakref
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Unpack
 
 import msgspec
 import torch
@@ -48,6 +48,7 @@ from peer.core.rounds.influence import ModelWeight
 from peer.errors import StoreError, TrainerError
 from peer.identity import peer_id_of
 from peer.results.metrics import ACCURACY
+from peer.status.device import PrivacyStatus
 from peer.train.client import requests
 from peer.train.client.requests import (
     A,
@@ -72,8 +73,10 @@ from peer.train.oracles.local import LocalOracle
 from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
 from peer.train.trainer.checkpoint import CheckpointId, CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.label_check import LabelCheck
-from peer.train.trainer.learner import Learner
+from peer.train.trainer.learner import Learner, TrainerOptions
 from peer.train.trainer.masking import mean_without, write_masked
+from peer.train.trainer.privacy import PrivateRounds, check_statistics
+from peer.train.trainer.setup import build_method
 from peer.train.trainer.snapshots import PublicCopyFormat, ReceivedMessages
 
 if TYPE_CHECKING:
@@ -94,35 +97,50 @@ class _Norm(NamedTuple):
 
 
 class Trainer(Learner):
-    """Trains one device's model in synchronous rounds. Call `open` first.
+    """Trains one device's model in synchronous rounds.
 
-    `on_progress(stage, done, total)` is called before every local step and after the last one. It may raise to
-    interrupt the steps, and the trainer then returns to the start of the round. `on_notice(event, detail)` receives log
-    events.
+    It exists so that the daemon never needs torch: the daemon only tells it when to train and which files to mix.
+
+        trainer = Trainer(config)               # builds the model, loads the data, resumes from the newest checkpoint
+        round = trainer.open().round
+        snapshot = trainer.train(round)         # the neighbours get `snapshot.path`
+        trainer.mix(round, round + 1, degree, slots)
+        trainer.close()
+
+    on_progress  is called with (stage, done, total) before every local step and after the last one. It may raise to
+                 interrupt the steps, and the trainer then returns to the start of the round
+    on_notice    is called with (event, detail) for the log
+    setup        replaces the model and the method of the task; a training script passes its own
+
+    Raises `TrainerError` if the task, the data or the checkpoint is unusable.
     """
 
-    _cached_norm: _Norm | None = None
-    _state_copy: TrainerState | None = None  # a copy of the current state, if one was made for a checkpoint
-    _reusable_buffer: TrainerState | None = None  # an outdated copy whose memory can be reused
-    _rate: float | None = None  # the learning rate of the last local steps
-    _unmixed: tuple[int, float] | None = None  # the round and the accuracy of the last evaluation before mixing
-    _table_gain: TableGain | None = None
-    _is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
-
-    def open(self) -> TrainerOpened:
-        """Build the model, load the data, and resume from the newest checkpoint. Raises `TrainerError`."""
-        self._prepare()
-        self._build_components()
-        self._build_model()
+    def __init__(self, config: TrainConfig, **options: Unpack[TrainerOptions]) -> None:
+        super().__init__(config, **options)
+        self._cached_norm: _Norm | None = None
+        self._state_copy: TrainerState | None = None  # a copy of the current state, if one was made for a checkpoint
+        self._reusable_buffer: TrainerState | None = None  # an outdated copy whose memory can be reused
+        self._rate: float | None = None  # the learning rate of the last local steps
+        self._unmixed: tuple[int, float] | None = (
+            None  # the round and the accuracy of the last evaluation before mixing
+        )
+        self._table_gain: TableGain | None = None
+        self._is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
         self._state.is_alone = self._can_measure_others  # a checkpoint overrides this
         try:
-            resumed = self._resume()
+            self._checkpoints = CheckpointWriter(
+                config, self._space.space_hash, on_progress=self._heartbeat, on_notice=self._on_notice
+            )
+            self._has_resumed = self._resume()
         except StoreError as error:
             raise TrainerError(str(error)) from error
         self._privacy = self._private_rounds()
         self._labels = self._label_check()
         self._save_split()
-        return self._opened(resumed=resumed)
+
+    def open(self) -> TrainerOpened:
+        """Evaluate the model, and describe it and the data. This is the answer to the daemon's first command."""
+        return self._opened(resumed=self._has_resumed)
 
     def reload(self, version: str) -> requests.Reloaded:
         """Train on the data files of `version` from now on. The model and the optimizer are kept."""
@@ -141,7 +159,8 @@ class Trainer(Learner):
         self._config = config
         if were_over:
             self._begin(self._state.round)  # so that local steps resume if rounds were added
-        self._build_components()
+        self._method = build_method(config)
+        self._check_channels(self._method.algorithm)
         return self._opened(resumed=bool(self._state.round or self._state.steps))
 
     def _opened(self, *, resumed: bool) -> TrainerOpened:
@@ -159,11 +178,11 @@ class Trainer(Learner):
             accuracy=accuracy,
             metric=ACCURACY if found is None else found.metric,
             is_whole=self._format.is_whole,
-            own_accuracy=self._own_accuracy,
-            has_common_test=self._has_common_test,
-            privacy=None if self._privacy is None else self._privacy.status(),
+            own_accuracy=self._measured.own,
+            has_common_test=self._measured.common is not None,
+            privacy=self._privacy_status(),
             saved=self._checkpoints.status() if resumed and self._checkpoints.saved != CheckpointId() else None,
-            data=self._data,
+            data=self._data.status,
             layout=described(self._model, self._space),
         )
 
@@ -212,8 +231,8 @@ class Trainer(Learner):
             loss=self._state.loss,
             accuracy=accuracy,
             chunks=snapshot.chunks,
-            own_accuracy=self._own_accuracy,
-            privacy=None if self._privacy is None else self._privacy.status(),
+            own_accuracy=self._measured.own,
+            privacy=self._privacy_status(),
             is_alone=self._state.is_alone and self._can_measure_others and self._config.task.name != "table",
             learning_rate=self._rate,
         )
@@ -278,7 +297,9 @@ class Trainer(Learner):
 
     def _verdict(self, path: Path) -> SnapshotVerdict:
         reason, received = self._format.look(path, self._space)
-        return SnapshotVerdict(reason or ("norm_too_large" if received > self._norm_cap else ""))
+        if not reason and received > self._norm_cap:
+            reason = "norm_too_large"
+        return SnapshotVerdict(reason)
 
     @property
     def _norm_cap(self) -> float:
@@ -306,23 +327,30 @@ class Trainer(Learner):
         self._site = site
         self._train_once(round)  # does nothing, unless the trainer has crashed since `train`
         slots = sorted(slots, key=lambda slot: slot.manifest.author)  # the sum must not depend on the order of arrival
-        own = self._x
-        received = self._format.read([slot.path for slot in slots], own)
+        received = self._format.read([slot.path for slot in slots], self._x)
         channels = self._message.unpack(received.models)
         if self._attacker is not None:
             for name, vectors in channels.items():
                 self._attacker.observe(name, vectors, [slot.manifest.author for slot in slots])
-        with heartbeats(self._heartbeat, "comparing models"):
-            apart = _mean_distance(own, received, self._space.parameters) if self._message.has_model else 0.0
-        disagreement = apart / max(self._own_norm, torch.finfo(own.dtype).tiny)
+        disagreement = self._disagreement(received)
         self._format.note_sent(self._state.store, *self._outgoing())
         catching_up = self._is_behind or next_round > round + 1
         weights = self._mix(round, degree, slots, received, catching_up=catching_up)
         heard_enough = len(weights) == len(slots)
-        self._is_behind = self._is_behind and not (slots and heard_enough)
-        self._state.is_alone &= not (slots and heard_enough)
+        if slots and heard_enough:
+            self._is_behind = False
+            self._state.is_alone = False
         self._begin(next_round)
-        return msgspec.structs.replace(self._mixed(slots, disagreement, heard_enough=heard_enough), weights=weights)
+        mixed = self._mixed(slots, disagreement, heard_enough=heard_enough)
+        return msgspec.structs.replace(mixed, weights=weights)
+
+    def _disagreement(self, received: ReceivedMessages) -> float:
+        """Return the mean distance of the received models from the local one, relative to its norm."""
+        if not self._message.has_model:
+            return 0.0
+        with heartbeats(self._heartbeat, "comparing models"):
+            distance = _mean_distance(self._x, received, self._space.parameters)
+        return distance / max(self._own_norm, torch.finfo(self._x.dtype).tiny)
 
     def _mixed(self, slots: Sequence[Slot], disagreement: float = 0.0, *, heard_enough: bool = True) -> Mixed:
         """Evaluate the mixed model, start a due checkpoint, and return the answer to `Mix`."""
@@ -333,7 +361,7 @@ class Trainer(Learner):
             disagreement=disagreement,
             saved=self._save_if_due(),
             heard_enough=heard_enough,
-            own_accuracy=self._own_accuracy,
+            own_accuracy=self._measured.own,
             standings=self._reputations(slots),
             label_doubts=requests.LabelSuspects() if self._labels is None else self._labels.suspects,
             rounds_without_progress=rounds_without_progress(self._state.store),
@@ -359,7 +387,7 @@ class Trainer(Learner):
             accuracy=self._accuracy(),
             disagreement=0.0,
             saved=self._checkpoints.settled(),
-            own_accuracy=self._own_accuracy,
+            own_accuracy=self._measured.own,
         )
 
     def do(self, request: requests.TrainerRequest[A]) -> A:
@@ -415,14 +443,30 @@ class Trainer(Learner):
 
     def _resume(self) -> bool:
         """Load the newest valid checkpoint. Return whether there is one."""
-        space = self._space.space_hash
-        self._checkpoints = CheckpointWriter(
-            self._config, space, on_progress=self._heartbeat, on_notice=self._on_notice
-        )
         snapshot = self._checkpoints.newest()
         if snapshot is not None and not load_checkpoint(snapshot, self._state):
             self._sort_inputs()
         return snapshot is not None
+
+    def _private_rounds(self) -> PrivateRounds | None:
+        config = self._config
+        if not config.privacy.is_on:
+            return None
+        if isinstance(self._task, LocalTask):
+            learns_statistics = self._task.learns_statistics
+        else:
+            learns_statistics = not config.task.params.get("start")
+        if learns_statistics:
+            check_statistics(self._model, self._space)
+        num_done = 0
+        if self._state.steps:
+            num_done = math.ceil(self._state.round / config.gossip_steps)
+        return PrivateRounds(config.privacy, config.secret, config.folder, at_least=num_done)
+
+    def _privacy_status(self) -> PrivacyStatus | None:
+        if self._privacy is None:
+            return None
+        return self._privacy.status()
 
     def _sort_inputs(self) -> None:
         """Reorder the inputs of a model from before version 0.3.0.
@@ -492,11 +536,11 @@ class Trainer(Learner):
 
     def _before_steps(self) -> TrainerState:
         """Return a copy of the state, to restore if the local steps fail."""
-        before, self._state_copy, self._reusable_buffer = (
-            self._state_copy or self._checkpoints.copy(self._state, self._reusable_buffer),
-            None,
-            None,
-        )
+        before = self._state_copy
+        if before is None:
+            before = self._checkpoints.copy(self._state, self._reusable_buffer)
+        self._state_copy = None
+        self._reusable_buffer = None
         before.begin(self._state.round, trained=self._state.trained)
         if before.is_mapped:  # the local steps of a large model need the most memory
             trim_heap()
@@ -539,7 +583,8 @@ class Trainer(Learner):
         config = self._config
         ctx = self._ctx(round, degree=0)
         rule = self._method.step_count
-        self._rate = float(ctx.lr[0]) if self._has_own_model else None
+        if self._has_own_model:
+            self._rate = float(ctx.lr[0])
         stretch = 1.0
 
         def count(usual: int) -> int:
@@ -611,8 +656,12 @@ class Trainer(Learner):
         )
         self._check_view([manifest.author for manifest in manifests], ctx)
         # An evaluator reads local data without noise, so private swarms have none.
-        evaluator = None if self._privacy else self._oracle.evaluator(ctx.rng(0, "samples to judge by"))
-        arrived = {} if received.arrived is None else {"x": received.arrived}
+        evaluator = None
+        if self._privacy is None:
+            evaluator = self._oracle.evaluator(ctx.rng(0, "samples to judge by"))
+        arrived = {}
+        if received.arrived is not None:
+            arrived["x"] = received.arrived
         inbox = Inbox(meta, self._message.unpack(received.models), arrived)
         if self._labels is not None and slots:
             neighbours = inbox.neighbourhood("x", self._state.store["x"])
@@ -639,9 +688,8 @@ class Trainer(Learner):
         if self._method.ledger is None or not slots:
             return {}
         authors = [peer_id_of(slot.manifest.author) for slot in slots]
-        found = slot_reputations(self._state.store, Meta.single([peer_number(author) for author in authors]))[
-            0
-        ].tolist()
+        meta = Meta.single([peer_number(author) for author in authors])
+        found = slot_reputations(self._state.store, meta)[0].tolist()
         return {author: one for author, one in zip(authors, found, strict=True) if not math.isnan(one)}
 
     def _check_view(self, authors: Sequence[bytes], ctx: Ctx) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from typing import Unpack
 
 import torch
 
@@ -12,8 +13,9 @@ from aggregation.store import Store
 from peer.train.client import requests
 from peer.train.client.requests import TrainerOpened
 from peer.train.client.settings import TrainConfig
-from peer.train.oracles.base import NoticeHook, ProgressHook
+from peer.train.oracles.base import ProgressHook
 from peer.train.trainer.checkpoint import TrainerState
+from peer.train.trainer.learner import TrainerOptions
 from peer.train.trainer.rounds import Trainer
 
 
@@ -87,15 +89,12 @@ class SlicedWork:
 class SlicedTrainer(Trainer):
     """A trainer that can pause its local steps. They run on a copy of the state."""
 
-    def __init__(self, config: TrainConfig, *, on_progress: ProgressHook, on_notice: NoticeHook) -> None:
-        super().__init__(config, on_progress=self._note_progress, on_notice=on_notice)
-        self._heartbeat = on_progress
+    def __init__(self, config: TrainConfig, **options: Unpack[TrainerOptions]) -> None:
         self._slices: SlicedWork | None = None
-        self._begun: tuple[TrainerState, Store] | None = (
-            None  # the state before the running local steps, and their store
-        )
+        self._begun: tuple[TrainerState, Store] | None = None  # the state before the running steps, and their store
         self._done: tuple[float, int] = (0.0, 0)  # their mean loss and their number
         self._paused_s = 0.0  # total length of the pauses
+        super().__init__(config, **options)
 
     def reconfigure(self, config: TrainConfig) -> TrainerOpened:
         """Drop unfinished local steps, so that they are repeated with the new settings."""
@@ -131,6 +130,9 @@ class SlicedTrainer(Trainer):
             work()
 
         return SlicedWork(in_thread)
+
+    def _step_hook(self) -> ProgressHook:
+        return self._note_progress
 
     def _note_progress(self, stage: str, done: int, total: int) -> None:
         self._heartbeat(stage, done, total)

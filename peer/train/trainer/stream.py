@@ -6,11 +6,13 @@ import hashlib
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Unpack
 
 import msgspec
 import torch
 from torch import Tensor
 
+from aggregation.algorithms import Algorithm
 from aggregation.algorithms.base import PublicCopies
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store, public_copy_alone
@@ -22,6 +24,7 @@ from peer.store.tensor_file import TensorFile
 from peer.train.client import requests
 from peer.train.client.requests import CopyUpdated, DifferenceFile, Handlers, SnapshotWritten, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig
+from peer.train.trainer.learner import TrainerOptions
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import PublicCopyFormat
 
@@ -37,10 +40,21 @@ class StreamTrainer(Trainer):
 
     _format: PublicCopyFormat
 
-    def open(self) -> TrainerOpened:
-        self._folder = self._config.folder / "public-copies"
+    def __init__(self, config: TrainConfig, **options: Unpack[TrainerOptions]) -> None:
+        super().__init__(config, **options)
+        codec = self._algorithm.codec(self._ctx(0, degree=0))
+        followed = self._algorithm.followed(self._state.store)
+        contraction_of(codec, followed, config.algorithm.name)  # fails now, not in a round
+        self._folder = config.folder / "public-copies"
         with as_store_errors(self._folder):
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    @property
+    def _algorithm(self) -> PublicCopies:
+        assert isinstance(self._method.algorithm, PublicCopies)
+        return self._method.algorithm
+
+    def open(self) -> TrainerOpened:
         return self._with_initial(super().open())
 
     def reconfigure(self, config: TrainConfig) -> TrainerOpened:
@@ -83,12 +97,9 @@ class StreamTrainer(Trainer):
     def _sent(self, ctx: Ctx) -> Tensor:  # noqa: ARG002  `PublicCopyFormat` encodes it
         return self._algorithm.followed(self._state.store)
 
-    def _build_model(self) -> None:
-        super()._build_model()
-        store, codec = self._state.store, self._algorithm.codec(self._ctx(0, degree=0))
-        contraction_of(codec, self._algorithm.followed(store), self._config.algorithm.name)  # fails now, not in a round
-        self._format = PublicCopyFormat(self._algorithm, codec, self._message)
-        self._format.init(store)
+    def _new_format(self) -> PublicCopyFormat:
+        codec = self._algorithm.codec(self._ctx(0, degree=0))
+        return PublicCopyFormat(self._algorithm, codec, self._message)
 
     def _first_copy(self) -> TensorFile:
         """Return the initial public copy, which is the same on all members."""
@@ -101,11 +112,9 @@ class StreamTrainer(Trainer):
             model = self._new_model()
         return self._space.flatten(model, out=torch.empty(self._space.width))
 
-    def _check_channels(self) -> None:
-        algorithm = self._method.algorithm
+    def _check_channels(self, algorithm: Algorithm) -> None:
         if not isinstance(algorithm, PublicCopies) or not public_copy_alone(algorithm.channels):
             raise TrainerError(f"algorithm {self._config.algorithm.name!r} keeps no public copy of the model alone")
-        self._algorithm = algorithm
 
 
 class _NullDisk(Disk):

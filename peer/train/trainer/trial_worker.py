@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections import deque
+from collections.abc import Callable
 
 import msgspec
 
@@ -15,56 +17,57 @@ from peer.train.client.trial import Trial, TrialRequest, batch_size_for
 from peer.train.data.splits import split_data
 from peer.train.failures import describe_error, user_traceback
 from peer.train.local_task import LocalTask
-from peer.train.oracles.base import GradientOracle
 from peer.train.oracles.local import LocalOracle
 from peer.train.tensors import packet_layout
 from peer.train.trainer.rounds import Trainer
+from peer.train.trainer.setup import LoadedData
 from peer.train.trainer.snapshots import snapshot_form
 from topology.registry import ComponentSpec
 
 
 class TrialTrainer(Trainer):
-    """Records its stage, the time per step, the model's size and the message size.
+    """Records the time per step, the model's size and the message size.
 
     It trains with plain gossip, because the real algorithm may need neighbours or run no steps.
     """
 
-    def __init__(self, config: TrainConfig, *, fits_batches: bool = False) -> None:
+    def __init__(
+        self, config: TrainConfig, *, fits_batches: bool = False, on_stage: Callable[[str], None] = lambda _: None
+    ) -> None:
         self._algorithm = config.algorithm
-        self._fits_batches, self._has_own_batches = fits_batches, False
-        super().__init__(
-            msgspec.structs.replace(config, algorithm=ComponentSpec("gossip")),
-            on_progress=self._note,
-            on_notice=self._notice,
-        )
-        self.stage = ""
+        self._fits_batches = fits_batches
+        self._on_stage = on_stage
+        self._has_own_batches = False
         self._step_times: list[float] = []
         self._skipped_gpus: list[str] = []
+        plain = msgspec.structs.replace(config, algorithm=ComponentSpec("gossip"))
+        super().__init__(plain, on_progress=self._note, on_notice=self._notice)
 
     def _notice(self, event: str, detail: str) -> None:
         if event == "gpu_not_used":
             self._skipped_gpus.append(detail)
 
     def _note(self, stage: str, _done: int, _total: int) -> None:
-        self.stage = stage
+        self._on_stage(stage)
         if stage == "training":
             self._step_times.append(time.perf_counter())
 
-    def _make_oracle(self) -> GradientOracle:
+    def _load_data(self) -> LoadedData:
         task = self._task
         if not isinstance(task, LocalTask):
-            return super()._make_oracle()
+            return super()._load_data()
         sets, common = split_data(task, self._config.data), task.common_test()
         self._has_own_batches = sets.loader is not None and sets.loader.batch_size is not None
         if self._fits_batches and not sets.is_stream:
             batch_size = batch_size_for(len(sets.train))
             self._config = msgspec.structs.replace(self._config, batch_size=batch_size)
-        return LocalOracle(
+        oracle = LocalOracle(
             self._model, self._space, task, sets, common, self._config, self._device, self._on_progress, self._on_notice
         )
+        return LoadedData(oracle)
 
     def result(self) -> Trial:
-        """Load the task, run one round and evaluate. Exceptions from the team's code propagate."""
+        """Run one round and evaluate. Exceptions from the team's code propagate."""
         opened = self.open()
         trained = self.train(0)
         own = self._oracle if isinstance(self._oracle, LocalOracle) else None
@@ -99,9 +102,14 @@ class TrialTrainer(Trainer):
 
 def report_on(request: TrialRequest) -> protocol.CommandDone | protocol.CommandFailed:
     """Run a trial, and return its result or the cause of its failure."""
-    tryout = TrialTrainer(request.config, fits_batches=request.fits_batches)
+    stages: deque[str] = deque(maxlen=1)
     try:
-        return protocol.CommandDone(1, protocol.encode_result(tryout.result()))
+        trainer = TrialTrainer(request.config, fits_batches=request.fits_batches, on_stage=stages.append)
+        return protocol.CommandDone(1, protocol.encode_result(trainer.result()))
     except Exception as error:  # the team's code may raise anything
-        message = f"{describe_error(error)}{tryout.stage and f', while {tryout.stage}'}"[: protocol.MAX_TEXT]
-        return protocol.CommandFailed(1, message, traceback=user_traceback(error, protocol.MAX_TEXT))
+        message = describe_error(error)
+        if stages:
+            message += f", while {stages[0]}"
+        return protocol.CommandFailed(
+            1, message[: protocol.MAX_TEXT], traceback=user_traceback(error, protocol.MAX_TEXT)
+        )

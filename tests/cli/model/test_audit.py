@@ -120,8 +120,8 @@ def test_the_table_model_of_new_swarms_is_audited_although_numbers_are_missing(s
 
 
 def test_images_behind_a_convolution_are_searched_for(says, monkeypatch):
-    monkeypatch.setattr("peer.train.stored.audit.LEAST_ITERATIONS", 1)
-    monkeypatch.setattr("peer.train.stored.audit.MOST_ITERATIONS", 5)
+    monkeypatch.setattr("peer.train.stored.audit.MIN_ITERATIONS", 1)
+    monkeypatch.setattr("peer.train.stored.audit.MAX_ITERATIONS", 5)
     task = file_task(Path("images"), IMAGES)
     Path("none").touch()
     make_device(Path("images"), task, data=Path("none").absolute(), method=ONE_SAMPLE)

@@ -52,7 +52,7 @@ def test_consent_covers_all_files(monkeypatch: pytest.MonkeyPatch, capsys: pytes
     peer = read_peer_file(settings)
     assert untrusted_file(peer, swarm).sha256 == trusted, "the hash of the first file is not enough"
     answers = iter(["s", "yes"])
-    monkeypatch.setattr("peer.cli.terminal.is_terminal", lambda: True)
+    monkeypatch.setattr("peer.cli.consent.is_terminal", lambda: True)
     monkeypatch.setattr("click.prompt", lambda *_, **__: next(answers))
     assert untrusted_file(with_consent(peer, swarm, Path("clinic")), swarm) is None
     assert mentions(capsys.readouterr().out, f"file     clinic_sizes.py, 1 lines … {trusted} … 1  CLASSES = 2")

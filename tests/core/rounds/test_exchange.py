@@ -48,7 +48,7 @@ def test_one_round_of_two_peers_as_a_transcript() -> None:
     net.collect()
     assert net.kinds() == ["a>b Offer"]
     net.deliver()
-    assert net.kinds() == ["b>a Want"], "which says that the offer was seen, too"
+    assert net.kinds() == ["b>a FileRequest"], "which says that the offer was seen, too"
     net.deliver()
     assert net.kinds() == ["a>b Model"]
     net.deliver()
@@ -187,12 +187,12 @@ def test_want_that_is_lost_leaves_the_offer_to_be_repeated_and_then_seen() -> No
     net["a"].train(net.now)
     net.collect()
     net.deliver()
-    assert net.kinds() == ["b>a Want"]
+    assert net.kinds() == ["b>a FileRequest"]
     net.flying.clear()
     net.advance(1.0)
     assert net.kinds() == ["a>b Offer"]
     net.deliver()
-    assert net.kinds() == ["b>a Seen"], "it is asked for already"
+    assert net.kinds() == ["b>a OfferAck"], "it is asked for already"
     net.deliver()
     net.advance(60.0)
     assert net.kinds() == []
@@ -254,11 +254,11 @@ def test_want_from_before_the_link_broke_does_not_silence_the_offer_over_the_nex
     net["a"].train(net.now)
     net.collect()
     net.deliver()
-    assert net.kinds() == ["b>a Want"]
+    assert net.kinds() == ["b>a FileRequest"]
     net.cut("a", "b")
     net.mend("a", "b")
     net.collect()
-    assert net.kinds() == ["b>a Want", "a>b Offer"]
+    assert net.kinds() == ["b>a FileRequest", "a>b Offer"]
     net.flying.pop()  # the receiver never hears the offer over the new link
     net.deliver()
     net.flying.clear()

@@ -46,7 +46,7 @@ def test_a_recipe(recipe, gpu, monkeypatch):
         trainers[config.node].clock = lambda: 0.0  # for timed step counts
         return trainers[config.node]
 
-    monkeypatch.setattr("peer.train.trainer.events.time", SimpleNamespace(monotonic=lambda: 0.0))  # one slice a round
+    monkeypatch.setattr("peer.train.trainer.slices.time", SimpleNamespace(monotonic=lambda: 0.0))  # one slice a round
     monkeypatch.setattr("peer.train.trainer.kinds.new_trainer", remembered)
     for device in ("cpu", gpu):
         monkeypatch.setattr(worlds, "TrainSettings", partial(TrainSettings, device=device))

@@ -53,7 +53,7 @@ def test_round_time_and_pings(seed):
     swarm.run(210.0)
     rounds = swarm.highest_round()
     assert 3.8 <= 210.0 / rounds <= 4.6
-    assert 15 <= swarm.counters["Ping"] / rounds <= 22
+    assert 15 <= swarm.counters["ModestPing"] / rounds <= 22
     assert 18 <= swarm.counters["models"] / rounds <= 20, "9.9 to the aggregator, 9 back to the sample"
 
 

@@ -294,7 +294,7 @@ def test_a_map_is_drawn_where_it_shows_something(root: Path) -> None:
 
 
 def test_many_edges_are_sampled_and_that_is_said(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("netsim.experiments.report.graph_plots.MOST_EDGES", 10)
+    monkeypatch.setattr("netsim.experiments.report.graph_plots.MAX_EDGES", 10)
     run = read_run(write_synthetic(root / "dense", num_peers=12, num_instants=3, share_lost=0.0))
     (plot,) = graph_plots(run.record, RunArrays(run).final_accuracy())
     assert "10 of 20 edges are drawn" in plot.caption

@@ -158,7 +158,7 @@ async def test_a_paused_device_loads_no_trainer_when_settings_change(tmp_path: P
 async def test_what_a_device_knows_of_the_pace_of_its_swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     daemon = Device(tmp_path, ADA, MemoryNetwork()).daemon
     daemon.node.membership.learners = lambda: [ADA.peer_id, BOB.peer_id]
-    monkeypatch.setattr("peer.runner.told_round", lambda _: 500)
+    monkeypatch.setattr("peer.runner.median_round", lambda _: 500)
     assert not daemon.current.pace().counts_rounds, "it has not seen how long a round takes"
     daemon.current._round_s, daemon.current._saved_round = 2.0, 30
     assert daemon.current.pace() == settings.RoundPace(30, 2.0, counts_rounds=True, pause_s=2.0)

@@ -198,7 +198,7 @@ async def test_who_sends_a_model_that_is_none_loses_its_connection_and_the_swarm
 
 async def _infinite(executor: ScriptedExecutor):
     executor.value = math.inf
-    return await executor.snapshot()
+    return await executor.write_snapshot()
 
 
 async def test_members_without_a_link_are_reached_when_it_is_their_turn(

@@ -60,7 +60,7 @@ async def test_a_trainer_that_hangs_while_its_device_gathers_costs_one_deadline(
         *sound, hung = await swarm.start_all("abc")
         await swarm.until_round(2)
         hung.executor.train_s = 0.1
-        hung.executor.admit = hang
+        hung.executor.check_snapshot = hang
         began = trio.current_time()
         await swarm.until_round(10, *sound)
         assert trio.current_time() - began < 20

@@ -22,7 +22,7 @@ from peer.train.client.requests import (
     SnapshotWritten,
     UpdateCopy,
 )
-from peer.train.trainer import events
+from peer.train.trainer import slices
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.rounds import STEP_S, Trainer
 from peer.train.trainer.stream import StreamTrainer
@@ -146,7 +146,7 @@ def test_the_time_of_mixing_is_not_that_of_local_steps(tmp_path: Path, monkeypat
         return times[-1]
 
     trainer.clock = clock
-    monkeypatch.setattr(events, "time", SimpleNamespace(monotonic=clock))
+    monkeypatch.setattr(slices, "time", SimpleNamespace(monotonic=clock))
     trainer.open()
     trainer.train(0)
     trainer.do(BeginSteps(1, 0.0))

@@ -251,7 +251,7 @@ def test_what_cannot_be_counted_is_not_sent(tmp_path: Path, monkeypatch: pytest.
         raise StoreError("the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(learner, "write_record", full)
+        patch.setattr("peer.train.trainer.privacy.write_record", full)
         with pytest.raises(StoreError):
             trainer.train(0)
     assert torch.equal(trainer._x, before)

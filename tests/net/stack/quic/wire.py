@@ -19,6 +19,7 @@ from peer.net.transport import Limits
 
 TICK_S = 5.0
 DELAY_S = 0.01
+GAP_S = 1e-9  # keeps datagrams in order: trio runs tasks that wake at the same time in a random order
 CLIENT, SERVER = ("192.0.2.1", 4001), ("192.0.2.2", 4001)
 
 
@@ -45,12 +46,15 @@ class End:
         self.is_forgotten = False
         self._nursery = nursery
         self._rng = rng
+        self._last_sent_at = -1.0
 
     def send(self, connection, datagrams):
         self.sent_at.append(trio.current_time())
         for datagram, _ in datagrams:
+            self._last_sent_at = max(self._last_sent_at + GAP_S, trio.current_time())
             if self._rng.random() >= self.loss:
-                delay_s = DELAY_S + self._rng.random() * self.jitter_s
+                queued_s = self._last_sent_at - trio.current_time()
+                delay_s = queued_s + DELAY_S + self._rng.random() * self.jitter_s
                 self._nursery.start_soon(self.other.deliver, datagram, self.address, delay_s)
 
     async def deliver(self, datagram: bytes, sender: tuple[str, int], delay_s: float) -> None:

@@ -1,0 +1,192 @@
+"""Builds what a trainer starts with: the task, the method, the model and the data. Imports torch."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from aggregation.contribution import with_scoring
+from aggregation.method import Composition, Method
+from aggregation.param_space import ParamSpace
+from aggregation.seeding import derived_seed, torch_seeded
+from peer.errors import TrainerError
+from peer.native import speed_up_mixing
+from peer.train.client.settings import TrainConfig
+from peer.train.data.partition import own_share, public_numbers
+from peer.train.data.splits import split_data
+from peer.train.hardware.devices import choose_device, device_for
+from peer.train.local_task import LocalTask
+from peer.train.models.layout import space_of
+from peer.train.oracles.base import (
+    GradientOracle,
+    ModelOracle,
+    NoticeHook,
+    ProgressHook,
+    PublicSamples,
+    Scores,
+    labels_in,
+    scores_on,
+    scores_on_file,
+    shares_of_labels,
+)
+from peer.train.oracles.local import LocalOracle
+from peer.train.task import Data, Task, tasks
+from peer.train.team.plugins import run_plugins
+from peer.train.trainer.attacker import Attacker
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The parts of a trainer that exist before its data is loaded. `task` is None if a script owns the model."""
+
+    device: torch.device
+    task: Task | LocalTask | None
+    method: Method
+    attacker: Attacker | None
+    model: nn.Module
+    space: ParamSpace
+
+
+class LoadedData(NamedTuple):
+    """A device's samples behind an oracle. Some algorithms also compare models on `public` samples."""
+
+    oracle: GradientOracle
+    public: PublicSamples | None = None
+
+
+def task_setup(config: TrainConfig, on_progress: ProgressHook, on_notice: NoticeHook) -> Setup:
+    """Build the task of `config` and its initial model, and move the model to the torch device."""
+    torch.set_num_threads(config.train.threads)
+    device = choose_device(config.train.device, on_notice)
+    load_extensions(config, on_notice)
+    task = tasks.build(config.task.name, config.task.params)
+    if isinstance(task, LocalTask):
+        task.own_columns = config.data.column_map
+    method = build_method(config)
+    attacker = build_attacker(config)
+
+    on_progress("building the model", 0, 0)
+    with seeded(config, device, "model", node=""):  # the same on every device
+        model = initial_model(task)
+    space = space_of(model, config)
+    device = device_for(model, device, config.train.device, on_notice)
+    model.to(device)
+    space.lend_to(model)
+    return Setup(device, task, method, attacker, model, space)
+
+
+def load_extensions(config: TrainConfig, on_notice: NoticeHook) -> None:
+    """Load the C code for mixing, and the team's own components."""
+    if why := speed_up_mixing():
+        on_notice("mixing_is_slower", f"mixing gives the same results but takes longer: {why}")
+    run_plugins(config.plugins)
+
+
+def build_method(config: TrainConfig) -> Method:
+    """Build the learning method from the names of its components."""
+    composition = Composition(
+        algorithm=config.algorithm,
+        step=config.step,
+        mixer=config.mixer,
+        weights=config.weights,
+        outer=config.outer,
+        step_count=config.step_count,
+        gossip_steps=config.gossip_steps,
+    )
+    method = composition.build(config.total_rounds, may_keep_best=config.may_keep_best)
+    return with_scoring(method, config.contribution, config.contribution_every)
+
+
+def build_attacker(config: TrainConfig) -> Attacker | None:
+    """Return the simulated attacker, if an experiment has made this device one."""
+    if config.attacker.attack is None:
+        return None
+    return Attacker(config.attacker.attack, config.attacker)
+
+
+def initial_model(task: Task | LocalTask) -> nn.Module:
+    """Return a new model of `task`. Its random weights come from torch's global generator."""
+    if isinstance(task, LocalTask):
+        return task.initial_model()
+    return task.model()
+
+
+def seeded(
+    config: TrainConfig, device: torch.device, purpose: str, *, round: int = 0, node: str | None = None
+) -> AbstractContextManager[None]:
+    """Seed torch's global generators, for code that takes no generator. `node` defaults to this device."""
+    if node is None:
+        node = config.node
+    return torch_seeded(derived_seed(config.seed, config.swarm, node, round, purpose), device)
+
+
+def load_task_data(setup: Setup, config: TrainConfig, on_progress: ProgressHook, on_notice: NoticeHook) -> LoadedData:
+    """Read the device's files, or take its share of a public set."""
+    task = setup.task
+    assert task is not None, "a script loads its data itself"
+    if isinstance(task, LocalTask):
+        return _load_files(setup, task, config, on_progress, on_notice)
+    return _load_public_set(setup, task, config, on_progress)
+
+
+def _load_files(
+    setup: Setup, task: LocalTask, config: TrainConfig, on_progress: ProgressHook, on_notice: NoticeHook
+) -> LoadedData:
+    if setup.attacker is not None and setup.attacker.changes_labels:
+        raise TrainerError("an attack on labels needs a public set; the task reads this device's own data")
+    sets = split_data(task, config.data, config.folder)
+    common_test = task.common_test()
+    public = None
+    if num_public := _num_public(setup):
+        public = _public_samples(setup, scores_on_file(task, num_public, setup.device), labels_in(task, sets.train))
+    oracle = LocalOracle(
+        setup.model, setup.space, task, sets, common_test, config, setup.device, on_progress, on_notice
+    )
+    return LoadedData(oracle, public)
+
+
+def _load_public_set(setup: Setup, task: Task, config: TrainConfig, on_progress: ProgressHook) -> LoadedData:
+    train, test = share_of_public_set(setup, task, config)
+    public = None
+    if num_public := _num_public(setup):
+        inputs = task.train_data().inputs
+        common = inputs[public_numbers(len(inputs), num_public)].to(setup.device)
+        public = _public_samples(setup, scores_on(common), train.targets)
+    oracle = ModelOracle(setup.model, setup.space, task, train, on_progress, test=test, config=config)
+    return LoadedData(oracle, public)
+
+
+def share_of_public_set(setup: Setup, task: Task, config: TrainConfig) -> tuple[Data, Data]:
+    """Return this device's share of a public training set, and the test set."""
+    whole = task.train_data()
+    test = task.test_data()
+    inputs, targets = whole
+    if setup.attacker is not None:
+        targets = setup.attacker.labels(targets)
+    data = config.data
+    if data.of > 1 or data.samples is not None or _num_public(setup):
+        if data.samples is None and (whole.targets.ndim != 1 or whole.targets.is_floating_point()):
+            raise TrainerError("the task's targets are not labels [N]: its data cannot be split (data.of > 1)")
+        share = torch.from_numpy(own_share(whole.targets.numpy(), data, _num_public(setup)))
+        inputs = inputs[share]
+        targets = targets[share]
+    device = setup.device
+    return Data(inputs.to(device), targets.to(device)), Data(test.inputs.to(device), test.targets.to(device))
+
+
+def _num_public(setup: Setup) -> int:
+    """Return the number of public samples on which the algorithm compares models. Most algorithms need none."""
+    wanted = setup.method.algorithm.public
+    return wanted[0] if wanted else 0
+
+
+def _public_samples(setup: Setup, scores: Scores, labels: Tensor) -> PublicSamples:
+    wanted = setup.method.algorithm.public
+    assert wanted
+    public = PublicSamples(setup.model, setup.space, scores, shares_of_labels(labels, wanted[1]))
+    public.probabilities(setup.space.flatten(setup.model)[None])  # fails now, not in the first round
+    return public
