@@ -85,7 +85,9 @@ def test_web_pages_and_scenarios_are_listed(tmp_path: Path, capsys: pytest.Captu
 
 def test_each_log_event_has_a_sentence() -> None:
     sources = (file.read_text(encoding="utf-8") for file in (ROOT / "peer").rglob("*.py"))
-    logging = (source for source in sources if re.search(r"log\.|notice\(|FaultLog\(|stalled=|event: str|event=", source))
+    logging = (
+        source for source in sources if re.search(r"log\.|notice\(|FaultLog\(|stalled=|event: str|event=", source)
+    )
     events = {one.text.partition("(")[0] for source in logging for one in messages_in(source) if one.kind == "log"}
     assert events - {"notice"} == set(SENTENCES), "update peer/log_events.py"
     assert [says for says in SENTENCES.values() if not re.fullmatch(r"[A-Z].*\.", says)] == []

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from peer.config.peer_file import WhenSettings
-from peer.learning import conditions, pauses
+from peer.learning import conditions
 from peer.learning.conditions import MachineState, check_conditions, read_machine_state
 
 NOON, MIDNIGHT = (datetime.datetime(2026, 12, 22, hour, tzinfo=datetime.UTC) for hour in (12, 0))

@@ -24,7 +24,6 @@ from peer.identity import Identity, peer_id_of
 from peer.learning.trainer_setup import train_config
 from peer.train.client import protocol
 from peer.train.client.requests import ComputeChange, FreezeState, OutgoingFile, Slot, SnapshotWritten
-from peer.train.trainer import learner
 from peer.train.trainer.events import PairTrainer
 from peer.train.trainer.kinds import new_trainer
 from peer.train.trainer.pace import StepPacer
