@@ -1,19 +1,19 @@
 """The daemon: builds all parts of a device, connects them, and starts and stops them in order.
 
-    part                module                         job
-    Transport           peer.net.transport             encrypted streams to other peers (libp2p)
-    Reachability        peer.net.nat.reachability          NAT detection, port mapping, relays, hole punching
-    Links               peer.net.links                 one open connection to each member that we need
-    Node                peer.node.node                 membership, the graph of neighbours, routing of messages
-    SharedState         peer.state.shared_state        the replicated database of the swarm
-    AccessControl       peer.admission                 tickets, bans, founders, changes of settings
-    Discovery           peer.node.discovery            finds members by mDNS, rendezvous and DHT
-    MemberSearch        peer.node.member_search        finds members through the public network, if that is allowed
-    SwarmContent        peer.node.content              announces and fetches the files of the `ContentStore`
-    CurrentLearning     peer.runner     the loop of local steps, exchange and mix
-    Executor            peer.train.client.process             the trainer process, which alone imports torch
-    StatusReporter      peer.monitoring.reporting            the status document and the metrics
-    control             peer.control                   HTTP for the command line, Prometheus and the status page
+    part              module                      job
+    Transport         peer.net.transport          encrypted streams to other peers (libp2p)
+    Reachability      peer.net.nat.reachability   NAT detection, port mapping, relays, hole punching
+    Links             peer.net.links              one open connection to each member that we need
+    Node              peer.node.node              membership, the graph of neighbours, routing of messages
+    SharedState       peer.state.shared_state     the replicated database of the swarm
+    AccessControl     peer.node.access_control    tickets, bans, founders, changes of settings
+    Discovery         peer.node.discovery         finds members by mDNS, rendezvous and DHT
+    MemberSearch      peer.node.member_search     finds members through the public network, if that is allowed
+    SwarmContent      peer.node.content           announces and fetches the files of the `ContentStore`
+    CurrentLearning   peer.runner                 the loop of local steps, exchange and mix
+    Executor          peer.train.client.process   the trainer process, which alone imports torch
+    StatusReporter    peer.monitoring.reporting   the status document and the metrics
+    control           peer.control                HTTP for the command line, Prometheus and the status page
 
     Transport ─ Links ─ Node ─ CurrentLearning ─ Executor
                          │            │
@@ -58,6 +58,7 @@ from peer.control.handlers import (
 from peer.control.page import Page
 from peer.control.server import ControlAddress, serve_control
 from peer.core.membership.duplicate_key import DuplicateKeyDetector
+from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId
 from peer.identity import Identity, peer_id_of, verify
 from peer.learning.gain import SoloBaselines
@@ -75,7 +76,8 @@ from peer.net.transport import Transport, own_ips
 from peer.node.access_control import AccessControl, leave
 from peer.node.addresses import AddressPublisher, relays_in
 from peer.node.content import SwarmContent
-from peer.node.discovery import Discovery
+from peer.node.device_parts import DeviceParts
+from peer.node.discovery import Discovery, MemberView
 from peer.node.duplicate_key import until_key_is_free
 from peer.node.layouts import LayoutChecker
 from peer.node.member_search import MemberSearch
@@ -189,12 +191,13 @@ class Daemon:
         # The network, from the bottom up
         self._ip_of = transport.ip_of if isinstance(transport, Libp2pTransport) else None
         self._greeting = self._access_control.greeting(AGENT)
-        self._links = self._make_links()
-        self.node = self._make_node(trains=executor is not None)
-        self._links.has_room_for = self.node.membership.has_room_for
+        membership = self._make_membership(trains=executor is not None)
+        self._links = self._make_links(membership)
+        self.node = self._make_node(membership)
         self.state = self.node.state = self._make_state()
-        self.admission = self._access_control.guard(self.node, transport, self.state, self._ip_of or _no_ip)
-        self.admission.discovery = peer.discovery
+        self.admission = self._access_control.guard(
+            self.node, transport, self.state, self._ip_of or _no_ip, peer.discovery
+        )
         self.settings = self.admission.settings
         self.discovery = self._make_discovery()
         self._addresses = AddressPublisher(
@@ -206,6 +209,9 @@ class Daemon:
             else MemberSearch(peer, reach, self.node, self.state, self.admission, self._access_control.secrets)
         )
         self.content = self._make_content()
+        self._parts = DeviceParts(
+            peer, identity, transport, self.node, self.content, self._incarnation, self.notices, self._rng
+        )
 
         # Learning
         if isinstance(executor, ProcessExecutor):
@@ -361,29 +367,31 @@ class Daemon:
 
     # Building the parts ----------------------------------------------------------------------------------------
 
-    def _make_links(self) -> Links:
-        links = Links(
+    def _make_membership(self, *, trains: bool) -> MembershipCore:
+        return new_membership(
+            self._identity,
+            membership_config(self._swarm_id, self._swarm),
+            self._incarnation.number,
+            random.Random(f"{self._identity.peer_id}/membership/{self._incarnation.number}"),
+            trains=trains,
+            grants=self._access_control.grants,
+        )
+
+    def _make_links(self, membership: MembershipCore) -> Links:
+        return Links(
             self._transport,
             self._greeting,
             rng=self._rng,
             settings=link_settings(self._peer),
             ip_of=self._ip_of or _no_ip,
             key=_key_use(self._identity),
+            has_room_for=membership.has_room_for,
+            on_other_device=self._on_duplicate_key,
+            on_refusal=self._on_refusal,
         )
-        links.on_other_device = self._on_duplicate_key
-        links.on_refusal = self._on_refusal
-        return links
 
-    def _make_node(self, *, trains: bool) -> Node:
+    def _make_node(self, membership: MembershipCore) -> Node:
         net, swarm = self._peer.net, self._swarm
-        membership = new_membership(
-            self._identity,
-            membership_config(self._swarm_id, swarm),
-            self._incarnation.number,
-            random.Random(f"{self._identity.peer_id}/membership/{self._incarnation.number}"),
-            trains=trains,
-            grants=self._access_control.grants,
-        )
         return Node(
             transport=self._transport,
             links=self._links,
@@ -410,17 +418,20 @@ class Daemon:
         )
 
     def _make_discovery(self) -> Discovery:
+        members = MemberView(
+            is_linked=self._links.is_linked,
+            is_member=self.node.membership.is_alive,
+            has_no_links=self._links.has_no_links,
+            relays=lambda: relays_in(self.node.membership),
+        )
         return Discovery(
             self._transport,
             self._identity,
             self._access_control.names(0.0)[0],
             self._peer.discovery,
-            is_linked=self._links.is_linked,
+            members,
             ip_of=self._ip_of,
             on_found=self._links.add_addresses,
-            relays=lambda: relays_in(self.node.membership),
-            is_member=self.node.membership.is_alive,
-            has_no_links=self._links.has_no_links,
         )
 
     def _make_content(self) -> SwarmContent:
@@ -437,29 +448,20 @@ class Daemon:
 
     def _make_learning(self, executor: Executor | None) -> CurrentLearning:
         return CurrentLearning(
-            self._peer,
+            self._parts,
             self._swarm,
-            self._identity,
-            self.node,
-            self.content,
             executor,
             settings=self.settings,
             state=self.state,
             pauses=self.pauses,
-            incarnation=self._incarnation,
-            notices=self.notices,
-            rng=self._rng,
             on_round=self._on_round,
             on_change=lambda: self.reporting.restart(self.current.learning, self.current.swarm),
         )
 
     def _make_reporting(self, executor: Executor | None) -> StatusReporter:
         return StatusReporter(
-            peer=self._peer,
-            swarm=self._swarm,
-            peer_id=self._identity.peer_id,
-            node=self.node,
-            transport=self._transport,
+            self._parts,
+            self._swarm,
             learning=self.current.learning,
             executor=executor,
             metrics=self.metrics,
@@ -467,7 +469,6 @@ class Daemon:
             site_gain=self.current.gain,
             reach=self._search.status if self._search is not None else None,
             discovery=self.discovery,
-            notices=self.notices,
             pauses=self.pauses,
         )
 

@@ -3,7 +3,6 @@
     new settings take effect ─▶ the loop is cancelled ─▶ graph, membership and trainer are updated ─▶ a new loop starts
 
 The model is kept, and usually the trainer process too.
-`until_key_is_free` runs instead of the loop while another device uses this device's key.
 """
 
 from __future__ import annotations
@@ -15,11 +14,8 @@ import trio
 
 from peer.admission.settings import LiveSettings, RoundPace, median_round
 from peer.config.changes import differing
-from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.layouts import ModelLayout
-from peer.core.timers import UniformSource
-from peer.identity import Identity
 from peer.learning.factory import LearningFactory
 from peer.learning.gain import SiteGain
 from peer.learning.held_out import HeldOutMetric
@@ -30,12 +26,9 @@ from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import SWARM_FIELDS, newest_checkpoint, saved_round, train_config
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.monitoring.notices import end_column_notices, note_graph
-from peer.node.content import SwarmContent
+from peer.node.device_parts import DeviceParts
 from peer.node.net_options import membership_config
-from peer.node.node import Node
-from peer.notices import Notices
 from peer.state.shared_state import SharedState
-from peer.store.incarnation import Incarnation
 from peer.train.client.requests import Executor
 from topology.errors import ComponentError
 from topology.families import registry as families
@@ -54,28 +47,27 @@ class CurrentLearning:
 
     def __init__(
         self,
-        peer: PeerFile,
+        parts: DeviceParts,
         swarm: SwarmFile,
-        identity: Identity,
-        node: Node,
-        content: SwarmContent,
         executor: Executor | None,
         *,
         settings: LiveSettings,
         state: SharedState,
         pauses: TrainingPauses | None,
-        incarnation: Incarnation,
-        notices: Notices,
-        rng: UniformSource,
         on_round: Callable[[], None],
         on_change: Callable[[], None],
     ) -> None:
+        peer, node, notices = parts.peer, parts.node, parts.notices
         self.swarm = swarm
-        self._peer, self._identity, self._swarm_id = peer, identity, swarm_id(swarm)
-        self._node, self._content, self._executor = node, content, executor
-        self._settings, self._state, self._pauses = settings, state, pauses
-        self._incarnation, self._notices, self._rng = incarnation, notices, rng
-        self._on_round, self._on_change = on_round, on_change
+        self._swarm_id = swarm_id(swarm)
+        self._parts = parts
+        self._node = node
+        self._executor = executor
+        self._settings = settings
+        self._state = state
+        self._pauses = pauses
+        self._on_round = on_round
+        self._on_change = on_change
         self._scope = trio.CancelScope()  # around the current loop
         self.common = HeldOutMetric(swarm, state, node.membership)
         self.gain = SiteGain(swarm, node.membership)
@@ -88,18 +80,12 @@ class CurrentLearning:
 
     def _new_learning(self, executor: Executor, *, has_more_rounds: bool = False) -> LearningLoop:
         factory = LearningFactory(
-            self._peer,
+            self._parts,
             self.swarm,
-            self._identity,
-            self._node,
-            self._content,
             executor,
             founded_rounds=self._settings.genesis.rounds.total,
-            incarnation=lambda: self._incarnation.number,
             common=self.common.progress,
             on_round=self._note_round,
-            notices=self._notices,
-            rng=self._rng,
         )
         return factory.learning(has_more_rounds=has_more_rounds)
 
@@ -158,7 +144,7 @@ class CurrentLearning:
         return self.learning is not None and self.learning.progress.num_failures > 0
 
     def _note_new_data(self) -> None:
-        end_column_notices(self._notices)
+        end_column_notices(self._parts.notices)
         self.common.progress.restart()
         if isinstance(self.learning, RoundLearning):
             self.learning.note_new_data()
@@ -181,7 +167,7 @@ class CurrentLearning:
         is_paused = self._pauses is not None and bool(self._pauses.reason)
         if not newest or is_paused:  # the others may be ahead
             newest = max(newest, median_round(self._state.entries_by_author()))
-        others_learn = learners not in ([], [self._identity.peer_id])
+        others_learn = learners not in ([], [self._parts.identity.peer_id])
         return RoundPace(
             newest,
             round_s,
@@ -200,8 +186,8 @@ class CurrentLearning:
         self._node.membership.set_timing(membership_config(self._swarm_id, swarm))
         if self._executor is not None:
             self._node.detach()
-            self._node.membership.update_own(incarnation=self._incarnation.renew())
-            config = train_config(self._peer, swarm, self._identity)
+            self._node.membership.update_own(incarnation=self._parts.incarnation.renew())
+            config = train_config(self._parts.peer, swarm, self._parts.identity)
             self._executor.configure({name: getattr(config, name) for name in SWARM_FIELDS})
             if self.learning is not None:
                 self.learning.supervisor.retire()
@@ -213,7 +199,7 @@ class CurrentLearning:
         try:
             family = families.build(spec.name, spec.params)
         except ComponentError as error:  # its package is missing here, or has another version
-            note_graph(self._notices, error)
+            note_graph(self._parts.notices, error)
         else:
-            note_graph(self._notices, None)
+            note_graph(self._parts.notices, None)
             self._node.follow_graph(family)

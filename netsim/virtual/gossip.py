@@ -10,7 +10,6 @@ from netsim.seeded_random import SeededRandom
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.membership import COALESCE_S
 from netsim.virtual.wire import Wire
-from peer.config.swarm_file import MembershipSettings
 from peer.core.membership.view import (
     MAX_LOST_DIALED,
     BadRecord,
@@ -19,7 +18,7 @@ from peer.core.membership.view import (
     MembershipCore,
     ViewChanged,
 )
-from peer.core.messages import Digest, Message, PeerId, PeerRecord
+from peer.core.messages import Message, PeerId, PeerRecord
 from topology.disruption import within
 from topology.families.base import Family
 from topology.graph import Digraph, Graph
@@ -59,14 +58,12 @@ class GossipMembership:
         queue: EventQueue,
         wire: Wire,
         authors: Mapping[PeerId, bytes],
-        swarm: Digest,
+        config: MembershipConfig,
         family: Family,
         sampler: Sampler,
         *,
         seed: int,
         upkeep: str,
-        settings: MembershipSettings,
-        max_members: int,
         changed: Callable[[int], None],
     ) -> None:
         self._names: Sequence[PeerId] = tuple(authors)
@@ -80,14 +77,7 @@ class GossipMembership:
         self._sampler = sampler
         self._seed = seed
         self._upkeep = upkeep
-        self._config = MembershipConfig(
-            swarm,
-            probe_interval_s=settings.probe_interval_s,
-            probe_timeout_s=settings.probe_timeout_s,
-            indirect_probes=settings.indirect_probes,
-            suspicion_mult=settings.suspicion_mult,
-            max_members=max(max_members, len(authors)),
-        )
+        self._config = config
         self._changed = changed
         self.view_changed: Callable[[int], None] = lambda _: None
         self._cores: dict[int, MembershipCore] = {}

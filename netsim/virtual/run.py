@@ -47,7 +47,7 @@ from netsim.virtual.curve import Columns, CurveWriter, Instant, known
 from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPushes
 from netsim.virtual.models.probe import ModelProbe, quality_of
-from netsim.virtual.models.rounds import PlannedRounds, StepCounts
+from netsim.virtual.models.rounds import PlannedRounds, RoundEffects, StepCounts
 from netsim.virtual.models.work import Evaluation
 from netsim.virtual.native.models import NativeModels, why_not_native
 from netsim.virtual.native.shares import NativeShares
@@ -350,21 +350,24 @@ def _new_learning(world: World, threads: int) -> RoundModels:
     speed_up_mixing()
     if by_events:
         return _by_events(world, cohort, composition)
-    return PlannedRounds(
-        cohort,
-        composition,
-        swarm=world.swarm,
-        seed=world.seed,
-        names=world.names,
-        total_rounds=scenario.rounds.total,
+    effects = RoundEffects(
         norm_cap_factor=scenario.limits.norm_cap_factor,
+        step_counts=_step_counts(world, composition),
+        overlap=overlap_of(scenario.protocol),
         noise=GaussianMechanism(scenario.privacy.clip, scenario.privacy.noise) if scenario.privacy.is_on else None,
         codec=None if method.codec is None else codecs.build(method.codec.name, method.codec.params),
         attack=attack,
         attackers=world.population.attackers,
+    )
+    return PlannedRounds(
+        cohort,
+        composition,
+        effects,
+        swarm=world.swarm,
+        seed=world.seed,
+        names=world.names,
+        total_rounds=scenario.rounds.total,
         counters=world.counters,
-        step_counts=_step_counts(world, composition),
-        overlap=overlap_of(scenario.protocol),
         sites=_site_sizes(world),
         tally=world.tally,
     )

@@ -32,6 +32,7 @@ from netsim.virtual.tally import WeightTally
 from netsim.virtual.wire import Wire
 from netsim.virtual.world_access import Conserving, ExchangeProtocol, FrozenPeers, RoundTracker, WorldAccess
 from peer.config.protocols import mixes_in_step
+from peer.core.membership.view import MembershipConfig
 from peer.core.messages import PeerId
 from peer.core.rounds.early_stopping import IsolationDetector
 from topology.families import registry as families
@@ -175,17 +176,24 @@ class World:
         topology = self.scenario.topology
         sampler = self.sampler = samplers.build(topology.sampler.name, topology.sampler.params)
         if self.scenario.world.membership == "gossip":
+            settings = self.scenario.membership
+            config = MembershipConfig(
+                self.swarm,
+                probe_interval_s=settings.probe_interval_s,
+                probe_timeout_s=settings.probe_timeout_s,
+                indirect_probes=settings.indirect_probes,
+                suspicion_mult=settings.suspicion_mult,
+                max_members=max(self.scenario.limits.max_members, len(self.authors)),
+            )
             return GossipMembership(
                 self.queue,
                 self.wire,
                 self.authors,
-                self.swarm,
+                config,
                 family,
                 sampler,
                 seed=self.seed,
                 upkeep=topology.upkeep,
-                settings=self.scenario.membership,
-                max_members=self.scenario.limits.max_members,
                 changed=self._neighbours_changed,
             )
         return Directory(

@@ -105,6 +105,7 @@ class AdmissionService:
         own_grants: Callable[[], Grants],
         on_grants: Callable[[Grants], None],
         tickets: TicketBook,
+        discovery: DiscoverySettings | None = None,
     ) -> None:
         self._swarm = swarm
         self._identity = identity
@@ -116,7 +117,7 @@ class AdmissionService:
         self._tickets = tickets
         self._expiries = {note.expires for note in tickets.tickets()}
         self._referred: dict[PeerId, float] = {}  # newcomers with a valid ticket, oldest first, with the time
-        self.discovery = DiscoverySettings()  # decides whether tickets lead through the public network
+        self._discovery = discovery or DiscoverySettings()  # decides whether tickets lead through the public network
         self._lock = trio.Lock()
         self.num_changes = 0  # counts the readings that may have changed a verdict
         self._statements: dict[PublicKey, MemberDocument] = {}
@@ -333,7 +334,7 @@ class AdmissionService:
             grants=self._own_grants(),
             terms=terms,
             now_s=self.now_s(),
-            discovery=self.discovery,
+            discovery=self._discovery,
         )
         if note := note_of(ticket, terms):
             self._tickets.add(note, self.now_s())

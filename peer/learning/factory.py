@@ -12,7 +12,6 @@ import trio
 
 from aggregation.algorithms.pairwise import needs_exchanges
 from peer.config.components import codec_name, why_metrics_hidden
-from peer.config.peer_file import PeerFile
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols
 from peer.config.sites import counts_rows, sample_size, site_rule
 from peer.config.swarm_file import SwarmFile
@@ -27,25 +26,23 @@ from peer.core.rounds.influence import Influence
 from peer.core.rounds.partners import EdgeClocks
 from peer.core.rounds.snapshots import ExchangeConfig
 from peer.core.step_throttle import StepThrottle
-from peer.core.timers import Backoff, UniformSource, UnitTime
+from peer.core.timers import Backoff, UnitTime
 from peer.errors import ConfigError
-from peer.identity import Identity, is_authentic, peer_id_of, signed
+from peer.identity import is_authentic, peer_id_of, signed
 from peer.learning.protocols.events import MIN_EXCHANGES, EventSettings, PairRecord, PushRecord
 from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.modest import ModestLearning
 from peer.learning.protocols.pairs import GraphFit, PairLearning
 from peer.learning.protocols.pushes import PushLearning
 from peer.learning.protocols.round_exchange import RoundPartners, kept_snapshots
-from peer.learning.protocols.rounds import Freeze, RoundLearning
-from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMergeShell, masked_bytes
+from peer.learning.protocols.rounds import Freeze, RoundHooks, RoundLearning, RoundOptions
+from peer.learning.protocols.secret_merge import MaskedTransfers, SecretMergeOptions, SecretMergeShell, masked_bytes
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import LearningLoop
 from peer.learning.sites import Sites
 from peer.learning.trainer_setup import note_secret_mean
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.node.content import SwarmContent
-from peer.node.node import Node
-from peer.notices import Notices
+from peer.node.device_parts import DeviceParts
 from peer.store.address_book import ADDRESS_BOOK_FILE
 from peer.store.content import Describe
 from peer.store.content_index import LAST_EXCHANGE
@@ -60,7 +57,7 @@ FIRST_UNIT_S = 1.0  # assumed duration of a round of local steps, until the firs
 
 
 class LearningFactory:
-    """Builds learning loops. `incarnation()` returns the daemon's current incarnation.
+    """Builds learning loops for the settings in `swarm`. `founded_rounds` is `rounds.total` of the first settings.
 
     `common` is the progress of the whole swarm. `on_round()` is called after each round. Raises `ConfigError` if a
     newer version has trained in this folder, because the trainer would fail repeatedly.
@@ -68,33 +65,37 @@ class LearningFactory:
 
     def __init__(
         self,
-        peer: PeerFile,
+        parts: DeviceParts,
         swarm: SwarmFile,
-        identity: Identity,
-        node: Node,
-        content: SwarmContent,
         executor: Executor,
         *,
         founded_rounds: int,
-        incarnation: Callable[[], int],
         common: PlateauDetector,
         on_round: Callable[[], None],
-        notices: Notices,
-        rng: UniformSource,
     ) -> None:
-        self._notices = notices
+        self._peer = peer = parts.peer
+        self._identity = parts.identity
+        self._node = parts.node
+        self._content = parts.content
+        self._incarnation = parts.incarnation
+        self._notices = parts.notices
+        self._rng = parts.rng
+        self._swarm = swarm
+        self._executor = executor
         self._founded_rounds = founded_rounds
-        self._peer, self._swarm, self._identity = peer, swarm, identity
-        self._node, self._content, self._executor = node, content, executor
-        self._incarnation = incarnation
         self._common = common
         self._on_round = on_round
-        self._rng = rng
+        self._model: TrainerOpened | None = None
         self._restart = Backoff(peer.train.restart_backoff_s, peer.train.restart_backoff_max_s)
         self._num_published = 0
         self._sites = self._make_sites()
         committed(peer.store.folder / "snapshots")
         self._show_quarantined()
+
+    @property
+    def _opened(self) -> TrainerOpened:
+        assert self._model is not None, "no trainer has described its model yet"
+        return self._model
 
     def learning(self, *, has_more_rounds: bool = False) -> LearningLoop:
         """Return the loop of the swarm's protocol. `has_more_rounds`: rounds were added after the last one."""
@@ -133,7 +134,7 @@ class LearningFactory:
                 self._identity.peer_id,
                 rng=self._rng,
                 now=trio.current_time(),
-                first_idx=self._incarnation() * SEQ_PER_INCARNATION,
+                first_idx=self._incarnation.number * SEQ_PER_INCARNATION,
                 admits=node.membership.is_alive,
             )
 
@@ -173,7 +174,7 @@ class LearningFactory:
 
         def make_core(written: PairRecord) -> PairCore:
             config = protocol.core(swarm.method.algorithm.name)
-            life = min(self._incarnation(), MAX_LIVES - 1)
+            life = min(self._incarnation.number, MAX_LIVES - 1)
             return PairCore(config, self._identity.peer_id, life=life, rng=self._rng, now=now, journal=written.journal)
 
         return PairLearning(
@@ -231,30 +232,35 @@ class LearningFactory:
         def sign_snapshot(trained: SnapshotWritten, round: int, degree: int) -> Manifest:
             return self._sign_snapshot(trained, round, degree, (learning.progress.opened or self._opened).samples)
 
-        learning: RoundLearning = RoundLearning(
-            self._node,
-            self._executor,
+        swarm, config = self._swarm, protocol.config
+        hooks = RoundHooks(
             make_exchange=partial(self._exchange, protocol),
             describe=self._describe,
             sign_snapshot=sign_snapshot,
-            start_members=self._swarm.rounds.start_members,
-            interval_s=self._swarm.rounds.interval_s,
-            resting=None if protocol.config.secret else self._plateau(),
-            restart=self._restart,
-            rng=self._rng,
             on_round=self._on_round,
             newest=self._content.newest if self._peer.swarm.start_from == "newest" else None,
-            gossip_steps=self._swarm.method.gossip_steps,
-            make_merge=partial(self._merge, protocol) if protocol.config.group else None,
-            is_secret=protocol.config.secret,
-            on_adopted=partial(note_secret_mean, self._peer.store.folder, self._swarm)
-            if protocol.config.secret
-            else None,
-            partners=self._partners(),
-            overlaps=protocol.config.overlap > 0,
+            make_merge=partial(self._merge, protocol) if config.group else None,
+            on_adopted=partial(note_secret_mean, self._peer.store.folder, swarm) if config.secret else None,
+        )
+        options = RoundOptions(
+            start_members=swarm.rounds.start_members,
+            interval_s=swarm.rounds.interval_s,
+            gossip_steps=swarm.method.gossip_steps,
+            overlaps=config.overlap > 0,
+            is_secret=config.secret,
+            is_private=swarm.privacy.is_on,
             expects_others=self._expects_others(),
+        )
+        learning: RoundLearning = RoundLearning(
+            self._node,
+            self._executor,
+            hooks,
+            options,
+            restart=self._restart,
+            rng=self._rng,
+            plateau=None if config.secret else self._plateau(),
+            partners=self._partners(),
             sites=self._sites,
-            is_private=self._swarm.privacy.is_on,
         )
         return learning
 
@@ -281,12 +287,8 @@ class LearningFactory:
                 supervisor,
                 self._executor,
                 self._identity,
-                width=opened.width,
-                total_rounds=rounds.total,
-                start_members=rounds.start_members,
-                deadline_s=rounds.deadline_s,
-                record=folder / "secret-merge-2",
-                before=folder / "secret-merge",
+                SecretMergeOptions(opened.width, rounds.total, rounds.start_members, rounds.deadline_s),
+                folder=folder,
                 rng=self._rng,
                 on_read=self._show_quarantined,
                 notify=partial(self._notices.say, "last exchange"),
@@ -319,7 +321,7 @@ class LearningFactory:
                 f"{self._peer.swarm.file}: limits.model_max_bytes is {self._swarm.limits.model_max_bytes}, "
                 f"but a snapshot of this task has {size_bytes} bytes"
             )
-        self._opened = opened
+        self._model = opened
 
     def _exchange(self, protocol: Rounds, opened: TrainerOpened) -> ExchangeCore:
         self._check_model(opened)
@@ -378,7 +380,7 @@ class LearningFactory:
                 swarm=self._node.membership.config.swarm,
                 space=self._opened.space,
                 author=self._identity.public_key,
-                seq=self._incarnation() * SEQ_PER_INCARNATION + self._num_published,
+                seq=self._incarnation.number * SEQ_PER_INCARNATION + self._num_published,
                 round=round,
                 steps=trained.steps,
                 samples=samples,

@@ -46,17 +46,17 @@ class HeldOutMetric:
     Where sites have weights in the mix, the online ones count by those. In other swarms, all known rows count the same.
     """
 
-    newest: CommonStatus | None = None
-    gain: GainStatus | None = None
-    num_apart: int = 0  # online members whose models are unlike the others', if they are too many for `newest`
-    offered: Sequence[SoloModel] = ()  # the models to measure: this device's, then those with the most rounds
-    _looks_at = _notes_at = -math.inf
-    _seen: trio.Event | None = None  # set if a document has changed since the last look
-
     def __init__(self, swarm: SwarmFile, state: SharedState, membership: MembershipCore) -> None:
         self._state, self._membership = state, membership
         self._noted: SumsByMember = {}  # at the last judgement of progress
         self._last_weights: Weights = {}  # of the members in the last two judgements
+        self._looks_at = -math.inf
+        self._notes_at = -math.inf
+        self._seen: trio.Event | None = None  # set if a document has changed since the last look
+        self.newest: CommonStatus | None = None
+        self.gain: GainStatus | None = None
+        self.num_apart = 0  # online members whose models are unlike the others', if they are too many for `newest`
+        self.offered: Sequence[SoloModel] = ()  # the models to measure: this device's, then those with the most rounds
         self.follow(swarm)
 
     def follow(self, swarm: SwarmFile) -> None:

@@ -13,7 +13,6 @@ import structlog
 import trio
 
 from aggregation.contribution import median_reputations
-from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId, PeerRecord, PublicKey
@@ -35,10 +34,8 @@ from peer.monitoring.notices import note_labels, why_labels_are_unchecked
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
 from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
-from peer.net.transport import Transport
+from peer.node.device_parts import DeviceParts
 from peer.node.discovery import Discovery
-from peer.node.node import Node
-from peer.notices import Notices
 from peer.quoting import short_id
 from peer.results.metrics import ACCURACY
 from peer.state.member_report import samples_in
@@ -141,12 +138,9 @@ class StatusReporter:
 
     def __init__(
         self,
-        *,
-        peer: PeerFile,
+        parts: DeviceParts,
         swarm: SwarmFile,
-        peer_id: PeerId,
-        node: Node,
-        transport: Transport,
+        *,
         learning: LearningLoop | None,
         executor: Executor | None,
         metrics: DaemonMetrics,
@@ -154,21 +148,23 @@ class StatusReporter:
         site_gain: SiteGain | None = None,
         reach: Callable[[], ReachStatus] | None = None,
         discovery: Discovery | None = None,
-        notices: Notices | None = None,
         pauses: TrainingPauses | None = None,
     ) -> None:
-        self.http = ""
-        self._peer, self._swarm, self._peer_id = peer, swarm, peer_id
+        self.http = ""  # the address of the status page, once it listens
+        self._peer = peer = parts.peer
+        self._peer_id = parts.identity.peer_id
+        self._swarm = swarm
         self._swarm_id = swarm_id(swarm).hex()
         self._gossip_steps = swarm.method.gossip_steps
-        self._node, self._transport = node, transport
+        self._node = parts.node
+        self._transport = parts.transport
         self._learning, self._executor = learning, executor
         self._metrics = metrics
         self._common, self._site_gain = common, site_gain
         self._relay = LearningProgress(state="relay", waiting_for=consent_needed(peer, swarm))
         self._reach = reach
         self._discovery = discovery
-        self._notices = notices or Notices()
+        self._notices = parts.notices
         self._pauses = pauses
         self._dht: Dht | None = discovery.dht if discovery is not None and peer.discovery.dht else None
         self._started = trio.current_time()

@@ -179,7 +179,11 @@ LinkEvent = LinkUp | LinkDown | MessageReceived
 
 
 class Links:
-    """The link table of one daemon. Call the other methods while `run` is running."""
+    """The link table of one daemon. Call the other methods while `run` is running.
+
+    `has_room_for(peer)` asks the table of members. `on_other_device()` is called when `other_device` is set, and
+    `on_refusal()` when `refused_by` changes.
+    """
 
     def __init__(
         self,
@@ -190,6 +194,9 @@ class Links:
         *,
         ip_of: Callable[[PeerId], str | None] = lambda peer: None,  # noqa: ARG005  # unknown
         key: DuplicateKeyDetector | None = None,
+        has_room_for: Callable[[PeerId], bool] = lambda _peer: True,
+        on_other_device: Callable[[], None] = lambda: None,
+        on_refusal: Callable[[], None] = lambda: None,
     ) -> None:
         self.settings = settings or LinkSettings()
         self._transport = transport
@@ -197,7 +204,7 @@ class Links:
         self._key = key
         self._ip_of = ip_of
         self.other_device: OtherDevice | None = None  # runs with our key, and started before us
-        self.on_other_device: Callable[[], None] = lambda: None  # called when `other_device` is set
+        self.on_other_device = on_other_device
         self._links: dict[PeerId, Link] = {}
         self._opening: dict[PeerId, trio.Event] = {}
         self._bans = Bans()
@@ -205,8 +212,8 @@ class Links:
         self._refusals = FaultLog("not_let_in")
         self.refused_by: dict[PeerId, str] = {}
         """Members that rejected our last greeting, with the reason: a key of `REJECTION_REASONS` or `OTHER_CAUSES`."""
-        self.on_refusal: Callable[[], None] = lambda: None  # called when `refused_by` changes
-        self.has_room_for: Callable[[PeerId], bool] = lambda peer: True  # noqa: ARG005  # in the table of members
+        self.on_refusal = on_refusal
+        self.has_room_for = has_room_for
         self._log = structlog.get_logger()
         self._send_event, self.events = trio.open_memory_channel[LinkEvent](self.settings.max_events)
         self._nursery: trio.Nursery | None = None

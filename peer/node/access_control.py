@@ -23,6 +23,7 @@ from peer.admission.keyring import Keyring, MembershipCard, read_card
 from peer.admission.service import AdmissionService
 from peer.admission.statements import statements_in
 from peer.admission.tickets import TicketBook, rules_of
+from peer.config.net_settings import DiscoverySettings
 from peer.config.swarm_file import SwarmFile
 from peer.core.admission.grants import own_chain_rejection
 from peer.core.admission.policy import AdmissionPolicy
@@ -114,7 +115,12 @@ class AccessControl:
         return "banned" if peer in self.policy.banned else ""
 
     def guard(
-        self, node: Node, transport: Transport, state: SharedState, ip_of: Callable[[PeerId], str | None]
+        self,
+        node: Node,
+        transport: Transport,
+        state: SharedState,
+        ip_of: Callable[[PeerId], str | None],
+        discovery: DiscoverySettings | None = None,
     ) -> AdmissionService:
         """Install the membership checks in these parts of a daemon, and return its admission service."""
 
@@ -139,6 +145,7 @@ class AccessControl:
             own_grants=lambda: self.grants,
             on_grants=lambda grants: self._renew(node, grants),
             tickets=self._tickets,
+            discovery=discovery,
         )
         state.retention.founders = self._founders()
         server = JoinServer(service.answer, node.faults, ip_of=ip_of, files=self._files, uplink=node.server.uplink)

@@ -57,12 +57,22 @@ class _Sources:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
+@dataclass(frozen=True, kw_only=True)
+class MemberView:
+    """What discovery needs to know about the members."""
+
+    is_linked: Callable[[PeerId], bool]
+    """The DHT does not close the connection to a linked peer."""
+    is_member: Callable[[PeerId], bool] = lambda _peer: False
+    has_no_links: Callable[[], bool] = lambda: True
+    relays: Callable[[], Mapping[PeerId, Sequence[str]]] = dict
+    """Returns the members that relay, with their addresses."""
+
+
 class Discovery:
     """The discovery sources that a daemon's settings enable.
 
-    `is_linked(peer)` protects a connection from being closed by the DHT. `on_found(source, addresses)` receives
-    possible members and returns whether they are new. `relays()` returns the members that relay, with their addresses.
-    `has_no_links()` is true while there is no link.
+    `on_found(source, addresses)` receives possible members and returns whether they are new.
     """
 
     def __init__(
@@ -71,13 +81,10 @@ class Discovery:
         identity: Identity,
         name: bytes,
         settings: DiscoverySettings,
+        members: MemberView,
         *,
-        is_linked: Callable[[PeerId], bool],
         ip_of: Callable[[PeerId], str | None] | None = None,
         on_found: OnFound = lambda _source, _addresses: False,
-        relays: Callable[[], Mapping[PeerId, Sequence[str]]] = dict,
-        is_member: Callable[[PeerId], bool] = lambda _peer: False,
-        has_no_links: Callable[[], bool] = lambda: True,
         make_mdns: Callable[..., Mdns] = Mdns,
     ) -> None:
         self._transport = transport
@@ -85,9 +92,7 @@ class Discovery:
         self._make_mdns = make_mdns
         self._settings = settings
         self._on_found = on_found
-        self._relays = relays
-        self._is_member = is_member
-        self._has_no_links = has_no_links
+        self._members = members
         self._given: dict[PeerId, list[str]] = {}
         self._rng = rng = random.Random(f"{identity.peer_id}/dht")
         self.dht = Dht(
@@ -96,7 +101,7 @@ class Discovery:
             DhtSettings(protocol=settings.dht_protocol),
             Validators({NAMESPACE: PointerValidator(peer_id_of, verify)}),
             ip_of=ip_of,
-            is_in_use=is_linked,
+            is_in_use=members.is_linked,
             rest=self._rest,
         )
         self._fault_log = FaultLog("rendezvous_fault")
@@ -200,7 +205,7 @@ class Discovery:
     async def _rest(self) -> None:
         """Wait before using the DHT: briefly if there is no link, otherwise longer."""
         await trio.sleep(LINK_S)
-        if not self._has_no_links():
+        if not self._members.has_no_links():
             await trio.sleep(self._rng.uniform(0.5, 1.0) * PATIENCE_S)
 
     async def _search_dht(self, pointers: SwarmPointers) -> None:
@@ -218,7 +223,7 @@ class Discovery:
         useful = DialableAddresses(self._transport.addresses(), given).worth_dialing(addresses)
         if peer == self._transport.peer_id or not useful:
             return False
-        return self._on_found(source, useful) and not self._is_member(peer)
+        return self._on_found(source, useful) and not self._members.is_member(peer)
 
     def _found_in_lan(self, peer: PeerId, addresses: Sequence[str]) -> None:
         if peer != self._transport.peer_id:
@@ -226,8 +231,8 @@ class Discovery:
 
     def _meeting_points(self) -> dict[PeerId, Sequence[str]]:
         """Return the meeting points to try: relays, and bootstrap peers that are not members."""
-        given = {peer: places for peer, places in self._given.items() if not self._is_member(peer)}
-        points = {**given, **self._relays()}
+        given = {peer: places for peer, places in self._given.items() if not self._members.is_member(peer)}
+        points = {**given, **self._members.relays()}
         points.pop(self._transport.peer_id, None)
         return dict(list(points.items())[:MAX_POINTS])
 

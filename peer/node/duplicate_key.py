@@ -43,17 +43,19 @@ async def until_key_is_free(
     while num_free < FREE_CHECKS_NEEDED:
         await trio.sleep(LOOK_S)
         transport = fresh_transport()
-        is_free = await _is_key_free(transport, Links(transport, greeting, rng, key=fresh_key()), asked)
+        key_in_use = trio.Event()
+        links = Links(transport, greeting, rng, key=fresh_key(), on_other_device=key_in_use.set)
+        is_free = await _is_key_free(transport, links, asked, key_in_use)
         if is_free is not None:
             num_free = num_free + 1 if is_free else 0
 
 
-async def _is_key_free(transport: Transport, links: Links, members: dict[PeerId, list[str]]) -> bool | None:
+async def _is_key_free(
+    transport: Transport, links: Links, members: dict[PeerId, list[str]], key_in_use: trio.Event
+) -> bool | None:
     """Greet members and return whether the key is free, or None if no member answers."""
     links.add_bootstrap([address for addresses in members.values() for address in addresses])
     links.set_wanted(members)
-    key_in_use = trio.Event()
-    links.on_other_device = key_in_use.set
     async with trio.open_nursery() as outer:
         await outer.start(transport.run)
         async with trio.open_nursery() as inner:

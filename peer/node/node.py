@@ -1,4 +1,4 @@
-"""`Node`, the daemon's event loop, with its cache of snapshots. It connects the network and three state machines.
+"""`Node`, the daemon's event loop. It connects the network and three state machines.
 
                         ┌─▶ membership (which members are online) ─┐
     Links, Probes ──────┼─▶ shared state (signed documents)        ├──▶ flush ──▶ Links, Probes
@@ -44,17 +44,6 @@ from topology.errors import ComponentError
 from topology.families.base import Family
 from topology.graph import Graph
 
-# Decides how long the snapshots of recent rounds stay in the content store.
-#
-# A snapshot is the model file that a device sends in one round.
-#
-#     local     add_own ─▶ registered where the trainer wrote it ─▶ removed when `kept_own` newer ones exist
-#     received  hold ─▶ put ─▶ let_go ─▶ kept for other members ─▶ removed when up to `KEPT_RECEIVED` newer ones exist
-#
-# Between `hold` and `release` the file is open, so the store cannot evict it while the exchange needs it.
-# Received snapshots are keyed by manifest, not by digest, because two neighbours may send the same bytes.
-
-
 log = structlog.get_logger()
 
 
@@ -95,7 +84,7 @@ class ProtocolShell(Protocol):
 
 
 class Node:
-    """One device in the swarm. Membership runs from the start; models are exchanged once `attach` attaches a shell."""
+    """One device in the swarm. Membership runs from the start; models are exchanged once a shell is attached."""
 
     def __init__(
         self,
@@ -217,9 +206,11 @@ class Node:
                     message
                 ):
                     self.state.receive_message(message, peer, now)
+                case MessageReceived(peer=peer) if self.layouts is not None and peer in self.layouts.mismatched:
+                    self.nursery.start_soon(self.layouts.remind, peer)
                 case MessageReceived(peer=peer, message=message):
                     # Without a shell, an offer is dropped. Its sender will repeat it.
-                    if self._shell is not None and not self._is_mismatched(peer):
+                    if self._shell is not None:
                         self._shell.receive_message(message, peer, now)
             self.flush()
 

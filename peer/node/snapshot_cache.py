@@ -1,4 +1,13 @@
-"""The snapshots that a node keeps in its content store for the neighbours."""
+"""Decides how long the snapshots of recent rounds stay in the content store.
+
+A snapshot is the model file that a device sends in one round.
+
+    local     add_own ─▶ registered where the trainer wrote it ─▶ removed when `kept_own` newer ones exist
+    received  hold ─▶ put ─▶ release ─▶ kept for other members ─▶ removed when up to `KEPT_RECEIVED` newer ones exist
+
+Between `hold` and `release` the file is open, so the store cannot evict it while the exchange needs it.
+Received snapshots are keyed by manifest, not by digest, because two neighbours may send the same bytes.
+"""
 
 from __future__ import annotations
 

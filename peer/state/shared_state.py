@@ -16,6 +16,7 @@ import random
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -155,6 +156,17 @@ class Retention:
         )
 
 
+@dataclass(frozen=True)
+class WallClock:
+    """The computer's time of day, and whether a time server keeps it."""
+
+    now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+    is_synced: Callable[[], bool] = is_clock_synced
+
+
+SYSTEM_CLOCK = WallClock()
+
+
 class SharedState:
     """The replicated documents, saved in the journal at `path`. `send` queues a message for a linked peer.
 
@@ -173,13 +185,14 @@ class SharedState:
         on_misbehaviour: Callable[[PeerId, str], None],
         notices: Notices | None = None,
         offload: Offload = trio.to_thread.run_sync,
-        wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
-        is_clock_kept: Callable[[], bool] = is_clock_synced,
+        wall_clock: WallClock = SYSTEM_CLOCK,
     ) -> None:
         self._notices = notices or Notices()
         self.values = KeyValues()
         self.documents = DocumentStore(self._note_changes)
-        self.clock = HybridClock(wall_ms, steady_ms=lambda: int(trio.current_time() * 1000), is_set=is_clock_kept)
+        self.clock = HybridClock(
+            wall_clock.now_ms, steady_ms=lambda: int(trio.current_time() * 1000), is_set=wall_clock.is_synced
+        )
         self.changed = trio.Event()  # set and replaced whenever a document changes
         self.is_leaving = False  # this device has stopped publishing its facts
         self.num_statements = 0  # counts the changes that affect admission

@@ -28,7 +28,7 @@ from peer.net.transport import inline
 from peer.node.access_control import AccessControl
 from peer.node.node import new_membership
 from peer.state.member_report import MemberReport, publish_report
-from peer.state.shared_state import SharedState
+from peer.state.shared_state import SharedState, WallClock
 from peer.store.content import ContentStore
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node.in_memory import new_node
@@ -92,8 +92,7 @@ class Device:
             is_member=lambda author: peer_id_of(author) in self.membership.known(),
             on_misbehaviour=self.node.punish,
             offload=inline,
-            wall_ms=lambda: START_MS + int(trio.current_time() * 1000),
-            is_clock_kept=lambda: True,
+            wall_clock=WallClock(lambda: START_MS + int(trio.current_time() * 1000), lambda: True),
         )
         self.desk = self.access_control.guard(self.node, transport, self.state, lambda _: None)
         if version == "0.1.0":

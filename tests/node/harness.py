@@ -6,6 +6,7 @@ virtual (`autojump_clock`), so files are read in the calling task.
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import math
 import random
@@ -30,7 +31,7 @@ from peer.core.rounds.snapshots import ExchangeConfig
 from peer.core.timers import Backoff
 from peer.errors import StoreError, TrainerError
 from peer.identity import Identity, is_authentic, peer_id_of, signed
-from peer.learning.protocols.rounds import RoundLearning
+from peer.learning.protocols.rounds import RoundHooks, RoundLearning, RoundOptions
 from peer.learning.shell import LearningLoop
 from peer.net.link import LinkSettings
 from peer.net.links import Links
@@ -170,6 +171,12 @@ class InProcessPeer:
         assert self.learning.exchange is not None
         return self.learning.exchange.core
 
+    def change_hooks(self, **hooks) -> None:
+        self.learning._hooks = dataclasses.replace(self.learning._hooks, **hooks)
+
+    def change_options(self, **options) -> None:
+        self.learning._options = dataclasses.replace(self.learning._options, **options)
+
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         with self.scope:
             async with trio.open_nursery() as nursery:
@@ -234,20 +241,21 @@ class MemorySwarm:
         return RoundLearning(
             node,
             executor,
-            make_exchange=lambda opened: ExchangeCore(
-                ExchangeConfig(SWARM, opened.space, **self._exchange),  # type: ignore[arg-type]
-                first_round=opened.round,
-                is_authentic=lambda manifest, sender: peer_id_of(manifest.author) == sender and is_authentic(manifest),
-                rng=rng,
+            RoundHooks(
+                make_exchange=lambda opened: ExchangeCore(
+                    ExchangeConfig(SWARM, opened.space, **self._exchange),  # type: ignore[arg-type]
+                    first_round=opened.round,
+                    is_authentic=lambda manifest, sender: (
+                        peer_id_of(manifest.author) == sender and is_authentic(manifest)
+                    ),
+                    rng=rng,
+                ),
+                describe=describer(identity),
+                sign_snapshot=_signer(identity, incarnation),
             ),
-            describe=describer(identity),
-            sign_snapshot=_signer(identity, incarnation),
-            start_members=start_members,
-            interval_s=interval_s,
+            RoundOptions(start_members=start_members, interval_s=interval_s, expects_others=bool(self.peers)),
             restart=Backoff(1.0, 8.0),
             rng=rng,
-            on_round=lambda: None,
-            expects_others=bool(self.peers),
         )
 
     async def start(self, peer: InProcessPeer) -> InProcessPeer:

@@ -29,7 +29,7 @@ def merging(swarm: MemorySwarm, folder: Path, name: str, value: float) -> InProc
             peer.node, transfers, partial(freeze, transfers), record=folder / name / "merge", rng=rng
         )
 
-    peer.learning._make_merge = make_merge
+    peer.change_hooks(make_merge=make_merge)
     return peer
 
 

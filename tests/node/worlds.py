@@ -58,6 +58,7 @@ from peer.monitoring.weight_notices import note_weights
 from peer.net.links import Links
 from peer.net.transport import inline
 from peer.node.content import SwarmContent
+from peer.node.device_parts import DeviceParts
 from peer.node.net_options import link_settings, membership_config
 from peer.node.node import new_membership
 from peer.notices import Notices
@@ -321,21 +322,16 @@ class Device:
             content = SwarmContent(node, transport, store, identity, swarm_id(swarm), None, offload=inline)
             executor = self.worker = Worker(train_config(peer, swarm, identity))
             executor.steps_s = self.plan.speeds[self.index]
-            assembly = LearningFactory(
-                peer,
+            parts = DeviceParts(peer, identity, transport, node, content, incarnation, Notices(), rng)
+            factory = LearningFactory(
+                parts,
                 swarm,
-                identity,
-                node,
-                content,
                 executor,
                 founded_rounds=swarm.rounds.total,
-                incarnation=lambda: incarnation.number,
                 common=PlateauDetector(0),
                 on_round=lambda: None,
-                notices=Notices(),
-                rng=rng,
             )
-            self.learning, self.transport = assembly.learning(), transport
+            self.learning, self.transport = factory.learning(), transport
             async with trio.open_nursery() as nursery:
                 await nursery.start(transport.run)
                 membership.update_own(addresses=tuple(transport.addresses()))

@@ -18,7 +18,7 @@ from peer.net.links import Links
 from peer.net.transport import Transport, inline
 from peer.node.node import new_membership
 from peer.notices import Notices
-from peer.state.shared_state import SharedState
+from peer.state.shared_state import SharedState, WallClock
 from peer.store.content import ContentStore
 from tests import waiting
 from tests.doubles.memory_transport import MemoryNetwork
@@ -74,8 +74,9 @@ class Peer:
             on_misbehaviour=self.node.punish,
             offload=inline,
             notices=self.notices,
-            wall_ms=lambda: START_MS + int((trio.current_time() + self.ahead_s) * 1000),
-            is_clock_kept=lambda: self.is_clock_kept,
+            wall_clock=WallClock(
+                lambda: START_MS + int((trio.current_time() + self.ahead_s) * 1000), lambda: self.is_clock_kept
+            ),
         )
         self.scope = trio.CancelScope()
         self.is_over = trio.Event()

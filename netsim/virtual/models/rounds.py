@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -149,6 +149,19 @@ class _Snapshot(NamedTuple):
     size_bytes: int
 
 
+@dataclass(frozen=True, kw_only=True)
+class RoundEffects:
+    """What shapes a round besides the method: unequal steps, noise, compression and attacks."""
+
+    norm_cap_factor: float
+    step_counts: StepCounts | None = None
+    overlap: float = 0.0
+    noise: GaussianMechanism | None = None
+    codec: Codec | None = None
+    attack: Attack | None = None
+    attackers: Sequence[int] = ()
+
+
 class PlannedRounds(DeferredModels):
     """`Learning` in batches. `cohort` trains and evaluates rows, and `method` mixes them."""
 
@@ -156,19 +169,13 @@ class PlannedRounds(DeferredModels):
         self,
         cohort: Cohort,
         method: Method,
+        effects: RoundEffects,
         *,
         swarm: bytes,
         seed: int,
         names: Sequence[str],
         total_rounds: int,
-        norm_cap_factor: float,
-        codec: Codec | None = None,
-        noise: GaussianMechanism | None = None,
-        attack: Attack | None = None,
-        attackers: Sequence[int] = (),
         counters: Counter[str] | None = None,
-        step_counts: StepCounts | None = None,
-        overlap: float = 0.0,
         sites: SiteSizes | None = None,
         tally: WeightTally | None = None,
     ) -> None:
@@ -179,11 +186,11 @@ class PlannedRounds(DeferredModels):
         )
         self._tally = tally or WeightTally(n)
         self._numbers = [peer_number(name) for name in names]
-        self._norm_cap = norm_cap_factor
-        self._codec = None if codec is None else ModelCodec(codec, cohort.space)
-        self._noise = noise
-        self._attack = attack
-        self._attackers = tuple(sorted(attackers)) if attack is not None else ()
+        self._norm_cap = effects.norm_cap_factor
+        self._codec = None if effects.codec is None else ModelCodec(effects.codec, cohort.space)
+        self._noise = effects.noise
+        self._attack = effects.attack
+        self._attackers = tuple(sorted(effects.attackers)) if effects.attack is not None else ()
         self._attack_state = Store(x=torch.zeros(len(self._attackers), 1))
         self._sent: dict[int, Version] = {}  # with attackers: each peer's last honest message
         self._rows = ModelRows(cohort.space.width, 2 * n + 2 * window + min(64, window))
@@ -195,8 +202,8 @@ class PlannedRounds(DeferredModels):
         self._trained = [-1] * n  # the round whose local steps the model includes
         self._begun: dict[int, int] = {}  # the starting row of local steps that began before mixing
         self._snapshots: dict[Version, _Snapshot] = {}
-        self._step_counts = step_counts
-        self._overlap = overlap
+        self._step_counts = effects.step_counts
+        self._overlap = effects.overlap
         self._public = method.algorithm if isinstance(method.algorithm, PublicCopies) else None
         self._moved: dict[int, int] = {}  # row of the public copy as a peer sent it, until it mixes
         self._state = Store()  # of all peers, without x

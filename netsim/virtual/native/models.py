@@ -12,6 +12,7 @@ import ctypes
 import functools
 from array import array
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -117,12 +118,20 @@ class TopKGossip(NamedTuple):
     size_bytes: int
 
 
+@dataclass(frozen=True, kw_only=True)
+class NativeMixing:
+    """How the C code mixes. A neighbour's norm may be `max_growth` times the local norm."""
+
+    max_growth: float
+    is_uniform: bool  # uniform instead of Metropolis weights
+    choco: TopKGossip | None = None  # each row also has a public copy
+    has_masses: bool = False  # each row also has a weight of push-sum
+
+
 class Perceptrons:
     """Rows of perceptrons with ReLU and cross-entropy. Peer i trains on the samples `shares[i]` of `data`.
 
-    `seeds` has the seed bytes of each peer. A neighbour's norm may be `max_growth` times the local norm. `is_uniform`
-    selects uniform instead of Metropolis weights. With `choco`, each row also has a public copy. With `has_masses`, it
-    has a weight of push-sum.
+    `seeds` has the seed bytes of each peer.
     """
 
     def __init__(
@@ -135,11 +144,9 @@ class Perceptrons:
         *,
         batch_size: int,
         step: SGD.Config,
-        max_growth: float,
-        is_uniform: bool,
-        choco: TopKGossip | None = None,
-        has_masses: bool = False,
+        mixing: NativeMixing,
     ) -> None:
+        choco = mixing.choco
         self._library = library
         self._places, stride, own = _layout(layers)
         self._layers = (_Layer * len(own))(*own)
@@ -158,7 +165,7 @@ class Perceptrons:
         self._by_row = {"models": torch.zeros(0, stride), "size": torch.zeros(0, dtype=torch.float64)}  # names in C
         if choco is not None:
             self._by_row |= {"publics": self._by_row["models"], "public_size": self._by_row["size"]}
-        if has_masses:
+        if mixing.has_masses:
             self._by_row["masses"] = torch.zeros(0)
         self._copies = torch.empty(CHUNK_ROWS, stride)
         self._probe: Reports | None = None
@@ -180,10 +187,10 @@ class Perceptrons:
             trained=self._trained.data_ptr(),
             gamma=0.0 if choco is None else choco.gamma,
             num_sent=0 if choco is None else choco.num_sent,
-            max_growth=max_growth,
+            max_growth=mixing.max_growth,
             num_layers=len(own),
             batch_size=batch_size,
-            is_uniform=is_uniform,
+            is_uniform=mixing.is_uniform,
         )
 
     @property
@@ -403,10 +410,12 @@ class NativeModels(Evaluation):
             [seed_material(seed, swarm, name) for name in names],
             batch_size=cohort.batch_size,
             step=method.step.config,
-            max_growth=norm_cap_factor,
-            is_uniform=type(method.weights) is UniformWeights,
-            choco=choco,
-            has_masses=type(method.algorithm) is PushSum,
+            mixing=NativeMixing(
+                max_growth=norm_cap_factor,
+                is_uniform=type(method.weights) is UniformWeights,
+                choco=choco,
+                has_masses=type(method.algorithm) is PushSum,
+            ),
         )
         self._rows.make_room(3 * n)
         for first in range(0, n, CHUNK_ROWS):

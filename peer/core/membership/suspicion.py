@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -239,6 +239,14 @@ class SuspicionOutcome(Enum):
     OURS = "ours"  # it accuses this device
 
 
+class SuspicionTiming(NamedTuple):
+    """A suspicion lasts at least `mult` probe intervals (more in a large swarm), and at most `max_mult` times that."""
+
+    interval_s: float
+    mult: float
+    max_mult: float
+
+
 class Suspects:
     """The members under suspicion, with their accusers and timeouts."""
 
@@ -250,9 +258,7 @@ class Suspects:
         *,
         peer_id_of: Callable[[bytes], PeerId],
         verify: Callable[[bytes, bytes, bytes], bool],
-        interval_s: float,
-        mult: float,
-        max_mult: float,
+        timing: SuspicionTiming,
         max_members: int,
         rng: Random,
         counters: Counter[str],
@@ -261,11 +267,11 @@ class Suspects:
         self._own_id = own_id
         self._roster, self._rumors = roster, rumors
         self._peer_id_of, self._verify = peer_id_of, verify
-        self._interval_s, self._mult, self._max_mult = interval_s, mult, max_mult
+        self._interval_s, self._mult, self._max_mult = timing
         self._rng = rng
         self._suspects: dict[PeerId, Suspect] = {}
         self._timers: Timers[Suspect] = Timers()
-        self._accusers = PeerTokenBuckets(ACCUSATIONS_BURST, 1 / interval_s, max_members)
+        self._accusers = PeerTokenBuckets(ACCUSATIONS_BURST, 1 / timing.interval_s, max_members)
 
     def set_timing(self, interval_s: float, mult: float, max_members: int) -> None:
         self._interval_s, self._mult = interval_s, mult

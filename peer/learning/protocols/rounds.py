@@ -23,6 +23,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -66,16 +67,16 @@ log = structlog.get_logger()
 class RoundPause:
     """The pause between two rounds. Rounds start at least `interval_s` apart.
 
-    `resting` lengthens the pause while the model does not improve (`peer.core.rounds.partners`); None turns that off. A
-    longer pause ends early when a neighbour publishes a snapshot of this round, when a new member joins, or at `reset`.
-    A member that only reconnects does not end it.
+    `plateau` lengthens the pause while the model does not improve (`peer.core.rounds.early_stopping`); None turns that
+    off. A longer pause ends early when a neighbour publishes a snapshot of this round, when a new member joins, or at
+    `reset`. A member that only reconnects does not end it.
     """
 
     def __init__(
-        self, node: Node, supervisor: TrainerSupervisor, interval_s: float, resting: PlateauBackoff | None
+        self, node: Node, supervisor: TrainerSupervisor, interval_s: float, plateau: PlateauBackoff | None
     ) -> None:
         self._node, self._supervisor = node, supervisor
-        self._interval_s, self._plateau = interval_s, resting
+        self._interval_s, self._plateau = interval_s, plateau
         self._seen: frozenset[str] = frozenset()  # members that have trained with this device
         self._pause_scope = trio.CancelScope()
 
@@ -148,48 +149,63 @@ def _is_awaited(core: ExchangeCore) -> bool:
     return any(entry is not None and entry.manifest.round >= core.round for entry in newest)
 
 
-class RoundLearning:
-    """Runs the rounds of one device; implements `Learning`.
+@dataclass(frozen=True, kw_only=True)
+class RoundOptions:
+    """The settings that the loop of rounds follows."""
 
-    make_exchange   builds the core, once the trainer has reported the shape of the model
-    describe        returns the function that fills in the root block of a snapshot: (trained, round)
-    sign_snapshot   returns the signed manifest of a snapshot: (trained, round, degree)
-    on_round        is called after each exchange
-    newest          finds the swarm's newest model, for a device without a checkpoint
-    make_merge      builds the merge of all members, if the rounds end with one
-    partners        draws the neighbours of each round, if they change
-    overlaps        the next local steps start while models are still being transferred
-    is_secret       this device never publishes its local model
-    on_adopted      is called in a thread with the round of a saved model that has replaced the local one
-    expects_others  this device has addresses of members, so it is not alone at its start
-    sites           the sizes and weights of all sites; by default, sizes are ignored
-    is_private      each round costs privacy, so a device that is alone does not hurry
+    start_members: int
+    interval_s: float
+    gossip_steps: int = 1
+    overlaps: bool = False  # the next local steps start while models are still being transferred
+    is_secret: bool = False  # this device never publishes its local model
+    is_private: bool = False  # each round costs privacy, so a device that is alone does not hurry
+    expects_others: bool = True  # this device has addresses of members, so it is not alone at its start
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundHooks:
+    """What the loop of rounds asks of the rest of the daemon."""
+
+    make_exchange: Callable[[TrainerOpened], ExchangeCore]
+    """Builds the core, once the trainer has reported the shape of the model."""
+    describe: Callable[[SnapshotWritten, int], Describe]
+    """Returns the function that fills in the root block of a snapshot, for (trained, round)."""
+    sign_snapshot: Callable[[SnapshotWritten, int, int], Manifest]
+    """Returns the signed manifest of a snapshot, for (trained, round, degree)."""
+    on_round: Callable[[], None] = lambda: None
+    """Is called after each exchange."""
+    newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]] | None = None
+    """Finds the swarm's newest model, for a device without a checkpoint."""
+    make_merge: Callable[[TrainerSupervisor, TrainerOpened, Freeze], MergeShell[Any]] | None = None
+    """Builds the merge of all members, if the rounds end with one."""
+    on_adopted: Callable[[int], None] | None = None
+    """Is called in a thread with the round of a saved model that has replaced the local one."""
+
+
+class RoundLearning:
+    """Runs the rounds of one device; implements `LearningLoop`.
+
+    `ExchangeCore` decides when a round is complete, but it cannot wait for a trainer or a network. This loop does that:
+
+        learning = RoundLearning(node, executor, hooks, options, restart=Backoff(1, 60), rng=rng)
+        nursery.start_soon(learning.run)
+
+    `restart` spaces the starts of a trainer that crashes. `plateau` slows the rounds while the model does not improve.
+    `partners` draws the neighbours of each round, if they change. Without `sites`, the sizes of sites are ignored.
     """
 
     def __init__(
         self,
         node: Node,
         executor: Executor,
+        hooks: RoundHooks,
+        options: RoundOptions,
         *,
-        make_exchange: Callable[[TrainerOpened], ExchangeCore],
-        describe: Callable[[SnapshotWritten, int], Describe],
-        sign_snapshot: Callable[[SnapshotWritten, int, int], Manifest],
-        start_members: int,
-        interval_s: float,
-        resting: PlateauBackoff | None = None,
         restart: Backoff,
         rng: UniformSource,
-        on_round: Callable[[], None],
-        newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]] | None = None,
-        gossip_steps: int = 1,
-        make_merge: Callable[[TrainerSupervisor, TrainerOpened, Freeze], MergeShell[Any]] | None = None,
+        plateau: PlateauBackoff | None = None,
         partners: RoundPartners | None = None,
-        overlaps: bool = False,
-        is_secret: bool = False,
-        on_adopted: Callable[[int], None] | None = None,
-        expects_others: bool = True,
         sites: Sites | None = None,
-        is_private: bool = False,
     ) -> None:
         self.sites = sites or Sites(node)
         self.supervisor = TrainerSupervisor(executor, restart=restart, rng=rng)
@@ -197,24 +213,13 @@ class RoundLearning:
         self.exchange: RoundExchange | None = None  # None until the trainer is open
         self._node = node
         self._executor = executor
-        self._make_exchange = make_exchange
-        self._describe = describe
-        self._sign_snapshot = sign_snapshot
-        self._start_members = start_members
-        self._rest_before = RoundPause(node, self.supervisor, interval_s, resting)
-        self._script_end = ScriptEnd(
-            self.supervisor, needs_last_round=make_merge is not None, has_partners=partners is not None
-        )
-        self._on_round = on_round
-        self._newest = newest
-        self._gossip_steps = gossip_steps
-        self._make_merge = make_merge
+        self._hooks = hooks
+        self._options = options
         self._partners = partners
-        self._overlaps = overlaps
-        self._is_secret = is_secret
-        self._on_adopted = on_adopted
-        self._expects_others = expects_others
-        self._is_private = is_private
+        self._pause = RoundPause(node, self.supervisor, options.interval_s, plateau)
+        self._script_end = ScriptEnd(
+            self.supervisor, needs_last_round=hooks.make_merge is not None, has_partners=partners is not None
+        )
         self._stopping = EarlyStopping()
 
     @property
@@ -231,45 +236,61 @@ class RoundLearning:
     async def run(self) -> None:
         """Run all rounds and the merge, then keep serving. Only cancellation ends this, after a checkpoint."""
         started_at = trio.current_time()
-        isolation = IsolationDetector(started_at, expects_others=self._expects_others)
+        isolation = IsolationDetector(started_at, expects_others=self._options.expects_others)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._follow_members, isolation)
-                opened = await self.supervisor.open()
-                if not opened.resumed and opened.is_whole and self._newest is not None:
-                    opened = await self._begin_with_newest(opened, self._newest)
-                core = self._make_exchange(opened)
-                self.exchange = exchange = await self._make_shell(core, opened)
+                opened = await self._open_trainer()
+                core = self._hooks.make_exchange(opened)
+                exchange = await self._make_shell(core, opened)
+                self.exchange = exchange
                 nursery.start_soon(self._check_snapshots, exchange)
                 if core.config.max_wait_s:
                     nursery.start_soon(self._report_work, exchange)
                 await self._publish_profile()
                 self._weighting(core)  # publishes the size, also if no round is left
                 if not opened.resumed:
-                    await wait_for_learners(self._node, self.sites, self._start_members, self.progress)
+                    await wait_for_learners(self._node, self.sites, self._options.start_members, self.progress)
                 while core.phase is not Phase.DONE:
                     await self._round(exchange, isolation)
-                last_round = core.config.total_rounds * core.config.gossip_steps
-                has_mean = self._is_secret and core.round > last_round  # it joined after the merge
-                if not self._is_secret or has_mean:
-                    final = await self._write_snapshot(requests.WriteSnapshot(), core.round)
-                    exchange.publish_final(self._sign_snapshot(final, core.round, len(core.neighbours)))
-                if self._make_merge is not None and not has_mean:
-                    await wait_for_members(self._node, self._start_members, started_at, self.progress)
-                    exchange.merge = self._make_merge(self.supervisor, opened, partial(self._freeze, round=core.round))
-                    await nursery.start(exchange.merge.run)
-                    self.supervisor.wait_state("all others, for the last exchange")
-                    await self._take_mean(exchange, await exchange.merge.parts())
+                await self._finish(exchange, opened, started_at, nursery)
                 while True:
-                    await self._take_mean(exchange, await self._idle_until_next_merge(exchange))
+                    agreed = await self._idle_until_next_merge(exchange)
+                    await self._take_mean(exchange, agreed)
         finally:
             await self.supervisor.aclose()
+
+    async def _open_trainer(self) -> TrainerOpened:
+        """Start the trainer. Without a checkpoint it may begin with the swarm's newest model."""
+        opened = await self.supervisor.open()
+        if opened.resumed or not opened.is_whole or self._hooks.newest is None:
+            return opened
+        return await self._begin_with_newest(opened, self._hooks.newest)
+
+    async def _finish(
+        self, exchange: RoundExchange, opened: TrainerOpened, started_at: float, nursery: trio.Nursery
+    ) -> None:
+        """Publish the final model, and merge it with those of all members if the protocol says so."""
+        core, is_secret = exchange.core, self._options.is_secret
+        last_round = core.config.total_rounds * core.config.gossip_steps
+        has_mean = is_secret and core.round > last_round  # it joined after the merge
+        if not is_secret or has_mean:
+            final = await self._write_snapshot(requests.WriteSnapshot(), core.round)
+            exchange.publish_final(self._hooks.sign_snapshot(final, core.round, len(core.neighbours)))
+        if self._hooks.make_merge is None or has_mean:
+            return
+        await wait_for_members(self._node, self._options.start_members, started_at, self.progress)
+        exchange.merge = self._hooks.make_merge(self.supervisor, opened, partial(self._freeze, round=core.round))
+        await nursery.start(exchange.merge.run)
+        self.supervisor.wait_state("all others, for the last exchange")
+        agreed = await exchange.merge.parts()
+        await self._take_mean(exchange, agreed)
 
     def note_new_data(self) -> None:
         """Return to the normal rate of rounds. The neighbours follow, because each round wakes them."""
         if self._partners is not None:
             self._partners.note_new_data()
-        self._rest_before.reset()
+        self._pause.reset()
         self._stopping = EarlyStopping()
 
     async def _publish_profile(self) -> None:
@@ -324,7 +345,7 @@ class RoundLearning:
         progress, core = self.progress, exchange.core
         if core.has_local_steps:
             if not await self._script_end.wait(exchange):
-                await self._rest_before.wait(exchange)
+                await self._pause.wait(exchange)
             progress.round_began = trio.current_time()
         progress.state, progress.waiting_for = "training", ""
         await self._publish_profile()
@@ -336,10 +357,10 @@ class RoundLearning:
         trained = await self._write_snapshot(requests.Train(core.round, self._weighting(core)), core.round)
         progress.trained, progress.accuracy = trained, trained.accuracy
         is_saved = self.supervisor.note_saved(trained.saved)
-        manifest = self._sign_snapshot(trained, core.round, len(core.neighbours))
+        manifest = self._hooks.sign_snapshot(trained, core.round, len(core.neighbours))
         progress.state = "gathering"
         is_alone = isolation.is_alone(trio.current_time())
-        exchange.publish(manifest, is_alone=is_alone and self._stopping.improves and not self._is_private)
+        exchange.publish(manifest, is_alone=is_alone and self._stopping.improves and not self._options.is_private)
         if is_alone and core.phase is Phase.GATHERING:
             self.supervisor.wait_state("other devices to join, and trains slowly until then")
         ready = await self._gather(exchange)
@@ -349,10 +370,10 @@ class RoundLearning:
         exchange.mixed()
         self._note_mixed(ready, mixed)
         is_saved |= self.supervisor.note_saved(mixed.saved)
-        method_round, step = divmod(ready.round, self._gossip_steps)
-        if ready.next_round // self._gossip_steps > method_round:
+        method_round, step = divmod(ready.round, self._options.gossip_steps)
+        if ready.next_round // self._options.gossip_steps > method_round:
             has_end = bool(core.config.total_rounds)  # the founder then wants all rounds soon
-            self._rest_before.round_ended(None if has_end else mixed.rounds_without_progress)
+            self._pause.round_ended(None if has_end else mixed.rounds_without_progress)
             self._stopping.round_ended(progress.main_metric, mixed.rounds_without_progress)
         if not mixed.heard_enough:
             log.warning(
@@ -361,8 +382,8 @@ class RoundLearning:
         log.info(
             "round",
             round=method_round,
-            **({"gossip_step": step} if self._gossip_steps > 1 else {}),
-            next_round=ready.next_round // self._gossip_steps,
+            **({"gossip_step": step} if self._options.gossip_steps > 1 else {}),
+            next_round=ready.next_round // self._options.gossip_steps,
             loss=round(trained.loss, 4) if math.isfinite(trained.loss) else None,  # NaN if training diverged
             accuracy_local=round(trained.accuracy, 4),
             accuracy_mixed=round(mixed.accuracy, 4),
@@ -376,11 +397,11 @@ class RoundLearning:
             duration_s=round(progress.round_s, 3),
             saved=is_saved,
         )
-        self._on_round()
+        self._hooks.on_round()
 
     async def _gather(self, exchange: RoundExchange) -> RoundReady:
         """Wait for the quorum or the deadline. With `overlaps`, the next local steps run meanwhile."""
-        if not (self._overlaps and exchange.core.has_local_steps_next):
+        if not (self._options.overlaps and exchange.core.has_local_steps_next):
             return await exchange.rounds_ready.receive()
         async with trio.open_nursery() as nursery:
             gathered = trio.Event()
@@ -409,7 +430,7 @@ class RoundLearning:
             if self._script_end.has_ended_early:
                 turns[own_id] = MixShare(due[own_id], 0.0, WeightLossCause.ENDED)
             influence.note_mix(turns, now)
-        if ready.next_round // self._gossip_steps > ready.round // self._gossip_steps:
+        if ready.next_round // self._options.gossip_steps > ready.round // self._options.gossip_steps:
             influence.note_round(neighbours, now, has_mixed=any(one.got for one in mixed.weights.values()))
 
     def _note_mixed(self, ready: RoundReady, mixed: Mixed) -> None:
@@ -424,7 +445,9 @@ class RoundLearning:
 
         async def write_and_keep() -> bytes:
             trained = await self._executor.do(requests.WriteSnapshot())
-            return await transfers.keep(trained.path, self._describe(trained, round), trained.chunks, durable=True)
+            return await transfers.keep(
+                trained.path, self._hooks.describe(trained, round), trained.chunks, durable=True
+            )
 
         return await self.supervisor.retry_until_done(write_and_keep)
 
@@ -435,13 +458,13 @@ class RoundLearning:
         round = exchange.core.round
         weights = self.sites.mean_weights(agreed.rows)
         result = await self._write_snapshot(requests.AverageModels(agreed.paths, weights), round)
-        exchange.publish_final(self._sign_snapshot(result, round, len(exchange.core.neighbours)))
+        exchange.publish_final(self._hooks.sign_snapshot(result, round, len(exchange.core.neighbours)))
         await self._note_adopted(await self.supervisor.retry_until_done(requests.Adopt(result.path, round)))
 
     async def _note_adopted(self, mixed: Mixed) -> None:
-        if self.supervisor.note_saved(mixed.saved) and self._on_adopted is not None:
+        if self.supervisor.note_saved(mixed.saved) and self._hooks.on_adopted is not None:
             try:
-                await self._node.offload(self._on_adopted, mixed.round // self._gossip_steps)
+                await self._node.offload(self._hooks.on_adopted, mixed.round // self._options.gossip_steps)
             except StoreError as error:
                 log.warning("mean_not_noted", error=str(error))
         progress = self.progress
@@ -458,13 +481,13 @@ class RoundLearning:
         self._note_mixed(ready, mixed)
         log.info(
             "round_without_exchange",
-            round=ready.round // self._gossip_steps,
+            round=ready.round // self._options.gossip_steps,
             accuracy=round(mixed.accuracy, 4),
             metric=progress.metric,
             duration_s=round(progress.round_s, 3),
             saved=self.supervisor.note_saved(mixed.saved),
         )
-        self._on_round()
+        self._hooks.on_round()
 
     async def _begin_with_newest(
         self, opened: TrainerOpened, newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]]
@@ -477,7 +500,7 @@ class RoundLearning:
             log.info("begins_with_initial_model")
             return opened
         try:
-            next_round = (beginning.round + 1) * self._gossip_steps
+            next_round = (beginning.round + 1) * self._options.gossip_steps
             mixed = await self.supervisor.call(requests.Adopt(beginning.path, next_round))
         except TrainerError:  # already logged; the next request opens a new trainer
             return opened
@@ -496,7 +519,7 @@ class RoundLearning:
 
         async def write_and_add() -> SnapshotWritten:  # one turn of the trainer, so that no check runs in between
             trained = await self._executor.do(request)
-            describe = self._describe(trained, round)
+            describe = self._hooks.describe(trained, round)
             digest = await self._node.snapshot_cache.add_own(trained.path, describe, trained.chunks)
             if trained.difference is not None and isinstance(self.exchange, StreamExchange):
                 await self.exchange.keep_difference(trained.difference)

@@ -15,6 +15,7 @@ import math
 import os
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -68,11 +69,20 @@ class MaskedTransfers(ModelTransfers):
         return True
 
 
-class SecretMergeShell(MergeShell[SecretMergeCore]):
-    """Merges models of `width` entries after `total_rounds`. `transfers` carries files of `masked_bytes(width)`.
+@dataclass(frozen=True)
+class SecretMergeOptions:
+    """Models of `width` entries merge after `total_rounds`. The other fields are the settings of `[rounds]`."""
 
-    `notify(problem, advice)` alerts the operator. `before` is the journal of version 0.2.0, which used another
-    protocol.
+    width: int
+    total_rounds: int
+    start_members: int
+    deadline_s: float
+
+
+class SecretMergeShell(MergeShell[SecretMergeCore]):
+    """Runs the secret merge. `transfers` carries files of `masked_bytes(width)`, and `folder` holds the journal.
+
+    `notify(problem, advice)` alerts the operator.
     """
 
     journal_type = SecretJournal
@@ -84,25 +94,20 @@ class SecretMergeShell(MergeShell[SecretMergeCore]):
         supervisor: TrainerSupervisor,
         executor: Executor,
         identity: Identity,
+        options: SecretMergeOptions,
         *,
-        width: int,
-        total_rounds: int,
-        start_members: int,
-        deadline_s: float,
-        record: Path,
-        before: Path,
+        folder: Path,
         rng: UniformSource,
         on_read: Callable[[], None],
         notify: Callable[[str, str], None],
     ) -> None:
+        record = folder / "secret-merge-2"
         super().__init__(node, transfers, record=record, rng=rng, on_read=on_read)
         self._supervisor = supervisor
         self._executor = executor
         self._identity = identity
-        self._width = width
-        self._total_rounds = total_rounds
-        self._start_members, self._deadline_s = start_members, deadline_s
-        self._before = before
+        self._options = options
+        self._before = folder / "secret-merge"  # the journal of version 0.2.0, which used another protocol
         self._notify = notify
         self._had_record = record.exists()
         self._work_s = 0.0
@@ -124,21 +129,21 @@ class SecretMergeShell(MergeShell[SecretMergeCore]):
 
     async def begin(self, written: SecretJournal) -> None:
         """Discard the journal of an earlier merge, after which rounds were added."""
-        if written.merge != self._total_rounds:
+        if written.merge != self._options.total_rounds:
             is_damaged = self._had_record and written == SecretJournal()
             written = await self._supervisor.retry_until_done(partial(self._new_journal, is_damaged=is_damaged))
         membership = self._node.membership
-        num = max(len({membership.own_id, *membership.learners()}), self._start_members)
+        num = max(len({membership.own_id, *membership.learners()}), self._options.start_members)
         if num > MAX_GROUP and written.result is None:
             self._fail(f"there are {num} members, and {MAX_GROUP} at most can merge")
             self._has_merged.set()
             return
-        self._work_s = 30.0 + num * self._width * ENTRY_BYTES / SLOW_BYTES_S
+        self._work_s = 30.0 + num * self._options.width * ENTRY_BYTES / SLOW_BYTES_S
         self._core = core = SecretMergeCore(
-            SecretConfig(self._start_members, self._deadline_s, self._work_s),
+            SecretConfig(self._options.start_members, self._options.deadline_s, self._work_s),
             membership.own_id,
-            MaskKeys.of(self._identity, written.seed, membership.config.swarm + self._total_rounds.to_bytes(8)),
-            merge=self._total_rounds,
+            MaskKeys.of(self._identity, written.seed, membership.config.swarm + self._options.total_rounds.to_bytes(8)),
+            merge=self._options.total_rounds,
             rng=self._rng,
             now=trio.current_time(),
             journal=written,
@@ -152,8 +157,8 @@ class SecretMergeShell(MergeShell[SecretMergeCore]):
         """Write a new journal. A device that may have opened shares under a lost journal only accepts a result."""
 
         def write() -> SecretJournal:
-            has_opened = is_damaged or _has_opened(self._before, self._total_rounds)
-            journal = SecretJournal(self._total_rounds, os.urandom(SEED_BYTES), has_opened=has_opened)
+            has_opened = is_damaged or _has_opened(self._before, self._options.total_rounds)
+            journal = SecretJournal(self._options.total_rounds, os.urandom(SEED_BYTES), has_opened=has_opened)
             write_record(self._record, journal)
             self._before.unlink(missing_ok=True)
             return journal
@@ -227,7 +232,7 @@ class SecretMergeShell(MergeShell[SecretMergeCore]):
     async def _give_model(self, core: SecretMergeCore, event: MaskModel) -> None:
         def describe(outline: Root) -> Root:
             swarm = self._node.membership.config.swarm
-            fields = {"name": "last exchange, a model under masks", "swarm": swarm, "round": self._total_rounds}
+            fields = {"name": "last exchange, a model under masks", "swarm": swarm, "round": self._options.total_rounds}
             return msgspec.structs.replace(outline, **fields)
 
         async def write_and_keep() -> bytes:

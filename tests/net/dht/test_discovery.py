@@ -6,7 +6,7 @@ import trio
 from peer.config.net_settings import DiscoverySettings
 from peer.identity import Identity
 from peer.net.dht import searching
-from peer.node.discovery import Discovery
+from peer.node.discovery import Discovery, MemberView
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 
 
@@ -17,7 +17,9 @@ def discovery(network: MemoryNetwork, number: int, **settings) -> tuple[Discover
 
 
 def on(transport: MemoryTransport, identity: Identity, **settings) -> Discovery:
-    return Discovery(transport, identity, bytes(32), DiscoverySettings(**settings), is_linked=lambda peer: False)
+    return Discovery(
+        transport, identity, bytes(32), DiscoverySettings(**settings), MemberView(is_linked=lambda peer: False)
+    )
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from peer.core.messages import Hello, PeerId
 from peer.identity import Identity
 from peer.net.link import LinkSettings
 from peer.net.links import Links
-from peer.node.discovery import Discovery
+from peer.node.discovery import Discovery, MemberView
 from peer.node.node import new_membership
 from peer.store.content import ContentStore
 from tests.doubles.memory_transport import MemoryNetwork
@@ -67,9 +67,8 @@ class Villager:
             self.identity,
             SWARM,
             settings,
-            is_linked=self.links.is_linked,
+            MemberView(is_linked=self.links.is_linked, has_no_links=self.links.has_no_links),
             on_found=self.links.add_addresses,
-            has_no_links=self.links.has_no_links,
         )
         self.serves = serves
         self.scope = trio.CancelScope()

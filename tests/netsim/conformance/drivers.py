@@ -39,7 +39,7 @@ from peer.core.timers import Backoff
 from peer.identity import Identity, is_authentic, peer_id_of, signed
 from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.round_exchange import RoundPartners
-from peer.learning.protocols.rounds import Freeze, RoundLearning
+from peer.learning.protocols.rounds import Freeze, RoundHooks, RoundLearning, RoundOptions
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.link import LinkSettings
@@ -325,19 +325,22 @@ async def _start_peer(
     learning = RoundLearning(
         node,
         executor,
-        make_exchange=make_exchange,
-        describe=lambda trained, round: (
-            lambda outline: sign_root(identity, msgspec.structs.replace(outline, kind="snapshot", round=round))
+        RoundHooks(
+            make_exchange=make_exchange,
+            describe=lambda trained, round: (
+                lambda outline: sign_root(identity, msgspec.structs.replace(outline, kind="snapshot", round=round))
+            ),
+            sign_snapshot=sign_snapshot,
+            make_merge=make_merge if setting.protocol.config.group else None,
         ),
-        sign_snapshot=sign_snapshot,
-        start_members=len(setting.identities),
-        interval_s=0.0,
+        RoundOptions(
+            start_members=len(setting.identities),
+            interval_s=0.0,
+            gossip_steps=setting.scenario.method.gossip_steps,
+            overlaps=setting.protocol.config.overlap > 0,
+        ),
         restart=Backoff(1.0, 8.0),
         rng=rng,
-        on_round=lambda: None,
-        gossip_steps=setting.scenario.method.gossip_steps,
-        make_merge=make_merge if setting.protocol.config.group else None,
-        overlaps=setting.protocol.config.overlap > 0,
         partners=RoundPartners(node, setting.sampler, setting.scenario.seeds[0]) if setting.draws else None,
     )
     nursery.start_soon(learning.run)

@@ -22,8 +22,14 @@ from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.snapshots import ExchangeConfig
 from peer.core.timers import Backoff
 from peer.identity import Identity
-from peer.learning.protocols.rounds import Freeze, RoundLearning
-from peer.learning.protocols.secret_merge import LegacyJournal, MaskedTransfers, SecretMergeShell, masked_bytes
+from peer.learning.protocols.rounds import Freeze, RoundHooks, RoundLearning, RoundOptions
+from peer.learning.protocols.secret_merge import (
+    LegacyJournal,
+    MaskedTransfers,
+    SecretMergeOptions,
+    SecretMergeShell,
+    masked_bytes,
+)
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.probes import QUESTION_PROTOCOL
@@ -82,12 +88,8 @@ class SecretSwarm(MemorySwarm):
                 supervisor,
                 executor,
                 identity,
-                width=opened.width,
-                total_rounds=self.total_rounds,
-                start_members=start_members,
-                deadline_s=10.0,
-                record=executor.folder / "secret-merge-2",
-                before=executor.folder / "secret-merge",
+                SecretMergeOptions(opened.width, self.total_rounds, start_members, deadline_s=10.0),
+                folder=executor.folder,
                 rng=rng,
                 on_read=lambda: None,
                 notify=lambda says, do: self.told.append(says),
@@ -96,23 +98,22 @@ class SecretSwarm(MemorySwarm):
         return RoundLearning(
             node,
             executor,
-            make_exchange=lambda opened: ExchangeCore(
-                ExchangeConfig(
-                    SWARM, opened.space, 1000, total_rounds=self.total_rounds, exchanges=lambda round: False
+            RoundHooks(
+                make_exchange=lambda opened: ExchangeCore(
+                    ExchangeConfig(
+                        SWARM, opened.space, 1000, total_rounds=self.total_rounds, exchanges=lambda round: False
+                    ),
+                    first_round=opened.round,
+                    is_authentic=lambda manifest, sender: True,
+                    rng=rng,
                 ),
-                first_round=opened.round,
-                is_authentic=lambda manifest, sender: True,
-                rng=rng,
+                describe=describer(identity),
+                sign_snapshot=_signer(identity, incarnation),
+                make_merge=make_merge,
             ),
-            describe=describer(identity),
-            sign_snapshot=_signer(identity, incarnation),
-            start_members=start_members,
-            interval_s=interval_s,
+            RoundOptions(start_members=start_members, interval_s=interval_s, is_secret=True),
             restart=Backoff(1.0, 8.0),
             rng=rng,
-            on_round=lambda: None,
-            make_merge=make_merge,
-            is_secret=True,
         )
 
 
@@ -171,7 +172,7 @@ async def test_the_mean_is_noted_only_when_it_has_replaced_the_local_model(
 ) -> None:
     async with secret_swarm(tmp_path, [1.0, 2.0, 6.0]) as (swarm, peers):
         noted = []
-        peers[0].learning._on_adopted = lambda round: noted.append((round, peers[0].executor.value))
+        peers[0].change_hooks(on_adopted=lambda round: noted.append((round, peers[0].executor.value)))
         await finish(swarm, peers)
         assert noted == [(2, 3.0)]
 
@@ -269,7 +270,7 @@ async def test_a_newcomer_that_begins_with_the_mean_is_done(tmp_path: Path, auto
         async def newest(opened: TrainerOpened, admit: object) -> StartingSnapshot:
             return StartingSnapshot(mean.path, mean.root.round)
 
-        late.learning._newest = newest
+        late.change_hooks(newest=newest)
         assert await finish(swarm, [late]) == [3.0]
         assert late.learning.exchange.merge is None
 
@@ -281,7 +282,7 @@ async def test_a_member_of_an_older_version_is_left_out_until_its_update(
         old = peers.pop()
         handler = old.transport.handlers[QUESTION_PROTOCOL]
         old.transport.remove_handler(QUESTION_PROTOCOL)
-        old.learning._make_merge = None
+        old.change_hooks(make_merge=None)
         shown = set()
 
         def look() -> bool:

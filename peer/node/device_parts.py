@@ -1,0 +1,28 @@
+"""The parts of a daemon that last as long as it runs, whatever the swarm's settings are."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from peer.config.peer_file import PeerFile
+from peer.core.timers import UniformSource
+from peer.identity import Identity
+from peer.net.transport import Transport
+from peer.node.content import SwarmContent
+from peer.node.node import Node
+from peer.notices import Notices
+from peer.store.incarnation import Incarnation
+
+
+@dataclass(frozen=True)
+class DeviceParts:
+    """What the learning and the status are built on. `rng` spreads retries in time."""
+
+    peer: PeerFile
+    identity: Identity
+    transport: Transport
+    node: Node
+    content: SwarmContent
+    incarnation: Incarnation
+    notices: Notices
+    rng: UniformSource
