@@ -6,6 +6,7 @@ ends then show a notice that names the tensor. They exchange no models until one
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Final
 
@@ -22,6 +23,7 @@ from peer.quoting import escape_unprintable, short_id
 LAYOUT_PROTOCOL: Final = "/murmuration/layout/1"
 ANSWER_S = 10.0
 MAX_TRIES, RETRY_S = 30, 1.0
+REMIND_S = 30.0
 MAX_BYTES = 4 * 1024**2  # `MAX_TENSORS` with the longest names
 TOPIC = "other model"
 REMEDY = (
@@ -48,6 +50,7 @@ class LayoutChecker:
         self._matching: set[PeerId] = set()
         self._serving: set[PeerId] = set()
         self._explaining: set[PeerId] = set()
+        self._reminded: set[PeerId] = set()
         transport.set_handler(LAYOUT_PROTOCOL, self._serve)
 
     async def differs(self, peer: PeerId) -> bool:
@@ -65,6 +68,19 @@ class LayoutChecker:
             await self._compare(peer, is_known=True)
         finally:
             self._explaining.discard(peer)
+
+    async def remind(self, peer: PeerId) -> None:
+        """Ask again a member that keeps sending although its model differs. It then finds the difference too."""
+        own = self._own()
+        if own is None or peer in self._reminded:
+            return
+        self._reminded.add(peer)
+        try:
+            with contextlib.suppress(NetError):
+                await self._ask(peer, own)
+            await trio.sleep(REMIND_S)
+        finally:
+            self._reminded.discard(peer)
 
     def forget(self, peer: PeerId) -> None:
         """Forget the result for a member whose link has opened or closed, because its model may have changed."""
@@ -110,6 +126,9 @@ class LayoutChecker:
                 if asked is not None:
                     await send_message(stream, ModelLayout(own.space) if asked.space == own.space else own, MAX_BYTES)
                 await stream.aclose()
+        except NetError:
+            if asked is None:  # otherwise the member has its answer, and has reset the stream
+                raise
         finally:
             self._serving.discard(peer)
         if asked is None or asked.space == own.space:
