@@ -126,9 +126,6 @@ class LayoutChecker:
                 if asked is not None:
                     await send_message(stream, ModelLayout(own.space) if asked.space == own.space else own, MAX_BYTES)
                 await stream.aclose()
-        except NetError:
-            if asked is None:  # otherwise the member has its answer, and has reset the stream
-                raise
         finally:
             self._serving.discard(peer)
         if asked is None or asked.space == own.space:

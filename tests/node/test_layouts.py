@@ -6,7 +6,7 @@ import trio
 from peer.core.layouts import ModelLayout, TensorSpec
 from peer.node.layouts import LayoutChecker
 from peer.notices import Notices
-from tests.doubles.memory_transport import MemoryNetwork, MemoryStream
+from tests.doubles.memory_transport import MemoryNetwork
 
 
 @pytest.fixture
@@ -23,15 +23,7 @@ async def checkers(nursery, autojump_clock):
     return made["a"], made["b"]
 
 
-async def test_an_asked_member_asks_back_although_the_stream_is_reset_early(checkers, monkeypatch):
-    close = MemoryStream.aclose
-
-    async def close_after_the_reset(stream):
-        await trio.sleep(1)
-        await stream.send_all(b"")
-        await close(stream)
-
-    monkeypatch.setattr(MemoryStream, "aclose", close_after_the_reset)
+async def test_an_asked_member_asks_back(checkers):
     a, b = checkers
     assert await a.differs("b")
     await trio.sleep(5)
