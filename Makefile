@@ -12,7 +12,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 # Installations share .venv, and the tests use all cores by themselves.
 .NOTPARALLEL:
-.PHONY: help setup setup-all kubo demo sim test test-all test-system lint types unit quick lowest pretrained slow \
+.PHONY: help setup setup-all kubo demo sim test test-all test-system lint lint-async types unit quick lowest pretrained slow \
 	methods soak experiments bench docs clean
 
 help:            ## Show the targets
@@ -62,18 +62,19 @@ test: setup      ## Lint, types and the short tests, with one real swarm; needs 
 	@$(BUDGET) 'make test' 480 $(MAKE) --no-print-directory lint types unit
 
 test-all: setup-all ## `test`, and the system tests: daemons under faults, NATs, browser, containers, exports
-	@$(BUDGET) 'make test-all' 1800 $(MAKE) --no-print-directory test test-system
+	@$(BUDGET) 'make test-all' 1800 $(MAKE) --no-print-directory test lint-async test-system
 
 test-system: setup-all $(if $(KUBO),kubo) ## Only the system tests (KUBO=1 installs kubo first)
 	$(PYTEST) --workers 0 tests/system
 
-lint: setup      ## ruff and flake8-async
+lint: setup      ## ruff
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@# Only files with anything asynchronous, several at a time: it is slow. Left out: rules that flake8-async has off by
-	@# default, or that are about asyncio.
+
+lint-async: setup ## flake8-async, which is slow
+	@# Only files with anything asynchronous, several at a time. Left out: rules that are off by default or about asyncio.
 	grep -rlE --include='*.py' '^ *(async |import trio|from trio)' peer netsim tests benchmarks \
-		| xargs -P 4 -n 32 $(BIN)/python .ci/async_rules.py --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
+		| xargs -P 4 -n 32 $(BIN)/flake8-async --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
 
 types: setup     ## mypy strict
 	$(BIN)/mypy

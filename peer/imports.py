@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import importlib
 import sys
 from collections.abc import Iterator
 
@@ -26,14 +25,3 @@ def long_lived_objects() -> Iterator[None]:
         if len(sys.modules) > num_modules:  # frozen garbage is never freed, so a repeated block must not freeze
             gc.freeze()
         gc.set_threshold(young, *older)
-
-
-def import_structlog() -> None:
-    """Import structlog without rich, which it would load for coloured tracebacks that we do not use."""
-    if "rich" in sys.modules:
-        return
-    sys.modules["rich"] = None  # type: ignore[assignment]  # makes the import fail
-    try:
-        importlib.import_module("structlog")
-    finally:
-        del sys.modules["rich"]

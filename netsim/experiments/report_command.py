@@ -11,7 +11,7 @@ from netsim.experiments.report.curves import named, pools_of, write_event_files
 from netsim.experiments.report.graph_plots import write_animation
 from netsim.experiments.report.page import read_runs, write_report
 from netsim.experiments.report.paper import write_paper
-from netsim.experiments.report.style import COLUMN, load_for_command, parse_style
+from netsim.experiments.report.style import COLUMN, parse_style
 from netsim.experiments.running import print_line
 from peer.errors import need
 from peer.imports import long_lived_objects
@@ -86,7 +86,6 @@ def report(
     look = parse_style(style)
     console = Console()
     with console.status("drawing"), long_lived_objects():
-        load_for_command()
         if animation is not None:
             write_animation(read_runs(runs)[0], animation)
         pictures = write_report(runs, out, png_folder=png_folder, group_by=group_by, names=names, panels=panels)

@@ -43,7 +43,6 @@ from netsim.experiments.report.style import (
     COLUMN,
     PAGE,
     PlotStyle,
-    load_for_command,
     parse_style,
     pdf,
     png,
@@ -127,7 +126,6 @@ def run_and_report(
     folders = [result.folder for result in results]
     with long_lived_objects():  # matplotlib, and the figures
         _print_results(read_runs(folders))
-        load_for_command()
         write_report(folders, page)
     print_line(console, f"Report: {page}")
     if console.is_terminal and has_desktop() if opens is None else opens:

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import ParamSpec, TypeVar
 
-from peer.imports import import_structlog, long_lived_objects
+from peer.imports import long_lived_objects
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -51,7 +51,6 @@ def command_imports() -> Iterator[None]:
 def import_simulator() -> None:
     """Import the simulator, with torch."""
     with long_lived_objects():
-        import_structlog()
         importlib.import_module("netsim.virtual.run")
 
 

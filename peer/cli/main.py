@@ -10,6 +10,8 @@ for an interrupt. A traceback means a bug.
 
 from __future__ import annotations
 
+from peer.net.stack.imports import defer_unused
+
 try:
     import ast
     import codecs
@@ -182,6 +184,7 @@ def main(args: list[str] | None = None) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and codecs.lookup(stream.encoding).name != "utf-8":
             stream.reconfigure(errors="plain")
+    defer_unused()
     sys.exit(exit_code_of(args))
 
 

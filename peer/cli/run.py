@@ -37,7 +37,7 @@ from peer.cli.tickets import may_make_tickets
 from peer.control.calls import PAUSE, PauseRequest
 from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
 from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need
-from peer.imports import import_structlog, long_lived_objects
+from peer.imports import long_lived_objects
 from peer.quoting import escape_unprintable
 from peer.status.device import Status
 from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
@@ -113,7 +113,6 @@ def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bo
     prewarmed = (
         _prewarm_trainer(peer) if peer.train.enabled and not script and not consent_needed(peer, swarm) else None
     )
-    import_structlog()
     from peer.logs import configure_logs
 
     def serve(on_stop: Callable[[], None] = lambda: None) -> None:

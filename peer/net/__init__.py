@@ -1,5 +1,9 @@
-"""The network of a daemon. This file runs before any module that imports libp2p."""
+"""The network of a daemon: encrypted streams, links to members, NATs, discovery and the transfer of files.
 
-from peer.net.stack.imports import defer_unused
+Read `transport.py` first, then `links.py`. This file runs before any module that imports libp2p.
+"""
 
-defer_unused()
+from peer.net.stack.imports import defer_unused, lacks_unused
+
+if lacks_unused():
+    defer_unused()

@@ -532,8 +532,3 @@ def add_provided(store: ContentStore, path: Path, name: str, identity: Identity)
         return sign_root(identity, msgspec.structs.replace(outline, kind="file", name=name or path.name))
 
     return store.add_file(path, describe, in_place=False, pinned=PROVIDED)
-
-
-def is_provided(stored: StoredObject) -> bool:
-    """Return whether the owner has made this file public with `murmuration provide`."""
-    return PROVIDED in stored.pins

@@ -37,7 +37,7 @@ from peer.status.content import (
     unpin,
 )
 from peer.status.prometheus import DaemonMetrics
-from peer.store.content import ContentStore, GcReport, VerifyReport, add_provided, is_provided
+from peer.store.content import PROVIDED, ContentStore, GcReport, VerifyReport, add_provided
 from peer.store.content_index import FETCHED
 from tests.control.a_status import a_status
 from tests.store.content_files import add, content
@@ -118,7 +118,7 @@ async def test_what_is_provided_is_listed(address: ControlAddress, store: Conten
     row = msgspec.convert((await lines(address, "/provide", request))[-1]["result"], ModelRow)
     assert (row.name, row.author, row.providers, row.kind) == ("mine", OWNER.peer_id, 0, "file")
     (stored,) = store.objects()
-    assert is_provided(stored)
+    assert PROVIDED in stored.pins
     assert stored.path.read_bytes() == content(1)
     found = msgspec.json.decode(await in_thread(http_get, address.unix_socket, "/models"), type=ModelList)
     assert [(each.cid, each.providers) for each in found.models] == [(stored.cid, 3)]

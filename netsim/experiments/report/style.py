@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import difflib
 import functools
-import importlib
 import io
 import os
 import re
@@ -25,7 +24,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from netsim.experiments.report.margins import fit_margins, is_plain_column
 from netsim.results.run_folder import EventRecord
 from peer.errors import ConfigError
 from peer.quoting import escape_unprintable
@@ -70,27 +68,6 @@ def _load() -> None:
     if backend is not None:
         with contextlib.suppress(ValueError):  # the backend is not available in this process
             mpl.rcParams["backend"] = backend
-
-
-def load_for_command() -> None:
-    """Import matplotlib without 3D axes and without the lists of properties in its docstrings, which are slow.
-
-    Only commands may call this, because a user's notebook needs both.
-    """
-    if "matplotlib" in sys.modules:
-        return
-    _load()
-    from matplotlib import artist
-
-    for owner, name in ((artist, "kwdoc"), (artist.Artist, "_update_set_signature_and_docstring")):
-        setattr(owner, name, lambda *_: "")  # both only write documentation
-    sys.modules["mpl_toolkits.mplot3d"] = None  # type: ignore[assignment]  # makes the import fail
-    try:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", message="Unable to import Axes3D")
-            importlib.import_module("matplotlib.figure")
-    finally:
-        del sys.modules["mpl_toolkits.mplot3d"]
 
 
 INCHES = {"mm": 1 / 25.4, "cm": 1 / 2.54, "in": 1.0}
@@ -479,13 +456,9 @@ def _lay_out(figure: Figure, kind: str, dots_per_inch: float) -> None:
     canvas, before = figure.canvas, figure.dpi
     try:
         figure.set_layout_engine(None)
-        if current_style() == PAGE and is_plain_column(figure):  # users may add anything to figures of other looks
-            figure.set_dpi(VECTOR_DOTS_PER_INCH)
-            fit_margins(figure, engine.get()["rect"][1])
-        else:
-            get_registered_canvas_class(kind)(figure)  # each format measures text differently
-            figure.set_dpi(dots_per_inch)
-            engine.execute(figure)
+        get_registered_canvas_class(kind)(figure)  # each format measures text differently
+        figure.set_dpi(dots_per_inch)
+        engine.execute(figure)
     finally:
         figure.set_canvas(canvas)
         figure.set_dpi(before)

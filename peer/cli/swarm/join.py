@@ -47,7 +47,6 @@ from peer.core.admission.ticket import Ticket
 from peer.core.routing.addresses import is_circuit
 from peer.errors import ConfigError, MurmurationError, NetError
 from peer.identity import Identity, peer_id_of, verify
-from peer.imports import import_structlog
 from peer.quoting import escape_unprintable, excerpt
 from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.failures import describe_error
@@ -256,7 +255,6 @@ def join(
 
     Two devices cannot share a key. If DIR was copied from another device, --new-key makes it a separate member.
     """
-    import_structlog()
     from peer.logs import configure_logs
     from peer.store.ownership import release
 

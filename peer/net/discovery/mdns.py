@@ -30,9 +30,7 @@ from typing import Final, Protocol
 
 import structlog
 import trio
-from zeroconf._dns import DNSAddress, DNSPointer, DNSQuestion, DNSService, DNSText  # the whole package takes 3 MB more
-from zeroconf._protocol.incoming import DNSIncoming
-from zeroconf._protocol.outgoing import DNSOutgoing
+from zeroconf import DNSAddress, DNSIncoming, DNSOutgoing, DNSPointer, DNSQuestion, DNSService, DNSText
 
 from peer.core.messages import MAX_ADDRESSES, PeerId
 from peer.core.routing.addresses import endpoint_of, is_circuit, scope_of, split_peer

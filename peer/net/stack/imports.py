@@ -5,11 +5,14 @@ After `defer_unused`, each module in `DEFERRED` runs only when a name from it is
 works. `tests/net/stack/test_libp2p_imports.py` fails if a release of the library loads the unused parts in another way.
 
 A daemon therefore needs neither coincurve nor fastecdsa, and `deploy/install.py` leaves them out.
+
+The hook changes imports in the whole process, so only the commands install it. A program that imports `peer.net` gets
+it only where libp2p could not be imported otherwise.
 """
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import logging
 import sys
 from collections.abc import Callable, Sequence
@@ -41,16 +44,20 @@ DEFERRED: dict[str, tuple[str, ...]] = {
     "libp2p.transport": (),
     "multiaddr.resolvers": ("DNSResolver",),
     "service_identity.pyopenssl": (),
-    "zeroconf": (),  # we use only its packets
 }
 """Module -> the names that the library imports from it but a daemon never calls. These names get stand-ins."""
 
 
 def defer_unused() -> None:
     """Defer the modules in `DEFERRED` from now on. This has no effect if the library is already loaded."""
-    if "libp2p" not in sys.modules:
+    if "libp2p" not in sys.modules and not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder())
         logging.getLogger("libp2p").propagate = False  # as the library's `__init__` does
+
+
+def lacks_unused() -> bool:
+    """Return whether packages are missing that libp2p imports and a daemon never uses."""
+    return not all(importlib.util.find_spec(name) for name in ("coincurve", "fastecdsa"))
 
 
 class _Finder:

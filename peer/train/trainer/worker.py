@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Generic, NoReturn, TypeVar
 import msgspec
 
 from peer.errors import ConfigError, StoreError
-from peer.imports import import_structlog, long_lived_objects
+from peer.imports import long_lived_objects
 from peer.train.client import protocol
 from peer.train.client.prewarming import environment_for
 from peer.train.client.trial import TrialRequest
@@ -233,7 +233,6 @@ def _import_torch() -> Exception | None:
     """Import torch and the trainer. Return the error, if any, because a second attempt would fail in another way."""
     try:
         with long_lived_objects():
-            import_structlog()
             importlib.import_module("peer.train.trainer.kinds")
     except Exception as error:  # a broken installation may raise anything
         return error

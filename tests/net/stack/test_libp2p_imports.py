@@ -6,11 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PROGRAM = """
 import sys
 sys.modules.update(coincurve=None, fastecdsa=None)  # `make setup` leaves them out
-from peer.imports import import_structlog
-import_structlog()
 import peer.daemon
 from peer.net.libp2p_host import Libp2pTransport
 
@@ -40,8 +40,13 @@ UNUSED = {
     "libp2p.transport.websocket",
     "netaddr",
     "requests",
-    "rich",
 }
+
+
+def test_only_the_commands_defer_modules_of_a_whole_installation() -> None:
+    pytest.importorskip("fastecdsa")
+    program = "import peer.daemon; from libp2p.crypto import rsa; assert isinstance(rsa.RsaKey, type)"
+    subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[3], check=True)
 
 
 def test_unused_parts_are_loaded_on_first_use() -> None:

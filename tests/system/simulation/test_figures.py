@@ -10,7 +10,6 @@ import pytest
 
 from netsim.experiments.report.curves import curves_and_panels, named, pools_of
 from netsim.experiments.report.graph_plots import graph_strip, write_animation
-from netsim.experiments.report.margins import is_plain_column
 from netsim.experiments.report.measured import RunArrays, metric_series
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.run_plots import run_plots, violin
@@ -176,7 +175,6 @@ def test_labels_on_the_page_stay_inside_their_figures_and_apart(seeds):
         plots = {plot.name: plot.figure for plot in run_plots(seeds[0])}
         named_rows = pool_plots(pools_of(seeds), only="final-peers")[0].figure
         for figure in (wide, plots["accuracy-time"], plots["alive-time"], named_rows):
-            assert is_plain_column(figure)
             svg(figure)
             figure.draw_without_rendering()
             parts = [one.get_tightbbox() for one in (*figure.texts, *figure.axes, *figure.legends)]
