@@ -6,13 +6,13 @@ the order in which components run, and `catalogue.py` lists all kinds.
 
 from typing import Any
 
-import msgspec
+from topology.parameters import Parameters
 
 
 class Component:
     """Optional base of a component that stores its `Config`. A subclass with parameters defines its own `Config`."""
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """No parameters."""
 
     config: Any

@@ -20,6 +20,7 @@ from aggregation.errors import ConditionError, NotFiniteError, ShapeError, Space
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
+from topology.parameters import Parameters
 from topology.registry import Registry
 
 # N samples, D entries of the model, F entries of a sample, R restarts, C rows of the first layer
@@ -243,16 +244,13 @@ class DLG(Audit, Component):
     Source: [Zhu, Liu & Han 2019, Deep Leakage from Gradients].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        iterations: Annotated[
-            int, msgspec.Meta(ge=1, le=100_000, description="Steps of Adam. Larger: closer, longer in proportion.")
-        ] = 1000
-        restarts: Annotated[
-            int, msgspec.Meta(ge=1, le=64, description="Random starts. Larger: fewer bad minima, longer.")
-        ] = 4
-        lr: Annotated[
-            float, msgspec.Meta(gt=0, le=10, description="Step of Adam in units of the samples' entries, at first.")
-        ] = 0.1
+    class Config(Parameters, frozen=True):
+        iterations: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 1000
+        """Steps of Adam. Larger: closer, longer in proportion."""
+        restarts: Annotated[int, msgspec.Meta(ge=1, le=64)] = 4
+        """Random starts. Larger: fewer bad minima, longer."""
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.1
+        """Step of Adam in units of the samples' entries, at first."""
 
     config: Config
 
@@ -301,27 +299,19 @@ class SME(Audit, Component):
     Federated Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        iterations: Annotated[
-            int, msgspec.Meta(ge=1, le=100_000, description="Steps of Adam. Larger: closer, longer in proportion.")
-        ] = 300
-        restarts: Annotated[
-            int, msgspec.Meta(ge=1, le=64, description="Random starts. Larger: fewer bad minima, longer.")
-        ] = 4
-        lr: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=10, description="Step of Adam for samples, in units of their entries, at first."),
-        ] = 0.05
-        alpha: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=1, description="Start of the search on the line. With 0 or 1, alpha stays fixed."),
-        ] = 0.5
-        alpha_lr: Annotated[
-            float, msgspec.Meta(ge=0, le=1, description="Step of Adam for alpha, at first. 0: alpha stays where it is.")
-        ] = 0.01
-        smoothness: Annotated[
-            float, msgspec.Meta(ge=0, le=100, description="λ, weight of total variation. Larger: smoother images.")
-        ] = 0.0
+    class Config(Parameters, frozen=True):
+        iterations: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 300
+        """Steps of Adam. Larger: closer, longer in proportion."""
+        restarts: Annotated[int, msgspec.Meta(ge=1, le=64)] = 4
+        """Random starts. Larger: fewer bad minima, longer."""
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.05
+        """Step of Adam for samples, in units of their entries, at first."""
+        alpha: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.5
+        """Start of the search on the line. With 0 or 1, alpha stays fixed."""
+        alpha_lr: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.01
+        """Step of Adam for alpha, at first. 0: alpha stays where it is."""
+        smoothness: Annotated[float, msgspec.Meta(ge=0, le=100)] = 0.0
+        """λ, weight of total variation. Larger: smoother images."""
 
     config: Config
 

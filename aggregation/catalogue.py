@@ -38,6 +38,7 @@ from aggregation.weights import registry as weights
 from aggregation.wrappers import registry as wrappers
 from topology.errors import BrokenComponentError
 from topology.families import registry as families
+from topology.parameters import meanings
 from topology.registry import Registry
 from topology.schedules import registry as schedules
 
@@ -179,13 +180,14 @@ def _source(text: str) -> str:
 
 
 def _parameters(config: type[msgspec.Struct]) -> Iterator[Parameter]:
+    meaning_of = meanings(config)
     for field in msgspec.structs.fields(config):
         schema = msgspec.json.schema(field.type)
         yield Parameter(
             name=field.encode_name,
             takes=_takes(schema),
             default=_default(field),
-            meaning=schema.get("description", ""),
+            meaning=meaning_of[field.name],
         )
 
 

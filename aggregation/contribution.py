@@ -25,6 +25,7 @@ from aggregation.neighbourhood import Ctx, Evaluator, Inbox, Meta, Neighbourhood
 from aggregation.store import Channel, Store, assign_columns, find_columns
 from aggregation.weights.base import Weights, follows_scores
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec, Registry
 
 if TYPE_CHECKING:
@@ -352,16 +353,10 @@ class ContributionWeights(Component):
 
     is_discount = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        exponent: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=100,
-                description="a in (2 s)^a. Larger: the best neighbours get nearly all the weight, and the others' data"
-                " is lost. 0: scores do not matter.",
-            ),
-        ] = 2.0
+    class Config(Parameters, frozen=True):
+        exponent: Annotated[float, msgspec.Meta(ge=0, le=100)] = 2.0
+        """a in (2 s)^a. Larger: the best neighbours get nearly all the weight, and the others' data is lost. 0: scores
+        do not matter."""
 
     config: Config
 

@@ -17,6 +17,7 @@ from aggregation.param_space import Kind, ParamSpace, is_frozen
 from aggregation.steps.gradient_step import Oracle
 from aggregation.store import Store
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 from topology.registry import Registry
 
 if TYPE_CHECKING:
@@ -130,15 +131,16 @@ class Head(Selector, Component):
     Source: [Liang et al. 2020, Think Locally, Act Globally: Federated Learning with Local and Global Representations].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        layers: Annotated[
-            tuple[Annotated[str, msgspec.Meta(min_length=1)], ...],
-            msgspec.Meta(
-                min_length=1,
-                description='Names of layers that are the head, compared with the parts of "a.b.weight" between dots.'
-                " More: more is shared.",
-            ),
-        ] = ("head", "classifier", "fc", "lm_head", "output")
+    class Config(Parameters, frozen=True):
+        layers: Annotated[tuple[Annotated[str, msgspec.Meta(min_length=1)], ...], msgspec.Meta(min_length=1)] = (
+            "head",
+            "classifier",
+            "fc",
+            "lm_head",
+            "output",
+        )
+        """Names of layers that are the head, compared with the parts of "a.b.weight" between dots. More: more is
+        shared."""
 
     config: Config
 
@@ -158,13 +160,11 @@ class LoRA(Selector, Component):
     Source: [Hu et al. 2022, LoRA: Low-Rank Adaptation of Large Language Models].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        a: Annotated[
-            str, msgspec.Meta(min_length=1, description="Part of the name of the factor A, [rank, in], between dots.")
-        ] = "lora_A"
-        b: Annotated[
-            str, msgspec.Meta(min_length=1, description="Part of the name of the factor B, [out, rank], between dots.")
-        ] = "lora_B"
+    class Config(Parameters, frozen=True):
+        a: Annotated[str, msgspec.Meta(min_length=1)] = "lora_A"
+        """Part of the name of the factor A, [rank, in], between dots."""
+        b: Annotated[str, msgspec.Meta(min_length=1)] = "lora_B"
+        """Part of the name of the factor B, [out, rank], between dots."""
 
         def __post_init__(self) -> None:
             if self.a == self.b:
@@ -190,13 +190,11 @@ class Regex(Selector):
     Source: [Arivazhagan et al. 2019, Federated Learning with Personalization Layers].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        include: Annotated[
-            str, msgspec.Meta(description="Python regular expression for whole names. Wider: more is shared.")
-        ] = ".*"
-        exclude: Annotated[
-            str, msgspec.Meta(description="Pattern of whole names that stay private even if included. Empty: none.")
-        ] = ""
+    class Config(Parameters, frozen=True):
+        include: str = ".*"
+        """Python regular expression for whole names. Wider: more is shared."""
+        exclude: str = ""
+        """Pattern of whole names that stay private even if included. Empty: none."""
 
         def __post_init__(self) -> None:
             for field in ("include", "exclude"):
@@ -234,14 +232,11 @@ class Fisher(Selector, Component):
         "all devices would need the same samples to choose by; codec `top-k` sends what changes most"
     )
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        fraction: Annotated[
-            float, msgspec.Meta(gt=0, le=1, description="p, share of entries chosen. Smaller: cheaper, adapts less.")
-        ] = 0.1
-        batches: Annotated[
-            int,
-            msgspec.Meta(ge=1, le=100_000, description="M, mini-batches to judge from. Larger: surer choice, later."),
-        ] = 16
+    class Config(Parameters, frozen=True):
+        fraction: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.1
+        """p, share of entries chosen. Smaller: cheaper, adapts less."""
+        batches: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 16
+        """M, mini-batches to judge from. Larger: surer choice, later."""
 
     config: Config
 
@@ -293,11 +288,9 @@ class PartitionSelector(Selector, Component):
         "in a swarm, use codec `fragments`, which sends one part after the other and names it in the message"
     )
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        parts: Annotated[
-            int,
-            msgspec.Meta(ge=1, le=4096, description="S. Larger: smaller messages, each entry is mixed more rarely."),
-        ] = 4
+    class Config(Parameters, frozen=True):
+        parts: Annotated[int, msgspec.Meta(ge=1, le=4096)] = 4
+        """S. Larger: smaller messages, each entry is mixed more rarely."""
 
     config: Config
 
@@ -330,11 +323,9 @@ class Sampled(Selector, Component):
         "in a swarm, use codec `random-k`, which does the same and includes its seed in the message"
     )
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        fraction: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=1, description="p, share of entries sent. Smaller: cheaper messages, slower mixing."),
-        ] = 0.25
+    class Config(Parameters, frozen=True):
+        fraction: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.25
+        """p, share of entries sent. Smaller: cheaper messages, slower mixing."""
 
     config: Config
 

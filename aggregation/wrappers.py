@@ -17,6 +17,7 @@ from aggregation.errors import ConditionError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store
+from topology.parameters import Parameters
 from topology.registry import Registry
 
 # B nodes, W width of the channel
@@ -123,11 +124,9 @@ class ErrorFeedback(Wrapper, Component):
     2019, Error Feedback Fixes SignSGD]; β from [Peng, Quesnelle & Kingma 2024, DeMo].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        decay: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=1, description="Share of the memory that is kept per message. 1: nothing is lost."),
-        ] = 1.0
+    class Config(Parameters, frozen=True):
+        decay: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
+        """Share of the memory that is kept per message. 1: nothing is lost."""
 
     config: Config
 
@@ -197,15 +196,10 @@ class EControl(Streaming, Component):
 
     entry: ClassVar[str] = "econtrol"
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        eta: Annotated[
-            Annotated[float, msgspec.Meta(ge=0, le=1)] | None,
-            msgspec.Meta(
-                description="Share of the accumulated error that is sent along. Larger: noise averages out faster, up"
-                " to about half the δ of the codec for models, and twice δ for gradients, beyond which it diverges. Not"
-                " set: δ/2."
-            ),
-        ] = None
+    class Config(Parameters, frozen=True):
+        eta: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
+        """Share of the accumulated error that is sent along. Larger: noise averages out faster, up to about half the δ
+        of the codec for models, and twice δ for gradients, beyond which it diverges. Not set: δ/2."""
 
     config: Config
 
@@ -246,18 +240,13 @@ class DGCWrapper(Wrapper, Component):
 
     library_only: ClassVar[str] = "it is for gradients and progress; the recipe `dgc` sends progress with it"
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        momentum: Annotated[
-            float,
-            msgspec.Meta(ge=0, lt=1, description="m. Larger: smoother and faster, slower to turn; 0: plain memory."),
-        ] = 0.9
-        nesterov: Annotated[
-            bool, msgspec.Meta(description="Look ahead: the newest gradient counts for its next velocity at once.")
-        ] = False
-        masking: Annotated[
-            bool,
-            msgspec.Meta(description="Reset the velocity of sent entries. False: stale momentum keeps moving them."),
-        ] = True
+    class Config(Parameters, frozen=True):
+        momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """m. Larger: smoother and faster, slower to turn; 0: plain memory."""
+        nesterov: bool = False
+        """Look ahead: the newest gradient counts for its next velocity at once."""
+        masking: bool = True
+        """Reset the velocity of sent entries. False: stale momentum keeps moving them."""
 
     config: Config
 
@@ -296,18 +285,11 @@ class GlobalMomentumFusion(Streaming, Component):
 
     entry: ClassVar[str] = "gmf"
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        tau: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="τ, weight of the momentum in the choice. Larger: choices of peers are more alike.",
-            ),
-        ] = 0.3
-        momentum: Annotated[
-            float, msgspec.Meta(ge=0, lt=1, description="β, memory of the common motion. Larger: steadier choices.")
-        ] = 0.9
+    class Config(Parameters, frozen=True):
+        tau: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.3
+        """τ, weight of the momentum in the choice. Larger: choices of peers are more alike."""
+        momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """β, memory of the common motion. Larger: steadier choices."""
 
     config: Config
 

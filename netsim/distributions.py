@@ -11,6 +11,7 @@ from typing import Annotated, Protocol
 import msgspec
 
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 from topology.registry import Registry
 
 LARGEST = 1e15
@@ -70,13 +71,11 @@ class Constant:
     Source: the degenerate distribution, a baseline for the effect of any spread.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The value."""
 
-        value: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=LARGEST, description="The value, in the drawn unit (s, bytes/s, J)."),
-        ]
+        value: Annotated[float, msgspec.Meta(ge=0, le=LARGEST)]
+        """The value, in the drawn unit (s, bytes/s, J)."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -95,17 +94,13 @@ class Uniform:
     Source: [Devroye 1986, Non-Uniform Random Variate Generation, §II.2].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The bounds."""
 
-        low: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=LARGEST, description="Lower bound, in the drawn unit (s, bytes/s, J)."),
-        ]
-        high: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=LARGEST, description="Upper bound, in the same unit, at least `low`."),
-        ]
+        low: Annotated[float, msgspec.Meta(ge=0, le=LARGEST)]
+        """Lower bound, in the drawn unit (s, bytes/s, J)."""
+        high: Annotated[float, msgspec.Meta(ge=0, le=LARGEST)]
+        """Upper bound, in the same unit, at least `low`."""
 
         def __post_init__(self) -> None:
             if self.high < self.low:
@@ -136,11 +131,13 @@ class Normal:
     Source: [Johnson, Kotz & Balakrishnan 1994, Continuous Univariate Distributions, vol. 1, §13.10].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Mean and standard deviation before truncation."""
 
-        mean: Annotated[float, msgspec.Meta(ge=0, le=LARGEST, description="Mean before truncation, in the drawn unit.")]
-        std: Annotated[float, msgspec.Meta(gt=0, le=LARGEST, description="Standard deviation before truncation.")]
+        mean: Annotated[float, msgspec.Meta(ge=0, le=LARGEST)]
+        """Mean before truncation, in the drawn unit."""
+        std: Annotated[float, msgspec.Meta(gt=0, le=LARGEST)]
+        """Standard deviation before truncation."""
 
     least = 0.0
 
@@ -169,19 +166,14 @@ class Lognormal:
     Source: [Limpert, Stahel & Abbt 2001, Log-normal Distributions across the Sciences].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Median and spread."""
 
-        median: Annotated[float, msgspec.Meta(gt=0, le=LARGEST, description="The median, in the drawn unit.")]
-        sigma: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=20,
-                description="Standard deviation of the natural logarithm, without unit. Larger: a heavier tail and a "
-                "higher mean. 0: always the median.",
-            ),
-        ]
+        median: Annotated[float, msgspec.Meta(gt=0, le=LARGEST)]
+        """The median, in the drawn unit."""
+        sigma: Annotated[float, msgspec.Meta(ge=0, le=20)]
+        """Standard deviation of the natural logarithm, without unit. Larger: a heavier tail and a higher mean. 0:
+        always the median."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -203,12 +195,11 @@ class Exponential:
     Source: [Devroye 1986, Non-Uniform Random Variate Generation, §II.2].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The mean."""
 
-        mean: Annotated[
-            float, msgspec.Meta(gt=0, le=LARGEST, description="Mean and standard deviation, in the drawn unit.")
-        ]
+        mean: Annotated[float, msgspec.Meta(gt=0, le=LARGEST)]
+        """Mean and standard deviation, in the drawn unit."""
 
     least = 0.0
 
@@ -230,20 +221,13 @@ class Weibull:
     Source: [Stutzbach & Rejaie 2006, Understanding Churn in Peer-to-Peer Networks].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Scale and shape."""
 
-        scale: Annotated[
-            float, msgspec.Meta(gt=0, le=LARGEST, description="1/e = 37 % of the draws exceed this, for every shape.")
-        ]
-        shape: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0.05,
-                le=1000,
-                description="Exponent, without unit. Smaller: a heavier tail; larger: all nearly `scale`.",
-            ),
-        ]
+        scale: Annotated[float, msgspec.Meta(gt=0, le=LARGEST)]
+        """1/e = 37 % of the draws exceed this, for every shape."""
+        shape: Annotated[float, msgspec.Meta(ge=0.05, le=1000)]
+        """Exponent, without unit. Smaller: a heavier tail; larger: all nearly `scale`."""
 
     least = 0.0
 
@@ -269,23 +253,16 @@ class Pareto:
     integration.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Lower bound, exponent and upper bound."""
 
-        least: Annotated[float, msgspec.Meta(gt=0, le=LARGEST, description="Smallest value, in the drawn unit.")]
-        shape: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0.1,
-                le=1000,
-                description="Exponent of the tail, without unit. Smaller: more and larger outliers; at 1 or below the"
-                " mean is infinite unless `most` is set.",
-            ),
-        ]
-        most: Annotated[
-            Annotated[float, msgspec.Meta(gt=0, le=LARGEST)] | None,
-            msgspec.Meta(description="Largest value, in the same unit, above `least`. Not set: there is none."),
-        ] = None
+        least: Annotated[float, msgspec.Meta(gt=0, le=LARGEST)]
+        """Smallest value, in the drawn unit."""
+        shape: Annotated[float, msgspec.Meta(ge=0.1, le=1000)]
+        """Exponent of the tail, without unit. Smaller: more and larger outliers; at 1 or below the mean is infinite
+        unless `most` is set."""
+        most: Annotated[float, msgspec.Meta(gt=0, le=LARGEST)] | None = None
+        """Largest value, in the same unit, above `least`. Not set: there is none."""
 
         def __post_init__(self) -> None:
             if self.most is not None and self.most <= self.least:
@@ -325,23 +302,15 @@ class Empirical:
     Source: [Hyndman & Fan 1996, Sample Quantiles in Statistical Packages, definition 7].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The values, or a file with them."""
 
         values: Annotated[
-            tuple[Annotated[float, msgspec.Meta(ge=0, le=LARGEST)], ...],
-            msgspec.Meta(
-                max_length=100_000,
-                description="Measured values in any order, in the drawn unit. Set either this or `file`.",
-            ),
+            tuple[Annotated[float, msgspec.Meta(ge=0, le=LARGEST)], ...], msgspec.Meta(max_length=100_000)
         ] = ()
-        file: Annotated[
-            str,
-            msgspec.Meta(
-                description="CSV file with one column of values, with or without a heading. Set either this or "
-                "`values`."
-            ),
-        ] = ""
+        """Measured values in any order, in the drawn unit. Set either this or `file`."""
+        file: str = ""
+        """CSV file with one column of values, with or without a heading. Set either this or `values`."""
 
         def __post_init__(self) -> None:
             if bool(self.values) == bool(self.file):

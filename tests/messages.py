@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import itertools
 import re
 import sys
 import tomllib
@@ -83,6 +84,10 @@ def _messages(node: ast.AST, kind: str) -> Iterator[Message]:
     elif isinstance(node, ast.FunctionDef | ast.ClassDef):
         if (text := " ".join((ast.get_docstring(node) or "").split())) and (shown_as := _docstring_kind(node)):
             yield Message(node.lineno, shown_as, text)
+        if node.name.endswith("Config"):
+            for field, below in itertools.pairwise(node.body):
+                if isinstance(field, ast.AnnAssign) and isinstance(below, ast.Expr):
+                    yield Message(below.lineno, "setting", " ".join(_text(below.value).split()))
     elif isinstance(node, ast.Raise):
         kind = "error"
     elif isinstance(node, ast.keyword) and node.arg in ("help", "short_help", "epilog"):

@@ -13,6 +13,7 @@ import msgspec
 from topology.errors import BadParameterError, GraphError
 from topology.graph import Graph, Node
 from topology.hashing import ordered
+from topology.parameters import Parameters
 from topology.registry import Registry
 
 EXACT_UP_TO = 1000  # nodes; exact betweenness takes seconds there, and its cost is quadratic
@@ -41,23 +42,14 @@ class Target(Protocol):
         """
 
 
-class HitCount(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class HitCount(Parameters, frozen=True):
     """How many candidates are hit. Exactly one of the two parameters must be given."""
 
-    share: Annotated[
-        Annotated[float, msgspec.Meta(ge=0, le=1)] | None,
-        msgspec.Meta(
-            description="Share of the candidates that is hit, rounded to whole peers, halves up. Larger: a worse"
-            " disaster. Either this or `count`."
-        ),
-    ] = None
-    count: Annotated[
-        Annotated[int, msgspec.Meta(ge=0)] | None,
-        msgspec.Meta(
-            description="How many candidates are hit; all, where there are fewer. Larger: a worse disaster. Either this"
-            " or `share`."
-        ),
-    ] = None
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
+    """Share of the candidates that is hit, rounded to whole peers, halves up. Larger: a worse disaster. Either this or
+    `count`."""
+    count: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    """How many candidates are hit; all, where there are fewer. Larger: a worse disaster. Either this or `share`."""
 
     def __post_init__(self) -> None:
         if (self.share is None) == (self.count is None):
@@ -82,7 +74,7 @@ def rounded_share(share: float, n: int) -> int:
 class _Ranked(ABC):
     """A target that ranks the candidates and hits the first ones."""
 
-    class Config(HitCount, frozen=True, forbid_unknown_fields=True):
+    class Config(HitCount, frozen=True):
         """How many candidates are hit."""
 
     def __init__(self, config: Config) -> None:
@@ -127,13 +119,11 @@ class Listed:
     Source: ours.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The peers that are hit."""
 
-        peers: Annotated[
-            tuple[int | str, ...],
-            msgspec.Meta(max_length=1_000_000, description="Names of peers, or their numbers where they have numbers."),
-        ]
+        peers: Annotated[tuple[int | str, ...], msgspec.Meta(max_length=1_000_000)]
+        """Names of peers, or their numbers where they have numbers."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -229,17 +219,13 @@ class Area:
     Disasters].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The centre and radius of the circle."""
 
         x: _Place
         y: _Place
-        radius: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0, le=1e9, description="Of the circle, in the unit of positions. Larger: more peers are hit."
-            ),
-        ]
+        radius: Annotated[float, msgspec.Meta(gt=0, le=1e9)]
+        """Of the circle, in the unit of positions. Larger: more peers are hit."""
 
     def __init__(self, config: Config) -> None:
         self.config = config

@@ -12,6 +12,7 @@ import msgspec
 from topology.families.base import Place, scatter
 from topology.graph import Node
 from topology.hashing import fraction, words
+from topology.parameters import Parameters
 
 
 class Leg(msgspec.Struct, frozen=True):
@@ -39,16 +40,15 @@ class RandomWaypoint:
     Source: [Johnson & Maltz 1996, Dynamic Source Routing in Ad Hoc Wireless Networks].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """How members move."""
 
-        slowest_per_s: Annotated[
-            float, msgspec.Meta(gt=0, description="Least speed, in sides of the map per second, above 0.")
-        ]
-        fastest_per_s: Annotated[
-            float, msgspec.Meta(gt=0, description="Greatest speed, in sides of the map per second.")
-        ]
-        pause_s: Annotated[float, msgspec.Meta(ge=0, description="Rest after each way, in seconds.")] = 0.0
+        slowest_per_s: Annotated[float, msgspec.Meta(gt=0)]
+        """Least speed, in sides of the map per second, above 0."""
+        fastest_per_s: Annotated[float, msgspec.Meta(gt=0)]
+        """Greatest speed, in sides of the map per second."""
+        pause_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+        """Rest after each way, in seconds."""
 
         def __post_init__(self) -> None:
             if self.slowest_per_s > self.fastest_per_s:

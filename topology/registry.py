@@ -1,8 +1,8 @@
 """The plug-in registry for all components: graph families, mixers, weights, local steps, tasks and more.
 
 A component (a *piece* in the code) is a class with a nested `Config`, and is built as `cls(config)`. `Config` is a
-frozen msgspec struct that forbids unknown fields. There are three ways to register a name. Classes are imported only on
-use, so a daemon can list components without loading their dependencies.
+frozen struct that forbids unknown fields (`Parameters`). There are three ways to register a name. Classes are imported
+only on use, so a daemon can list components without loading their dependencies.
 
     built in    the `builtin` table of the registry:           name -> "package.module:Class"
     outside     an entry point of the registry's group:        name = "package.module:Class"

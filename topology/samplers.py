@@ -15,6 +15,7 @@ import msgspec
 from topology.families.regular import Regular
 from topology.graph import Digraph, Graph, Node
 from topology.hashing import ordered, position
+from topology.parameters import Parameters
 from topology.registry import Registry
 
 if TYPE_CHECKING:
@@ -128,7 +129,7 @@ class Static:
 
     changes: ClassVar[bool] = False
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The graph has all the parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -153,7 +154,7 @@ class Matching:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """A matching has no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -179,7 +180,7 @@ class GraphMatching:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """A matching has no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -210,16 +211,12 @@ class OnePeerExponential:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The order of the members on the circle."""
 
-        order: Annotated[
-            Literal["hash", "sorted"],
-            msgspec.Meta(
-                description="The order on the circle: by a hash of seed and name, so that no member can choose its"
-                " place, or sorted by name."
-            ),
-        ] = "hash"
+        order: Literal["hash", "sorted"] = "hash"
+        """The order on the circle: by a hash of seed and name, so that no member can choose its place, or sorted by
+        name."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -247,18 +244,12 @@ class RandomNeighbour:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The number of receivers."""
 
-        count: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1024,
-                description="Neighbours that each member pushes to. Larger: faster agreement, traffic in proportion;"
-                " from the largest degree on it is the whole graph.",
-            ),
-        ] = 1
+        count: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
+        """Neighbours that each member pushes to. Larger: faster agreement, traffic in proportion; from the largest
+        degree on it is the whole graph."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -290,18 +281,12 @@ class EpidemicLocal:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The number of receivers."""
 
-        count: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                le=1024,
-                description="Members s that each one pushes to; 0: ⌈log₂ n⌉, the authors' choice. Larger: faster"
-                " agreement, traffic in proportion.",
-            ),
-        ] = 0
+        count: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
+        """Members s that each one pushes to; 0: ⌈log₂ n⌉, the authors' choice. Larger: faster agreement, traffic in
+        proportion."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -333,18 +318,11 @@ class EpidemicOracle:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The number of partners."""
 
-        degree: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1024,
-                description="Partners of each member in a round; 1 is a matching. Larger: faster agreement, traffic in"
-                " proportion.",
-            ),
-        ] = 4
+        degree: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 4
+        """Partners of each member in a round; 1 is a matching. Larger: faster agreement, traffic in proportion."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -369,29 +347,16 @@ class ExpectedPull:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The mean number of senders, and the dense rounds."""
 
-        mean: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1024,
-                description="Members R that each one pulls from, in the mean over rounds. Larger: faster agreement,"
-                " traffic in proportion; 0 is no exchange at all.",
-            ),
-        ] = 0.2
-        dense_from: Annotated[
-            int, msgspec.Meta(ge=0, le=2**31, description="The first round in which each member pulls from all others.")
-        ] = 0
-        dense_until: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                le=2**31,
-                description="The first round after `dense_from` with R as before; 0: there are no dense rounds.",
-            ),
-        ] = 0
+        mean: Annotated[float, msgspec.Meta(ge=0, le=1024)] = 0.2
+        """Members R that each one pulls from, in the mean over rounds. Larger: faster agreement, traffic in proportion;
+        0 is no exchange at all."""
+        dense_from: Annotated[int, msgspec.Meta(ge=0, le=2**31)] = 0
+        """The first round in which each member pulls from all others."""
+        dense_until: Annotated[int, msgspec.Meta(ge=0, le=2**31)] = 0
+        """The first round after `dense_from` with R as before; 0: there are no dense rounds."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -452,30 +417,16 @@ class Affinity:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The number of senders, and how much the profiles count."""
 
-        count: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1024,
-                description="Members that each one pulls from. Larger: more traffic, and also less similar members.",
-            ),
-        ] = 2
-        isolation: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1000,
-                description="F, the weight of a member without common classes. The most similar one has 1 + F."
-                " Larger: closer to a uniform draw, and less personal models.",
-            ),
-        ] = 0.05
-        top: Annotated[
-            int,
-            msgspec.Meta(ge=0, le=MAX_PROFILE, description="The most frequent classes, which count once more in S."),
-        ] = 3
+        count: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 2
+        """Members that each one pulls from. Larger: more traffic, and also less similar members."""
+        isolation: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.05
+        """F, the weight of a member without common classes. The most similar one has 1 + F. Larger: closer to a uniform
+        draw, and less personal models."""
+        top: Annotated[int, msgspec.Meta(ge=0, le=MAX_PROFILE)] = 3
+        """The most frequent classes, which count once more in S."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -588,25 +539,13 @@ class TokenWalk:
 
     changes: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The number of tokens, and how they walk."""
 
-        tokens: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                le=100_000,
-                description="Tokens; 0: one for each member. Larger: faster agreement, traffic in proportion.",
-            ),
-        ] = 0
-        alpha: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=100,
-                description="How strongly a token avoids visited nodes, 5 to 10 in the paper. 0: a plain walk.",
-            ),
-        ] = 5.0
+        tokens: Annotated[int, msgspec.Meta(ge=0, le=100_000)] = 0
+        """Tokens; 0: one for each member. Larger: faster agreement, traffic in proportion."""
+        alpha: Annotated[float, msgspec.Meta(ge=0, le=100)] = 5.0
+        """How strongly a token avoids visited nodes, 5 to 10 in the paper. 0: a plain walk."""
 
     def __init__(self, config: Config) -> None:
         self.config = config

@@ -7,6 +7,7 @@ from typing import Annotated, Protocol
 import msgspec
 
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 from topology.registry import Registry
 
 
@@ -29,7 +30,7 @@ class Always:
     Source: [Lian et al. 2017, Can Decentralized Algorithms Outperform Centralized Algorithms?].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """There are no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -48,18 +49,13 @@ class Every:
     Source: periodic averaging as in [Wang & Joshi 2021, Cooperative SGD].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The interval and the first round."""
 
-        rounds: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1, le=2**31, description="Rounds n from one exchange to the next. Larger: less traffic, more drift."
-            ),
-        ] = 2
-        first: Annotated[
-            int, msgspec.Meta(ge=0, le=2**31, description="The first round (0, 1, …) with an exchange.")
-        ] = 0
+        rounds: Annotated[int, msgspec.Meta(ge=1, le=2**31)] = 2
+        """Rounds n from one exchange to the next. Larger: less traffic, more drift."""
+        first: Annotated[int, msgspec.Meta(ge=0, le=2**31)] = 0
+        """The first round (0, 1, …) with an exchange."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -80,20 +76,13 @@ class Window:
     in Decentralized Learning, arXiv 2507.06542].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The range of rounds."""
 
-        begin: Annotated[
-            int, msgspec.Meta(ge=0, le=2**31, description="The first round (0, 1, …) with an exchange.")
-        ] = 0
-        end: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                le=2**31,
-                description="The first round after `begin` without one; 0: there are exchanges to the end.",
-            ),
-        ] = 0
+        begin: Annotated[int, msgspec.Meta(ge=0, le=2**31)] = 0
+        """The first round (0, 1, …) with an exchange."""
+        end: Annotated[int, msgspec.Meta(ge=0, le=2**31)] = 0
+        """The first round after `begin` without one; 0: there are exchanges to the end."""
 
     def __init__(self, config: Config) -> None:
         if config.end and config.end < config.begin:

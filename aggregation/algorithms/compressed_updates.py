@@ -22,6 +22,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.outer.base import row_norms
 from aggregation.store import Channel, Delivery, Store
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 # B nodes, K slots, D entries of the model, N entries of a stage's channel
@@ -173,30 +174,13 @@ class DeepGradientCompression(CompressedUpdates, Component):
 
     entry: ClassVar[str] = "dgc"
 
-    class Config(wrappers.DGCWrapper.Config, frozen=True, forbid_unknown_fields=True):
-        ratio: Annotated[
-            float,
-            msgspec.Meta(
-                ge=1e-6,
-                le=1,
-                description="Share of entries that is sent after the warm-up. Larger: more bytes, and entries wait"
-                " less.",
-            ),
-        ] = 0.001
-        warmup: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0, le=1_000_000, description="Rounds of each stage of the warm-up, about an epoch. 0: no warm-up."
-            ),
-        ] = 25
-        clip: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1e6,
-                description="Largest norm of a round's progress, before momentum, as for recurrent models. 0: none.",
-            ),
-        ] = 0.0
+    class Config(wrappers.DGCWrapper.Config, frozen=True):
+        ratio: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.001
+        """Share of entries that is sent after the warm-up. Larger: more bytes, and entries wait less."""
+        warmup: Annotated[int, msgspec.Meta(ge=0, le=1_000_000)] = 25
+        """Rounds of each stage of the warm-up, about an epoch. 0: no warm-up."""
+        clip: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 0.0
+        """Largest norm of a round's progress, before momentum, as for recurrent models. 0: none."""
         model_every: ModelEvery = 1000
 
     config: Config
@@ -269,28 +253,17 @@ class OneBitAdam(CompressedUpdates, Component):
 
     entry: ClassVar[str] = "one-bit-adam"
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        warmup: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000_000,
-                description="Rounds of exact Adam before v is frozen, such as 15 % of the run. Larger: a"
-                " better v, more traffic.",
-            ),
-        ] = 100
-        beta1: Annotated[
-            float, msgspec.Meta(ge=0, lt=1, description="Memory of the momentum. Larger: less noise, later to turn.")
-        ] = 0.9
-        beta2: Annotated[
-            float, msgspec.Meta(ge=0, lt=1, description="Memory of the variance in the warm-up. Larger: steadier.")
-        ] = 0.999
-        eps: Annotated[
-            float, msgspec.Meta(gt=0, le=1, description="ε. Larger: shorter steps for entries with a small variance.")
-        ] = 1e-8
-        weight_decay: Annotated[
-            float, msgspec.Meta(ge=0, le=10, description="wd, pull towards zero per round and unit of learning rate.")
-        ] = 0.0
+    class Config(Parameters, frozen=True):
+        warmup: Annotated[int, msgspec.Meta(ge=1, le=1_000_000_000)] = 100
+        """Rounds of exact Adam before v is frozen, such as 15 % of the run. Larger: a better v, more traffic."""
+        beta1: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """Memory of the momentum. Larger: less noise, later to turn."""
+        beta2: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.999
+        """Memory of the variance in the warm-up. Larger: steadier."""
+        eps: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1e-8
+        """ε. Larger: shorter steps for entries with a small variance."""
+        weight_decay: Annotated[float, msgspec.Meta(ge=0, le=10)] = 0.0
+        """wd, pull towards zero per round and unit of learning rate."""
         model_every: ModelEvery = 1000
 
     config: Config

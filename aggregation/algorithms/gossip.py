@@ -18,6 +18,7 @@ from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.store import Channel, Store, model_channel
 from topology.errors import GraphError
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 # Accelerated gossip: with momentum, agreement takes about the square root of the steps that plain averaging needs.
@@ -90,25 +91,15 @@ class AcceleratedGossip(Algorithm, Component):
     [Ye, Luo, Zhou & Zhang 2020, Multi-consensus Decentralized Accelerated Gradient Descent].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        second_eigenvalue: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0, lt=1, description="λ₂ of W. Too large: slower than necessary. Too small: hardly any momentum."
-            ),
-        ] = 0.9
-        lazy: Annotated[
-            bool, msgspec.Meta(description="Mix by (I + W)/2. False: √2 fewer steps, if no eigenvalue is below -λ₂.")
-        ] = True
-        carry: Annotated[
-            bool, msgspec.Meta(description="Keep the momentum between rounds. True suits averaging without training.")
-        ] = False
-        restart: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Reset the momentum when neighbours change. False is faster if single edges change rarely."
-            ),
-        ] = True
+    class Config(Parameters, frozen=True):
+        second_eigenvalue: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """λ₂ of W. Too large: slower than necessary. Too small: hardly any momentum."""
+        lazy: bool = True
+        """Mix by (I + W)/2. False: √2 fewer steps, if no eigenvalue is below -λ₂."""
+        carry: bool = False
+        """Keep the momentum between rounds. True suits averaging without training."""
+        restart: bool = True
+        """Reset the momentum when neighbours change. False is faster if single edges change rarely."""
 
         @property
         def eta(self) -> float:
@@ -170,16 +161,10 @@ class QuasiGlobalMomentum(Gossip):
     Heterogeneous Data].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        momentum: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="μ, memory of about 1 / (1 - momentum)² rounds. Larger: steadier under heterogeneous data,"
-                " later to turn; the step grows by 1 / (1 - momentum).",
-            ),
-        ] = 0.9
+    class Config(Parameters, frozen=True):
+        momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """μ, memory of about 1 / (1 - momentum)² rounds. Larger: steadier under heterogeneous data, later to turn; the
+        step grows by 1 / (1 - momentum)."""
 
     config: Config
 
@@ -227,14 +212,10 @@ class Stiefel(Gossip):
     DRSGD; here with the polar factor as the retraction.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        tensors: Annotated[
-            str,
-            msgspec.Meta(
-                description="Regular expression for the names of the matrices that are kept orthonormal, found anywhere"
-                " in a name. Empty: all weights of two axes or more."
-            ),
-        ] = ""
+    class Config(Parameters, frozen=True):
+        tensors: str = ""
+        """Regular expression for the names of the matrices that are kept orthonormal, found anywhere in a name. Empty:
+        all weights of two axes or more."""
 
         def __post_init__(self) -> None:
             try:

@@ -18,6 +18,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Values
 from aggregation.store import Channel, Delivery, Store, model_channel
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 # B nodes, K slots, D and W entries of the model
@@ -43,24 +44,12 @@ class DesLoc(Algorithm, Component):
     Source: [Iacob et al. 2025, DES-LOC: Desynced Low Communication Adaptive Optimizers for Training Foundation Models].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        mean_every: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000,
-                description="Period of the running mean of gradients, in exchanges. Larger: less traffic, more drift."
-                " It must divide squares_every, or be a multiple of it.",
-            ),
-        ] = 3
-        squares_every: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000,
-                description="Period of the running mean of squares, in exchanges. Larger: less traffic, more drift.",
-            ),
-        ] = 6
+    class Config(Parameters, frozen=True):
+        mean_every: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 3
+        """Period of the running mean of gradients, in exchanges. Larger: less traffic, more drift. It must divide
+        squares_every, or be a multiple of it."""
+        squares_every: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 6
+        """Period of the running mean of squares, in exchanges. Larger: less traffic, more drift."""
 
         def __post_init__(self) -> None:
             shorter, longer = sorted((self.mean_every, self.squares_every))
@@ -208,22 +197,14 @@ class NoLoCo(Algorithm, Component):
     Source: [Kolehmainen et al. 2025, NoLoCo: No-all-reduce Low Communication Training Method for Large Models].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        alpha: Annotated[
-            float, msgspec.Meta(ge=0, lt=1, description="Momentum. Larger: faster where progress is steady, less pull.")
-        ] = 0.5
-        beta: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=10, description="β, outer learning rate of progress. Larger: faster, less stable."),
-        ] = 0.7
-        gamma: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                description="Pull to the pair's mean, below 2 (1 - alpha²). About (1 - alpha)² brings models together"
-                " fastest; larger overshoots, smaller lets local progress drive them apart.",
-            ),
-        ] = 0.7
+    class Config(Parameters, frozen=True):
+        alpha: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.5
+        """Momentum. Larger: faster where progress is steady, less pull."""
+        beta: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.7
+        """β, outer learning rate of progress. Larger: faster, less stable."""
+        gamma: Annotated[float, msgspec.Meta(gt=0)] = 0.7
+        """Pull to the pair's mean, below 2 (1 - alpha²). About (1 - alpha)² brings models together fastest; larger
+        overshoots, smaller lets local progress drive them apart."""
 
         def __post_init__(self) -> None:
             if self.gamma >= (limit := largest_pull(self.alpha)):
@@ -290,28 +271,15 @@ class StreamingDiLoCo(Algorithm, Component):
     progress is that of the moment when the fragment was sent.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float, msgspec.Meta(gt=0, le=10, description="Outer learning rate. Larger: faster, less stable.")
-        ] = 0.4
-        momentum: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="μ, memory of about 1 / (1 - momentum) outer steps. Larger: faster where progress is"
-                " steady, overshoots where it is not.",
-            ),
-        ] = 0.9
-        alpha: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Share of the local model that is kept. The paper uses 0.5, for late fragments. 0: all"
-                " peers continue from the common fragment. 1: no peer ever uses it.",
-            ),
-        ] = 0.0
+    class Config(Parameters, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.4
+        """Outer learning rate. Larger: faster, less stable."""
+        momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """μ, memory of about 1 / (1 - momentum) outer steps. Larger: faster where progress is steady, overshoots where
+        it is not."""
+        alpha: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+        """Share of the local model that is kept. The paper uses 0.5, for late fragments. 0: all peers continue from the
+        common fragment. 1: no peer ever uses it."""
 
     config: Config
 

@@ -15,6 +15,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood
 from aggregation.store import Channel, Delivery, Store
+from topology.parameters import Parameters
 
 # B nodes, K slots, D entries of the model, N bytes of a packet
 
@@ -51,34 +52,16 @@ class VraDgt(Algorithm):
 
     in_step: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        codec: Annotated[
-            dict[str, Any],
-            msgspec.Meta(description="Table with the `name` of an unbiased codec and its parameters."),
-        ] = msgspec.field(default_factory=lambda: {"name": "lattice", "bits": 4})
-        power: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="How fast gamma falls with the rounds. Larger: less noise. 0: no noise reduction.",
-            ),
-        ] = 0.75
-        least: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0, le=1, description="Smallest gamma. Smaller: less noise, but a lost message does harm for longer."
-            ),
-        ] = 0.05
-        model_every: Annotated[
-            int,
-            msgspec.Meta(
-                ge=2,
-                le=1_000_000,
-                description="Period, in exchanges, of exact messages. Larger: less traffic, but the error of a lost"
-                " message stays for longer.",
-            ),
-        ] = 50
+    class Config(Parameters, frozen=True):
+        codec: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "lattice", "bits": 4})
+        """Table with the `name` of an unbiased codec and its parameters."""
+        power: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.75
+        """How fast gamma falls with the rounds. Larger: less noise. 0: no noise reduction."""
+        least: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.05
+        """Smallest gamma. Smaller: less noise, but a lost message does harm for longer."""
+        model_every: Annotated[int, msgspec.Meta(ge=2, le=1_000_000)] = 50
+        """Period, in exchanges, of exact messages. Larger: less traffic, but the error of a lost message stays for
+        longer."""
 
         def __post_init__(self) -> None:
             check_nested(codecs, self.codec)

@@ -30,6 +30,7 @@ from aggregation.neighbourhood import Ctx, Inbox, block
 from aggregation.seeding import rng
 from aggregation.steps.variants import SEED, SLOPES, directions
 from aggregation.store import Channel, Delivery, Store
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 # B nodes, K directions of an entry, S slots, M remembered entries, E = 1 + K, R different entries, D entries of x
@@ -77,43 +78,19 @@ class OneByteZO(Algorithm):
     Decentralized Language Model Finetuning Using Shared Randomness]; its code sums float32 and sends nine bits.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=10, description="η of one entry. Larger: faster, noisier; falls with peers and D/K."),
-        ] = 0.01
-        directions: Annotated[
-            int,
-            msgspec.Meta(ge=1, le=4096, description="K, the same as in the local step. More: less noise, more bytes."),
-        ] = 8
-        remembered: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000,
-                description="M, entries that peers remember and forward. One of n peers may miss M/n rounds. Larger:"
-                " larger messages. Use at least twice the entries that all peers create while one entry crosses the"
-                " graph.",
-            ),
-        ] = 256
-        model_every: Annotated[
-            int,
-            msgspec.Meta(
-                ge=2,
-                le=1_000_000,
-                description="Period, in exchanges, of messages that include the model, for peers that lack more than"
-                " M entries. Larger: less traffic, but those peers wait longer.",
-            ),
-        ] = 100
-        range: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1e6,
-                description="Upper bound on the magnitude of all parameters. Larger: coarser steps, of 2⁻²⁴ times"
-                " this.",
-            ),
-        ] = 16.0
+    class Config(Parameters, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.01
+        """η of one entry. Larger: faster, noisier; falls with peers and D/K."""
+        directions: Annotated[int, msgspec.Meta(ge=1, le=4096)] = 8
+        """K, the same as in the local step. More: less noise, more bytes."""
+        remembered: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 256
+        """M, entries that peers remember and forward. One of n peers may miss M/n rounds. Larger: larger messages. Use
+        at least twice the entries that all peers create while one entry crosses the graph."""
+        model_every: Annotated[int, msgspec.Meta(ge=2, le=1_000_000)] = 100
+        """Period, in exchanges, of messages that include the model, for peers that lack more than M entries. Larger:
+        less traffic, but those peers wait longer."""
+        range: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 16.0
+        """Upper bound on the magnitude of all parameters. Larger: coarser steps, of 2⁻²⁴ times this."""
 
     def __init__(self, config: Config) -> None:
         self.config = config

@@ -22,6 +22,7 @@ from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store
 from topology.errors import BadParameterError
 from topology.graph import Graph, Node
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 # B nodes, K slots, D entries of the model
@@ -141,16 +142,10 @@ class NetworkLasso(AdPsgd):
     Source: [Hallac, Leskovec & Boyd 2015, Network Lasso: Clustering and Optimization in Large Graphs].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        pull: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1e9,
-                description="Largest move of a model per exchange, in units of the parameters. Larger: fewer and"
-                " larger groups with a common model. Smaller: each peer learns from its local data.",
-            ),
-        ] = 0.1
+    class Config(Parameters, frozen=True):
+        pull: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 0.1
+        """Largest move of a model per exchange, in units of the parameters. Larger: fewer and larger groups with a
+        common model. Smaller: each peer learns from its local data."""
 
     config: Config
 
@@ -197,30 +192,16 @@ class Acid(Algorithm, Component):
     Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        chi1: Annotated[
-            Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)] | None,
-            msgspec.Meta(
-                description="χ₁ of the graph at one exchange per peer and unit of time. Larger: more momentum. Not"
-                " set: computed from the graph."
-            ),
-        ] = None
-        chi2: Annotated[
-            Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)] | None,
-            msgspec.Meta(
-                description="χ₂ of the graph at one exchange per peer and unit of time, at most χ₁. Smaller: more"
-                " momentum. Not set: computed from the graph."
-            ),
-        ] = None
-        rate: Annotated[
-            float,
-            msgspec.Meta(
-                ge=1e-9,
-                le=1e9,
-                description="Exchanges per peer and local step. χ₁ and χ₂ are divided by it. Too large: the momentum"
-                " is too fast for the actual exchanges.",
-            ),
-        ] = 1.0
+    class Config(Parameters, frozen=True):
+        chi1: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)] | None = None
+        """χ₁ of the graph at one exchange per peer and unit of time. Larger: more momentum. Not set: computed from the
+        graph."""
+        chi2: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)] | None = None
+        """χ₂ of the graph at one exchange per peer and unit of time, at most χ₁. Smaller: more momentum. Not set:
+        computed from the graph."""
+        rate: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)] = 1.0
+        """Exchanges per peer and local step. χ₁ and χ₂ are divided by it. Too large: the momentum is too fast for the
+        actual exchanges."""
 
         def __post_init__(self) -> None:
             if (self.chi1 is None) != (self.chi2 is None):
@@ -351,28 +332,14 @@ class Dadao(Algorithm):
     Source: [Nabli & Oyallon 2023, DADAO: Decoupled Accelerated Decentralized Asynchronous Optimization].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        mu: Annotated[
-            float,
-            msgspec.Meta(
-                ge=1e-9,
-                le=1e9,
-                description="μ, strong convexity of the flattest loss. Too large: may miss the optimum.",
-            ),
-        ]
-        smoothness: Annotated[
-            float,
-            msgspec.Meta(
-                ge=1e-9, le=1e9, description="L, largest curvature of any loss. Too small diverges, too large is slow."
-            ),
-        ]
-        chi1: Annotated[
-            Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)] | None,
-            msgspec.Meta(
-                description="χ₁ of the rate-weighted graph. It must fit the true rates, see 2 χ₁ χ₂ ≤ 1. Not set:"
-                " computed from the graph, whose edges are then used often enough."
-            ),
-        ] = None
+    class Config(Parameters, frozen=True):
+        mu: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)]
+        """μ, strong convexity of the flattest loss. Too large: may miss the optimum."""
+        smoothness: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)]
+        """L, largest curvature of any loss. Too small diverges, too large is slow."""
+        chi1: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)] | None = None
+        """χ₁ of the rate-weighted graph. It must fit the true rates, see 2 χ₁ χ₂ ≤ 1. Not set: computed from the graph,
+        whose edges are then used often enough."""
 
         def __post_init__(self) -> None:
             if self.mu > self.smoothness:

@@ -17,6 +17,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Public, Values, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Delivery, Store, model_channel
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 # B nodes, K slots, M = K + 1 with the local node first (prototypes: entries), D entries of the model, C classes or
@@ -47,21 +48,11 @@ class FedCAC(Algorithm, Component):
     Cautiously Aggressive Collaboration].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        critical: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0, lt=1, description="τ, share of critical entries of each tensor. Larger: more personal models."
-            ),
-        ] = 0.5
-        rounds: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                description="β, rounds until critical parameters become private. Larger: longer collaboration, with"
-                " more peers.",
-            ),
-        ] = 100
+    class Config(Parameters, frozen=True):
+        critical: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.5
+        """τ, share of critical entries of each tensor. Larger: more personal models."""
+        rounds: Annotated[int, msgspec.Meta(ge=1)] = 100
+        """β, rounds until critical parameters become private. Larger: longer collaboration, with more peers."""
 
     config: Config
 
@@ -150,26 +141,14 @@ class PopulationBasedTraining(Algorithm, Component):
     Source: [Jaderberg et al. 2017, Population Based Training of Neural Networks].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        spread: Annotated[
-            float,
-            msgspec.Meta(
-                ge=1, le=1e6, description="Initial factors of the learning rate are between 1/spread and spread."
-            ),
-        ] = 10.0
-        every: Annotated[
-            int,
-            msgspec.Meta(ge=1, le=1_000_000, description="Rounds from one comparison to the next. Larger: less work."),
-        ] = 5
-        margin: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="Share of the local loss by which a neighbour's loss must be lower. Larger: fewer"
-                " adoptions by chance, and more variety.",
-            ),
-        ] = 0.05
+    class Config(Parameters, frozen=True):
+        spread: Annotated[float, msgspec.Meta(ge=1, le=1e6)] = 10.0
+        """Initial factors of the learning rate are between 1/spread and spread."""
+        every: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 5
+        """Rounds from one comparison to the next. Larger: less work."""
+        margin: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.05
+        """Share of the local loss by which a neighbour's loss must be lower. Larger: fewer adoptions by chance, and
+        more variety."""
 
     config: Config
 
@@ -249,41 +228,19 @@ class KnFu(Algorithm, Component):
     Source: [Seyedmohammadi, Atapour, Abouei & Mohammadi 2024, KnFu: Effective Knowledge Fusion].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        samples: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1, description="P, public samples. More: better targets; message and work grow in proportion."
-            ),
-        ]
-        classes: Annotated[
-            int, msgspec.Meta(ge=2, description="C, number of classes of the task. All peers must use the same value.")
-        ]
-        steps: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                description="E, distillation steps per round. More: closer to the neighbours' predictions, farther"
-                " from local data, more work.",
-            ),
-        ] = 5
-        lr: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                description="η, learning rate of distillation by plain gradient descent. Larger: like more steps. Too"
-                " large: diverges.",
-            ),
-        ] = 0.2
-        smoothing: Annotated[
-            float,
-            msgspec.Meta(
-                ge=1e-9,
-                le=1,
-                description="ε, share of the uniform distribution in q. Larger: more weight for neighbours that lack"
-                " local classes. 1: all count the same.",
-            ),
-        ] = 0.01
+    class Config(Parameters, frozen=True):
+        samples: Annotated[int, msgspec.Meta(ge=1)]
+        """P, public samples. More: better targets; message and work grow in proportion."""
+        classes: Annotated[int, msgspec.Meta(ge=2)]
+        """C, number of classes of the task. All peers must use the same value."""
+        steps: Annotated[int, msgspec.Meta(ge=1)] = 5
+        """E, distillation steps per round. More: closer to the neighbours' predictions, farther from local data, more
+        work."""
+        lr: Annotated[float, msgspec.Meta(gt=0)] = 0.2
+        """η, learning rate of distillation by plain gradient descent. Larger: like more steps. Too large: diverges."""
+        smoothing: Annotated[float, msgspec.Meta(ge=1e-9, le=1)] = 0.01
+        """ε, share of the uniform distribution in q. Larger: more weight for neighbours that lack local classes. 1: all
+        count the same."""
 
     config: Config
 
@@ -407,16 +364,10 @@ class Prototypes(Algorithm, Component):
     Learning]; nearest means as in [Snell, Swersky & Zemel 2017, Prototypical Networks for Few-shot Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        peers: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=65_536,
-                description="M, number of devices whose samples can count, including those that left. With more"
-                " devices, all use the same M of them. Larger: messages grow in proportion.",
-            ),
-        ] = 32
+    class Config(Parameters, frozen=True):
+        peers: Annotated[int, msgspec.Meta(ge=1, le=65_536)] = 32
+        """M, number of devices whose samples can count, including those that left. With more devices, all use the same
+        M of them. Larger: messages grow in proportion."""
 
     config: Config
     embeds = True

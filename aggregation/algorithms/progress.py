@@ -24,6 +24,7 @@ from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, Neighbourhood, Va
 from aggregation.outer.base import row_norms
 from aggregation.param_space import ParamSpace
 from aggregation.store import ANCHOR, Channel, Delivery, Store
+from topology.parameters import Parameters
 
 # B nodes, K slots, D entries of the model, N bytes of a packet
 
@@ -62,7 +63,7 @@ class SharedProgress(Algorithm, Component):
     Source: [Sun et al. 2024, CO2: Efficient Distributed Training with Full Communication-Computation Overlap].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         model_every: ModelEvery = 10
 
     config: Config
@@ -205,32 +206,16 @@ class DiLoCoX(SharedProgress):
     Source: [Qi et al. 2025, DiLoCoX: A Low-Communication Large-Scale Training Framework for Decentralized Cluster].
     """
 
-    class Config(SharedProgress.Config, frozen=True, forbid_unknown_fields=True):
+    class Config(SharedProgress.Config, frozen=True):
         model_every: ModelEvery = 50
-        rank: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1, le=64, description="r₁, first and highest rank. Larger: more bytes, less delayed progress."
-            ),
-        ] = 32
-        bits: Annotated[
-            Literal[4, 8], msgspec.Meta(description="Bits per entry of a factor. 8: twice the bytes, less rounding.")
-        ] = 4
-        window: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0, le=1000, description="c, rounds over which the rank is averaged. 0: fixed rank and local steps."
-            ),
-        ] = 5
-        energy: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1,
-                description="Share of the squared progress that the rank must cover. Larger: higher ranks, longer"
-                " rounds.",
-            ),
-        ] = 0.9
+        rank: Annotated[int, msgspec.Meta(ge=1, le=64)] = 32
+        """r₁, first and highest rank. Larger: more bytes, less delayed progress."""
+        bits: Literal[4, 8] = 4
+        """Bits per entry of a factor. 8: twice the bytes, less rounding."""
+        window: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 5
+        """c, rounds over which the rank is averaged. 0: fixed rank and local steps."""
+        energy: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.9
+        """Share of the squared progress that the rank must cover. Larger: higher ranks, longer rounds."""
 
     config: Config
 

@@ -14,6 +14,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Values, block
 from aggregation.store import Channel, Delivery, Store, model_channel
+from topology.parameters import Parameters
 
 # B nodes, K slots, D and W entries of the model, S parts
 
@@ -139,13 +140,9 @@ class GossipLearning(Algorithm, Component):
     and federated learning]; [Ormándi, Hegedűs & Jelasity 2013, Gossip learning with linear models].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        parts: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1, le=4096, description="S, number of parts with separate ages, as in the selector. 1: whole models."
-            ),
-        ] = 1
+    class Config(Parameters, frozen=True):
+        parts: Annotated[int, msgspec.Meta(ge=1, le=4096)] = 1
+        """S, number of parts with separate ages, as in the selector. 1: whole models."""
 
     config: Config
 

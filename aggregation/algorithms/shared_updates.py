@@ -20,6 +20,7 @@ from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, block
 from aggregation.param_space import ParamSpace
 from aggregation.steps.optimizers import vote
 from aggregation.store import Channel, Delivery, Store
+from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 models, D entries of the model, C columns of a piece, N bytes of a packet, E entries of
 # one tensor
@@ -74,30 +75,18 @@ class DecoupledMomentum(Algorithm, Component):
     Source: [Peng, Quesnelle & Kingma 2024, DeMo: Decoupled Momentum Optimization].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        decay: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=1, description="β, share of the momentum that is kept per step. 1: nothing is lost."),
-        ] = 0.999
-        ratio: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=1, description="Share of coefficients that is sent. Larger: more bytes, less noise."),
-        ] = 0.0078125
-        chunk: Annotated[
-            int, msgspec.Meta(ge=1, le=256, description="Largest side of a patch. Larger: longer patterns, more work.")
-        ] = 64
-        weight_decay: Annotated[
-            float, msgspec.Meta(ge=0, le=10, description="wd, pull towards zero per round and unit of learning rate.")
-        ] = 0.0
-        model_every: Annotated[
-            int,
-            msgspec.Meta(
-                ge=2,
-                le=1_000_000,
-                description="Period, in exchanges, of messages that include the model. Larger: less traffic, but a"
-                " peer that missed a message differs for longer.",
-            ),
-        ] = 1000
+    class Config(Parameters, frozen=True):
+        decay: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.999
+        """β, share of the momentum that is kept per step. 1: nothing is lost."""
+        ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.0078125
+        """Share of coefficients that is sent. Larger: more bytes, less noise."""
+        chunk: Annotated[int, msgspec.Meta(ge=1, le=256)] = 64
+        """Largest side of a patch. Larger: longer patterns, more work."""
+        weight_decay: Annotated[float, msgspec.Meta(ge=0, le=10)] = 0.0
+        """wd, pull towards zero per round and unit of learning rate."""
+        model_every: Annotated[int, msgspec.Meta(ge=2, le=1_000_000)] = 1000
+        """Period, in exchanges, of messages that include the model. Larger: less traffic, but a peer that missed a
+        message differs for longer."""
 
     config: Config
 
@@ -208,28 +197,16 @@ class DistributedLion(Algorithm, Component):
     Source: [Liu et al. 2024, Communication Efficient Distributed Training with Distributed Lion].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        beta1: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0, lt=1, description="Share of the momentum in the vote. Larger: less noise, later to turn."
-            ),
-        ] = 0.9
-        beta2: Annotated[
-            float, msgspec.Meta(ge=0, lt=1, description="Memory of the momentum. Larger: less noise, slower to forget.")
-        ] = 0.99
-        weight_decay: Annotated[
-            float, msgspec.Meta(ge=0, le=10, description="wd, pull towards zero per round and unit of learning rate.")
-        ] = 0.0
-        model_every: Annotated[
-            int,
-            msgspec.Meta(
-                ge=2,
-                le=1_000_000,
-                description="Period, in exchanges, of messages that include the model, which is 32 times as large as"
-                " the votes. Larger: less traffic, but a peer that missed votes differs for longer.",
-            ),
-        ] = 100
+    class Config(Parameters, frozen=True):
+        beta1: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """Share of the momentum in the vote. Larger: less noise, later to turn."""
+        beta2: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.99
+        """Memory of the momentum. Larger: less noise, slower to forget."""
+        weight_decay: Annotated[float, msgspec.Meta(ge=0, le=10)] = 0.0
+        """wd, pull towards zero per round and unit of learning rate."""
+        model_every: Annotated[int, msgspec.Meta(ge=2, le=1_000_000)] = 100
+        """Period, in exchanges, of messages that include the model, which is 32 times as large as the votes. Larger:
+        less traffic, but a peer that missed votes differs for longer."""
 
     config: Config
 
@@ -294,11 +271,9 @@ class FRL(Algorithm, Component):
     Neural Network?].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        keep: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=1, description="k, share of weights kept of each tensor. 0.5 has most choices."),
-        ] = 0.5
+    class Config(Parameters, frozen=True):
+        keep: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.5
+        """k, share of weights kept of each tensor. 0.5 has most choices."""
 
     config: Config
     values_move = False

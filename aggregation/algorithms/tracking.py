@@ -22,6 +22,7 @@ from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store, model_channel
 from aggregation.wrappers import SentPacket, Streaming, contraction_of
 from aggregation.wrappers import registry as wrappers
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 # B nodes, D entries of the model, E entries of one tensor
@@ -62,15 +63,10 @@ class GradientTracking(Algorithm, Component):
 
     in_step: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        reseed_every: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Rounds after which all peers set y to their own gradient. 0: never. Small: lost messages "
-                "do little harm, but the estimate is young and peers pull apart again.",
-            ),
-        ] = 0
+    class Config(Parameters, frozen=True):
+        reseed_every: Annotated[int, msgspec.Meta(ge=0)] = 0
+        """Rounds after which all peers set y to their own gradient. 0: never. Small: lost messages do little harm, but
+        the estimate is young and peers pull apart again."""
 
     config: Config
 
@@ -122,13 +118,9 @@ class D2(Algorithm, Component):
 
     in_step: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        lazy: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Mix by (I + W)/2. False: half as many rounds to agree, but diverges if λ_min(W) <= -1/3."
-            ),
-        ] = True
+    class Config(Parameters, frozen=True):
+        lazy: bool = True
+        """Mix by (I + W)/2. False: half as many rounds to agree, but diverges if λ_min(W) <= -1/3."""
 
     config: Config
 
@@ -224,25 +216,15 @@ class Choco(PublicCopies):
     Communication].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        codec: Annotated[
-            dict[str, Any],
-            msgspec.Meta(description="Table with the `name` of a codec and its parameters; must be a contraction."),
-        ] = msgspec.field(default_factory=lambda: {"name": "top-k"})
-        gamma: Annotated[
-            Annotated[float, msgspec.Meta(gt=0, le=1)] | None,
-            msgspec.Meta(
-                description="Share of the mix that is taken. Larger: faster agreement, up to a bound that falls with δ"
-                " and beyond which models blow up. Not set: min(0.4, 2δ), or δ/2 for random-k and sketch."
-            ),
-        ] = None
-        wrapper: Annotated[
-            dict[str, Any],
-            msgspec.Meta(
-                description="How the public copy follows the model: a table with the `name` of a wrapper that sends"
-                " differences, and its parameters. hat: as in the paper; econtrol: with a memory for errors."
-            ),
-        ] = msgspec.field(default_factory=lambda: {"name": "hat"})
+    class Config(Parameters, frozen=True):
+        codec: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "top-k"})
+        """Table with the `name` of a codec and its parameters; must be a contraction."""
+        gamma: Annotated[float, msgspec.Meta(gt=0, le=1)] | None = None
+        """Share of the mix that is taken. Larger: faster agreement, up to a bound that falls with δ and beyond which
+        models blow up. Not set: min(0.4, 2δ), or δ/2 for random-k and sketch."""
+        wrapper: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "hat"})
+        """How the public copy follows the model: a table with the `name` of a wrapper that sends differences, and its
+        parameters. hat: as in the paper; econtrol: with a memory for errors."""
 
         def __post_init__(self) -> None:
 
@@ -366,15 +348,9 @@ class CDProxSGT(Beer):
     Problems with Heterogeneous Data].
     """
 
-    class Config(Beer.Config, frozen=True, forbid_unknown_fields=True):
-        l1: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1000,
-                description="Weight of the penalty per device. Larger: more weights are zero, and the others smaller.",
-            ),
-        ] = 1e-4
+    class Config(Beer.Config, frozen=True):
+        l1: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 1e-4
+        """Weight of the penalty per device. Larger: more weights are zero, and the others smaller."""
 
     config: Config
 

@@ -11,6 +11,7 @@ from aggregation.attacks.base import Attack, AttackView
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store
+from topology.parameters import Parameters
 
 # F attackers, R receivers of an attacker, W width of the channel, T delayed rounds
 
@@ -26,11 +27,9 @@ class BitFlip(Attack, Component):
     Progressive Bit Search], there aimed, here at random.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        share: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=1, description="p, share of the entries that are hit. Larger: more often rejected."),
-        ] = 0.001
+    class Config(Parameters, frozen=True):
+        share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.001
+        """p, share of the entries that are hit. Larger: more often rejected."""
 
     config: Config
 
@@ -66,10 +65,9 @@ class Gaussian(Attack, Component):
     Gradient Descent], there of large variance.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        scale: Annotated[
-            float, msgspec.Meta(ge=0, le=1e6, description="c. Larger: more noise in a mean, and easier to detect.")
-        ] = 1.0
+    class Config(Parameters, frozen=True):
+        scale: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 1.0
+        """c. Larger: more noise in a mean, and easier to detect."""
 
     config: Config
 
@@ -110,15 +108,11 @@ class NotFinite(Attack, Component):
     Adversaries: Byzantine Tolerant Gradient Descent]: one vector suffices to control a linear rule.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        value: Annotated[
-            Literal["nan", "inf", "-inf"],
-            msgspec.Meta(description="The value to send. NaN slips through comparisons, infinity through sorting."),
-        ] = "nan"
-        share: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=1, description="p, share of the entries; small ones are missed by spot checks."),
-        ] = 0.01
+    class Config(Parameters, frozen=True):
+        value: Literal["nan", "inf", "-inf"] = "nan"
+        """The value to send. NaN slips through comparisons, infinity through sorting."""
+        share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.01
+        """p, share of the entries; small ones are missed by spot checks."""
 
     config: Config
 
@@ -143,14 +137,11 @@ class SignFlip(Attack, Component):
     Overhead]; of the local gradient in [Li et al. 2019, RSA: Byzantine-Robust Stochastic Aggregation Methods].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        factor: Annotated[
-            float, msgspec.Meta(ge=0, le=1e6, description="c. Larger: more harm to means, easier to detect. 0: zeros.")
-        ] = 4.0
-        of: Annotated[
-            Literal["mean", "own"],
-            msgspec.Meta(description="The vector to negate. mean does more harm, and own needs no collusion."),
-        ] = "mean"
+    class Config(Parameters, frozen=True):
+        factor: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 4.0
+        """c. Larger: more harm to means, easier to detect. 0: zeros."""
+        of: Literal["mean", "own"] = "mean"
+        """The vector to negate. mean does more harm, and own needs no collusion."""
 
     config: Config
 
@@ -172,10 +163,9 @@ class StaleReplay(Attack, Component):
     (the case of SGD)].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        delay: Annotated[
-            int, msgspec.Meta(ge=1, le=1000, description="T in rounds. Larger: further from the others, more memory.")
-        ] = 10
+    class Config(Parameters, frozen=True):
+        delay: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 10
+        """T in rounds. Larger: further from the others, more memory."""
 
     config: Config
 

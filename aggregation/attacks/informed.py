@@ -14,6 +14,7 @@ from aggregation.errors import NeedsError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store
+from topology.parameters import Parameters
 
 # N nodes, K slots, F attackers, R receivers of an attacker, V victims, W and D width of the channel
 
@@ -30,14 +31,10 @@ class Alie(Attack, Component):
     Source: [Baruch, Baruch & Goldberg 2019, A Little Is Enough: Circumventing Defenses For Distributed Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        z: Annotated[
-            Annotated[float, msgspec.Meta(ge=-1e6, le=1e6)] | None,
-            msgspec.Meta(
-                description="Standard deviations from the mean, negative for the other side. Larger: more harm per"
-                " round, easier to detect. Not set: computed from the numbers of nodes and attackers."
-            ),
-        ] = None
+    class Config(Parameters, frozen=True):
+        z: Annotated[float, msgspec.Meta(ge=-1e6, le=1e6)] | None = None
+        """Standard deviations from the mean, negative for the other side. Larger: more harm per round, easier to
+        detect. Not set: computed from the numbers of nodes and attackers."""
 
     config: Config
 
@@ -68,10 +65,9 @@ class InnerProductManipulation(Attack, Component):
     Source: [Xie, Koyejo & Gupta 2019, Fall of Empires: Breaking Byzantine-tolerant SGD by Inner Product Manipulation].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        epsilon: Annotated[
-            float, msgspec.Meta(ge=0, le=1e6, description="ε. Larger: more harm to a mean. Smaller: harder to detect.")
-        ] = 0.1
+    class Config(Parameters, frozen=True):
+        epsilon: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 0.1
+        """ε. Larger: more harm to a mean. Smaller: harder to detect."""
 
     config: Config
 
@@ -188,11 +184,9 @@ class Dissensus(Attack, Component):
     Source: [He, Karimireddy & Jaggi 2022, Byzantine-Robust Decentralized Learning via ClippedGossip].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        epsilon: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=1e6, description="ε. 1 stops consensus, larger drives apart and is easier to see."),
-        ] = 1.5
+    class Config(Parameters, frozen=True):
+        epsilon: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 1.5
+        """ε. 1 stops consensus, larger drives apart and is easier to see."""
 
     config: Config
 
@@ -226,13 +220,9 @@ class Mimic(Attack, Component):
     Source: [Karimireddy, He & Jaggi 2022, Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        target: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0, description="Which honest node is copied, by its rank among them; the last if too high."
-            ),
-        ] = 0
+    class Config(Parameters, frozen=True):
+        target: Annotated[int, msgspec.Meta(ge=0)] = 0
+        """Which honest node is copied, by its rank among them; the last if too high."""
 
     config: Config
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Any, Self
+from typing import Any, Self
 
 import msgspec
 
@@ -14,6 +14,7 @@ from aggregation.errors import PacketError, ShapeError, build_nested, check_nest
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace, Segment
+from topology.parameters import Parameters
 
 # B rows, W width, C columns of a piece, T trained entries, L tensors, R choices for each
 
@@ -188,14 +189,10 @@ class LGreCo(Codec):
     Source: [Alimohammadi, Markov, Frantar & Alistarh 2024, L-GreCo: Layerwise-adaptive Gradient Compression].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        codec: Annotated[
-            dict[str, Any],
-            msgspec.Meta(
-                description="Table with the `name` of a codec, random-k or powersgd, and its parameters. Its ratio or"
-                " rank sets the budget of bytes."
-            ),
-        ] = msgspec.field(default_factory=lambda: {"name": "random-k"})
+    class Config(Parameters, frozen=True):
+        codec: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "random-k"})
+        """Table with the `name` of a codec, random-k or powersgd, and its parameters. Its ratio or rank sets the budget
+        of bytes."""
 
         def __post_init__(self) -> None:
 

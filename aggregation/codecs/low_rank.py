@@ -18,6 +18,7 @@ from aggregation.codecs.packing import (
 from aggregation.errors import PacketError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
+from topology.parameters import Parameters
 
 # B rows, W width, C columns of a piece, m × n sides of a matrix, r rank, R rows of a piece of a matrix, S buckets
 
@@ -42,11 +43,11 @@ class PowerSGD(Codec, Component):
     Source: [Vogels, Karimireddy & Jaggi 2019, PowerSGD].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        rank: Annotated[int, msgspec.Meta(ge=1, le=64, description="r. Larger: more bytes, smaller error.")] = 4
-        iterations: Annotated[
-            int, msgspec.Meta(ge=1, le=20, description="Power iterations. More: nearer to the best rank r, more work.")
-        ] = 2
+    class Config(Parameters, frozen=True):
+        rank: Annotated[int, msgspec.Meta(ge=1, le=64)] = 4
+        """r. Larger: more bytes, smaller error."""
+        iterations: Annotated[int, msgspec.Meta(ge=1, le=20)] = 2
+        """Power iterations. More: nearer to the best rank r, more work."""
 
     config: Config
 
@@ -172,24 +173,14 @@ class Sketch(Codec):
     compressor of gradients [Rothchild et al. 2020, FetchSGD].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        ratio: Annotated[
-            float, msgspec.Meta(gt=0, le=1, description="Buckets per entry. Larger: more bytes, less variance (W/S).")
-        ] = 0.1
-        contractive: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Damp the estimate so that its error is never larger than v, which error feedback needs."
-                " False: unbiased."
-            ),
-        ] = False
-        common_seed: Annotated[
-            Annotated[int, msgspec.Meta(ge=0, le=2**62)] | None,
-            msgspec.Meta(
-                description="Set: all nodes use the same hashes in a round, so sketches can be added. Not set: each"
-                " node draws its own, and the errors of senders are independent."
-            ),
-        ] = None
+    class Config(Parameters, frozen=True):
+        ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.1
+        """Buckets per entry. Larger: more bytes, less variance (W/S)."""
+        contractive: bool = False
+        """Damp the estimate so that its error is never larger than v, which error feedback needs. False: unbiased."""
+        common_seed: Annotated[int, msgspec.Meta(ge=0, le=2**62)] | None = None
+        """Set: all nodes use the same hashes in a round, so sketches can be added. Not set: each node draws its own,
+        and the errors of senders are independent."""
 
     def __init__(self, config: Config) -> None:
         self.config = config

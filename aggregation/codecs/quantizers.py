@@ -22,6 +22,7 @@ from aggregation.codecs.packing import (
 from aggregation.errors import PacketError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
+from topology.parameters import Parameters
 
 # B rows, W width, C columns of a piece, M blocks of a piece, n entries of a block
 
@@ -38,11 +39,9 @@ class IdentityCodec(Codec):
     Source: [Kalamkar et al. 2019, A Study of BFLOAT16 for Deep Learning Training] for the short form.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        dtype: Annotated[
-            Literal["float32", "bfloat16"],
-            msgspec.Meta(description="bfloat16: half of the bytes, a relative error of up to 0.4 % per entry."),
-        ] = "float32"
+    class Config(Parameters, frozen=True):
+        dtype: Literal["float32", "bfloat16"] = "float32"
+        """bfloat16: half of the bytes, a relative error of up to 0.4 % per entry."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -121,23 +120,13 @@ class BlockQuant(Codec):
     stochastic rounding as in [Alistarh et al. 2017, QSGD].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        bits: Annotated[
-            Literal[8, 4], msgspec.Meta(description="Bits per entry. 8: 255 levels. 4: half of the bytes, 15 levels.")
-        ] = 8
-        block: Annotated[
-            int,
-            msgspec.Meta(
-                ge=2,
-                le=65536,
-                multiple_of=2,
-                description="Entries that share a scale. Larger: fewer bytes for scales, more error beside an outlier.",
-            ),
-        ] = 256
-        rounding: Annotated[
-            Literal["nearest", "stochastic"],
-            msgspec.Meta(description="nearest: least error, biased. stochastic: unbiased, up to twice the error."),
-        ] = "nearest"
+    class Config(Parameters, frozen=True):
+        bits: Literal[8, 4] = 8
+        """Bits per entry. 8: 255 levels. 4: half of the bytes, 15 levels."""
+        block: Annotated[int, msgspec.Meta(ge=2, le=65536, multiple_of=2)] = 256
+        """Entries that share a scale. Larger: fewer bytes for scales, more error beside an outlier."""
+        rounding: Literal["nearest", "stochastic"] = "nearest"
+        """nearest: least error, biased. stochastic: unbiased, up to twice the error."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -230,16 +219,9 @@ class Sign(Codec, Component):
     Source: [Karimireddy, Rebjock, Stich & Jaggi 2019, Error Feedback Fixes SignSGD].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        block: Annotated[
-            int,
-            msgspec.Meta(
-                ge=8,
-                le=65536,
-                multiple_of=8,
-                description="Entries that share a scale. Larger: fewer bytes, more error where magnitudes differ.",
-            ),
-        ] = 1024
+    class Config(Parameters, frozen=True):
+        block: Annotated[int, msgspec.Meta(ge=8, le=65536, multiple_of=8)] = 1024
+        """Entries that share a scale. Larger: fewer bytes, more error where magnitudes differ."""
 
     config: Config
 
@@ -293,23 +275,11 @@ class TernGrad(Codec):
     Source: [Wen et al. 2017, TernGrad: Ternary Gradients to Reduce Communication in Distributed Deep Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        block: Annotated[
-            int,
-            msgspec.Meta(
-                ge=8,
-                le=65536,
-                multiple_of=8,
-                description="Entries that share a scale. Larger: fewer bytes, more noise where magnitudes differ.",
-            ),
-        ] = 256
-        contractive: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Damp the values so that their error is never larger than v, which error feedback needs."
-                " False: unbiased."
-            ),
-        ] = False
+    class Config(Parameters, frozen=True):
+        block: Annotated[int, msgspec.Meta(ge=8, le=65536, multiple_of=8)] = 256
+        """Entries that share a scale. Larger: fewer bytes, more noise where magnitudes differ."""
+        contractive: bool = False
+        """Damp the values so that their error is never larger than v, which error feedback needs. False: unbiased."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -371,26 +341,14 @@ class Lattice(Codec):
     Guarantees]; here with a scale for each block.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        bits: Annotated[
-            int, msgspec.Meta(ge=3, le=8, description="Bits per entry. Larger: half the error with each further one.")
-        ] = 8
-        block: Annotated[
-            int,
-            msgspec.Meta(
-                ge=8,
-                le=65536,
-                multiple_of=8,
-                description="Entries that share a scale. Larger: fewer bytes for scales, more error beside an outlier.",
-            ),
-        ] = 256
-        common_seed: Annotated[
-            Annotated[int, msgspec.Meta(ge=0, le=2**62)] | None,
-            msgspec.Meta(
-                description="Set: all nodes use the same shifts in a round, so equal models stay equal. Not set: each"
-                " node draws its own, and the errors of senders are independent."
-            ),
-        ] = None
+    class Config(Parameters, frozen=True):
+        bits: Annotated[int, msgspec.Meta(ge=3, le=8)] = 8
+        """Bits per entry. Larger: half the error with each further one."""
+        block: Annotated[int, msgspec.Meta(ge=8, le=65536, multiple_of=8)] = 256
+        """Entries that share a scale. Larger: fewer bytes for scales, more error beside an outlier."""
+        common_seed: Annotated[int, msgspec.Meta(ge=0, le=2**62)] | None = None
+        """Set: all nodes use the same shifts in a round, so equal models stay equal. Not set: each node draws its own,
+        and the errors of senders are independent."""
 
     def __init__(self, config: Config) -> None:
         self.config = config

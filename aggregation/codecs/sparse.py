@@ -26,6 +26,7 @@ from aggregation.codecs.packing import (
 from aggregation.errors import PacketError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
+from topology.parameters import Parameters
 
 # B rows, W width, S = k entries that are kept, L magnitudes, P patches of h × w entries, F entries of a fragment
 
@@ -49,7 +50,7 @@ class TopK(Codec, Component):
     Source: [Stich, Cordonnier & Jaggi 2018, Sparsified SGD with Memory].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         ratio: Ratio = 0.1
 
     config: Config
@@ -97,22 +98,14 @@ class RandomK(Codec):
     Source: [Stich, Cordonnier & Jaggi 2018, Sparsified SGD with Memory], here stratified.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         ratio: Ratio = 0.1
-        unbiased: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Scale the values so that their expectation is exact, for sums of many senders without"
-                " memory. False: a contraction, which error feedback needs."
-            ),
-        ] = False
-        common_seed: Annotated[
-            Annotated[int, msgspec.Meta(ge=0, le=2**62)] | None,
-            msgspec.Meta(
-                description="Set: all nodes draw the same entries in a round, so packets can be added. Not set: each"
-                " node draws its own."
-            ),
-        ] = None
+        unbiased: bool = False
+        """Scale the values so that their expectation is exact, for sums of many senders without memory. False: a
+        contraction, which error feedback needs."""
+        common_seed: Annotated[int, msgspec.Meta(ge=0, le=2**62)] | None = None
+        """Set: all nodes draw the same entries in a round, so packets can be added. Not set: each node draws its
+        own."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -166,16 +159,10 @@ class FedZip(Codec, Component):
     Source: [Malekijoo et al. 2021, FEDZIP: A Compression Framework for Communication-Efficient Federated Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         ratio: Ratio = 0.1
-        bits: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=7,
-                description="Bits for the magnitude of an entry: L = 2^bits. Larger: more bytes, less error.",
-            ),
-        ] = 2
+        bits: Annotated[int, msgspec.Meta(ge=1, le=7)] = 2
+        """Bits for the magnitude of an entry: L = 2^bits. Larger: more bytes, less error."""
 
     config: Config
 
@@ -257,19 +244,11 @@ class DCTTopK(Codec, Component):
     Source: [Peng, Quesnelle & Kingma 2024, DeMo: Decoupled Momentum Optimization].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        ratio: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=1, description="Share of coefficients that is sent. Larger: more bytes, less error."),
-        ] = 0.1
-        chunk: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=256,
-                description="Largest side of a patch. Larger: smoother patterns in fewer coefficients, more work.",
-            ),
-        ] = 64
+    class Config(Parameters, frozen=True):
+        ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.1
+        """Share of coefficients that is sent. Larger: more bytes, less error."""
+        chunk: Annotated[int, msgspec.Meta(ge=1, le=256)] = 64
+        """Largest side of a patch. Larger: smoother patterns in fewer coefficients, more work."""
 
     config: Config
 
@@ -365,15 +344,9 @@ class Fragments(Codec, Component):
     Source: [Douillard et al. 2025, Streaming DiLoCo with overlapping communication]; there fragments are layers.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        count: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=65_536,
-                description="P, number of fragments. Larger: fewer bytes in each exchange, longer until all was sent.",
-            ),
-        ] = 4
+    class Config(Parameters, frozen=True):
+        count: Annotated[int, msgspec.Meta(ge=1, le=65_536)] = 4
+        """P, number of fragments. Larger: fewer bytes in each exchange, longer until all was sent."""
 
     config: Config
     carries = "part"

@@ -19,6 +19,7 @@ from aggregation.neighbourhood import Ctx, Gathered, Meta, Neighbourhood
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 
 # N vectors, D entries of each, B nodes, K slots, M = K + 1 with the local vector first
 
@@ -74,19 +75,11 @@ class Premixed(CoefMixer):
     Source: [Allouah et al. 2023, Fixing by Mixing: A Recipe for Optimal Byzantine ML under Heterogeneity].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        pre: Annotated[
-            tuple[dict[str, Any], ...],
-            msgspec.Meta(
-                min_length=1,
-                max_length=8,
-                description="Tables, each with the `name` of a pre-aggregation and its parameters. They are applied"
-                " in this order.",
-            ),
-        ]
-        rule: Annotated[
-            dict[str, Any], msgspec.Meta(description="Table with the `name` of a coefficient rule and its parameters.")
-        ]
+    class Config(Parameters, frozen=True):
+        pre: Annotated[tuple[dict[str, Any], ...], msgspec.Meta(min_length=1, max_length=8)]
+        """Tables, each with the `name` of a pre-aggregation and its parameters. They are applied in this order."""
+        rule: dict[str, Any]
+        """Table with the `name` of a coefficient rule and its parameters."""
 
         def __post_init__(self) -> None:
             for table in self.pre:

@@ -18,6 +18,7 @@ from aggregation.neighbourhood import Ctx, Neighbourhood
 from aggregation.param_space import Segment
 from aggregation.store import Store
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 with the local vector first, W width of the channel, C columns of a piece, R rank of an
 # adapter, I inputs and O outputs of its layer, P and Q at most M·R
@@ -86,48 +87,22 @@ class VarianceCorrected(FullMixer):
     Systems, variance-corrected model averaging]; the upper bound of s is ours.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        rule: Annotated[
-            dict[str, Any],
-            msgspec.Meta(
-                description="Table with the `name` of a coefficient rule and its parameters. It selects and weighs"
-                " the neighbours, and its share for the local model is ignored."
-            ),
-        ] = msgspec.field(default_factory=lambda: {"name": "linear"})
-        own_share: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="c, weight of the local model in the average. Larger: slower mixing, but more local"
-                " progress is kept. 0: average only the neighbours.",
-            ),
-        ] = 0.5
-        strength: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1,
-                description="q, part of the correction that is applied. Smaller: weights shrink a little in each round"
-                " while models are uncorrelated. 1: the whole.",
-            ),
-        ] = 1.0
-        headroom: Annotated[
-            float,
-            msgspec.Meta(
-                ge=1,
-                le=10,
-                description="h, largest scale in units of that of uncorrelated models. Larger: exact also where models"
-                " happen to be anticorrelated (small tensors), more room for an attacker.",
-            ),
-        ] = 1.0
-        corrects: Annotated[
-            Literal["kernels", "parameters"],
-            msgspec.Meta(
-                description="Which tensors get their variance back. kernels: those of two or more axes. parameters:"
-                " biases and norms, too, as in the authors' code for PyTorch."
-            ),
-        ] = "kernels"
+    class Config(Parameters, frozen=True):
+        rule: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "linear"})
+        """Table with the `name` of a coefficient rule and its parameters. It selects and weighs the neighbours, and its
+        share for the local model is ignored."""
+        own_share: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.5
+        """c, weight of the local model in the average. Larger: slower mixing, but more local progress is kept. 0:
+        average only the neighbours."""
+        strength: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
+        """q, part of the correction that is applied. Smaller: weights shrink a little in each round while models are
+        uncorrelated. 1: the whole."""
+        headroom: Annotated[float, msgspec.Meta(ge=1, le=10)] = 1.0
+        """h, largest scale in units of that of uncorrelated models. Larger: exact also where models happen to be
+        anticorrelated (small tensors), more room for an attacker."""
+        corrects: Literal["kernels", "parameters"] = "kernels"
+        """Which tensors get their variance back. kernels: those of two or more axes. parameters: biases and norms, too,
+        as in the authors' code for PyTorch."""
 
         def __post_init__(self) -> None:
 

@@ -14,6 +14,7 @@ from aggregation.mixers.stats import Stats, require_finite, stats_of
 from aggregation.neighbourhood import Ctx, Evaluator, Neighbourhood
 from aggregation.param_space import Segment
 from aggregation.store import Store
+from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 with the local model first, W width of the channel, C classes
 
@@ -32,16 +33,10 @@ class LossWeighted(CoefMixer, Component):
     Source: [Pinnau et al. 2017, A consensus-based model for global optimization and its mean-field limit].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        beta: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1e9,
-                description="How much a lower loss counts. Larger: closer to taking the best model alone, noisier on a"
-                " small evaluation set. 0: the plain mean.",
-            ),
-        ] = 10.0
+    class Config(Parameters, frozen=True):
+        beta: Annotated[float, msgspec.Meta(ge=0, le=1e9)] = 10.0
+        """How much a lower loss counts. Larger: closer to taking the best model alone, noisier on a small evaluation
+        set. 0: the plain mean."""
 
     config: Config
     needs = frozenset({"loss"})
@@ -70,25 +65,13 @@ class Ubar(CoefMixer, Component):
     Source: [Guo et al. 2021, Byzantine-Resilient Decentralized Stochastic Gradient Descent].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        rho: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1,
-                description="Share of the received models that is evaluated, nearest first. Larger: more models"
-                " count. Above the share of honest neighbours: attackers reach the second test.",
-            ),
-        ] = 0.4
-        alpha: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Weight of the local model against the mean of the accepted ones. Larger: slower"
-                " agreement, less influence for an accepted attacker.",
-            ),
-        ] = 0.5
+    class Config(Parameters, frozen=True):
+        rho: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.4
+        """Share of the received models that is evaluated, nearest first. Larger: more models count. Above the share of
+        honest neighbours: attackers reach the second test."""
+        alpha: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.5
+        """Weight of the local model against the mean of the accepted ones. Larger: slower agreement, less influence for
+        an accepted attacker."""
 
     config: Config
     needs = frozenset({"norm", "loss"})
@@ -143,36 +126,18 @@ class Bristle(FullMixer, Component):
     Environments]; constants as in the authors' jverbraeken/trustchain-superapp.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        classes_per_peer: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Number of a peer's best classes that it is judged by. Smaller: peers that know few"
-                " classes count for those, and so do attackers. 0: all classes, for i.i.d. data.",
-            ),
-        ] = 0
-        candidates: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                description="Number of received models that are evaluated. Larger: more is learned in a round, and"
-                " each costs a pass over the test data.",
-            ),
-        ] = 10
-        exploration: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Alpha, the tendency to pick candidates far from the local model. Larger: learns more"
-                " from different data, evaluates more attackers. 0: only the nearest third.",
-            ),
-        ] = 0.4
-        prioritizer: Annotated[
-            Literal["thirds", "random"],
-            msgspec.Meta(description="How candidates are drawn: by thirds of the distance, or all alike (ablation)."),
-        ] = "thirds"
+    class Config(Parameters, frozen=True):
+        classes_per_peer: Annotated[int, msgspec.Meta(ge=0)] = 0
+        """Number of a peer's best classes that it is judged by. Smaller: peers that know few classes count for those,
+        and so do attackers. 0: all classes, for i.i.d. data."""
+        candidates: Annotated[int, msgspec.Meta(ge=1)] = 10
+        """Number of received models that are evaluated. Larger: more is learned in a round, and each costs a pass over
+        the test data."""
+        exploration: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.4
+        """Alpha, the tendency to pick candidates far from the local model. Larger: learns more from different data,
+        evaluates more attackers. 0: only the nearest third."""
+        prioritizer: Literal["thirds", "random"] = "thirds"
+        """How candidates are drawn: by thirds of the distance, or all alike (ablation)."""
 
     config: Config
 

@@ -28,6 +28,7 @@ from aggregation.mixers.base import CoordMixer, ok_with_self
 from aggregation.mixers.stats import require_fitting
 from aggregation.neighbourhood import Ctx, Neighbourhood, block
 from aggregation.store import Store
+from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 wires with the local vector first, C columns of a piece
 
@@ -242,16 +243,10 @@ class TrimmedMean(_Middle, Component):
     Applications].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        f: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Values to trim on each side of a coordinate: the expected number of Byzantine"
-                " neighbours. Larger: resists more of them, but is closer to the (biased) median. Too small: one of"
-                " them can move the result anywhere.",
-            ),
-        ] = 1
+    class Config(Parameters, frozen=True):
+        f: Annotated[int, msgspec.Meta(ge=0)] = 1
+        """Values to trim on each side of a coordinate: the expected number of Byzantine neighbours. Larger: resists
+        more of them, but is closer to the (biased) median. Too small: one of them can move the result anywhere."""
 
     config: Config
 
@@ -282,14 +277,10 @@ class SignVote(CoordMixer, Component):
     Liu et al. 2024, Communication Efficient Distributed Training with Distributed Lion].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        weighted: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Whether votes count with their mixing weights (age, participation, degree). False: all"
-                " count the same, so false claims gain nothing."
-            ),
-        ] = False
+    class Config(Parameters, frozen=True):
+        weighted: bool = False
+        """Whether votes count with their mixing weights (age, participation, degree). False: all count the same, so
+        false claims gain nothing."""
 
     config: Config
     of_differences = False

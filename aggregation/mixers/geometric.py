@@ -11,6 +11,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import CoefMixer, ids_with_self, ok_with_self, ranks
 from aggregation.mixers.stats import Stats
 from aggregation.neighbourhood import Ctx
+from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 with the local vector first, R dimensions of the subspace
 
@@ -31,32 +32,16 @@ class SelfCentredClipping(CoefMixer, Component):
     Source: [He, Karimireddy & Jaggi 2022, Byzantine-Robust Decentralized Learning via ClippedGossip].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        tau: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                description="Fixed radius, in units of the parameters. 0: adapt it to the received distances. Larger:"
-                " faster mixing, more influence for an attacker. Smaller: safer, slower agreement.",
-            ),
-        ] = 0.0
-        f: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Expected number of Byzantine neighbours. The adaptive radius ignores this many of the"
-                " longest distances. Larger: safer, slower agreement, and no mixing with k <= f models.",
-            ),
-        ] = 1
-        quantile: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1,
-                description="Which of the k - f shortest distances is the adaptive radius; 1: the longest of them."
-                " Larger: faster mixing, more pull for an attacker who stays just inside. Smaller: safer.",
-            ),
-        ] = 0.5
+    class Config(Parameters, frozen=True):
+        tau: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+        """Fixed radius, in units of the parameters. 0: adapt it to the received distances. Larger: faster mixing, more
+        influence for an attacker. Smaller: safer, slower agreement."""
+        f: Annotated[int, msgspec.Meta(ge=0)] = 1
+        """Expected number of Byzantine neighbours. The adaptive radius ignores this many of the longest distances.
+        Larger: safer, slower agreement, and no mixing with k <= f models."""
+        quantile: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.5
+        """Which of the k - f shortest distances is the adaptive radius; 1: the longest of them. Larger: faster mixing,
+        more pull for an attacker who stays just inside. Smaller: safer."""
 
     config: Config
     needs = frozenset({"norm"})
@@ -89,34 +74,16 @@ class Balance(CoefMixer, Component):
     Source: [Fang et al. 2024, Byzantine-Robust Decentralized Federated Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        gamma: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1e6,
-                description="Largest accepted difference at the start, as a share of the local model's norm. Larger:"
-                " accepts more peers and more of an attack. Too small: every peer trains alone.",
-            ),
-        ] = 0.3
-        kappa: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1000,
-                description="How fast the threshold shrinks: it ends at exp(-kappa) times its start. Larger: safer"
-                " late in the run, but may reject honest peers. 0: constant.",
-            ),
-        ] = 1.0
-        alpha: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Weight of the local model against the mean of the accepted ones. Larger: slower"
-                " agreement, less influence for an accepted attacker.",
-            ),
-        ] = 0.5
+    class Config(Parameters, frozen=True):
+        gamma: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 0.3
+        """Largest accepted difference at the start, as a share of the local model's norm. Larger: accepts more peers
+        and more of an attack. Too small: every peer trains alone."""
+        kappa: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 1.0
+        """How fast the threshold shrinks: it ends at exp(-kappa) times its start. Larger: safer late in the run, but
+        may reject honest peers. 0: constant."""
+        alpha: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.5
+        """Weight of the local model against the mean of the accepted ones. Larger: slower agreement, less influence for
+        an accepted attacker."""
 
     config: Config
     needs = frozenset({"norm", "own_norm"})
@@ -149,25 +116,13 @@ class GeometricMedian(CoefMixer, Component):
     Source: [Pillutla, Kakade & Harchaoui 2022, Robust Aggregation for Federated Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        iterations: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                le=10_000,
-                description="Weiszfeld iterations. Larger: closer to the exact median, at next to no cost. Few are"
-                " enough: the start is robust already.",
-            ),
-        ] = 8
-        nu: Annotated[
-            float,
-            msgspec.Meta(
-                ge=1e-30,
-                le=1e30,
-                description="Smallest distance that counts, in units of the parameters. Larger: smoother, towards the"
-                " mean of all that lies within it. Smaller: closer to the exact median.",
-            ),
-        ] = 1e-6
+    class Config(Parameters, frozen=True):
+        iterations: Annotated[int, msgspec.Meta(ge=0, le=10_000)] = 8
+        """Weiszfeld iterations. Larger: closer to the exact median, at next to no cost. Few are enough: the start is
+        robust already."""
+        nu: Annotated[float, msgspec.Meta(ge=1e-30, le=1e30)] = 1e-6
+        """Smallest distance that counts, in units of the parameters. Larger: smoother, towards the mean of all that
+        lies within it. Smaller: closer to the exact median."""
 
     config: Config
     needs = frozenset({"gram"})
@@ -223,33 +178,16 @@ class Flag(CoefMixer, Component):
     Augmented Losses using Convex Optimization].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        r: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                description="Dimensions of the subspace. Larger: keeps more of the neighbours' differences, and more"
-                " of an attack. 1 is the most robust.",
-            ),
-        ] = 1
-        iterations: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1000,
-                description="Rounds of fitting and reweighting. Larger: closer to the robust fit, O(K^3) each. 1: the"
-                " plain leading singular vectors.",
-            ),
-        ] = 5
-        pairwise: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1000,
-                description="Lambda, weight of the differences between neighbours in the fit. Larger: the subspace"
-                " also spans their disagreement. 0: only the directions themselves.",
-            ),
-        ] = 0.0
+    class Config(Parameters, frozen=True):
+        r: Annotated[int, msgspec.Meta(ge=1)] = 1
+        """Dimensions of the subspace. Larger: keeps more of the neighbours' differences, and more of an attack. 1 is
+        the most robust."""
+        iterations: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5
+        """Rounds of fitting and reweighting. Larger: closer to the robust fit, O(K^3) each. 1: the plain leading
+        singular vectors."""
+        pairwise: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.0
+        """Lambda, weight of the differences between neighbours in the fit. Larger: the subspace also spans their
+        disagreement. 0: only the directions themselves."""
 
     config: Config
     needs = frozenset({"gram"})

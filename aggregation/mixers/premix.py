@@ -14,6 +14,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import SELF, Need, ids_with_self, ok_with_self, ranks
 from aggregation.mixers.stats import Stats
 from aggregation.neighbourhood import Ctx
+from topology.parameters import Parameters
 from topology.registry import Registry
 
 # B nodes, K slots, M = K + 1 with the local vector first
@@ -82,15 +83,10 @@ class Clipping(Shortening, Component):
     Methods for Safe AI], here about the local model.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        tau: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                description="Radius around the local model, in units of the parameters. Larger: honest vectors pass"
-                " unchanged, and so do attackers. Smaller: safer, slower agreement.",
-            ),
-        ] = 2.0
+    class Config(Parameters, frozen=True):
+        tau: Annotated[float, msgspec.Meta(gt=0)] = 2.0
+        """Radius around the local model, in units of the parameters. Larger: honest vectors pass unchanged, and so do
+        attackers. Smaller: safer, slower agreement."""
 
     config: Config
 
@@ -110,15 +106,10 @@ class AdaptiveClipping(Shortening, Component):
     Source: [Allouah et al. 2025, Adaptive Gradient Clipping for Robust Federated Learning].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        f: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Byzantine vectors to expect in a neighbourhood. Larger: clips more of them, honest ones"
-                " among them. 0: clips nothing.",
-            ),
-        ] = 1
+    class Config(Parameters, frozen=True):
+        f: Annotated[int, msgspec.Meta(ge=0)] = 1
+        """Byzantine vectors to expect in a neighbourhood. Larger: clips more of them, honest ones among them. 0: clips
+        nothing."""
 
     config: Config
 
@@ -153,15 +144,10 @@ class Bucketing(Premix, Component):
     Source: [Karimireddy, He & Jaggi 2022, Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        s: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                description="Vectors per bucket. Larger: less spread by honest differences, but each attacker spoils a"
-                " larger share of the buckets. 1: only the order changes.",
-            ),
-        ] = 2
+    class Config(Parameters, frozen=True):
+        s: Annotated[int, msgspec.Meta(ge=1)] = 2
+        """Vectors per bucket. Larger: less spread by honest differences, but each attacker spoils a larger share of the
+        buckets. 1: only the order changes."""
 
     config: Config
     keeps_slots: ClassVar[bool] = False
@@ -206,15 +192,10 @@ class NearestNeighbourMixing(Premix, Component):
     Source: [Allouah et al. 2023, Fixing by Mixing: A Recipe for Optimal Byzantine ML under Heterogeneity].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        f: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Byzantine vectors to expect in a neighbourhood. Larger: safe against more of them, fewer"
-                " vectors in each mean. Smaller than the truth: every mean holds an outlier.",
-            ),
-        ] = 1
+    class Config(Parameters, frozen=True):
+        f: Annotated[int, msgspec.Meta(ge=0)] = 1
+        """Byzantine vectors to expect in a neighbourhood. Larger: safe against more of them, fewer vectors in each
+        mean. Smaller than the truth: every mean holds an outlier."""
 
     config: Config
 

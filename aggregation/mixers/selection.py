@@ -15,6 +15,7 @@ from aggregation.mixers.stats import Stats
 from aggregation.neighbourhood import Ctx, Neighbourhood, Values
 from aggregation.store import Store
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 with the local vector first, L = min(M, 12) vectors searched, W width of the channel
 
@@ -35,23 +36,13 @@ class NearestNeighbours(CoefMixer, Component):
     Source: [Farhadkhani et al. 2023, Robust Collaborative Learning with Linear Gradient Overhead].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        f: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Expected number of Byzantine vectors in a neighbourhood. Larger: resists more of them,"
-                " but mixes fewer vectors. Too small: an outlier enters the mean.",
-            ),
-        ] = 1
-        neighbours_per_f: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Lets f follow the swarm: f is at least the number of online neighbours, divided by this"
-                " and rounded down. 3 gives the largest f that MoNNA allows. 0: f is fixed.",
-            ),
-        ] = 0
+    class Config(Parameters, frozen=True):
+        f: Annotated[int, msgspec.Meta(ge=0)] = 1
+        """Expected number of Byzantine vectors in a neighbourhood. Larger: resists more of them, but mixes fewer
+        vectors. Too small: an outlier enters the mean."""
+        neighbours_per_f: Annotated[int, msgspec.Meta(ge=0)] = 0
+        """Lets f follow the swarm: f is at least the number of online neighbours, divided by this and rounded down. 3
+        gives the largest f that MoNNA allows. 0: f is fixed."""
 
         def __post_init__(self) -> None:
             if self.neighbours_per_f == 1:
@@ -101,7 +92,7 @@ class Krum(CoefMixer, Component):
     Source: [Blanchard et al. 2017, Machine Learning with Adversaries: Byzantine Tolerant Gradient Descent].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         f: Byzantine = 1
 
     config: Config
@@ -142,16 +133,11 @@ class MultiKrum(CoefMixer, Component):
     Source: [Blanchard et al. 2017, Machine Learning with Adversaries: Byzantine Tolerant Gradient Descent].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         f: Byzantine = 1
-        keep: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="How many vectors are averaged, q; 0: n - f. Larger: less noise. More than n - f: Byzantine"
-                " vectors must get in.",
-            ),
-        ] = 0
+        keep: Annotated[int, msgspec.Meta(ge=0)] = 0
+        """How many vectors are averaged, q; 0: n - f. Larger: less noise. More than n - f: Byzantine vectors must get
+        in."""
 
     config: Config
     needs = frozenset({"gram"})
@@ -189,15 +175,10 @@ class MinimumDiameter(CoefMixer, Component):
     Source: [El-Mhamdi et al. 2021, Collaborative Learning in the Jungle], minimum-diameter averaging.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        f: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Expected number of Byzantine vectors in a neighbourhood. Larger: resists more of them,"
-                " but averages fewer vectors. Too small: an outlier enters the mean.",
-            ),
-        ] = 1
+    class Config(Parameters, frozen=True):
+        f: Annotated[int, msgspec.Meta(ge=0)] = 1
+        """Expected number of Byzantine vectors in a neighbourhood. Larger: resists more of them, but averages fewer
+        vectors. Too small: an outlier enters the mean."""
 
     config: Config
     needs = frozenset({"gram"})
@@ -271,25 +252,13 @@ class UpdateClustering(CoefMixer, Component):
     a threshold and a slow anchor at each node in place of the server's bipartition of updates from one model.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        threshold: Annotated[
-            float,
-            msgspec.Meta(
-                ge=-1,
-                lt=1,
-                description="θ, smallest cosine between updates that are averaged. Larger: smaller, purer clusters,"
-                " less data behind each model. -1: all except exact opposites.",
-            ),
-        ] = 0.3
-        pace: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1,
-                description="How fast the anchor follows, rho. Larger: quicker to see that peers part, more misled by"
-                " noise. 1: updates of single rounds.",
-            ),
-        ] = 0.3
+    class Config(Parameters, frozen=True):
+        threshold: Annotated[float, msgspec.Meta(ge=-1, lt=1)] = 0.3
+        """θ, smallest cosine between updates that are averaged. Larger: smaller, purer clusters, less data behind each
+        model. -1: all except exact opposites."""
+        pace: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.3
+        """How fast the anchor follows, rho. Larger: quicker to see that peers part, more misled by noise. 1: updates of
+        single rounds."""
 
     config: Config
     needs = frozenset({"gram"})

@@ -12,6 +12,7 @@ from aggregation.neighbourhood import Ctx
 from aggregation.outer.base import TrainedOuter, row_norms
 from aggregation.store import Store
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 
 # B nodes, D entries of the model
 
@@ -28,11 +29,9 @@ class Average(TrainedOuter, Component):
     lr as the server's learning rate of [Reddi et al. 2021, Adaptive Federated Optimization].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=10, description="Part of the progress that is taken. Larger: faster, less stable."),
-        ] = 1.0
+    class Config(Parameters, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 1.0
+        """Part of the progress that is taken. Larger: faster, less stable."""
 
     config: Config
 
@@ -54,19 +53,12 @@ class DiLoCo(TrainedOuter, Component):
     Source: [Douillard et al. 2023, DiLoCo: Distributed Low-Communication Training of Language Models].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float, msgspec.Meta(gt=0, le=10, description="Outer learning rate. Larger: faster, less stable.")
-        ] = 0.7
-        momentum: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="μ, memory of about 1 / (1 - momentum) rounds. Larger: faster where progress is steady,"
-                " overshoots where it is not.",
-            ),
-        ] = 0.9
+    class Config(Parameters, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.7
+        """Outer learning rate. Larger: faster, less stable."""
+        momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """μ, memory of about 1 / (1 - momentum) rounds. Larger: faster where progress is steady, overshoots where it is
+        not."""
 
     config: Config
     moments = ("diloco.m",)
@@ -96,34 +88,16 @@ class DelayedNesterov(TrainedOuter, Component):
     Source: [Liu et al. 2024, Asynchronous Local-SGD Training for Language Modeling, Delayed Nesterov].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float, msgspec.Meta(gt=0, le=10, description="Outer learning rate. Larger: faster, less stable.")
-        ] = 0.7
-        momentum: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="β, memory of about 1 / (1 - momentum) windows. Larger: faster where progress is steady.",
-            ),
-        ] = 0.9
-        window: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                description="N, arrivals per refresh: how many contribute. Larger: steadier momentum, smaller steps.",
-            ),
-        ] = 4
-        spread: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="c, at most 1 / window: part of the momentum with each arrival. Larger: smoother path,"
-                " more of it out of date.",
-            ),
-        ] = 0.0
+    class Config(Parameters, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.7
+        """Outer learning rate. Larger: faster, less stable."""
+        momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """β, memory of about 1 / (1 - momentum) windows. Larger: faster where progress is steady."""
+        window: Annotated[int, msgspec.Meta(ge=1)] = 4
+        """N, arrivals per refresh: how many contribute. Larger: steadier momentum, smaller steps."""
+        spread: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+        """c, at most 1 / window: part of the momentum with each arrival. Larger: smoother path, more of it out of
+        date."""
 
         def __post_init__(self) -> None:
             if self.spread * self.window > 1 + 1e-9:
@@ -164,35 +138,18 @@ class FedOpt(TrainedOuter, Component):
     Source: [Reddi et al. 2021, Adaptive Federated Optimization].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        rule: Annotated[
-            Literal["adagrad", "adam", "yogi"],
-            msgspec.Meta(description="How v is updated: as a sum, as a running mean, or as a mean that falls slowly."),
-        ] = "adam"
-        lr: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=100, description="Move of a coordinate per round. Larger: faster, less stable."),
-        ] = 0.03
-        beta1: Annotated[
-            float, msgspec.Meta(ge=0, lt=1, description="Memory of the mean. Larger: less noise, later to turn.")
-        ] = 0.9
-        beta2: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="Memory of squares (not of adagrad). Larger: steadier step sizes, slower to adapt.",
-            ),
-        ] = 0.99
-        tau: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=10,
-                description="τ, damping of the adaptivity. Larger: closer to momentum SGD, smaller steps. Too small:"
-                " coordinates with hardly any progress move as far as all others.",
-            ),
-        ] = 0.001
+    class Config(Parameters, frozen=True):
+        rule: Literal["adagrad", "adam", "yogi"] = "adam"
+        """How v is updated: as a sum, as a running mean, or as a mean that falls slowly."""
+        lr: Annotated[float, msgspec.Meta(gt=0, le=100)] = 0.03
+        """Move of a coordinate per round. Larger: faster, less stable."""
+        beta1: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """Memory of the mean. Larger: less noise, later to turn."""
+        beta2: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.99
+        """Memory of squares (not of adagrad). Larger: steadier step sizes, slower to adapt."""
+        tau: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.001
+        """τ, damping of the adaptivity. Larger: closer to momentum SGD, smaller steps. Too small: coordinates with
+        hardly any progress move as far as all others."""
 
     config: Config
     moments = ("fedopt.m", "fedopt.v_over_tau2")
@@ -226,19 +183,12 @@ class SlowMo(TrainedOuter, Component):
     Momentum].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float, msgspec.Meta(gt=0, le=10, description="Slow learning rate. Larger: faster, less stable. Usually 1.")
-        ] = 1.0
-        momentum: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="β, memory of about 1 / (1 - momentum) rounds. Larger: faster where progress is steady,"
-                " overshoots where it is not.",
-            ),
-        ] = 0.5
+    class Config(Parameters, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 1.0
+        """Slow learning rate. Larger: faster, less stable. Usually 1."""
+        momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.5
+        """β, memory of about 1 / (1 - momentum) rounds. Larger: faster where progress is steady, overshoots where it is
+        not."""
 
     config: Config
     moments = ("slowmo.u",)
@@ -268,25 +218,14 @@ class CO2(TrainedOuter, Component):
     Source: [Sun et al. 2024, CO2: Efficient Distributed Training with Full Communication-Computation Overlap].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float, msgspec.Meta(gt=0, le=10, description="Outer learning rate. Larger: faster, less stable.")
-        ] = 0.5
-        momentum: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="β, memory of about 1 / (1 - momentum) rounds. Larger: faster where progress is steady,"
-                " overshoots where it is not.",
-            ),
-        ] = 0.5
-        clip: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0, le=1e6, description="c, limit of each entry of the momentum. Smaller: more stable, but slower."
-            ),
-        ] = 1.0
+    class Config(Parameters, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.5
+        """Outer learning rate. Larger: faster, less stable."""
+        momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.5
+        """β, memory of about 1 / (1 - momentum) rounds. Larger: faster where progress is steady, overshoots where it is
+        not."""
+        clip: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 1.0
+        """c, limit of each entry of the momentum. Smaller: more stable, but slower."""
 
     config: Config
     moments = ("co2.m",)

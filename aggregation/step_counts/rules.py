@@ -9,6 +9,7 @@ import msgspec
 
 from aggregation import Component
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 
 
 class Between:
@@ -25,24 +26,11 @@ class Between:
 
     is_timed = False
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        least: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000,
-                description="Fewest local steps of a round. Larger: small data sets are learned in fewer rounds, but"
-                " overfit sooner.",
-            ),
-        ] = 1
-        most: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000,
-                description="Most local steps of a round, at least `least`. Larger: fewer exchanges, more drift.",
-            ),
-        ] = 200
+    class Config(Parameters, frozen=True):
+        least: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 1
+        """Fewest local steps of a round. Larger: small data sets are learned in fewer rounds, but overfit sooner."""
+        most: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 200
+        """Most local steps of a round, at least `least`. Larger: fewer exchanges, more drift."""
 
     def __init__(self, config: Config) -> None:
         if config.most < config.least:
@@ -71,25 +59,13 @@ class Compass(Component):
 
     is_timed = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        round_s: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=86_400 * 7,
-                description="Seconds that the local steps of the first group take. Larger: fast devices wait. Smaller:"
-                " more groups, and more stale models.",
-            ),
-        ] = 10.0
-        least_share: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1,
-                description="Fewest local steps, as a share of the usual number. Larger: slow devices train more in a"
-                " round, but fall into later groups.",
-            ),
-        ] = 0.2
+    class Config(Parameters, frozen=True):
+        round_s: Annotated[float, msgspec.Meta(gt=0, le=86_400 * 7)] = 10.0
+        """Seconds that the local steps of the first group take. Larger: fast devices wait. Smaller: more groups, and
+        more stale models."""
+        least_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.2
+        """Fewest local steps, as a share of the usual number. Larger: slow devices train more in a round, but fall into
+        later groups."""
 
     config: Config
 
@@ -116,16 +92,9 @@ class DyLU(Component):
 
     is_timed = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        round_s: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=86_400 * 7,
-                description="Seconds that the local steps of a round take on each device. Larger: fewer exchanges, more"
-                " drift.",
-            ),
-        ] = 60.0
+    class Config(Parameters, frozen=True):
+        round_s: Annotated[float, msgspec.Meta(gt=0, le=86_400 * 7)] = 60.0
+        """Seconds that the local steps of a round take on each device. Larger: fewer exchanges, more drift."""
 
     config: Config
 
@@ -149,23 +118,13 @@ class QSR(Component):
 
     is_timed = False
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        a: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1e6,
-                description="Growth coefficient: rounds are longer than usual once η < a / √H. Larger: fewer exchanges,"
-                " more drift.",
-            ),
-        ] = 0.2
-        power: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=4, description="2: quadratic. 1 grows more slowly, 3 faster, with worse models."),
-        ] = 2.0
-        most: Annotated[
-            int, msgspec.Meta(ge=1, le=1_000_000, description="Most local steps of a round. Larger: rarer exchanges.")
-        ] = 10_000
+    class Config(Parameters, frozen=True):
+        a: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 0.2
+        """Growth coefficient: rounds are longer than usual once η < a / √H. Larger: fewer exchanges, more drift."""
+        power: Annotated[float, msgspec.Meta(gt=0, le=4)] = 2.0
+        """2: quadratic. 1 grows more slowly, 3 faster, with worse models."""
+        most: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 10_000
+        """Most local steps of a round. Larger: rarer exchanges."""
 
     config: Config
 

@@ -79,12 +79,11 @@ PIECE_ENTRIES = 1 << 18
 GPU_CHUNKS = 32  # at most, because each call of a GPU has a fixed cost
 
 
-class GradientConfig(RateConfig, frozen=True, forbid_unknown_fields=True):
+class GradientConfig(RateConfig, frozen=True):
     """Parameters that all gradient-based steps have."""
 
-    weight_decay: Annotated[
-        float, msgspec.Meta(ge=0, le=10, description="wd, pull towards zero per step and unit of learning rate.")
-    ] = 0.0
+    weight_decay: Annotated[float, msgspec.Meta(ge=0, le=10)] = 0.0
+    """wd, pull towards zero per step and unit of learning rate."""
 
 
 class GradientStep(ABC):

@@ -22,6 +22,7 @@ from aggregation.steps.gradient_step import (
     widened,
 )
 from aggregation.store import Store
+from topology.parameters import Parameters
 
 # B nodes, D entries of the model
 
@@ -40,11 +41,10 @@ class SGD(GradientStep):
     in DFedAvgM [Sun, Li & Wang 2021, Decentralized Federated Averaging].
     """
 
-    class Config(GradientConfig, frozen=True, forbid_unknown_fields=True):
+    class Config(GradientConfig, frozen=True):
         momentum: HeavyBall = 0.0
-        keep: Annotated[
-            bool, msgspec.Meta(description="Whether v is kept across mixing. Better if rounds have few steps.")
-        ] = False
+        keep: bool = False
+        """Whether v is kept across mixing. Better if rounds have few steps."""
 
     config: Config
 
@@ -82,24 +82,13 @@ class Momentum(GradientStep):
     Source: [Farhadkhani et al. 2023, Robust Collaborative Learning with Linear Gradient Overhead].
     """
 
-    class Config(GradientConfig, frozen=True, forbid_unknown_fields=True):
-        beta: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="Memory of the running mean, about 1 / (1 - beta) steps. Larger: less noise, slower to"
-                " start and to turn. 0: plain SGD.",
-            ),
-        ] = 0.9
-        hold: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                description="Rounds for which the learning rate stays at lr, then at lr/2, lr/3 and so on. Smaller:"
-                " settles earlier, may stop too soon. 0: constant.",
-            ),
-        ] = 0
+    class Config(GradientConfig, frozen=True):
+        beta: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """Memory of the running mean, about 1 / (1 - beta) steps. Larger: less noise, slower to start and to turn. 0:
+        plain SGD."""
+        hold: Annotated[int, msgspec.Meta(ge=0)] = 0
+        """Rounds for which the learning rate stays at lr, then at lr/2, lr/3 and so on. Smaller: settles earlier, may
+        stop too soon. 0: constant."""
 
     config: Config
     moments = ("momentum.m",)
@@ -128,31 +117,16 @@ class Adam(GradientStep):
     Hutter 2019, Decoupled Weight Decay Regularization].
     """
 
-    class Config(GradientConfig, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float, msgspec.Meta(gt=0, le=1000, description="Highest learning rate. Larger: faster, less stable.")
-        ] = 0.001
-        beta1: Annotated[
-            float,
-            msgspec.Meta(ge=0, lt=1, description="Memory of the mean of gradients. Larger: less noise, later to turn."),
-        ] = 0.9
-        beta2: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                lt=1,
-                description="Memory of the mean of squares. Larger: steadier step sizes, slower to adapt to new ones.",
-            ),
-        ] = 0.999
-        epsilon: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1,
-                description="Added to the root of the mean of squares. Larger: closer to SGD with momentum; too small:"
-                " coordinates that hardly have a gradient move as far as all others.",
-            ),
-        ] = 1e-8
+    class Config(GradientConfig, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=1000)] = 0.001
+        """Highest learning rate. Larger: faster, less stable."""
+        beta1: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """Memory of the mean of gradients. Larger: less noise, later to turn."""
+        beta2: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.999
+        """Memory of the mean of squares. Larger: steadier step sizes, slower to adapt to new ones."""
+        epsilon: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1e-8
+        """Added to the root of the mean of squares. Larger: closer to SGD with momentum; too small: coordinates that
+        hardly have a gradient move as far as all others."""
 
     config: Config
     decays_gradient = False
@@ -198,15 +172,11 @@ class QuasiHyperbolicAdam(Adam):
     Yarats 2019, Quasi-hyperbolic momentum and Adam for deep learning].
     """
 
-    class Config(Adam.Config, frozen=True, forbid_unknown_fields=True):
-        beta1: Annotated[
-            float,
-            msgspec.Meta(ge=0, lt=1, description="Memory of the slow momentum. Larger: less drift, later to turn."),
-        ] = 0.999
-        omega: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=1, description="ω, share of the slow momentum. Larger: less drift, more overshoot."),
-        ] = 0.9
+    class Config(Adam.Config, frozen=True):
+        beta1: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.999
+        """Memory of the slow momentum. Larger: less drift, later to turn."""
+        omega: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.9
+        """ω, share of the slow momentum. Larger: less drift, more overshoot."""
 
     config: Config
 
@@ -228,20 +198,13 @@ class Lion(GradientStep):
     Source: [Chen et al. 2023, Symbolic Discovery of Optimization Algorithms].
     """
 
-    class Config(GradientConfig, frozen=True, forbid_unknown_fields=True):
-        lr: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0, le=1000, description="Largest move of each coordinate per step. Larger: faster, more jitter."
-            ),
-        ] = 0.0003
-        beta1: Annotated[
-            float,
-            msgspec.Meta(ge=0, lt=1, description="Share of the momentum in c. Larger: less noise, later to turn."),
-        ] = 0.9
-        beta2: Annotated[
-            float, msgspec.Meta(ge=0, lt=1, description="Memory of the momentum. Larger: less noise, slower to forget.")
-        ] = 0.99
+    class Config(GradientConfig, frozen=True):
+        lr: Annotated[float, msgspec.Meta(gt=0, le=1000)] = 0.0003
+        """Largest move of each coordinate per step. Larger: faster, more jitter."""
+        beta1: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
+        """Share of the momentum in c. Larger: less noise, later to turn."""
+        beta2: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.99
+        """Memory of the momentum. Larger: less noise, slower to forget."""
 
     config: Config
     decays_gradient = False
@@ -277,28 +240,13 @@ class GrowingBatches:
     Convergence for Large Language Models], its adaptive batches with accumulated gradients.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        step: Annotated[
-            dict[str, Any],
-            msgspec.Meta(
-                description="Table with the `name` of a local step that follows gradients, and its parameters."
-            ),
-        ] = msgspec.field(default_factory=lambda: {"name": "sgd"})
-        noise: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1000,
-                description="θ, accepted noise of a step's gradient, relative to its length. Larger: batches grow"
-                " later.",
-            ),
-        ] = 1.0
-        most: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1, le=1_000_000, description="Most mini-batches of a step. Larger: fewer steps near the end."
-            ),
-        ] = 16
+    class Config(Parameters, frozen=True):
+        step: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "sgd"})
+        """Table with the `name` of a local step that follows gradients, and its parameters."""
+        noise: Annotated[float, msgspec.Meta(gt=0, le=1000)] = 1.0
+        """θ, accepted noise of a step's gradient, relative to its length. Larger: batches grow later."""
+        most: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 16
+        """Most mini-batches of a step. Larger: fewer steps near the end."""
 
         def __post_init__(self) -> None:
 

@@ -22,39 +22,28 @@ import msgspec
 
 from aggregation.lazy_torch import Tensor
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 
 # B nodes
 
 MAX_ROUNDS = 10**9
 
 
-class RateConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class RateConfig(Parameters, frozen=True):
     """Parameters of the learning rate, which all local steps have."""
 
-    lr: Annotated[
-        float, msgspec.Meta(gt=0, le=1000, description="Highest learning rate. Larger: faster, less stable.")
-    ] = 0.1
-    decay: Annotated[
-        float, msgspec.Meta(gt=0, le=1, description="Factor of the learning rate per round. 1: constant.")
-    ] = 1.0
-    schedule: Annotated[
-        Literal["constant", "linear", "cosine"],
-        msgspec.Meta(description="How the learning rate falls from lr to final·lr in the last round."),
-    ] = "constant"
-    warmup: Annotated[
-        int, msgspec.Meta(ge=0, le=MAX_ROUNDS, description="First rounds, in which the learning rate rises to lr.")
-    ] = 0
-    final: Annotated[
-        float, msgspec.Meta(ge=1e-6, le=1, description="Share of lr at the end of a linear or cosine schedule.")
-    ] = 0.01
-    rounds: Annotated[
-        int,
-        msgspec.Meta(
-            ge=0,
-            le=MAX_ROUNDS,
-            description="Length of the schedule, with its warm-up. Later rounds keep the final rate. 0: rounds.total.",
-        ),
-    ] = 0
+    lr: Annotated[float, msgspec.Meta(gt=0, le=1000)] = 0.1
+    """Highest learning rate. Larger: faster, less stable."""
+    decay: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
+    """Factor of the learning rate per round. 1: constant."""
+    schedule: Literal["constant", "linear", "cosine"] = "constant"
+    """How the learning rate falls from lr to final·lr in the last round."""
+    warmup: Annotated[int, msgspec.Meta(ge=0, le=MAX_ROUNDS)] = 0
+    """First rounds, in which the learning rate rises to lr."""
+    final: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.01
+    """Share of lr at the end of a linear or cosine schedule."""
+    rounds: Annotated[int, msgspec.Meta(ge=0, le=MAX_ROUNDS)] = 0
+    """Length of the schedule, with its warm-up. Later rounds keep the final rate. 0: rounds.total."""
 
     def length(self, total_rounds: int = 0) -> int:
         """Return T, the rounds of a falling schedule. Raises `BadParameterError` if it has no end or cannot fall."""

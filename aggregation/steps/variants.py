@@ -46,23 +46,13 @@ class SAM(GradientStep):
     al. 2021, Sharpness-Aware Minimization for Efficiently Improving Generalization]; adaptive [Kwon et al. 2021, ASAM].
     """
 
-    class Config(GradientConfig, frozen=True, forbid_unknown_fields=True):
+    class Config(GradientConfig, frozen=True):
         momentum: HeavyBall = 0.0
-        rho: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=100,
-                description="Radius of the ball. Larger: flatter minima, less exact gradients; too large does not"
-                " learn. 0: SGD at twice the price. Adaptive radii are about ten times larger.",
-            ),
-        ] = 0.05
-        adaptive: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Scale the ball by each weight (ASAM), so that the scale of weights does not matter."
-            ),
-        ] = False
+        rho: Annotated[float, msgspec.Meta(ge=0, le=100)] = 0.05
+        """Radius of the ball. Larger: flatter minima, less exact gradients; too large does not learn. 0: SGD at twice
+        the price. Adaptive radii are about ten times larger."""
+        adaptive: bool = False
+        """Scale the ball by each weight (ASAM), so that the scale of weights does not matter."""
 
     config: Config
 
@@ -112,28 +102,14 @@ class FedSpeed(GradientStep):
     Inconsistency for Decentralized Federated Learning].
     """
 
-    class Config(GradientConfig, frozen=True, forbid_unknown_fields=True):
-        lam: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1e6,
-                description="λ. Smaller: stays nearer to the mixed model, learns less per round. Larger: swings for"
-                " longer. Two to five times lr times the local steps of a round.",
-            ),
-        ] = 4.0
-        rho: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0, le=100, description="Radius of the climb, as in sam. Larger: flatter minima. 0: one gradient."
-            ),
-        ] = 0.05
-        alpha: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0, le=1, description="Share of the gradient after the climb. 1: as in sam. Smaller: more exact at x."
-            ),
-        ] = 1.0
+    class Config(GradientConfig, frozen=True):
+        lam: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 4.0
+        """λ. Smaller: stays nearer to the mixed model, learns less per round. Larger: swings for longer. Two to five
+        times lr times the local steps of a round."""
+        rho: Annotated[float, msgspec.Meta(ge=0, le=100)] = 0.05
+        """Radius of the climb, as in sam. Larger: flatter minima. 0: one gradient."""
+        alpha: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
+        """Share of the gradient after the climb. 1: as in sam. Smaller: more exact at x."""
 
         def __post_init__(self) -> None:
             if self.lr >= 2 * self.lam:
@@ -185,20 +161,12 @@ class APFL(Component):
     Source: [Deng, Kamani & Mahdavi 2020, Adaptive Personalized Federated Learning].
     """
 
-    class Config(RateConfig, frozen=True, forbid_unknown_fields=True):
-        alpha: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="alpha at the start: share of the private model. Larger: more personal from the"
-                " beginning. At 0, v learns nothing until alpha has moved.",
-            ),
-        ] = 0.5
-        adapt: Annotated[
-            bool,
-            msgspec.Meta(description="Learn alpha by gradient descent. False: it stays, for a share that is known."),
-        ] = True
+    class Config(RateConfig, frozen=True):
+        alpha: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.5
+        """alpha at the start: share of the private model. Larger: more personal from the beginning. At 0, v learns
+        nothing until alpha has moved."""
+        adapt: bool = True
+        """Learn alpha by gradient descent. False: it stays, for a share that is known."""
 
     config: Config
 
@@ -294,15 +262,11 @@ class ZerothOrder(GradientStep):
     Approximation]; [Nesterov & Spokoiny 2017, Random Gradient-Free Minimization of Convex Functions].
     """
 
-    class Config(GradientConfig, frozen=True, forbid_unknown_fields=True):
-        epsilon: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=1, description="ε. Larger: smoother and biased. Smaller: rounding of losses counts."),
-        ] = 1e-3
-        directions: Annotated[
-            int,
-            msgspec.Meta(ge=1, le=4096, description="K. More: less noise and larger steps, for 2 K losses per step."),
-        ] = 8
+    class Config(GradientConfig, frozen=True):
+        epsilon: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1e-3
+        """ε. Larger: smoother and biased. Smaller: rounding of losses counts."""
+        directions: Annotated[int, msgspec.Meta(ge=1, le=4096)] = 8
+        """K. More: less noise and larger steps, for 2 K losses per step."""
 
     config: Config
 

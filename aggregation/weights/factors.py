@@ -14,6 +14,7 @@ from aggregation.store import Store, assign_columns
 from aggregation.weights import registry
 from aggregation.weights.base import follows_scores, is_discount
 from topology.graph import metropolis
+from topology.parameters import Parameters
 
 # B nodes, K slots, P peers remembered
 
@@ -62,16 +63,10 @@ class Age(Component):
 
     is_discount = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        exponent: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=100,
-                description="a in (1 + age)^(-a), age in rounds. Larger: less harm by stale models, less use of slow"
-                " peers. 0: age does not matter.",
-            ),
-        ] = 0.5
+    class Config(Parameters, frozen=True):
+        exponent: Annotated[float, msgspec.Meta(ge=0, le=100)] = 0.5
+        """a in (1 + age)^(-a), age in rounds. Larger: less harm by stale models, less use of slow peers. 0: age does
+        not matter."""
 
     config: Config
 
@@ -103,25 +98,13 @@ class IntervalWeights(Component):
 
     is_discount = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        cut_off: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000,
-                description="C, longest interval that is counted, in rounds. Larger: less bias against rare peers,"
-                " more noise, more gain from silence. 1: all peers count as always online.",
-            ),
-        ] = 50
-        max_peers: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000,
-                description="P, number of peers remembered. Larger: 40 bytes of state for each. The peer silent"
-                " for longest is forgotten first.",
-            ),
-        ] = 1024
+    class Config(Parameters, frozen=True):
+        cut_off: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 50
+        """C, longest interval that is counted, in rounds. Larger: less bias against rare peers, more noise, more gain
+        from silence. 1: all peers count as always online."""
+        max_peers: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 1024
+        """P, number of peers remembered. Larger: 40 bytes of state for each. The peer silent for longest is forgotten
+        first."""
 
     config: Config
 
@@ -169,24 +152,12 @@ class Staleness(Component):
 
     is_discount = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        exponent: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=100,
-                description="a in (1 + τ)^(-a). Larger: less harm by stale models, less use of slow peers.",
-            ),
-        ] = 0.5
-        max_peers: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1_000_000,
-                description="P, number of peers remembered. Larger: 32 bytes of state for each. The peer silent"
-                " for longest is forgotten first.",
-            ),
-        ] = 256
+    class Config(Parameters, frozen=True):
+        exponent: Annotated[float, msgspec.Meta(ge=0, le=100)] = 0.5
+        """a in (1 + τ)^(-a). Larger: less harm by stale models, less use of slow peers."""
+        max_peers: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 256
+        """P, number of peers remembered. Larger: 32 bytes of state for each. The peer silent for longest is forgotten
+        first."""
 
     config: Config
 
@@ -220,13 +191,9 @@ class Product:
     Optimization with Asynchronous and Heterogeneous Clients Updates].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        factors: Annotated[
-            tuple[dict[str, Any], ...],
-            msgspec.Meta(
-                min_length=1, max_length=8, description="Tables, each with the `name` of weights and their parameters."
-            ),
-        ]
+    class Config(Parameters, frozen=True):
+        factors: Annotated[tuple[dict[str, Any], ...], msgspec.Meta(min_length=1, max_length=8)]
+        """Tables, each with the `name` of weights and their parameters."""
 
         def __post_init__(self) -> None:
             for factor in self.factors:

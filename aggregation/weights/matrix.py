@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Annotated
-
-import msgspec
 
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, Meta
 from aggregation.seeding import peer_number
 from aggregation.store import Store
 from topology.graph import metropolis
+from topology.parameters import Parameters
 
 # B nodes, K slots
 
@@ -29,12 +27,11 @@ class MatrixWeights:
     Source: [Lian et al. 2017, Can Decentralized Algorithms Outperform Centralized Algorithms?].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-        members: Annotated[tuple[str, ...], msgspec.Meta(description="The peer id of each row and column.")] = ()
-        entries: Annotated[
-            tuple[tuple[int, int, float], ...],
-            msgspec.Meta(description="[i, j, W_ij] for each weight above 0 beside the diagonal; i and j count from 0."),
-        ] = ()
+    class Config(Parameters, frozen=True):
+        members: tuple[str, ...] = ()
+        """The peer id of each row and column."""
+        entries: tuple[tuple[int, int, float], ...] = ()
+        """[i, j, W_ij] for each weight above 0 beside the diagonal; i and j count from 0."""
 
         def __post_init__(self) -> None:
             sums: dict[int, float] = defaultdict(float)

@@ -15,6 +15,7 @@ from netsim.churn.base import AnyPopulation, Session
 from netsim.distributions import Distribution, draw, uniform_of
 from netsim.distributions import registry as distributions
 from topology.errors import BadParameterError, ComponentError
+from topology.parameters import Parameters
 
 SHORTEST_MEAN_S = 1e-3
 
@@ -121,7 +122,7 @@ class Renewal(AnyPopulation):
     P2P Networks]; the share of time by the renewal reward theorem [Ross 1996, Stochastic Processes, §3.6].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Lengths of sessions and absences."""
 
         session: SessionTable
@@ -236,42 +237,22 @@ class Diurnal(AnyPopulation):
     inversion here; daily cycles of peers as in [Bhagwan, Savage & Voelker 2003, Understanding Availability].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Lengths of sessions and absences, and the daily cycle."""
 
         session: SessionTable
         absence: AbsenceTable
-        amplitude: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Swing of the arrival rate around its mean, as a share of the mean. 0: the time of day has"
-                " no effect. 1: no peer arrives at the lowest point.",
-            ),
-        ] = 0.8
-        period_s: Annotated[
-            float, msgspec.Meta(ge=1, le=1e9, description="Length of the cycle in seconds: a day has 86400.")
-        ] = 86400.0
-        peak: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Time of the highest arrival rate, as a share of the period. With a period of a day, 0.25 "
-                "is six hours after the run begins.",
-            ),
-        ] = 0.25
-        spread: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Share of the period over which the peaks of the peers are spread evenly around `peak`, "
-                "like time zones. 0: all peers have the same day. 1: the swarm as a whole has no daily "
-                "cycle.",
-            ),
-        ] = 0.0
+        amplitude: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.8
+        """Swing of the arrival rate around its mean, as a share of the mean. 0: the time of day has no effect. 1: no
+        peer arrives at the lowest point."""
+        period_s: Annotated[float, msgspec.Meta(ge=1, le=1e9)] = 86400.0
+        """Length of the cycle in seconds: a day has 86400."""
+        peak: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.25
+        """Time of the highest arrival rate, as a share of the period. With a period of a day, 0.25 is six hours after
+        the run begins."""
+        spread: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+        """Share of the period over which the peaks of the peers are spread evenly around `peak`, like time zones. 0:
+        all peers have the same day. 1: the swarm as a whole has no daily cycle."""
         start: Start = "present"
 
         def __post_init__(self) -> None:

@@ -23,6 +23,7 @@ from netsim.churn.base import Session
 from netsim.distributions import uniform_of
 from topology.errors import BadParameterError
 from topology.nesting import parse_json
+from topology.parameters import Parameters
 from topology.text import NotTextError, text_of
 
 Unit = Literal["ms", "s", "min", "h", "d"]
@@ -387,45 +388,34 @@ class Trace:
     2022, FedScale]; the form of the table is ours.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The trace file, its layout, and how peers are assigned to it."""
 
-        file: Annotated[str, msgspec.Meta(description="Path of the file, relative to the scenario.")]
-        assign: Annotated[
-            Literal["named", "round-robin", "shuffled"],
-            msgspec.Meta(
-                description="How peers are assigned to those of the trace. named: by name, by number (from 0), or by "
-                "the name of the node in the graph file; a peer without a row is never online. "
-                "round-robin: peer i follows number i mod m of the m in the trace, in order of their first"
-                " rows; surplus ones are unused. shuffled: the same, in an order drawn from the seed."
-            ),
-        ] = "named"
-        layout: Annotated[
-            Literal["table", "failure-trace-archive", "fedscale"],
-            msgspec.Meta(
-                description="Format of the file. table: a session in each row. failure-trace-archive: an "
-                "event_trace.tab (Overnet, Folding@home, SETI@home, PlanetLab and others). fedscale: a "
-                "client_behave_trace, as pickle or JSON, which repeats after its end."
-            ),
-        ] = "table"
-        peer: Annotated[str, msgspec.Meta(min_length=1, description="Table column with peer names.")] = "peer"
-        start: Annotated[str, msgspec.Meta(min_length=1, description="Table column with start times.")] = "start_s"
-        end: Annotated[str, msgspec.Meta(min_length=1, description="Table column with end times.")] = "end_s"
-        unit: Annotated[Unit, msgspec.Meta(description="Unit of the times in a table.")] = "s"
-        order: Annotated[
-            Order,
-            msgspec.Meta(
-                description="How a table's 01/02/2024 is read. `told`: a day above 12 decides for the whole file, and "
-                "a file without one is rejected."
-            ),
-        ] = "told"
-        begin: Annotated[
-            str,
-            msgspec.Meta(
-                description="Start of the run in the file's time: a date or a number, in quotes. Empty: 0, or the "
-                "first session if times are dates or count from 1970."
-            ),
-        ] = ""
+        file: str
+        """Path of the file, relative to the scenario."""
+        assign: Literal["named", "round-robin", "shuffled"] = "named"
+        """How peers are assigned to those of the trace. named: by name, by number (from 0), or by the name of the node
+        in the graph file; a peer without a row is never online. round-robin: peer i follows number i mod m of the m in
+        the trace, in order of their first rows; surplus ones are unused. shuffled: the same, in an order drawn from the
+        seed."""
+        layout: Literal["table", "failure-trace-archive", "fedscale"] = "table"
+        """Format of the file. table: a session in each row. failure-trace-archive: an event_trace.tab (Overnet,
+        Folding@home, SETI@home, PlanetLab and others). fedscale: a client_behave_trace, as pickle or JSON, which
+        repeats after its end."""
+        peer: Annotated[str, msgspec.Meta(min_length=1)] = "peer"
+        """Table column with peer names."""
+        start: Annotated[str, msgspec.Meta(min_length=1)] = "start_s"
+        """Table column with start times."""
+        end: Annotated[str, msgspec.Meta(min_length=1)] = "end_s"
+        """Table column with end times."""
+        unit: Unit = "s"
+        """Unit of the times in a table."""
+        order: Order = "told"
+        """How a table's 01/02/2024 is read. `told`: a day above 12 decides for the whole file, and a file without one
+        is rejected."""
+        begin: str = ""
+        """Start of the run in the file's time: a date or a number, in quotes. Empty: 0, or the first session if times
+        are dates or count from 1970."""
 
     def __init__(self, config: Config) -> None:
         self.config = config

@@ -12,6 +12,7 @@ import msgspec
 
 from netsim.events.base import Away, Event, EventContext, For, Over, Who, counted, one_by_one, online_clause, target
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 
@@ -26,7 +27,7 @@ class Crash(Event):
     Programming, §2.2].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The peers, the pace and the duration."""
 
         who: Who
@@ -53,7 +54,7 @@ class Leave(Event):
     Source: graceful departures as in [Rhea et al. 2004, Handling Churn in a DHT].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The peers, the pace and the duration."""
 
         who: Who
@@ -83,7 +84,7 @@ class Join:
     Source: flash crowds as in [Rhea et al. 2004, Handling Churn in a DHT].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The newcomers and their pace."""
 
         who: Who
@@ -113,11 +114,12 @@ class Freeze(Event):
      Programming, §2.2].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The peers and the duration."""
 
         who: Who
-        for_s: Annotated[float, msgspec.Meta(gt=0, le=1e9, description="Seconds until they resume.")] = 20.0
+        for_s: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 20.0
+        """Seconds until they resume."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -138,13 +140,12 @@ class SlowDown(Event):
     Source: stragglers as in [Dean & Barroso 2013, The Tail at Scale].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The peers, the factor and the duration."""
 
         who: Who
-        factor: Annotated[
-            float, msgspec.Meta(gt=0, le=1e6, description="Duration of a step, as a multiple of the initial one.")
-        ] = 5.0
+        factor: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 5.0
+        """Duration of a step, as a multiple of the initial one."""
         for_s: For = 0.0
 
     def __init__(self, config: Config) -> None:
@@ -169,7 +170,7 @@ class DataLoss(Event):
      Learning in Disaster Scenarios].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The peers."""
 
         who: Who
@@ -193,13 +194,11 @@ class HubLoss(Event):
      Source: [Albert, Jeong & Barabási 2000, Error and attack tolerance of complex networks].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The share and the duration."""
 
-        share: Annotated[
-            float,
-            msgspec.Meta(gt=0, le=1, description="Share of the peers that are online or, with `churn`, will return."),
-        ] = 0.1
+        share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.1
+        """Share of the peers that are online or, with `churn`, will return."""
         for_s: Away = 0.0
 
     def __init__(self, config: Config) -> None:
@@ -227,12 +226,13 @@ class AreaBlackout(Event):
      the Fiber Infrastructure to Disasters].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The circle and the duration."""
 
         x: _Place = 0.5
         y: _Place = 0.5
-        radius: Annotated[float, msgspec.Meta(gt=0, le=2, description="Radius of the circle.")] = 0.25
+        radius: Annotated[float, msgspec.Meta(gt=0, le=2)] = 0.25
+        """Radius of the circle."""
         for_s: Away = 0.0
 
     def __init__(self, config: Config) -> None:
@@ -262,17 +262,13 @@ class Partition(Event):
      Available, Partition-Tolerant Web Services].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The parts and the duration."""
 
-        shares: Annotated[
-            tuple[float, ...],
-            msgspec.Meta(min_length=2, max_length=64, description="Size of each part as a share; they sum to 1."),
-        ] = (0.5, 0.5)
-        how: Annotated[
-            Literal["random", "area"],
-            msgspec.Meta(description="How peers are assigned to parts: at random, or by place on the map."),
-        ] = "random"
+        shares: Annotated[tuple[float, ...], msgspec.Meta(min_length=2, max_length=64)] = (0.5, 0.5)
+        """Size of each part as a share; they sum to 1."""
+        how: Literal["random", "area"] = "random"
+        """How peers are assigned to parts: at random, or by place on the map."""
         for_s: For = 0.0
 
         def __post_init__(self) -> None:
@@ -307,7 +303,7 @@ class Heal(Event):
     Source: see `partition`.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Healing has no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -325,10 +321,11 @@ class LinkLoss(Event):
     Source: ours.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The share and the duration."""
 
-        share: Annotated[float, msgspec.Meta(ge=0, le=0.99, description="Share of messages that never arrive.")] = 0.1
+        share: Annotated[float, msgspec.Meta(ge=0, le=0.99)] = 0.1
+        """Share of messages that never arrive."""
         for_s: For = 0.0
 
     def __init__(self, config: Config) -> None:
@@ -350,11 +347,12 @@ class Throttle(Event):
      Source: ours.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The peers, the factor and the duration."""
 
         who: Who
-        factor: Annotated[float, msgspec.Meta(gt=0, le=1e6, description="Multiple of the initial capacity.")] = 0.1
+        factor: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 0.1
+        """Multiple of the initial capacity."""
         for_s: For = 0.0
 
     def __init__(self, config: Config) -> None:

@@ -33,6 +33,7 @@ from peer.core.modest.messages import (
 from peer.core.pairs.messages import PairConfig
 from peer.core.push_sum import MassConfig
 from topology.errors import BadParameterError
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec, Registry
 from topology.schedules import Schedule
 from topology.schedules import registry as schedules
@@ -61,48 +62,24 @@ class Rounds:
     Merging Suffices: Recovering Server-based Learning Performance in Decentralized Learning, arXiv 2507.06542].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """When peers exchange. Deadlines and quorum are in the table `rounds`."""
 
-        schedule: Annotated[
-            dict[str, Any],
-            msgspec.Meta(description="The rounds with an exchange: a schedule with its parameters."),
-        ] = msgspec.field(default_factory=lambda: {"name": "always"})
-        merge: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                le=100_000,
-                description="Exchanges after the last round, without local steps. To bring n models close to their "
-                "mean, log n is enough on an exponential or random graph, and about 2n on a ring.",
-            ),
-        ] = 0
-        overlap: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Above 0, the next local steps run during the exchange, and the change from the mix is "
-                "added with this factor. 0.5 suits large models on slow lines. Larger: models stay closer"
-                " together, but may oscillate.",
-            ),
-        ] = 0.0
-        group: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Whether all members end with a bit-identical model. All or none of them take the mean, "
-                "even if devices fail. A device that finished alone merges when the others are online. "
-                "Each device fetches all other models; for up to 256 members."
-            ),
-        ] = False
-        secret: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Whether devices learn only the mean of the models (secure aggregation), and exchange "
-                "nothing before. Needs `group` and at least 3 members. More than two thirds must stay "
-                "online."
-            ),
-        ] = False
+        schedule: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "always"})
+        """The rounds with an exchange: a schedule with its parameters."""
+        merge: Annotated[int, msgspec.Meta(ge=0, le=100_000)] = 0
+        """Exchanges after the last round, without local steps. To bring n models close to their mean, log n is enough
+        on an exponential or random graph, and about 2n on a ring."""
+        overlap: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+        """Above 0, the next local steps run during the exchange, and the change from the mix is added with this factor.
+        0.5 suits large models on slow lines. Larger: models stay closer together, but may oscillate."""
+        group: bool = False
+        """Whether all members end with a bit-identical model. All or none of them take the mean, even if devices fail.
+        A device that finished alone merges when the others are online. Each device fetches all other models; for up to
+        256 members."""
+        secret: bool = False
+        """Whether devices learn only the mean of the models (secure aggregation), and exchange nothing before. Needs
+        `group` and at least 3 members. More than two thirds must stay online."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -155,56 +132,27 @@ class Pairs:
     edges as in [Boyd, Ghosh, Prabhakar & Shah 2006, Randomized gossip algorithms].
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """How often neighbours exchange."""
 
-        rate: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1e6,
-                description="Mean number of exchanges per peer and round of local steps. Larger: more traffic, and"
-                " models stay closer together.",
-            ),
-        ] = 1.0
-        rates: Annotated[
-            Literal["uniform", "optimal"],
-            msgspec.Meta(
-                description="uniform: all edges have the same rate. optimal: the rates that meet DADAO's condition with"
-                " the fewest exchanges (extra `optimal`; small graphs). They are computed once for the whole graph,"
-                " and other edges get the uniform rate.",
-            ),
-        ] = "uniform"
-        gradients_at: Annotated[
-            Literal["start", "end"],
-            msgspec.Meta(
-                description="The model that local steps are computed from. start: the model when they begin, as on a"
-                " real device; exchanges in between make it stale. end: the model when they end, as the theory of"
-                " Poisson clocks assumes.",
-            ),
-        ] = "start"
-        max_answers: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=64,
-                description="Exchanges that a peer answers at once, besides one that it began. With 2 or more, the sum"
-                " of all models is preserved, but models may move apart.",
-            ),
-        ] = 1
-        timeout_s: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1e6,
-                description="Seconds until a peer aborts an exchange that it began. Larger: a silent neighbour blocks"
-                " it for longer. Smaller than two transfers: no exchange ever succeeds.",
-            ),
-        ] = TRANSFER_S
-        is_exclusive: Annotated[
-            bool,
-            msgspec.Meta(description="Whether a peer is in only one exchange at a time, as in the AD-PSGD paper."),
-        ] = False
+        rate: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 1.0
+        """Mean number of exchanges per peer and round of local steps. Larger: more traffic, and models stay closer
+        together."""
+        rates: Literal["uniform", "optimal"] = "uniform"
+        """uniform: all edges have the same rate. optimal: the rates that meet DADAO's condition with the fewest
+        exchanges (extra `optimal`; small graphs). They are computed once for the whole graph, and other edges get the
+        uniform rate."""
+        gradients_at: Literal["start", "end"] = "start"
+        """The model that local steps are computed from. start: the model when they begin, as on a real device;
+        exchanges in between make it stale. end: the model when they end, as the theory of Poisson clocks assumes."""
+        max_answers: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
+        """Exchanges that a peer answers at once, besides one that it began. With 2 or more, the sum of all models is
+        preserved, but models may move apart."""
+        timeout_s: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = TRANSFER_S
+        """Seconds until a peer aborts an exchange that it began. Larger: a silent neighbour blocks it for longer.
+        Smaller than two transfers: no exchange ever succeeds."""
+        is_exclusive: bool = False
+        """Whether a peer is in only one exchange at a time, as in the AD-PSGD paper."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -234,42 +182,20 @@ class Pushes:
     asynchronous form; exactly once, or refunded, is ours.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The number of receivers, and of unconfirmed shares."""
 
-        count: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1024,
-                description="Receivers per round of local steps, unless a sampler draws them. Larger: more traffic.",
-            ),
-        ] = 1
-        window: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1024,
-                description="Maximum number of unconfirmed shares to one receiver. Larger: a silent receiver takes more"
-                " of the mass, and a sender with little mass left moves in large steps.",
-            ),
-        ] = 1
-        is_paced: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Whether a peer sends only one share for each that it receives or gets refunded, with a"
-                " credit of two rounds. Not used if a sampler draws the receivers. true: somewhat less traffic. false:"
-                " a peer that only sends may keep a thousandth of its mass, so its steps count a thousandfold."
-            ),
-        ] = True
-        cancel_after_s: Annotated[
-            float,
-            msgspec.Meta(
-                gt=0,
-                le=1e6,
-                description="Seconds until an unconfirmed share is recalled. Larger: lost mass is missing for longer.",
-            ),
-        ] = 60.0
+        count: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
+        """Receivers per round of local steps, unless a sampler draws them. Larger: more traffic."""
+        window: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
+        """Maximum number of unconfirmed shares to one receiver. Larger: a silent receiver takes more of the mass, and a
+        sender with little mass left moves in large steps."""
+        is_paced: bool = True
+        """Whether a peer sends only one share for each that it receives or gets refunded, with a credit of two rounds.
+        Not used if a sampler draws the receivers. true: somewhat less traffic. false: a peer that only sends may keep a
+        thousandth of its mass, so its steps count a thousandfold."""
+        cancel_after_s: Annotated[float, msgspec.Meta(gt=0, le=1e6)] = 60.0
+        """Seconds until an unconfirmed share is recalled. Larger: lost mass is missing for longer."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -287,7 +213,7 @@ class Modest:
     Decentralized Sampling]; watchdog, suspicion and hedging are ours, see `peer/core/modest/protocol.py`.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The parameters of `peer.core.modest.messages.ModestConfig`."""
 
         sample: SampleSize = 10

@@ -30,6 +30,7 @@ from peer.config.column_map import SAME, ColumnMap, SwarmColumn
 from peer.errors import TrainerError
 from peer.quoting import without_controls
 from peer.results.metrics import ACCURACY, Sums
+from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
@@ -59,24 +60,16 @@ StartFile = Annotated[
 FileHash = Annotated[str, msgspec.Meta(description="SHA-256 of that file.", pattern="^([0-9a-f]{64})?$")]
 
 
-class LocalConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class LocalConfig(Parameters, frozen=True, kw_only=True):
     """Parameters that all tasks on local data have."""
 
-    test: Annotated[
-        str,
-        msgspec.Meta(
-            description="File beside swarm.toml with the common test set. Empty: each member evaluates on"
-            " local data, so the results are not comparable."
-        ),
-    ] = ""
+    test: str = ""
+    """File beside swarm.toml with the common test set. Empty: each member evaluates on local data, so the results are
+    not comparable."""
     test_sha256: FileHash = ""
-    public: Annotated[
-        str,
-        msgspec.Meta(
-            description="File beside swarm.toml with samples that all members may see, for algorithms that compare"
-            " models on them (`knfu`). Labels may be missing."
-        ),
-    ] = ""
+    public: str = ""
+    """File beside swarm.toml with samples that all members may see, for algorithms that compare models on them
+    (`knfu`). Labels may be missing."""
     public_sha256: FileHash = ""
     start: StartFile = ""
     start_sha256: FileHash = ""

@@ -8,7 +8,6 @@ from collections import Counter
 from itertools import pairwise
 from pathlib import Path
 
-import msgspec
 import networkx as nx
 import numpy as np
 import pytest
@@ -21,6 +20,7 @@ from topology.families.base import SpatialFamily, scatter
 from topology.families.regular import shape
 from topology.graph import Graph
 from topology.hashing import encoded, fraction, position, positions_after, words
+from topology.parameters import meanings
 from topology.spectra import metropolis_matrix, second_eigenvalue
 
 DODECAHEDRON = Path(__file__).parent / "dodecahedron.edges"
@@ -76,8 +76,7 @@ def test_one_and_no_member(family):
 
 
 def test_each_parameter_is_documented(family):
-    for field in msgspec.structs.fields(family.Config):
-        assert "description" in msgspec.json.schema(family.Config)["$defs"]["Config"]["properties"][field.name]
+    assert all(meanings(family.Config).values())
 
 
 def test_the_same_in_another_process_under_another_hash_seed():

@@ -20,7 +20,7 @@ from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import described, space_of, unfreezable_parameters
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
-from peer.train.script.trainers import Script, ScriptTrainer
+from peer.train.script.trainers import Script, new_script_trainer
 from tests.train.samples import SWARM
 from topology.registry import ComponentSpec
 
@@ -116,7 +116,9 @@ class Site:
         method = {"layout": "canonical", "selector": ComponentSpec("trained"), "local_steps": 1}
         config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, **method)
         script = Script(model, 24, unfreezes=unfreezes)
-        self.trainer = ScriptTrainer(config, script, on_progress=lambda *_: None, on_notice=self.notices.__setitem__)
+        self.trainer = new_script_trainer(
+            config, script, on_progress=lambda *_: None, on_notice=self.notices.__setitem__
+        )
         self.opened = self.trainer.open()
         self.trainer.show()
 

@@ -15,6 +15,7 @@ from topology.errors import BadParameterError
 from topology.families.graph_formats import FORMATS, SUFFIXES
 from topology.families.matrices import EdgeWeights
 from topology.graph import Graph, Node
+from topology.parameters import Parameters
 from topology.text import NotTextError
 
 MAX_BYTES = 128 * 1024**2
@@ -45,13 +46,11 @@ class File:
 
     stable: ClassVar[bool] = False
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The graph's file."""
 
-        path: Annotated[
-            str,
-            msgspec.Meta(description="Name of the file. A relative one counts from where the program was started."),
-        ]
+        path: str
+        """Name of the file. A relative one counts from where the program was started."""
         format: Annotated[
             str,
             msgspec.Meta(description=f"One of {', '.join(FORMATS)}. Not set: detected from suffix and content."),

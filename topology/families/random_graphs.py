@@ -12,6 +12,7 @@ import msgspec
 from topology.families.base import Place, scatter
 from topology.graph import Graph, Node
 from topology.hashing import POSITION_BITS, ConsistentSampler, encoded, pair_hashes, position, positions_after, words
+from topology.parameters import Parameters
 
 _CORE = 0.8  # members use this share of each side of their cluster's cell, so that clusters stay apart on the map
 _WHOLE_SQUARE = 1.5  # a radius beyond the map's diagonal
@@ -30,13 +31,11 @@ class ErdosRenyi:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Parameters of G(n, p)."""
 
-        p: Annotated[
-            float,
-            msgspec.Meta(ge=0, le=1, description="Probability of each edge. Larger: faster agreement, more traffic."),
-        ]
+        p: Annotated[float, msgspec.Meta(ge=0, le=1)]
+        """Probability of each edge. Larger: faster agreement, more traffic."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -69,18 +68,12 @@ class BarabasiAlbert:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Parameters of the Barabási–Albert graph."""
 
-        m: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=512,
-                description="Earlier members that each newcomer attaches to; the mean degree is twice that. 1 gives a"
-                " tree. Larger: faster agreement, more traffic.",
-            ),
-        ] = 2
+        m: Annotated[int, msgspec.Meta(ge=1, le=512)] = 2
+        """Earlier members that each newcomer attaches to; the mean degree is twice that. 1 gives a tree. Larger: faster
+        agreement, more traffic."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -129,27 +122,13 @@ class WattsStrogatz:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Parameters of the Watts–Strogatz graph."""
 
-        degree: Annotated[
-            int,
-            msgspec.Meta(
-                ge=2,
-                le=1024,
-                multiple_of=2,
-                description="Mean number of neighbours, an even number. Larger: faster agreement, more traffic.",
-            ),
-        ] = 4
-        rewire: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Probability that an edge of the ring becomes a shortcut. Larger: faster agreement, less"
-                " clustering.",
-            ),
-        ] = 0.1
+        degree: Annotated[int, msgspec.Meta(ge=2, le=1024, multiple_of=2)] = 4
+        """Mean number of neighbours, an even number. Larger: faster agreement, more traffic."""
+        rewire: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.1
+        """Probability that an edge of the ring becomes a shortcut. Larger: faster agreement, less clustering."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -204,27 +183,15 @@ class Clustered:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Parameters of the stochastic block model."""
 
-        p_in: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0, le=1, description="Probability of an edge inside a cluster. Larger: clusters agree faster."
-            ),
-        ]
-        p_out: Annotated[
-            float,
-            msgspec.Meta(
-                ge=0,
-                le=1,
-                description="Probability of an edge between clusters. Larger: all agree faster, clusters differ less.",
-            ),
-        ]
-        clusters: Annotated[
-            int,
-            msgspec.Meta(ge=1, le=100_000, description="Number of clusters. Larger: smaller ones, that agree later."),
-        ] = 4
+        p_in: Annotated[float, msgspec.Meta(ge=0, le=1)]
+        """Probability of an edge inside a cluster. Larger: clusters agree faster."""
+        p_out: Annotated[float, msgspec.Meta(ge=0, le=1)]
+        """Probability of an edge between clusters. Larger: all agree faster, clusters differ less."""
+        clusters: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 4
+        """Number of clusters. Larger: smaller ones, that agree later."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -283,23 +250,14 @@ class Geometric:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Parameters of the geometric graph: exactly one of the two."""
 
-        radius: Annotated[
-            Annotated[float, msgspec.Meta(gt=0)] | None,
-            msgspec.Meta(
-                description="Reach; the side of the map is 1. Larger: more neighbours, faster agreement, more"
-                " traffic. Give this or `degree`.",
-            ),
-        ] = None
-        degree: Annotated[
-            Annotated[float, msgspec.Meta(gt=0)] | None,
-            msgspec.Meta(
-                description="Mean number of neighbours; the radius follows the number of members. Give this"
-                " or `radius`.",
-            ),
-        ] = None
+        radius: Annotated[float, msgspec.Meta(gt=0)] | None = None
+        """Reach; the side of the map is 1. Larger: more neighbours, faster agreement, more traffic. Give this or
+        `degree`."""
+        degree: Annotated[float, msgspec.Meta(gt=0)] | None = None
+        """Mean number of neighbours; the radius follows the number of members. Give this or `radius`."""
 
         def __post_init__(self) -> None:
             if (self.radius is None) == (self.degree is None):

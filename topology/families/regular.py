@@ -13,6 +13,7 @@ from topology.families.base import Place
 from topology.families.rings import FOLLOWED_FROM, NUM_SALTS, Edges, RingUnion, ring_avoiding
 from topology.graph import Graph, Node
 from topology.hashing import circle, ordered, position
+from topology.parameters import Parameters
 
 
 class Ring:
@@ -27,7 +28,7 @@ class Ring:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """A ring has no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -53,7 +54,7 @@ class Star:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """A star has no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -76,7 +77,7 @@ class Complete:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """A complete graph has no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -105,16 +106,12 @@ class Torus:
 
     stable: ClassVar[bool] = False
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Parameters of a torus."""
 
-        wrap: Annotated[
-            bool,
-            msgspec.Meta(
-                description="Whether the ends of rows and columns are neighbours. Without it this is a grid, of twice"
-                " the diameter and slower agreement."
-            ),
-        ] = True
+        wrap: bool = True
+        """Whether the ends of rows and columns are neighbours. Without it this is a grid, of twice the diameter and
+        slower agreement."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -160,7 +157,7 @@ class Hypercube:
 
     stable: ClassVar[bool] = False
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """A hypercube has no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -196,7 +193,7 @@ class ExponentialGraph:
 
     stable: ClassVar[bool] = False
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """An exponential graph has no parameters."""
 
     def __init__(self, config: Config) -> None:
@@ -271,27 +268,15 @@ class Regular:
 
     stable: ClassVar[bool] = True
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """Parameters of a regular graph."""
 
-        degree: Annotated[
-            int,
-            msgspec.Meta(
-                ge=1,
-                le=1024,
-                description="Neighbours of each member. Larger: faster agreement and more tolerance to loss; traffic"
-                " and mixing cost grow in proportion.",
-            ),
-        ] = 4
-        complete_up_to: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0,
-                le=FOLLOWED_FROM - 1,
-                description="Up to this many members, all are each other's neighbours. Larger: sites of unequal size"
-                " learn faster together, with more traffic.",
-            ),
-        ] = 0
+        degree: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 4
+        """Neighbours of each member. Larger: faster agreement and more tolerance to loss; traffic and mixing cost grow
+        in proportion."""
+        complete_up_to: Annotated[int, msgspec.Meta(ge=0, le=FOLLOWED_FROM - 1)] = 0
+        """Up to this many members, all are each other's neighbours. Larger: sites of unequal size learn faster
+        together, with more traffic."""
 
     def __init__(self, config: Config) -> None:
         self.config = config

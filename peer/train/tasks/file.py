@@ -17,6 +17,7 @@ from peer.train.failures import describe_error
 from peer.train.local_task import LocalConfig, LocalTask, Score, size_of, targets_of
 from peer.train.team.modules import Modules
 from peer.train.team.running import UserFile, task_module
+from topology.parameters import Parameters
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -45,17 +46,16 @@ class FileTask(LocalTask):
         tokenizer, processor     converts text or images to numbers; `murmuration export` includes it
     """
 
-    class Config(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    class Config(LocalConfig, frozen=True, kw_only=True):
         """The file, and the arguments of `model`."""
 
-        file: Annotated[str, msgspec.Meta(min_length=1, description="The Python file, beside swarm.toml.")]
-        sha256: Annotated[
-            str, msgspec.Meta(description="SHA-256 of the file: all members run the same.", pattern="^([0-9a-f]{64})?$")
-        ] = ""
+        file: Annotated[str, msgspec.Meta(min_length=1)]
+        """The Python file, beside swarm.toml."""
+        sha256: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{64})?$")] = ""
+        """SHA-256 of the file: all members run the same."""
         modules: Modules = msgspec.field(default_factory=dict)
-        params: Annotated[dict[str, Any], msgspec.Meta(description="Keyword arguments of `model`.")] = msgspec.field(
-            default_factory=dict
-        )
+        params: dict[str, Any] = msgspec.field(default_factory=dict)
+        """Keyword arguments of `model`."""
 
     config: Config
 
@@ -199,7 +199,7 @@ class ScriptTask:
     Members mix their models if these have the same layout. Each script chooses its loss, data and optimizer.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """This task has no parameters."""
 
     def __init__(self, config: Config) -> None:  # noqa: ARG002  the interface of tasks

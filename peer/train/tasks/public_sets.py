@@ -16,6 +16,7 @@ from peer.train.local_task import FileHash, StartFile, note, started
 from peer.train.task import Data
 from peer.train.team.modules import Modules
 from peer.train.team.running import UserFile, task_module
+from topology.parameters import Parameters
 
 if TYPE_CHECKING:
     from numpy import float32, int64
@@ -75,11 +76,12 @@ class DigitsMlp(ClassTask):
     8 x 8 pixels. The model learns in seconds on a CPU.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """`hidden`: units of the hidden layer. More: a larger model; the set needs few. 0: none, a convex problem."""
 
         hidden: Annotated[int, msgspec.Meta(ge=0, le=65_536)] = 64
-        start: Annotated[str, msgspec.Meta(description="As for tasks on local data.")] = ""
+        start: str = ""
+        """As for tasks on local data."""
         start_sha256: FileHash = ""
 
     def __init__(self, config: Config) -> None:
@@ -146,18 +148,17 @@ class MnistMlp(ClassTask):
     one set, a random `test_share` of it is the test set.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    class Config(Parameters, frozen=True):
         """The folder with the files, and the size of the model."""
 
-        path: Annotated[str, msgspec.Meta(min_length=1, description="Folder with the idx files, gzipped or not.")]
-        hidden: Annotated[
-            int, msgspec.Meta(ge=1, le=65_536, description="Units of the hidden layer. More: a larger model.")
-        ] = 64
-        test_share: Annotated[
-            float,
-            msgspec.Meta(gt=0, lt=1, description="Share that is held out for testing, if there is no test set."),
-        ] = 0.2
-        start: Annotated[str, msgspec.Meta(description="As for tasks on local data.")] = ""
+        path: Annotated[str, msgspec.Meta(min_length=1)]
+        """Folder with the idx files, gzipped or not."""
+        hidden: Annotated[int, msgspec.Meta(ge=1, le=65_536)] = 64
+        """Units of the hidden layer. More: a larger model."""
+        test_share: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.2
+        """Share that is held out for testing, if there is no test set."""
+        start: str = ""
+        """As for tasks on local data."""
         start_sha256: FileHash = ""
 
     def __init__(self, config: Config) -> None:
@@ -224,59 +225,40 @@ class DatasetTask(ClassTask):
     peers (`data.how`). All images must have the same size. The model gets the last 80 bytes of a text.
     """
 
-    class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    class Config(Parameters, frozen=True, kw_only=True):
         """The source of the set, its columns, and the model."""
 
-        hub: Annotated[
-            str,
-            msgspec.Meta(
-                description='Name of the set on the Hugging Face hub, e.g. "flwrlabs/femnist". Either this or `path`.'
-            ),
-        ] = ""
-        path: Annotated[str, msgspec.Meta(description="File or folder with the set.")] = ""
-        subset: Annotated[str, msgspec.Meta(description="Which part, of a set on the hub that has several.")] = ""
-        revision: Annotated[
-            str, msgspec.Meta(description="Commit of the set on the hub, so that it stays the same.")
-        ] = ""
-        input: Annotated[
-            str, msgspec.Meta(description="Column that the model sees. Empty: the one with a usual name.")
-        ] = ""
-        label: Annotated[str, msgspec.Meta(description="Column to predict. Empty: the one with a usual name.")] = ""
-        person: Annotated[
-            str,
-            msgspec.Meta(
-                description="Column with the owner of each sample. Scenarios then give each peer the samples of one"
-                " person, or of several if there are more persons than peers. Empty: no owners."
-            ),
-        ] = ""
-        persons: Annotated[
-            int, msgspec.Meta(ge=0, description="Use only this number of persons, those with the most samples. 0: all.")
-        ] = 0
-        test_share: Annotated[
-            float, msgspec.Meta(gt=0, lt=1, description="Share to test on, where the set has no part for that.")
-        ] = 0.1
-        model: Annotated[
-            Model,
-            msgspec.Meta(
-                description="gn-lenet: a small convolutional network. char-lstm: reads letter by letter. perceptron:"
-                " one hidden layer. auto: by the kind of samples."
-            ),
-        ] = "auto"
-        hidden: Annotated[
-            int, msgspec.Meta(ge=0, le=65_536, description="Width of the model. 0: 64, of char-lstm 256.")
-        ] = 0
-        file: Annotated[
-            str,
-            msgspec.Meta(
-                description="Python file with a function `model` that returns your network. It gets images as"
-                " numbers from -1 to 1, [N, C, height, width]."
-            ),
-        ] = ""
+        hub: str = ""
+        """Name of the set on the Hugging Face hub, e.g. "flwrlabs/femnist". Either this or `path`."""
+        path: str = ""
+        """File or folder with the set."""
+        subset: str = ""
+        """Which part, of a set on the hub that has several."""
+        revision: str = ""
+        """Commit of the set on the hub, so that it stays the same."""
+        input: str = ""
+        """Column that the model sees. Empty: the one with a usual name."""
+        label: str = ""
+        """Column to predict. Empty: the one with a usual name."""
+        person: str = ""
+        """Column with the owner of each sample. Scenarios then give each peer the samples of one person, or of several
+        if there are more persons than peers. Empty: no owners."""
+        persons: Annotated[int, msgspec.Meta(ge=0)] = 0
+        """Use only this number of persons, those with the most samples. 0: all."""
+        test_share: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.1
+        """Share to test on, where the set has no part for that."""
+        model: Model = "auto"
+        """gn-lenet: a small convolutional network. char-lstm: reads letter by letter. perceptron: one hidden layer.
+        auto: by the kind of samples."""
+        hidden: Annotated[int, msgspec.Meta(ge=0, le=65_536)] = 0
+        """Width of the model. 0: 64, of char-lstm 256."""
+        file: str = ""
+        """Python file with a function `model` that returns your network. It gets images as numbers from -1 to 1, [N, C,
+        height, width]."""
         sha256: FileHash = ""
         modules: Modules = msgspec.field(default_factory=dict)
-        params: Annotated[dict[str, Any], msgspec.Meta(description="Keyword arguments of that function.")] = (
-            msgspec.field(default_factory=dict)
-        )
+        params: dict[str, Any] = msgspec.field(default_factory=dict)
+        """Keyword arguments of that function."""
         start: StartFile = ""
         start_sha256: FileHash = ""
 

@@ -13,7 +13,7 @@ from aggregation.sites import Weighting
 from peer.store.snapshots import SnapshotStore
 from peer.train.client.requests import AnyRequest, Mix, SavedCheckpoint, Train
 from peer.train.client.settings import TrainConfig
-from peer.train.script.trainers import Script, ScriptTrainer
+from peer.train.script.trainers import Script, new_script_trainer
 from tests.train.samples import SWARM, without_age
 from topology.registry import ComponentSpec
 
@@ -26,7 +26,7 @@ class Loop:
         self.model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 2))
         settings = {"local_steps": 2, **settings}
         config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, **settings)
-        self.trainer = ScriptTrainer(
+        self.trainer = new_script_trainer(
             config, Script(self.model, 24, by_epochs=by_epochs), on_progress=_ignore, on_notice=_ignore
         )
         self.trainer.open()

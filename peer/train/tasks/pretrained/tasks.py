@@ -39,20 +39,14 @@ Rank = Annotated[
 Base = Literal["float32", "bfloat16", "4bit"]
 
 
-class PretrainedConfig(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class PretrainedConfig(LocalConfig, frozen=True, kw_only=True):
     """Parameters that make a large model fit into memory."""
 
-    base: Annotated[
-        Base,
-        msgspec.Meta(
-            description="Format of the frozen weights. bfloat16: half of the memory. 4bit: an eighth for linear layers;"
-            " needs bitsandbytes. Trained weights stay float32."
-        ),
-    ] = "float32"
-    checkpointing: Annotated[
-        bool,
-        msgspec.Meta(description="Compute activations again in the backward pass. Less memory, slower steps."),
-    ] = False
+    base: Base = "float32"
+    """Format of the frozen weights. bfloat16: half of the memory. 4bit: an eighth for linear layers; needs
+    bitsandbytes. Trained weights stay float32."""
+    checkpointing: bool = False
+    """Compute activations again in the backward pass. Less memory, slower steps."""
 
     def __post_init__(self) -> None:
         if self.base != "float32" and getattr(self, "train", "") == "all":
@@ -186,30 +180,20 @@ class ImageTask(PretrainedTask):
     takes nearly all of the time. The metric is accuracy.
     """
 
-    class Config(PretrainedConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    class Config(PretrainedConfig, frozen=True, kw_only=True):
         """The classes on which members agree, and the model."""
 
-        classes: Annotated[
-            tuple[str, ...],
-            msgspec.Meta(min_length=2, description="The classes, which are also the names of the folders."),
-        ]
+        classes: Annotated[tuple[str, ...], msgspec.Meta(min_length=2)]
+        """The classes, which are also the names of the folders."""
         model: ModelName = MODEL
         revision: Revision = ""
         train: Train = "head"
         rank: Rank = 8
-        size: Annotated[
-            int,
-            msgspec.Meta(
-                ge=0, le=4096, description="Pixels of the shorter side after scaling. 0: as the model expects."
-            ),
-        ] = 0
-        contrast: Annotated[
-            Literal["fixed", "stretched"],
-            msgspec.Meta(
-                description="stretched: an image with more than 8 bits is scaled from its own range, and a transparent"
-                " one gets a background. fixed: 16 bits are scaled from 0 to 65,535, and transparency is ignored."
-            ),
-        ] = "fixed"
+        size: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
+        """Pixels of the shorter side after scaling. 0: as the model expects."""
+        contrast: Literal["fixed", "stretched"] = "fixed"
+        """stretched: an image with more than 8 bits is scaled from its own range, and a transparent one gets a
+        background. fixed: 16 bits are scaled from 0 to 65,535, and transparency is ignored."""
 
     kind = "AutoModelForImageClassification"
     step = ComponentSpec("adam", {"lr": 0.001})
@@ -286,22 +270,18 @@ class LanguageTask(PretrainedTask):
     metric is exp(-loss), the typical probability of the correct token. Its inverse is the perplexity.
     """
 
-    class Config(PretrainedConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    class Config(PretrainedConfig, frozen=True, kw_only=True):
         """The model, and how texts are cut."""
 
         model: ModelName = LANGUAGE_MODEL
         revision: Revision = ""
-        train: Annotated[
-            Literal["lora", "all"],
-            msgspec.Meta(description="The part that is trained and sent. lora: small adapters. all: the whole model."),
-        ] = "lora"
+        train: Literal["lora", "all"] = "lora"
+        """The part that is trained and sent. lora: small adapters. all: the whole model."""
         rank: Rank = 8
-        block: Annotated[
-            int, msgspec.Meta(ge=2, le=131_072, description="Tokens that are learned together. More: more memory.")
-        ] = 128
-        text: Annotated[
-            str, msgspec.Meta(min_length=1, description="Column with the texts, in JSON lines and tables.")
-        ] = "text"
+        block: Annotated[int, msgspec.Meta(ge=2, le=131_072)] = 128
+        """Tokens that are learned together. More: more memory."""
+        text: Annotated[str, msgspec.Meta(min_length=1)] = "text"
+        """Column with the texts, in JSON lines and tables."""
 
     kind = "AutoModelForCausalLM"
     step = ComponentSpec("adam", {"lr": 0.002})
@@ -372,10 +352,11 @@ class TextTask(PretrainedTask):
     268. Each row of a device's files has a text and a label. Rows without a label are skipped. The metric is accuracy.
     """
 
-    class Config(PretrainedConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    class Config(PretrainedConfig, frozen=True, kw_only=True):
         """The classes on which members agree, and the model."""
 
-        classes: Annotated[tuple[str, ...], msgspec.Meta(min_length=2, description="The classes of the texts.")]
+        classes: Annotated[tuple[str, ...], msgspec.Meta(min_length=2)]
+        """The classes of the texts."""
         model: ModelName = TEXT_MODEL
         revision: Revision = ""
         train: Annotated[
@@ -386,12 +367,12 @@ class TextTask(PretrainedTask):
             ),
         ] = "lora"
         rank: Rank = 8
-        text: Annotated[str, msgspec.Meta(min_length=1, description="Column with the texts.")] = "text"
-        label: Annotated[str, msgspec.Meta(min_length=1, description="Column with their classes.")] = "label"
-        max_tokens: Annotated[
-            int,
-            msgspec.Meta(ge=8, le=131_072, description="Texts are truncated to this number of tokens."),
-        ] = 256
+        text: Annotated[str, msgspec.Meta(min_length=1)] = "text"
+        """Column with the texts."""
+        label: Annotated[str, msgspec.Meta(min_length=1)] = "label"
+        """Column with their classes."""
+        max_tokens: Annotated[int, msgspec.Meta(ge=8, le=131_072)] = 256
+        """Texts are truncated to this number of tokens."""
 
     kind = "AutoModelForSequenceClassification"
     embedding: ClassVar[Mapping[str, str]] = {"model": SENTENCE_MODEL, "train": "sentence"}

@@ -18,89 +18,50 @@ MARGIN = 2.0  # with a ridge, the numbers of a row may be this much longer than 
 ROUNDED = "rounded"  # the value of `scales` that `swarm new` replaces
 
 
-class TableTaskConfig(LocalConfig, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
     """The agreed columns, and the size of the model."""
 
-    target: Annotated[str, msgspec.Meta(min_length=1, description="Column to predict.")]
-    classes: Annotated[
-        tuple[str, ...], msgspec.Meta(description="The values of `target`. Empty: an amount, not a class.")
-    ] = ()
-    numbers: Annotated[tuple[str, ...], msgspec.Meta(description="Columns with numbers.")] = ()
-    dates: Annotated[tuple[str, ...], msgspec.Meta(description="Columns with dates.")] = ()
-    categories: Annotated[
-        dict[str, tuple[str, ...]],
-        msgspec.Meta(description="Columns with categories, and their names. Others count as one more."),
-    ] = msgspec.field(default_factory=dict)
-    spares: Annotated[
-        int,
-        msgspec.Meta(
-            ge=0,
-            le=1024,
-            description="Further inputs of each column with categories, for those that are not named. A hash of its"
-            " name gives a category the same input on all devices.",
-        ),
-    ] = 0
-    missing: Annotated[
-        dict[str, tuple[str, ...]],
-        msgspec.Meta(description='Further words or numbers that mean a missing value, by column: `{ age = ["999"] }`.'),
-    ] = msgspec.field(default_factory=dict)
-    person: Annotated[
-        str,
-        msgspec.Meta(
-            description="Column that identifies a person. All rows of a person are trained on, or all are held out."
-            " The model does not see it, and a table may lack it."
-        ),
-    ] = ""
-    hidden: Annotated[
-        tuple[Width, ...], msgspec.Meta(description="Units of each hidden layer. Empty: a linear model.")
-    ] = (64, 64)
-    with_linear: Annotated[
-        bool,
-        msgspec.Meta(
-            description="Whether a linear model learns beside the perceptron. Each counts by its loss on held-out"
-            " rows, so small and large tables need no other settings."
-        ),
-    ] = False
-    embeds: Annotated[
-        bool,
-        msgspec.Meta(
-            description="Whether the perceptron gets trained vectors for ranks, categories and the parts of dates."
-            " The device then keeps the best model so far. Needs `with_linear` and `quantiles`."
-        ),
-    ] = False
-    quantiles: Annotated[
-        dict[str, tuple[Number, ...]],
-        msgspec.Meta(
-            description="Rising values of each column with numbers or dates, between which `embeds` interpolates"
-            " ranks. `swarm new` takes rounded quantiles of the founder's rows."
-        ),
-    ] = msgspec.field(default_factory=dict)
-    mean: Annotated[float, msgspec.Meta(description="Approximate mean of an amount.")] = 0.0
-    spread: Annotated[float, msgspec.Meta(gt=0, description="Approximate standard deviation of an amount.")] = 1.0
-    scales: Annotated[
-        dict[str, Scale],
-        msgspec.Meta(
-            description="Fixed mean and standard deviation of each column with numbers or dates (days since 1970),"
-            " as `[privacy]` needs them. Empty: they are learned."
-        ),
-    ] = msgspec.field(default_factory=dict)
-    sends_scales: Annotated[
-        bool,
-        msgspec.Meta(
-            description="Whether `scales` are sent and mixed with the model. Rules that measure the length of"
-            " models need false."
-        ),
-    ] = True
-    ridge: Annotated[
-        float,
-        msgspec.Meta(
-            ge=0,
-            le=1e3,
-            description="Above 0: a linear model whose loss has the penalty ridge/2 · ‖weights‖², as DADAO needs"
-            " it. Needs `scales` that are not sent. Larger: converges sooner, but predictions stay closer to the"
-            " middle.",
-        ),
-    ] = 0.0
+    target: Annotated[str, msgspec.Meta(min_length=1)]
+    """Column to predict."""
+    classes: tuple[str, ...] = ()
+    """The values of `target`. Empty: an amount, not a class."""
+    numbers: tuple[str, ...] = ()
+    """Columns with numbers."""
+    dates: tuple[str, ...] = ()
+    """Columns with dates."""
+    categories: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    """Columns with categories, and their names. Others count as one more."""
+    spares: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
+    """Further inputs of each column with categories, for those that are not named. A hash of its name gives a category
+    the same input on all devices."""
+    missing: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    """Further words or numbers that mean a missing value, by column: `{ age = ["999"] }`."""
+    person: str = ""
+    """Column that identifies a person. All rows of a person are trained on, or all are held out. The model does not see
+    it, and a table may lack it."""
+    hidden: tuple[Width, ...] = (64, 64)
+    """Units of each hidden layer. Empty: a linear model."""
+    with_linear: bool = False
+    """Whether a linear model learns beside the perceptron. Each counts by its loss on held-out rows, so small and large
+    tables need no other settings."""
+    embeds: bool = False
+    """Whether the perceptron gets trained vectors for ranks, categories and the parts of dates. The device then keeps
+    the best model so far. Needs `with_linear` and `quantiles`."""
+    quantiles: dict[str, tuple[Number, ...]] = msgspec.field(default_factory=dict)
+    """Rising values of each column with numbers or dates, between which `embeds` interpolates ranks. `swarm new` takes
+    rounded quantiles of the founder's rows."""
+    mean: float = 0.0
+    """Approximate mean of an amount."""
+    spread: Annotated[float, msgspec.Meta(gt=0)] = 1.0
+    """Approximate standard deviation of an amount."""
+    scales: dict[str, Scale] = msgspec.field(default_factory=dict)
+    """Fixed mean and standard deviation of each column with numbers or dates (days since 1970), as `[privacy]` needs
+    them. Empty: they are learned."""
+    sends_scales: bool = True
+    """Whether `scales` are sent and mixed with the model. Rules that measure the length of models need false."""
+    ridge: Annotated[float, msgspec.Meta(ge=0, le=1e3)] = 0.0
+    """Above 0: a linear model whose loss has the penalty ridge/2 · ‖weights‖², as DADAO needs it. Needs `scales` that
+    are not sent. Larger: converges sooner, but predictions stay closer to the middle."""
 
     @property
     def radius(self) -> float:
