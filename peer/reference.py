@@ -189,14 +189,14 @@ def file_tables(name: str, whole: type[Section], *, omit: Collection[str] = ()) 
     )
 
 
-def _section_tables(knobs: Collection[Setting], prefix: str) -> Iterable[str]:
-    if single := [setting for setting in knobs if setting.section is None and setting.item_section is None]:
+def _section_tables(settings: Collection[Setting], prefix: str) -> Iterable[str]:
+    if single := [setting for setting in settings if setting.section is None and setting.item_section is None]:
         yield from table_head("setting", "default", "meaning")
         for setting in single:
             values = f" ({takes})" if (takes := _takes(setting)) else ""
             yield table_row(f"`{setting.name}`", _default(setting) + values, setting.meaning)
         yield ""
-    for setting in knobs:
+    for setting in settings:
         inner = setting.section or setting.item_section
         if inner is not None:
             head = f"[{prefix}{setting.name}]" if setting.section else f"[[{prefix}{setting.name}]]"

@@ -151,6 +151,14 @@ def test_of_many_rounds_the_first_and_then_one_a_minute_are_written() -> None:
     assert seldom(None, "info", {"event": "link_up"})
 
 
+@pytest.mark.parametrize(("every_s", "expected"), [(0.0, 30), (3600.0, 10)])
+def test_rounds_every_s_decides_how_many_rounds_are_written(every_s, expected) -> None:
+    stream = configured(rounds_every_s=every_s)
+    for round in range(30):
+        structlog.get_logger().info("round", round=round)
+    assert len(stream.getvalue().splitlines()) == expected
+
+
 def test_a_log_file_begins_anew_when_it_has_grown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peer.logs.MAX_FILE_BYTES", 1000)
     path = tmp_path / "state" / "log"

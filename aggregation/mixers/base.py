@@ -160,7 +160,9 @@ class CoordMixer(Mixer):
     def _values(self, h: Neighbourhood, rows: slice, columns: slice, scratch: ScratchBuffer) -> Tensor:
         """Return this piece of all vectors, [M, B, C], with zeros for missing entries."""
 
-        x_BC, v, k = h.own[rows, columns], h.v.rows(rows), h.shape[1]
+        x_BC = h.own[rows, columns]
+        v = h.v.rows(rows)
+        k = h.shape[1]
         z_MBC = scratch.view(k + 1, *x_BC.shape)
         z_MBC[0] = 0.0 if self.of_differences else x_BC
         for j in range(k):
@@ -227,7 +229,9 @@ def combine(h: Neighbourhood, a_BK: Tensor, chunk_entries: int) -> Tensor:
     gaps = {k for k in slots if h.cov is not None or not bool(h.meta.ok[:, k].all())}
     checked = torch.zeros((), dtype=torch.float64, device=device)
     for rows, columns in reversed(list(pieces(h, chunk_entries))):  # the end may still be in the cache
-        x_BC, mix_BC, v = h.own[rows, columns], out_BW[rows, columns], h.v.rows(rows)
+        x_BC = h.own[rows, columns]
+        mix_BC = out_BW[rows, columns]
+        v = h.v.rows(rows)
         share_KB1 = share_BK[rows].t()[:, :, None].unbind(0)
         mix_BC.copy_(x_BC) if is_mean else mix_BC.zero_()
         for k in slots:

@@ -16,7 +16,7 @@ from msgspec import UNSET, UnsetType
 from peer.atomic import atomic_write, plain_reason
 from peer.core.admission.discovery_keys import (
     DiscoveryKey,
-    DoorKeys,
+    DiscoveryKeys,
     announced_keys,
     key_by_fingerprint,
     with_current_key,
@@ -31,26 +31,26 @@ from peer.store.record import is_intact, with_check
 from topology.text import NotTextError, text_of
 
 MAX_CARD_BYTES = 64 * 1024
-FIRST_PAUSE_S, LAST_PAUSE_S = 1.0, 600.0  # between two requests for a new door key, doubling
+FIRST_PAUSE_S, LAST_PAUSE_S = 1.0, 600.0  # between two requests for a new discovery key, doubling
 ASKED = 3  # members per request
 
 log = structlog.get_logger()
 
 
 class MembershipCard(msgspec.Struct, frozen=True, kw_only=True):
-    """The file that makes this device a member of a private swarm. Its door keys are secret, so it has mode 0600.
+    """The file that makes this device a member of a private swarm. Its discovery keys are secret, so it has mode 0600.
 
     The founder has no grants. The signatures of the grants name the swarm.
     """
 
     door_key: Digest  # the first one
     grants: Grants = ()
-    newer_keys: DoorKeys | UnsetType = UNSET  # omitted while there are none, so that older checksums stay valid
+    newer_keys: DiscoveryKeys | UnsetType = UNSET  # omitted while there are none, so that older checksums stay valid
     check: str = ""
 
     @property
-    def keys(self) -> DoorKeys:
-        """All door keys, the current one first."""
+    def keys(self) -> DiscoveryKeys:
+        """All discovery keys, the current one first."""
         newer = () if isinstance(self.newer_keys, UnsetType) else self.newer_keys
         return (*newer, DiscoveryKey(self.door_key))
 
@@ -92,12 +92,15 @@ def write_card(path: Path, card: MembershipCard) -> None:
 
 
 def derive_discovery_key(maker: Identity, at: int) -> bytes:
-    """Derive the door key that a founder creates at time `at`. A restored founder can derive the same key again."""
+    """Derive the discovery key that a founder creates at time `at`.
+
+    A restored founder can derive the same key again.
+    """
     return maker.secret_for(f"door/{at}")
 
 
 class Keyring:
-    """This device's membership card, kept up to date when founders replace the door key.
+    """This device's membership card, kept up to date when founders replace the discovery key.
 
         a founder publishes the new key's mark ─▶ `set_fingerprints` ─▶ `ask` requests the key ─▶ `take` saves the card
 
@@ -116,8 +119,8 @@ class Keyring:
         return self._card.grants
 
     @property
-    def keys(self) -> DoorKeys:
-        """All door keys, the current one first."""
+    def keys(self) -> DiscoveryKeys:
+        """All discovery keys, the current one first."""
         return self._card.keys
 
     def words(self) -> Sequence[bytes]:
@@ -133,7 +136,7 @@ class Keyring:
         self._write(msgspec.structs.replace(self._card, grants=grants))
 
     def set_fingerprints(self, marks: Mapping[int, bytes], now_s: float) -> None:
-        """Record the marks of the door keys that founders have published, by their time."""
+        """Record the marks of the discovery keys that founders have published, by their time."""
         self._fingerprints = marks
         if marks:
             self.take(

@@ -36,7 +36,7 @@ from peer.config.net_settings import DiscoverySettings
 from peer.config.swarm_file import SwarmFile, canonical
 from peer.core.admission.discovery_keys import (
     DiscoveryKey,
-    DoorKeys,
+    DiscoveryKeys,
     KeyAnnouncement,
     digest_of,
     key_fingerprint,
@@ -100,7 +100,7 @@ class AdmissionService:
         policy: AdmissionPolicy,
         documents: DocumentAccess,
         *,
-        discovery_keys: Callable[[], DoorKeys],
+        discovery_keys: Callable[[], DiscoveryKeys],
         members: Callable[[], Mapping[PeerId, PeerRecord]],
         own_grants: Callable[[], Grants],
         on_grants: Callable[[Grants], None],
@@ -286,7 +286,7 @@ class AdmissionService:
         return member_addresses(named)[:MAX_NAMED]
 
     async def tidy(self) -> None:
-        """Delete this member's obsolete statements. Replace the door key if founders made keys concurrently."""
+        """Delete this member's obsolete statements. Replace the discovery key if founders made keys concurrently."""
         own = self._statements.get(self._identity.public_key)
         if own is None:
             return
@@ -451,7 +451,7 @@ class AdmissionService:
             raise MurmurationError(f"{peer} is a founder, and {what}: only founders named before it could do that")
 
     def key_fingerprints(self) -> dict[int, bytes]:
-        """Return the marks of the founders' door keys, by their time."""
+        """Return the marks of the founders' discovery keys, by their time."""
         return {at: entry.mark for at, entry in self._key_announcements().items()}
 
     def _key_announcements(self, *, but_of: Collection[PeerId] = ()) -> dict[int, KeyAnnouncement]:
@@ -463,7 +463,10 @@ class AdmissionService:
         }
 
     def _with_new_key(self, *, against: PeerId | None = None) -> statements.Changes:
-        """Return the changes that replace the door key, if this is a founder. `against` is the device to lock out."""
+        """Return the changes that replace the discovery key, if this is a founder.
+
+        `against` is the device to lock out.
+        """
         if not self.policy.rules.is_private or self._identity.peer_id not in self.policy.founders:
             return {}
         at = max(

@@ -8,7 +8,7 @@
                "dismissed/peer id" -> at             a vote to demote
                "revision/at" -> Revision             a change of the swarm's settings, as JSON in a text
                "called/peer id" -> name              a banned device's name, because its document is deleted
-               "door/at" -> two marks                of a new door key, and of the keys that its maker knew;
+               "door/at" -> two marks                of a new discovery key, and of the keys that its maker knew;
                                                      16 characters each
                "moved/at" -> ticket                  of the swarm that succeeds this one
     allowed    peer id -> its chain of grants        base64 of MessagePack; includes the author's own chain
@@ -211,7 +211,7 @@ def vote_to_demote(peer: PeerId, at: int) -> Changes:
 
 
 def announce_key(own: Statements, entry: KeyAnnouncement, at: int) -> Changes:
-    """Announce a new door key, and delete the author's earlier ones."""
+    """Announce a new discovery key, and delete the author's earlier ones."""
     changes: Changes = {("admitted", f"{DISCOVERY_KEY}/{before}"): None for before in own.key_fingerprints}
     return changes | {("admitted", f"{DISCOVERY_KEY}/{at}"): _packed(entry)}
 

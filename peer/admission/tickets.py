@@ -1,6 +1,6 @@
-"""A device's credentials in a private swarm: its membership card, its door keys, and the tickets that it issues.
+"""A device's credentials in a private swarm: its membership card, its discovery keys, and the tickets that it issues.
 
-`peer.core.admission.grants` explains grants, door keys and invitations.
+`peer.core.admission.grants` explains grants, discovery keys and invitations.
 """
 
 from __future__ import annotations
@@ -83,9 +83,9 @@ class InvitationTerms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 def rules_of(swarm: SwarmFile) -> AdmissionRules:
     """Return the admission rules of a swarm file."""
-    knobs = swarm.membership
-    founder = public_key_of(PeerId(knobs.founder)) if knobs.founder else b""
-    return AdmissionRules(swarm_id(swarm), knobs.admission, founder, members_invite=knobs.inviters == "members")
+    settings = swarm.membership
+    founder = public_key_of(PeerId(settings.founder)) if settings.founder else b""
+    return AdmissionRules(swarm_id(swarm), settings.admission, founder, members_invite=settings.inviters == "members")
 
 
 def member_addresses(members: Mapping[PeerId, Sequence[str]]) -> tuple[MemberAddress, ...]:

@@ -2,7 +2,7 @@
 
 A setting has its type, bounds and explanation in one place:
 
-    deadline_s: Annotated[float, knob("How long ...", unit="s", ge=0.1, larger="...", smaller="...")] = 10.0
+    deadline_s: Annotated[float, setting("How long ...", unit="s", ge=0.1, larger="...", smaller="...")] = 10.0
 
 Error messages, the comments in the files from `murmuration init`, and `docs/settings.md` are made from this
 declaration. As in memberlist's config.go, each setting states the effect of a larger and of a smaller value.

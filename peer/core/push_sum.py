@@ -19,8 +19,8 @@ sender cannot know whether a silent peer has taken a share.
 Memory is bounded. The sender's numbers grow across all receivers and restarts. Each message carries `settled`, and the
 sender never uses a lower number with that receiver again. At most `window` numbers above it are in use.
 
-Durability is as in `pairing.py`. Before the shell sends messages, it saves the journal, the open shares and the state
-with all events and given shares applied, as one record.
+Durability is as in `pairs/protocol.py`. Before the shell sends messages, it saves the journal, the open shares and the
+state with all events and given shares applied, as one record.
 
 The simulator has a C version of this core, `netsim/virtual/native/pushes.c`. Both must make the same decisions.
 

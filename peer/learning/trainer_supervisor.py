@@ -156,7 +156,8 @@ class TrainerSupervisor:
 
     async def retry_until_done(self, work: Work[T]) -> T:
         """Run `work` until it succeeds, through trainer crashes and a full disk."""
-        state, save_error = self.progress.state, self.progress.save_error
+        state = self.progress.state
+        save_error = self.progress.save_error
         failures = 0
         while True:
             try:
@@ -169,7 +170,8 @@ class TrainerSupervisor:
                 log.warning("snapshot_not_saved", error=str(error))
                 await trio.sleep(DISK_RETRY.delay(failures, self._rng))
                 failures += 1
-                self.progress.state, self.progress.waiting_for = state, ""
+                self.progress.state = state
+                self.progress.waiting_for = ""
             else:
                 if failures:
                     self.progress.save_error = save_error
@@ -213,7 +215,8 @@ class TrainerSupervisor:
         self.progress.num_failures = self._num_shortages = 0
 
     def wait_state(self, waiting_for: str) -> None:
-        self.progress.state, self.progress.waiting_for = "waiting", waiting_for
+        self.progress.state = "waiting"
+        self.progress.waiting_for = waiting_for
 
     def note_saved(self, saved: SavedCheckpoint | None) -> bool:
         """Record the result of a checkpoint (None if none was due), and return whether one was written."""
@@ -223,7 +226,8 @@ class TrainerSupervisor:
         if saved.error:
             log.warning("checkpoint_not_saved", newest_round=saved.round, error=saved.error)
             return False
-        self.progress.saved_round, self.progress.saved_at = saved.round, trio.current_time() - saved.age_s
+        self.progress.saved_round = saved.round
+        self.progress.saved_at = trio.current_time() - saved.age_s
         return True
 
     async def suspend(self, until: Callable[[], Awaitable[None]]) -> bool:
@@ -247,7 +251,8 @@ class TrainerSupervisor:
 
     async def aclose(self) -> None:
         """Save and stop the trainer, unless it is handed over. This cannot be cancelled."""
-        self.progress.state, self._is_closed = "stopping", True
+        self.progress.state = "stopping"
+        self._is_closed = True
         self._break.cancel()
         # The executor has its own deadlines: it requests a stop, waits, and kills.
         with trio.CancelScope(shield=True):
@@ -263,7 +268,8 @@ class TrainerSupervisor:
             if self._unfit is not None:
                 await wait_for_correction(self._unfit.files, partial(self.wait_state, f"{CORRECTION}{self._unfit}"))
                 log.info("data_changed")
-                self._unfit, self.progress.num_failures = None, 0
+                self._unfit = None
+                self.progress.num_failures = 0
             if self._num_shortages >= MAX_TRIES:
                 self.wait_state(f"memory, for an hour or until a restart: {self.progress.last_error}")
                 await trio.sleep(MEMORY_RETRY_S)
@@ -271,7 +277,8 @@ class TrainerSupervisor:
                 delay_s = self._restart.delay(num_failures - 1, self._rng)
                 self.wait_state(f"the trainer, which starts again in {delay_s:.1f} s")
                 await trio.sleep(delay_s)
-            self.progress.state, self.progress.waiting_for = "starting", ""
+            self.progress.state = "starting"
+            self.progress.waiting_for = ""
             try:
                 opened = await self._executor.open()
             except TrainerError as error:
@@ -281,7 +288,8 @@ class TrainerSupervisor:
         if self.progress.opened is not None and opened.space != self.progress.opened.space:
             raise ConfigError("the model's layers have changed while this device was running; start it again")
         self._is_open = True
-        self.progress.opened, self.progress.accuracy = opened, opened.accuracy
+        self.progress.opened = opened
+        self.progress.accuracy = opened.accuracy
         self.progress.own_accuracy = opened.own_accuracy
         if self._has_checkpoints:  # the previous trainer may have saved when it stopped
             self.progress.saved_round = self.progress.saved_at = None

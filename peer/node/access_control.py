@@ -6,7 +6,7 @@
     discovery   uses names that reveal nothing to strangers
     newcomers   get their answer at `/murmuration/join/1` (`peer.admission.service`)
 
-An open swarm has no door key and no grants, so only bans apply. `leave` takes this device out of its swarm.
+An open swarm has no discovery key and no grants, so only bans apply. `leave` takes this device out of its swarm.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class AccessControl:
     def names(self, now_s: float, *, by_sleepers: bool = False) -> tuple[bytes, ...]:
         """Return the discovery names (32 bytes each), the current one first.
 
-        `by_sleepers` adds former names, for devices that were offline when the door key changed.
+        `by_sleepers` adds former names, for devices that were offline when the discovery key changed.
         """
         if self._keyring is None:
             return (self.policy.rules.swarm,)
@@ -155,7 +155,10 @@ class AccessControl:
     async def ask_for_keys(
         self, service: AdmissionService, node: Node, transport: Transport, on_key: Callable[[], None]
     ) -> None:
-        """Fetch new door keys from members, until cancelled. `on_key()` is called for each, as the names change."""
+        """Fetch new discovery keys from members, until cancelled.
+
+        `on_key()` is called for each, as the names change.
+        """
         if self._keyring is not None:
             swarm, rng = self.policy.rules.swarm, random.Random(f"{self._identity.peer_id}/door")
             await self._keyring.ask(transport, swarm, node.links.peers, service.now_s, on_key, rng)
@@ -209,7 +212,7 @@ def grants_shown_in(author: PublicKey, state: SharedState) -> Grants:
 async def leave(
     own: PeerId, policy: AdmissionPolicy, state: SharedState, members: Mapping[PeerId, PeerRecord]
 ) -> PeerId | None:
-    """Leave the swarm permanently: delete this device's facts, and hand its other statements to another member.
+    """Leave the swarm permanently: delete this device's figures, and hand its other statements to another member.
 
     Returns that member, or None if there is no other one. The caller must then stop the daemon.
     Raises `MurmurationError` if the device cannot leave yet.
@@ -229,7 +232,7 @@ async def leave(
         with trio.fail_after(PATIENCE_S):
             return await state.handed_over()
     except BaseException as error:
-        state.is_leaving = False  # the device stays, and publishes its facts again
+        state.is_leaving = False  # the device stays, and publishes its figures again
         if isinstance(error, trio.TooSlowError):
             raise MurmurationError(  # noqa: ASYNC104  this is our own timeout
                 "no other member can be reached; try again when one is online"

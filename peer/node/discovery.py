@@ -6,8 +6,8 @@
 
 The results are hints for the dialer (`peer.core.routing.discovery`), like the bootstrap list and the address book.
 
-A private swarm's discovery name changes with its door key (`peer.core.admission.grants`). Some members also stay
-visible under former names for a while, so each name has a separate `_Sources`.
+A private swarm's discovery name changes with its discovery key (`peer.core.admission.discovery_keys`). Some members
+also stay visible under former names for a while, so each name has a separate `_Sources`.
 
 This module also translates the settings files into the settings of the network layer.
 """

@@ -61,12 +61,12 @@ def relay_limits(peer: PeerFile) -> RelayLimits:
 
 def membership_config(swarm_id: bytes, swarm: SwarmFile) -> MembershipConfig:
     """Return the failure detector's settings. `swarm_id` is the id of the original settings, not of `swarm`."""
-    knobs = swarm.membership
+    settings = swarm.membership
     return MembershipConfig(
         swarm_id,
-        probe_interval_s=knobs.probe_interval_s,
-        probe_timeout_s=knobs.probe_timeout_s,
-        indirect_probes=knobs.indirect_probes,
-        suspicion_mult=knobs.suspicion_mult,
+        probe_interval_s=settings.probe_interval_s,
+        probe_timeout_s=settings.probe_timeout_s,
+        indirect_probes=settings.indirect_probes,
+        suspicion_mult=settings.suspicion_mult,
         max_members=swarm.limits.max_members,
     )

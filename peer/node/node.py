@@ -101,7 +101,8 @@ class Node:
         offload: Offload = trio.to_thread.run_sync,
     ) -> None:
         self.links = links
-        self.store, self.offload = store, offload
+        self.store = store
+        self.offload = offload
         links.knows = membership.is_alive
         self.server = ContentServer(
             store, self._permit, is_guest=self._is_guest, pace=pace, uplink=uplink, offload=offload
@@ -285,7 +286,8 @@ class Node:
 
     def linked_neighbours(self) -> list[PeerId]:
         """Return the neighbours that have an open link, in the graph's order."""
-        graph, own_id = self.graph, self.membership.own_id
+        graph = self.graph
+        own_id = self.membership.own_id
         near = graph.neighbours(own_id) if own_id in graph else ()
         return [peer for peer in near if self.links.is_linked(peer)]
 

@@ -1,12 +1,12 @@
-"""The facts that a daemon publishes about itself in the shared state: name, metrics, scores and newest model.
+"""The figures that a daemon publishes about itself in the shared state: name, metrics, scores and newest model.
 
-Every member stores every entry, so facts are published rarely. A member writes about once a minute, and in a large
+Every member stores every entry, so figures are published rarely. A member writes about once a minute, and in a large
 swarm less often, so that all members together write about two entries a second. For a member's current round, ask it.
 
-The facts include sums over held-out rows. Together they measure the model on a test set that no single device has:
+The figures include sums over held-out rows. Together they measure the model on a test set that no single device has:
 
     each member   evaluates the mixed model on its held-out rows ─▶ sums (such as right answers, rows) ─▶ its document
-    any device    adds up the sums in all documents ─▶ `common_figure`
+    any device    adds up the sums in all documents ─▶ `common_metric`
 
 Only the sums leave a device. A member can lie only about its own rows. They count as its model does in the mix, or at
 most `MAX_ROWS` times the median member's rows if the swarm ignores sizes. A member that publishes no sums still takes
@@ -71,7 +71,7 @@ NEWS_SPEEDUP = 16  # after news, the pause between two entries shrinks by this f
 
 
 class MemberReport(NamedTuple):
-    """This device's current facts. None means unknown."""
+    """This device's current figures. None means unknown."""
 
     round: int | None = None
     accuracy: float | None = None  # 0..1
@@ -96,7 +96,7 @@ async def publish_report(
     rng: random.Random,
     news: Callable[[], Awaitable[None]] = trio.sleep_forever,
 ) -> None:
-    """Publish this device's facts periodically, until cancelled. `news()` returns when they should not wait."""
+    """Publish this device's figures periodically, until cancelled. `news()` returns when they should not wait."""
     state.put(_fixed_report(state, name))
     with trio.move_on_after(MIN_PAUSE_S):  # publish the first model early, because new members start from it
         while report().snapshot is None:  # noqa: ASYNC110  # there is no event, and polling is cheap

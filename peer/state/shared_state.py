@@ -194,7 +194,7 @@ class SharedState:
             wall_clock.now_ms, steady_ms=lambda: int(trio.current_time() * 1000), is_set=wall_clock.is_synced
         )
         self.changed = trio.Event()  # set and replaced whenever a document changes
-        self.is_leaving = False  # this device has stopped publishing its facts
+        self.is_leaving = False  # this device has stopped publishing its figures
         self.num_statements = 0  # counts the changes that affect admission
         self._forked_authors: dict[PublicKey, None] = {}
         self._own = identity.public_key

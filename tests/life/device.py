@@ -58,7 +58,7 @@ SWARM = SwarmFile(
 class Device:
     """One start of a device; made again in the same folder it is the same one.
 
-    `version`: 0.1.0 knows neither changed settings nor newer door keys.
+    `version`: 0.1.0 knows neither changed settings nor newer discovery keys.
     """
 
     def __init__(

@@ -132,7 +132,7 @@ class SimShell(ABC, Generic[C]):
 
 
 class Peer(SimShell[C]):
-    """One peer of `protocol`; a `Party` of the wire. `life` changes with each start and stop."""
+    """One peer of `protocol`; a `WireEndpoint` of the wire. `life` changes with each start and stop."""
 
     __slots__ = ("is_online", "life", "protocol", "rng", "round")
 

@@ -76,7 +76,7 @@ class _Links(Wire):
 
 
 class _Peer:
-    """The `Party` that passes changes of links to C."""
+    """The `WireEndpoint` that passes changes of links to C."""
 
     def __init__(self, pushes: NativePushes, index: int) -> None:
         self.is_online = False

@@ -247,12 +247,12 @@ def _value_in(text: str, key: str) -> Any:
         value = text
     section, _, name = key.rpartition(".")
     table = declared_settings(SwarmFile).get(section) if section else None
-    knobs = (
+    declared = (
         declared_settings(table.section)
         if table is not None and table.section is not None
         else declared_settings(SwarmFile)
     )
-    is_component = name in knobs and knobs[name].is_component and (not section or table is not None)
+    is_component = name in declared and declared[name].is_component and (not section or table is not None)
     return {"name": value} if is_component and isinstance(value, str) else value
 
 

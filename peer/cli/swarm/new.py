@@ -387,7 +387,7 @@ def _swarm(name: str, follows: SwarmFile, admission: str, members_invite: bool, 
 
 
 def _make_card(folder: Path, swarm: SwarmFile) -> None:
-    """Make the founder's membership card with a new door key, unless the swarm is open."""
+    """Make the founder's membership card with a new discovery key, unless the swarm is open."""
 
     from peer.admission.keyring import MembershipCard, write_card
 

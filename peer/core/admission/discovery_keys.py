@@ -22,7 +22,7 @@ OLD_KEY_ANNOUNCE_S = (
 
 
 class KeyAnnouncement(NamedTuple):
-    """A founder's announcement of a new door key.
+    """A founder's announcement of a new discovery key.
 
     Two founders may ban different members during a partition. Each then gives its new key to the member that the other
     banned. `known` reveals this, and a founder who sees it creates another key.
@@ -47,7 +47,7 @@ class DiscoveryKey(msgspec.Struct, frozen=True, array_like=True):
     since_s: Count = 0
 
 
-DoorKeys = tuple[DiscoveryKey, ...]
+DiscoveryKeys = tuple[DiscoveryKey, ...]
 """The current key first, the swarm's original key last."""
 
 
@@ -56,14 +56,14 @@ def key_fingerprint(key: bytes) -> bytes:
     return hashlib.sha256(b"murmuration/door/1\0" + key).digest()[:FINGERPRINT_BYTES]
 
 
-def with_current_key(keys: DoorKeys, key: bytes, now_s: int) -> DoorKeys:
+def with_current_key(keys: DiscoveryKeys, key: bytes, now_s: int) -> DiscoveryKeys:
     """Return `keys` with `key` as the current one. The original key is always kept."""
     older = tuple(one for one in keys if one.key != key)
     newest = DiscoveryKey(key, now_s)
     return (newest, *older) if len(older) < MAX_KEYS else (newest, *older[: MAX_KEYS - 2], older[-1])
 
 
-def announced_keys(keys: DoorKeys, now_s: float, *, by_sleepers: bool) -> tuple[bytes, ...]:
+def announced_keys(keys: DiscoveryKeys, now_s: float, *, by_sleepers: bool) -> tuple[bytes, ...]:
     """Return the keys under which a member announces itself. `by_sleepers` adds older keys, for offline members."""
     older = [old.key for new, old in pairwise(keys) if old == keys[-1] or now_s < new.since_s + OLD_KEY_ANNOUNCE_S]
     return (keys[0].key, *(older if by_sleepers else ()))

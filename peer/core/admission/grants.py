@@ -1,4 +1,4 @@
-"""The data of admission to a private swarm: grants, invitations, tickets, door keys and join messages.
+"""The data of admission to a private swarm: grants, invitations, tickets, discovery keys and join messages.
 
 A member has a chain of at most `MAX_GRANTS` grants, each signed by the member before it:
 

@@ -39,7 +39,7 @@ Places = Annotated[tuple[MemberAddress, ...], msgspec.Meta(max_length=MAX_PLACES
 class JoinRequest(Message, frozen=True, tag="Knock"):
     """A request to join. `proof` is the signature of `proof_text` by the invitation's key.
 
-    Members send it without invitation and proof to get newer door keys.
+    Members send it without invitation and proof to get newer discovery keys.
     """
 
     swarm: Digest

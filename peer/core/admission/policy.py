@@ -206,7 +206,7 @@ class Statements:
     revisions: Mapping[int, Revision] = field(default_factory=dict)  # of the swarm's settings, by time
     key_fingerprints: Mapping[int, KeyAnnouncement] = field(
         default_factory=dict
-    )  # door keys, by the time of their introduction
+    )  # discovery keys, by the time of their introduction
 
 
 class AdmissionPolicy:

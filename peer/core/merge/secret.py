@@ -7,7 +7,7 @@ This is secure aggregation [Bonawitz et al. 2017] without a server. Member i sen
 Only i and j know s_ij, and these masks cancel in the sum. The remaining masks are recovered from secret shares: the
 seed b_i if model i is in the sum, and otherwise the key of all its s_ij.
 
-One member leads an attempt. It repeats each question until it is answered (`secret_merge_member.py`). The leader is not
+One member leads an attempt. It repeats each question until it is answered (`secret_member.py`). The leader is not
 trusted. If its questions stop, another member leads the next attempt.
 
     Start ─▶ Group ─▶ Boxes ─▶ Value ─▶ Open ─▶ Result

@@ -2,7 +2,7 @@
 
 Each round k orders the members by a hash. Its sample S_k is the first s live members. They train and send their models
 to A_{k+1}, the first a live members of the next order. These aggregators send the mean to S_{k+1}. Each device computes
-the orders from its local view, and finds live members by pings (`modest_view.py`). There is no clock, so a round starts
+the orders from its local view, and finds live members by pings (`view.py`). There is no clock, so a round starts
 when its first model arrives.
 
     aggregated model k ─▶ participant: train ─▶ find(k+1, a) ─▶ trained model, labelled k+1
@@ -11,7 +11,7 @@ when its first model arrives.
 
 A participant trains each round at most once, so duplicate models are harmless. A model of a later round cancels its
 training. An aggregator takes one model per sender and round. Once T_agg is over and no other participant is working,
-three models suffice, and fewer are dropped. The parts of both roles are in `modest_work.py`.
+three models suffice, and fewer are dropped. The parts of both roles are in `work.py`.
 
 In the paper, training stops if all aggregators or too many participants of a round die. These rules prevent that:
 

@@ -1,4 +1,4 @@
-"""The messages, events and states of pairwise exchanges. `pairing.py` explains the protocol.
+"""The messages, events and states of pairwise exchanges. `protocol.py` explains the protocol.
 
     Propose ->   <- Accept or Busy,   Commit -> <- Done,   <- Query,   Abort ->       all on the link stream
 

@@ -109,7 +109,8 @@ class OwedOffers:
 
     def add(self, receiver: OfferState, round: int) -> OfferState:
         self._forget(receiver.peer)
-        self.of[receiver.peer], self._since[receiver.peer] = receiver, round
+        self.of[receiver.peer] = receiver
+        self._since[receiver.peer] = round
         return receiver
 
     def expire(self, round: int) -> None:
@@ -473,7 +474,8 @@ class ExchangeCore:
         return messages
 
     def get_timer(self) -> float | None:
-        heap, deadline = self._timers.heap, self.closes_at
+        heap = self._timers.heap
+        deadline = self.closes_at
         while heap:
             due, _, timed = heap[0]
             if timed.timer == due:
@@ -574,7 +576,8 @@ class ExchangeCore:
             self._num_needed = 0 if self._is_left_out and self._linked else 1
 
     def _count_fresh(self) -> None:
-        round, linked = self.round, self._linked
+        round = self.round
+        linked = self._linked
         self._num_fresh = 0
         for peer, entry in self._inbox.entries.items():
             if entry.manifest.round >= round and peer in linked:
@@ -614,7 +617,8 @@ class ExchangeCore:
         self.events.append(RoundReady(self.round, self._next_round, slots, self._num_linked, met_quorum))
 
     def _drop_due(self) -> None:
-        due, self._inbox.due = self._inbox.due, {}
+        due = self._inbox.due
+        self._inbox.due = {}
         for peer, entry in due.items():
             self._drop(peer, entry.manifest)
 

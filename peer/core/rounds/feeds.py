@@ -63,7 +63,8 @@ class FeedInput(enum.Enum):
     LOST = enum.auto()  # the link to the author broke
 
 
-_S, _I = FeedState, FeedInput
+_S = FeedState
+_I = FeedInput
 
 TRANSITIONS: dict[tuple[FeedState, FeedInput], FeedState] = {
     (_S.IDLE, _I.OFFER): _S.QUEUED,
@@ -176,11 +177,16 @@ def _put_last(table: dict[PeerId, T], author: PeerId, value: T, max_size: int) -
 
 # Globals are faster to look up than attributes of a class.
 _IDLE, _QUEUED, _WANTED, _CHECKING, _ = FeedState
-_FAIL, _GIVE_UP, _EXPIRE = FeedInput.FAIL, FeedInput.GIVE_UP, FeedInput.EXPIRE
-_REJECT, _LOST = FeedInput.REJECT, FeedInput.LOST
+_FAIL = FeedInput.FAIL
+_GIVE_UP = FeedInput.GIVE_UP
+_EXPIRE = FeedInput.EXPIRE
+_REJECT = FeedInput.REJECT
+_LOST = FeedInput.LOST
 # These four inputs occur for every snapshot.
-_AFTER_OFFER, _AFTER_GRANT = _transitions_for(FeedInput.OFFER), _transitions_for(FeedInput.GRANT)
-_AFTER_MODEL, _AFTER_PASS = _transitions_for(FeedInput.MODEL), _transitions_for(FeedInput.PASS)
+_AFTER_OFFER = _transitions_for(FeedInput.OFFER)
+_AFTER_GRANT = _transitions_for(FeedInput.GRANT)
+_AFTER_MODEL = _transitions_for(FeedInput.MODEL)
+_AFTER_PASS = _transitions_for(FeedInput.PASS)
 
 
 class SnapshotFeeds:
@@ -267,7 +273,9 @@ class SnapshotFeeds:
         if feed is not None:
             self._leave(feed)
             if feed.apply(_LOST) is _IDLE:
-                feed.timer, feed.current, feed.attempts = None, None, 0
+                feed.timer = None
+                feed.current = None
+                feed.attempts = 0
             self.grant_requests(now)
 
     # Offers --------------------------------------------------------------------------------------------------------
@@ -283,7 +291,8 @@ class SnapshotFeeds:
         last_id = feed.last_id
         if manifest.seq > feed.offered_seq:
             self._counts.offers_received += 1
-            feed.offered_seq, feed.offered_sha256 = manifest.seq, manifest.sha256
+            feed.offered_seq = manifest.seq
+            feed.offered_sha256 = manifest.sha256
             self._take_offer(feed, manifest, now)
         elif self._is_repeated(manifest, sender, feed.offered_seq, feed.offered_sha256):
             self._take_offer(feed, manifest, now)
@@ -328,7 +337,8 @@ class SnapshotFeeds:
 
     def _take_offer(self, feed: SnapshotFeed, manifest: Manifest, now: float) -> None:
         if feed.newest is not manifest and feed.newest != manifest:
-            feed.newest, feed.newest_at = manifest, now
+            feed.newest = manifest
+            feed.newest_at = now
         if manifest.seq > feed.taken_seq:
             self._fetch_newest(feed, now)
 
@@ -357,10 +367,13 @@ class SnapshotFeeds:
     def _grant(self, feed: SnapshotFeed, now: float) -> None:
         feed.state = _AFTER_GRANT[feed.state]
         self._num_wanted += 1
-        config, wanted = self._config, feed.newest
+        config = self._config
+        wanted = feed.newest
         assert wanted is not None
         if feed.current is not wanted:
-            feed.current, feed.current_at, feed.attempts = wanted, feed.newest_at, 0
+            feed.current = wanted
+            feed.current_at = feed.newest_at
+            feed.attempts = 0
         feed.last_id += 1
         timeout_s = config.request_timeout_s + wanted.size_bytes / config.min_rate_bytes_s
         self._timers.set(feed, now + timeout_s)
@@ -456,7 +469,9 @@ class SnapshotFeeds:
         self._finish(feed, seq, now)
 
     def _finish(self, feed: SnapshotFeed, seq: int, now: float) -> None:
-        feed.timer, feed.current, feed.attempts = None, None, 0
+        feed.timer = None
+        feed.current = None
+        feed.attempts = 0
         if seq > feed.taken_seq:
             feed.taken_seq = seq
         if feed.newest is not None and feed.newest.seq > feed.taken_seq:

@@ -261,7 +261,8 @@ class SnapshotInbox:
         if not self._pinned:
             return []
         self._pinned = {}
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         return [manifest for manifest, author in waiting.items() if not self.keeps(author, manifest)]
 
 

@@ -109,7 +109,8 @@ class RoundPartners:
 
     def read_profiles(self) -> bool:
         """Pass the profiles in the shared state to the sampler. Return whether they have changed."""
-        state, sampler = self._node.state, self._sampler
+        state = self._node.state
+        sampler = self._sampler
         if not isinstance(sampler, Affinity) or state is None or state.changed is self._read_at:
             return False
         self._read_at = state.changed
@@ -117,7 +118,8 @@ class RoundPartners:
         profiles = {peer: read(*PROFILE, text) for peer, text in texts.items() if text is not None}
         if profiles == sampler.profiles:
             return False
-        sampler.profiles, self._drawn = profiles, {}
+        sampler.profiles = profiles
+        self._drawn = {}
         log.info("profiles_changed", num_known=len(profiles), num_members=len(self._members))
         return True
 
@@ -138,9 +140,14 @@ class RoundPartners:
         return self._selector.change(core, near)
 
     def _draw(self, round: int) -> Partners:
-        members, graph, own = self._node.membership.learners(), self._node.graph, self._node.membership.own_id
+        members = self._node.membership.learners()
+        graph = self._node.graph
+        own = self._node.membership.own_id
         if members != self._members or graph is not self._graph:
-            self._members, self._graph, self._drawn, self._read_at = members, graph, {}, None
+            self._members = members
+            self._graph = graph
+            self._drawn = {}
+            self._read_at = None
             self.read_profiles()
         if own not in members:
             return Partners((), ())
@@ -184,7 +191,8 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def begin_round(self) -> None:
         """Switch to the partners of this round, if they change from round to round."""
-        core, now = self.core, trio.current_time()
+        core = self.core
+        now = trio.current_time()
         if self._partners is None or core.skips_exchange:
             return
         if core.is_merging:  # the final mixing steps follow the graph, not the sampler
@@ -502,7 +510,9 @@ class StreamExchange(RoundExchange):
 
     async def _follow(self, check: CheckModel, fetched: FetchedFiles, supervisor: TrainerSupervisor) -> str | None:
         """Apply the fetched files. Return the reason to reject them, "" on success, or None for a wrong digest."""
-        peer, manifest, way = check.peer, check.manifest, fetched.way
+        peer = check.peer
+        manifest = check.manifest
+        way = fetched.way
         assert way is not None
         paths = tuple(one.path for one in fetched.held)
         base, steps = (paths[0], ()) if way.steps is None else (self._newest.get(peer), paths)

@@ -75,8 +75,10 @@ class RoundPause:
     def __init__(
         self, node: Node, supervisor: TrainerSupervisor, interval_s: float, plateau: PlateauBackoff | None
     ) -> None:
-        self._node, self._supervisor = node, supervisor
-        self._interval_s, self._plateau = interval_s, plateau
+        self._node = node
+        self._supervisor = supervisor
+        self._interval_s = interval_s
+        self._plateau = plateau
         self._seen: frozenset[str] = frozenset()  # members that have trained with this device
         self._pause_scope = trio.CancelScope()
 
@@ -107,10 +109,12 @@ class RoundPause:
         progress = self._supervisor.progress
         if self._plateau is None:
             return
-        accuracy, loss = progress.main_metric, progress.trained.loss if progress.trained is not None else None
+        accuracy = progress.main_metric
+        loss = progress.trained.loss if progress.trained is not None else None
         if self._plateau.is_private:
             has_common_test = progress.opened is not None and progress.opened.has_common_test
-            accuracy, loss = accuracy if has_common_test else None, None
+            accuracy = accuracy if has_common_test else None
+            loss = None
         self._plateau.round_ended(accuracy, loss, rounds_without)
         progress.rest_s = self._plateau.rest_s
 
@@ -271,7 +275,8 @@ class RoundLearning:
         self, exchange: RoundExchange, opened: TrainerOpened, started_at: float, nursery: trio.Nursery
     ) -> None:
         """Publish the final model, and merge it with those of all members if the protocol says so."""
-        core, is_secret = exchange.core, self._options.is_secret
+        core = exchange.core
+        is_secret = self._options.is_secret
         last_round = core.config.total_rounds * core.config.gossip_steps
         has_mean = is_secret and core.round > last_round  # it joined after the merge
         if not is_secret or has_mean:
@@ -319,7 +324,8 @@ class RoundLearning:
 
     async def _idle_until_next_merge(self, exchange: RoundExchange) -> AgreedModels:
         """Report that learning is done. Return only if the merge gets another result, which is rare."""
-        self.progress.state, self.progress.waiting_for = "done", ""
+        self.progress.state = "done"
+        self.progress.waiting_for = ""
         log.info(
             "learning_done",
             round=exchange.core.method_round,
@@ -342,12 +348,14 @@ class RoundLearning:
 
     async def _round(self, exchange: RoundExchange, isolation: IsolationDetector) -> None:
         """Run one exchange: wait, train, publish, gather, mix."""
-        progress, core = self.progress, exchange.core
+        progress = self.progress
+        core = exchange.core
         if core.has_local_steps:
             if not await self._script_end.wait(exchange):
                 await self._pause.wait(exchange)
             progress.round_began = trio.current_time()
-        progress.state, progress.waiting_for = "training", ""
+        progress.state = "training"
+        progress.waiting_for = ""
         await self._publish_profile()
         exchange.begin_round()
         exchange.report_work()
@@ -355,7 +363,8 @@ class RoundLearning:
             await self._round_without_exchange(exchange)
             return
         trained = await self._write_snapshot(requests.Train(core.round, self._weighting(core)), core.round)
-        progress.trained, progress.accuracy = trained, trained.accuracy
+        progress.trained = trained
+        progress.accuracy = trained.accuracy
         is_saved = self.supervisor.note_saved(trained.saved)
         manifest = self._hooks.sign_snapshot(trained, core.round, len(core.neighbours))
         progress.state = "gathering"
@@ -364,7 +373,8 @@ class RoundLearning:
         if is_alone and core.phase is Phase.GATHERING:
             self.supervisor.wait_state("other devices to join, and trains slowly until then")
         ready = await self._gather(exchange)
-        progress.state, progress.waiting_for = "mixing", ""
+        progress.state = "mixing"
+        progress.waiting_for = ""
         mixed = await self._mix(exchange, ready, manifest.degree)
         self._note_weights(core, ready, mixed)
         exchange.mixed()
@@ -422,7 +432,9 @@ class RoundLearning:
 
     def _note_weights(self, core: ExchangeCore, ready: RoundReady, mixed: Mixed) -> None:
         """Record which weight was due to each neighbour in this exchange, and which it got."""
-        influence, own_id, now = self.sites.influence, self._node.membership.own_id, trio.current_time()
+        influence = self.sites.influence
+        own_id = self._node.membership.own_id
+        now = trio.current_time()
         neighbours = sorted({*core.neighbours, *(slot.peer for slot in ready.slots)})
         if neighbours:
             due = self.sites.due_weights((own_id, *neighbours), self.progress.samples)
@@ -435,8 +447,10 @@ class RoundLearning:
 
     def _note_mixed(self, ready: RoundReady, mixed: Mixed) -> None:
         progress = self.progress
-        progress.ready, progress.mixed = ready, mixed
-        progress.accuracy, progress.own_accuracy = mixed.accuracy, mixed.own_accuracy
+        progress.ready = ready
+        progress.mixed = mixed
+        progress.accuracy = mixed.accuracy
+        progress.own_accuracy = mixed.own_accuracy
         progress.round_s = trio.current_time() - progress.round_began
         self.supervisor.reset_backoff()
 
@@ -468,11 +482,15 @@ class RoundLearning:
             except StoreError as error:
                 log.warning("mean_not_noted", error=str(error))
         progress = self.progress
-        progress.mixed, progress.accuracy, progress.own_accuracy = mixed, mixed.accuracy, mixed.own_accuracy
+        progress.mixed = mixed
+        progress.accuracy = mixed.accuracy
+        progress.own_accuracy = mixed.own_accuracy
 
     async def _round_without_exchange(self, exchange: RoundExchange) -> None:
         """Run a round that publishes nothing. A `Mix` request without slots does its local steps."""
-        progress, number, degree = self.progress, exchange.core.round, len(exchange.core.neighbours)
+        progress = self.progress
+        number = exchange.core.round
+        degree = len(exchange.core.neighbours)
         mix = requests.Mix(number, number + 1, degree, site=self._weighting(exchange.core))
         mixed = await self.supervisor.retry_until_done(mix)
         exchange.rest()
@@ -495,7 +513,8 @@ class RoundLearning:
         """Replace the initial model with the swarm's newest model, if `newest` finds one."""
         self.supervisor.wait_state("the swarm's newest model")
         beginning = await newest(opened, self._is_admitted)
-        self.progress.state, self.progress.waiting_for = "starting", ""
+        self.progress.state = "starting"
+        self.progress.waiting_for = ""
         if beginning is None:
             log.info("begins_with_initial_model")
             return opened

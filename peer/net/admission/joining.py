@@ -39,10 +39,13 @@ from peer.net.dialing import DialRace, wait_for_punch
 from peer.net.link import MessageReader, send_message
 from peer.net.transport import UNSUPPORTED_PROTOCOL, Transport
 
-MAX_SHARED = 4096  # peers whose door key is remembered; the oldest entry is dropped
+MAX_SHARED = 4096  # peers whose discovery key is remembered; the oldest entry is dropped
 _NONCE_BYTES = 12
 SHOWN_TO_FORMER_MEMBERS = frozenset({"banned", "invited_by_banned", "used_up"})
-"""Reasons that a peer with an older door key may learn. With any other fault, it got the key from a former member."""
+"""Reasons that a peer with an older discovery key may learn.
+
+With any other fault, it got the key from a former member.
+"""
 
 _decoder = msgspec.msgpack.Decoder(Grants)
 
@@ -53,7 +56,7 @@ def discovery_name(door_key: bytes) -> bytes:
 
 
 class _Shared(NamedTuple):
-    """The door key with which we greet a peer, and the evidence that the peer may see it."""
+    """The discovery key with which we greet a peer, and the evidence that the peer may see it."""
 
     key: bytes
     grants: Grants = ()  # from its last Hello
@@ -63,13 +66,13 @@ class _Shared(NamedTuple):
 class PrivateGreeting:
     """The greeting of a private swarm. A peer that is no member learns nothing from our Hello or from our answer.
 
-    Members receive the swarm's *door keys* (32 bytes each) with their admission. A Hello contains:
+    Members receive the swarm's *discovery keys* (32 bytes each) with their admission. A Hello contains:
 
-        swarm        HMAC-SHA256(door key, sender, receiver): meaningless to others, and valid for this pair only
-        credentials  the sender's grants, encrypted by AES-GCM with a key derived from the door key
+        swarm        HMAC-SHA256(discovery key, sender, receiver): meaningless to others, and valid for this pair only
+        credentials  the sender's grants, encrypted by AES-GCM with a key derived from the discovery key
 
-    So the swarm file is not enough to greet a member, and dialing a wrong address reveals no secret. A door key does
-    not prove membership, because a banned member still has older keys. Only the grants prove it.
+    So the swarm file is not enough to greet a member, and dialing a wrong address reveals no secret. A discovery key
+    does not prove membership, because a banned member still has older keys. Only the grants prove it.
 
     A member first greets with the current key. A remote may lack that key, because it was offline or has an older
     version. The member then falls back to the first key, which all members have. An answer uses the key of the
@@ -104,7 +107,7 @@ class PrivateGreeting:
         return Hello(word, agent=self._agent, credentials=nonce + sealed)
 
     def rejection_for(self, theirs: Hello, peer: PeerId) -> str:
-        """Return the reason to reject `peer`, or "". A peer without a door key only learns `not_a_member`."""
+        """Return the reason to reject `peer`, or "". A peer without a discovery key only learns `not_a_member`."""
         if theirs.version != PROTOCOL_VERSION:
             return "wrong_version"
         keys = self._discovery_keys()

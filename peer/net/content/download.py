@@ -407,7 +407,8 @@ class Download:
         missing = incoming.missing()
         self._have_bytes = incoming.have_bytes
         self.core = TransferCore(missing, root.chunk_bytes)
-        self._root, self._incoming = root, incoming
+        self._root = root
+        self._incoming = incoming
         self._report_progress()
         self._end_if_done()
 

@@ -100,7 +100,7 @@ async def receive_exactly(reader: MessageReader[Any], buffer: memoryview, pace: 
 class Uplink:
     """Sends the bytes of all uploads, within a total and a per-peer rate limit. 0 means no limit.
 
-    Under a limit, the uploads take turns (`peer.core.downloads`). Without one, only the stream windows slow them down.
+    Under a limit, the uploads take turns (`peer.core.uploads`). Without one, only the stream windows slow them down.
     """
 
     def __init__(self, bytes_per_s: int = 0, bytes_per_s_per_peer: int = 0) -> None:

@@ -166,7 +166,8 @@ class WorkerProcess:
                     with trio.move_on_after(_REAP_S):
                         await trio.sleep_forever()
                 except TrainerError as error:
-                    answer, self.is_lost = str(error), True
+                    answer = str(error)
+                    self.is_lost = True
             nursery.cancel_scope.cancel()
         if answer:
             return answer
@@ -223,14 +224,17 @@ class WorkerProcess:
 
     async def _next_bytes(self, patience: SilenceTimeout) -> bytes:
         """Return the next bytes from the process. Raises `TrainerError` if it hangs."""
-        began, most_s, half_s = trio.current_time(), patience.most_s, patience.silence_s / 2
+        began = trio.current_time()
+        most_s = patience.most_s
+        half_s = patience.silence_s / 2
         before: ResourceUsage | None = None
         while True:
             with trio.move_on_after(half_s):
                 data = bytes(await self._connection.receive_some(_READ_BYTES))
                 patience.note(trio.current_time() - began)
                 return data
-            work, silent_s = usage_of(self.pid), trio.current_time() - began
+            work = usage_of(self.pid)
+            silent_s = trio.current_time() - began
             if before is not None:
                 silence = f"no sign of life for {silent_s:.0f} s"
                 if not work.is_busy_since(before, half_s):
@@ -337,13 +341,15 @@ class ProcessExecutor:
                 return await self._open(self._worker, self._patience)
             await self.aclose()
         await self._end()
-        self.state, self._was_stopped = "starting", False
+        self.state = "starting"
+        self._was_stopped = False
         self.num_starts += 1
         self.output.kept.clear()
         try:
             self._worker = self._adopted() or await WorkerProcess.start(self.output, self._script)
         except TrainerError as error:
-            self.state, self.last_error = "stopped", str(error)
+            self.state = "stopped"
+            self.last_error = str(error)
             raise
         return await self._open(self._worker, self._patience_at_start)
 
@@ -421,7 +427,8 @@ class ProcessExecutor:
         raise TrainerError(self.last_error)
 
     async def _end(self) -> None:
-        worker, self._worker = self._worker, None
+        worker = self._worker
+        self._worker = None
         self.state = "stopped"
         if worker is not None:
             await worker.end()

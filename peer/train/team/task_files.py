@@ -270,7 +270,7 @@ def reads_local_data(task: ComponentSpec) -> bool:
     """
     try:
         return issubclass(tasks.piece(task.name), LocalTask)
-    except ComponentError:  # which `check_pieces` explains
+    except ComponentError:  # which `check_components` explains
         return False
 
 

@@ -114,8 +114,12 @@ class TrainerState:
         """Return to a state from `copy`. That copy must not be used again."""
         self.store = before.store.copied() if before.is_mapped else before.store
         self.restore_local(before)
-        self.round, self.steps, self.trained, self.loss = before.round, before.steps, before.trained, before.loss
-        self.mixed, self.is_alone = before.mixed, before.is_alone
+        self.round = before.round
+        self.steps = before.steps
+        self.trained = before.trained
+        self.loss = before.loss
+        self.mixed = before.mixed
+        self.is_alone = before.is_alone
 
     def restore_local(self, before: TrainerState) -> None:
         """Restore only the tensors that are not exchanged."""
@@ -237,7 +241,8 @@ class CheckpointWriter:
 
     def write_snapshot(self, content: TensorFile, state: TrainerState) -> StoredSnapshot:
         """Write a snapshot and hash its chunks. It goes to the memory folder if it fits, and to disk otherwise."""
-        origin, chunk_bytes = self._origin(state), chunk_bytes_for(content.size_bytes)
+        origin = self._origin(state)
+        chunk_bytes = chunk_bytes_for(content.size_bytes)
         with heartbeats(self._on_progress, "writing"):
             if self._in_memory is not None and content.size_bytes <= MAX_BYTES:
                 with contextlib.suppress(StoreError):
@@ -301,10 +306,12 @@ class CheckpointWriter:
             try:
                 commit()
             except Exception as error:  # an exception in a thread would be lost
-                self._error, self._begun_s = describe_error(error), -math.inf
+                self._error = describe_error(error)
+                self._begun_s = -math.inf
             else:
                 self._error, self._written_s = "", self.clock()
-                self.saved_before, self.saved = self.saved, place
+                self.saved_before = self.saved
+                self.saved = place
 
         self._thread = threading.Thread(target=write, name="checkpoint")
         self._thread.start()
@@ -318,7 +325,8 @@ class CheckpointWriter:
     def settled(self) -> SavedCheckpoint | None:
         """Wait for the last started checkpoint, and return its result once. Later calls return None."""
         self.wait()
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         return None if thread is None else self.status()
 
     def status(self) -> SavedCheckpoint:

@@ -474,7 +474,8 @@ class Trainer(Learner):
         In those versions the founder used the order in swarm.toml, and other members sorted the inputs. A mixed model
         may have either order, so the order with the lower loss on local samples wins.
         """
-        task, config = self._task, self._config
+        task = self._task
+        config = self._config
         places = task.sorted_places(config.task.params, self._space) if isinstance(task, LocalTask) else None
         if places is None or config.privacy.is_on:  # the choice depends on local data, and noise would not hide it
             return
@@ -503,7 +504,8 @@ class Trainer(Learner):
         The next local steps need a copy of the state anyway, so a thread writes that copy while they run. The copy
         lacks layers that a script trains but does not exchange. With such layers, this waits for the write.
         """
-        saved, is_over = self._checkpoints.settled(), self._is_merging(self._state.round)
+        saved = self._checkpoints.settled()
+        is_over = self._is_merging(self._state.round)
         if not self._checkpoints.is_due(self._state, is_over=is_over):
             return saved
         has_moving_layers = not self._has_own_model and any(
@@ -528,7 +530,8 @@ class Trainer(Learner):
         return 0 < config.total_rounds * config.gossip_steps <= round
 
     def _advance_to_round(self, round: int) -> None:
-        state, steps = self._state, self._config.gossip_steps
+        state = self._state
+        steps = self._config.gossip_steps
         if round != state.round:  # the trainer has crashed since the checkpoint, and the daemon has continued
             self._is_behind = round > state.round + steps
             was_trained = state.trained and round // steps == state.round // steps
@@ -612,7 +615,8 @@ class Trainer(Learner):
 
     def _step_on_device(self) -> LocalStep:
         """Return the local step. It stays on the CPU if it may need float64 and the GPU lacks that."""
-        config, step = self._config, self._method.step
+        config = self._config
+        step = self._method.step
         if self._device.type == "cpu" or not self._has_own_model:
             return step
         is_ours = step_registry.is_builtin(config.step.name) and algorithms.is_builtin(config.algorithm.name)
@@ -627,7 +631,8 @@ class Trainer(Learner):
 
         The context has new random numbers in each exchange, so that a sparse codec sends other entries each time.
         """
-        config, number = self._config, self._state.round
+        config = self._config
+        number = self._state.round
         ctx = self._ctx(number, degree=0)
         sent = self._sent(ctx)
         drawn = rows_rng(config.seed, config.swarm, [config.node], [number])

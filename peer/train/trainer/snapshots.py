@@ -202,7 +202,8 @@ class MultiChannelFormat(SnapshotFormat):
         packet = map_packet(path, part.fields, self._message.width, part.layout)
         row = torch.full((self._message.width,), torch.nan)
         for channel in part.channels:
-            span, values = self._message.spans[channel.name], packet.fields[channel.name][0]
+            span = self._message.spans[channel.name]
+            values = packet.fields[channel.name][0]
             if channel.dtype in ("bit", "sign"):
                 values = unpack_bits(values, span.stop - span.start)
             elif channel.lengths:
@@ -256,7 +257,8 @@ class CodecFormat(SnapshotFormat):
         return check_model(values[0], space)
 
     def read(self, paths: Sequence[Path], own: Tensor) -> ReceivedMessages:
-        models, arrived = [], []
+        models = []
+        arrived = []
         for path in paths:
             values, sent = self._decoded(path, own.device)
             if sent is not None:

@@ -1,4 +1,4 @@
-"""Chains of grants, tickets, door keys, and the explanations of faults."""
+"""Chains of grants, tickets, discovery keys, and the explanations of faults."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def test_the_secret_does_not_show() -> None:
     assert str(KEY.seed) not in repr(TICKET)
 
 
-# Which door keys a member keeps, and by which it can be found.
+# Which discovery keys a member keeps, and by which it can be found.
 
 FIRST = b"0" * 32
 

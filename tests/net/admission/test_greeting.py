@@ -58,7 +58,7 @@ def test_strangers_hear_one_word_whatever_they_know() -> None:
 
 
 def test_who_was_a_member_hears_why_it_is_none() -> None:
-    """It has the door key, and no grants that hold."""
+    """It has the discovery key, and no grants that hold."""
     assert greeting(FOUNDER).rejection_for(greeting(EVE).hello_to(FOUNDER.peer_id), EVE.peer_id) == "not_invited"
 
 

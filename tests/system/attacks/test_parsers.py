@@ -220,7 +220,7 @@ def statement(data: bytes) -> None:
 
 
 def hello(data: bytes) -> None:
-    """Greet somebody who has the door key and shows this."""
+    """Greet somebody who has the discovery key and shows this."""
     door = PrivateGreeting(lambda: (HASH,), A.peer_id, own_grants=tuple, rejection_reason=lambda member, grants: "")
     word, nonce = hello_token(HASH, B.peer_id, A.peer_id), b"n" * 12
     for credentials in (data, nonce + cipher_of(HASH).encrypt(nonce, data, word)):

@@ -1,4 +1,4 @@
-"""Devices that were away while a founder banned somebody know older door keys only, and no document tells of them."""
+"""Devices that were away during a ban know only older discovery keys, and no document tells of them."""
 
 from __future__ import annotations
 
