@@ -4,6 +4,7 @@ Processes as daemons are: the transport, the content store and the content proto
 request, manifest, chunks into a file, every SHA-256 checked. All of it in one run, medians of the repeats:
 
     two peers       both directions in turn, against the same bytes by other means:
+                      wss                  the same transfer in a secure WebSocket, which only the receiver dials
                       trio TLS, trio TCP   one socket, the same pieces, the same writing and hashing
                       lattica              its Python SDK (up, down: stream calls; block: by CID, hashed as by us);
                                            PYTHON = that of an environment with `pip install lattica`
@@ -13,7 +14,7 @@ request, manifest, chunks into a file, every SHA-256 checked. All of it in one r
                     four bulk transfers while all of them run
 
 Targets: two peers >= 1.5 times trio TLS and lattica in both directions; four receivers >= 0.8 of one; memory
-<= 64 MB for 1 GB; 1 kB <= 1 ms, and < 20 ms beside bulk. Prints tables and one JSON line.
+<= 64 MB for 1 GB; 1 kB <= 1 ms, and < 20 ms beside bulk; wss >= 0.6 of TCP. Prints tables and one JSON line.
 """
 
 from __future__ import annotations
@@ -31,12 +32,13 @@ from rich.table import Table
 
 from benchmarks.measuring import ForeignProcess, PeerProcess
 
-WAYS = ("murmuration", "trio TLS", "trio TCP")
+WAYS = ("murmuration", "wss", "trio TLS", "trio TCP")
 LATTICA_WAYS = ("up", "down", "block")
 WARM_UP_MB = 16
 NUM_RECEIVERS = 4
 EXCHANGES = 300
 TARGETS = {"tls": 1.5, "lattica": 1.5, "receivers": 0.8, "memory_mb": 64.0, "ask_ms": 1.0, "ask_beside_bulk_ms": 20.0}
+MIN_WEBSOCKET_SHARE = 0.6
 MODULE = "benchmarks.transfer_peer"
 
 Figures = dict[str, Any]
@@ -192,6 +194,7 @@ def verdicts(figures: Figures) -> list[tuple[str, float, str, float, bool]]:
     ours, tls = rows["murmuration"], rows["trio TLS"]
     found = [
         ("two peers, of one trio TLS socket", min(ours[d] / tls[d] for d in ("down", "up")), ">=", TARGETS["tls"]),
+        ("wss, of TCP", min(rows["wss"][d] / ours[d] for d in ("down", "up")), ">=", MIN_WEBSOCKET_SHARE),
         ("four receivers, of one", figures["receivers"]["together"] / figures["receivers"]["alone"], ">=", 0.8),
         ("1 kB on one stream, ms", figures["exchanges"]["kept_ms"], "<=", TARGETS["ask_ms"]),
         ("1 kB beside four bulk transfers, ms", figures["exchanges"]["beside_bulk_ms"], "<=", 20.0),

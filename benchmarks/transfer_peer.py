@@ -41,6 +41,9 @@ class TransferPeer:
         self._fetcher = Fetcher(self._transport, self._store)
         ContentServer(self._store, _everybody).register(self._transport)
         self._transport.set_handler(STATUS, _echo)
+        self._wss = Libp2pTransport(seed.to_bytes(32, "little"), [f"/ip4/{host}/tcp/0/tls/ws"])
+        self._wss_fetcher = Fetcher(self._wss, self._store)
+        ContentServer(self._store, _everybody).register(self._wss)
         self._other: dict[str, Any] = {}
         self._server_context = server_context(folder)
 
@@ -48,11 +51,13 @@ class TransferPeer:
         """Serve, and obey standard input until it ends."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._transport.run)
+            await nursery.start(self._wss.run)
             tcp = await nursery.start(trio.serve_tcp, self._serve_tcp, 0)
             tls = await nursery.start(trio.serve_ssl_over_tcp, self._serve_tcp, 0, self._server_context)
             ports = [listeners[0].socket.getsockname()[1] for listeners in (tcp, [tls[0].transport_listener])]
             address = self._transport.addresses()[0]
-            _say(address=address, host=self._host, tcp=ports[0], tls=ports[1], seed=self._seed)
+            wss = self._wss.addresses()[0]
+            _say(address=address, wss=wss, host=self._host, tcp=ports[0], tls=ports[1], seed=self._seed)
             async for line in trio.wrap_file(sys.stdin):
                 command = json.loads(line)
                 _say(**await getattr(self, f"_{command.pop('do')}")(**command))
@@ -93,14 +98,16 @@ class TransferPeer:
     async def _get(self, way: str, size_mb: int) -> dict[str, Any]:
         digest, sha256 = self._wanted
         destination = self._folder / "received"
+        wanted = FetchSpec(digest, size_bytes=size_mb * 1_000_000, durable=False)
         began = time.perf_counter()
         if way == "murmuration":
-            wanted = FetchSpec(digest, size_bytes=size_mb * 1_000_000, durable=False)
             await self._fetcher.fetch(wanted, [self._other_peer])
+        elif way == "wss":  # the warm-up dials, and both directions then use that connection
+            await self._wss_fetcher.fetch(wanted, [await self._wss.dial(self._other["wss"])])
         else:
             await self._get_raw(way, sha256, destination)
         time_s = time.perf_counter() - began
-        if way == "murmuration":
+        if way in ("murmuration", "wss"):
             await trio.to_thread.run_sync(self._store.remove, digest)
         else:
             destination.unlink()

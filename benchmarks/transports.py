@@ -8,6 +8,7 @@ bytes and of 1 kB, one after the other, on the same connection. No files, no has
     noise + yamux   what Murmuration uses (Libp2pTransport on /tcp)
     tls + yamux     the same muxer on TLS 1.3 records of OpenSSL (ssl.MemoryBIO); no libp2p certificate: only its speed
     quic            Libp2pTransport on /udp/quic-v1
+    wss             Libp2pTransport on /tls/ws: Noise and yamux in a WebSocket in TLS
 
 Each way in turn, `repeats` times, medians. Prints a table and one JSON line.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import ssl
 import statistics
 import sys
@@ -48,7 +50,8 @@ from peer.net.stack.tcp import TcpConnection
 from peer.net.stack.yamux import Secured, Yamux
 from peer.net.transport import Limits, Stream
 
-WAYS = ("trio TCP", "trio TLS", "noise + yamux", "tls + yamux", "quic")
+WAYS = ("trio TCP", "trio TLS", "noise + yamux", "tls + yamux", "quic", "wss")
+ADDRESS_PATTERNS = {"noise + yamux": r"/tcp/\d+/p2p/", "quic": "/quic-v1/", "wss": "/tls/ws/"}
 PIECE = 256 * 1024  # what is handed to a stream at once
 READ = 64 * 1024
 ECHOES = 500
@@ -208,7 +211,7 @@ class Peer:
 
     def __init__(self, folder: Path, seed: int) -> None:
         self._server_context = server_context(folder)
-        listen = ["/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.1/udp/0/quic-v1"]
+        listen = ["/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.1/udp/0/quic-v1", "/ip4/127.0.0.1/tcp/0/tls/ws"]
         self._transport = Libp2pTransport(seed.to_bytes(32, "big"), listen)
         self._transport.set_handler(PROTOCOL, self._serve_stream)
         self._other: dict[str, Any] = {}
@@ -262,9 +265,8 @@ class Peer:
 
     @asynccontextmanager
     async def _connect(self, way: str) -> AsyncIterator[Bytes]:
-        if way in ("noise + yamux", "quic"):
-            kind = "/quic-v1/" if way == "quic" else "/tcp/"
-            address = next(address for address in self._other["addresses"] if kind in address)
+        if way in ADDRESS_PATTERNS:
+            address = next(address for address in self._other["addresses"] if re.search(ADDRESS_PATTERNS[way], address))
             peer = await self._transport.dial(address)
             stream = await self._transport.open_stream(PeerId(peer), PROTOCOL)
             yield stream

@@ -81,7 +81,14 @@ from peer.node.discovery import Discovery, MemberView
 from peer.node.duplicate_key import until_key_is_free
 from peer.node.layouts import LayoutChecker
 from peer.node.member_search import MemberSearch
-from peer.node.net_options import link_settings, membership_config, reach_config, relay_limits, transport_limits
+from peer.node.net_options import (
+    link_settings,
+    membership_config,
+    reach_config,
+    relay_limits,
+    transport_limits,
+    websocket_config,
+)
 from peer.node.node import Node, new_membership
 from peer.notices import Notices
 from peer.runner import CurrentLearning
@@ -129,9 +136,12 @@ async def run_daemon(
         if advice := consent_needed(peer, swarm):
             log.warning("no_consent_to_code", advice=advice)
         trains = peer.train.enabled and not advice
+        new_transport = partial(
+            Libp2pTransport, identity.seed, limits=transport_limits(peer), websockets=websocket_config(peer)
+        )
         while True:
             with memory_folder(peer.store.folder) as memory:
-                transport = Libp2pTransport(identity.seed, peer.net.listen, transport_limits(peer))
+                transport = new_transport(peer.net.listen)
                 reach = Reachability(transport, reach_config(peer), random.Random(f"{identity.peer_id}/reach"))
                 transport.hop.set_limits(relay_limits(peer))
                 executor = ProcessExecutor(
@@ -143,7 +153,7 @@ async def run_daemon(
                 )
                 daemon = Daemon(peer, swarm, identity, transport, executor if trains else None, reach, memory)
                 await daemon.run()  # returns only if another device uses our key
-            await daemon.wait_for_key(partial(Libp2pTransport, identity.seed, [], transport_limits(peer)))
+            await daemon.wait_for_key(partial(new_transport, []))
 
 
 class Daemon:

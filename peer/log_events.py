@@ -120,6 +120,8 @@ _NETWORK = {
     "port_not_given_back": "The router did not confirm the end of a port forwarding. It expires by itself.",
     "relay_lost": "The connection to a relay has ended. The device looks for another one.",
     "relay_refused": "A relay has rejected this device. Others are tried.",
+    "websocket_failed": "A member cannot be reached by WebSocket. " + _RETRIED,
+    "certificate_not_renewed": "The new certificate is unusable, so the old one stays in use. Correct the files.",
     "relay_unreachable": "A relay does not answer. Others are tried.",
     "public_relay": "Members can now reach this device through a relay of the public network.",
     "public_relays_full": "No relay of the public network has a free place. The device tries again in a few minutes.",

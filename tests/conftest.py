@@ -34,6 +34,10 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and os.access(MEMORY, os.W_OK)
     if stat.f_bavail * stat.f_frsize > 4e9 and not stat.f_flag & os.ST_NOEXEC:  # containers often have 64 MB there
         os.environ["TMPDIR"] = tempfile.tempdir = str(MEMORY)
 
+# No test may send anything to this machine's proxy.
+for variable in ("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"):
+    os.environ.pop(variable, None)
+
 # Who is started in the background by a shell ignores Ctrl-C, and so would every program that tests start and interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -57,6 +57,7 @@ from peer.core.admission.revisions import DatedRevision
 from peer.core.admission.ticket import SHORT_ID, TicketError, read_ticket, ticket_text
 from peer.core.hybrid_clock import LOGICAL_BITS, unix_ms
 from peer.core.messages import Grant, Grants, PeerId, PeerRecord, PublicKey
+from peer.core.routing.addresses import websocket_of
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import Identity, peer_id_of, public_key_of, verify
 from peer.state.schema import Entries
@@ -279,9 +280,13 @@ class AdmissionService:
         return shown | {peer: record.grants for peer, record in self._members().items()}
 
     def _places(self, is_named: Callable[[PeerRecord], bool] | None = None) -> tuple[MemberAddress, ...]:
-        """Return the addresses of online members, this device first."""
-        own = self._identity.peer_id
-        members = sorted(self._members().items(), key=lambda member: member[0] != own)
+        """Return the addresses of online members: this device first, then those that work through a proxy."""
+
+        def rank(member: tuple[PeerId, PeerRecord]) -> tuple[bool, bool]:
+            peer, record = member
+            return peer != self._identity.peer_id, not any(map(websocket_of, record.addresses))
+
+        members = sorted(self._members().items(), key=rank)
         named = {peer: record.addresses for peer, record in members if is_named is None or is_named(record)}
         return member_addresses(named)[:MAX_NAMED]
 

@@ -18,7 +18,7 @@ from peer.core.admission.grants import AdmissionRules, Invitation
 from peer.core.admission.messages import MAX_PLACES, MemberAddress
 from peer.core.admission.ticket import MAX_PUBLIC_NODES, PublicEntry, Ticket
 from peer.core.messages import Grants, PeerId
-from peer.core.routing.addresses import is_circuit, split_peer
+from peer.core.routing.addresses import is_circuit, is_websocket, split_peer
 from peer.identity import Identity, public_key_of
 from peer.store.record import is_intact, with_check
 from peer.store.state_files import TICKET_BOOK_FILE
@@ -29,6 +29,7 @@ KEPT_S = 30 * DAY_S  # a ticket's note is kept this long after it expires
 MAX_VALID_S = 30 * DAY_S
 WEEK_S = 7 * DAY_S
 ADDRESSES_EACH = 2  # per member, so that the ticket fits into a QR code
+MAX_WEBSOCKET_BYTES = 200  # a circuit through a relay with a long name
 MAX_ADDRESS_BYTES = 128  # a member may publish a longer address, but that would make the ticket unreadable
 
 log = structlog.get_logger()
@@ -89,13 +90,19 @@ def rules_of(swarm: SwarmFile) -> AdmissionRules:
 
 
 def member_addresses(members: Mapping[PeerId, Sequence[str]]) -> tuple[MemberAddress, ...]:
-    """Return each member's best address and one more. That is a circuit if it has one, because a circuit works."""
+    """Return each member's best address and one more. That is a circuit if it has one, because a circuit works.
+
+    WebSockets are added to these. Older versions cannot dial them, and devices behind a proxy dial nothing else.
+    """
     places = []
     for peer, addresses in members.items():
-        ways = [way for way, _ in map(split_peer, addresses) if len(way.encode()) <= MAX_ADDRESS_BYTES]
-        if ways:
-            ways[1:] = sorted(ways[1:], key=lambda way: not is_circuit(way))
-            places.append(MemberAddress(public_key_of(peer), tuple(ways[:ADDRESSES_EACH])))
+        ways = [way for way, _ in map(split_peer, addresses)]
+        plain = [way for way in ways if not is_websocket(way) and len(way.encode()) <= MAX_ADDRESS_BYTES]
+        plain[1:] = sorted(plain[1:], key=lambda way: not is_circuit(way))
+        websockets = [way for way in ways if is_websocket(way) and len(way) <= MAX_WEBSOCKET_BYTES]
+        websockets[1:] = [way for way in websockets[1:] if is_circuit(way)]
+        if chosen := plain[:ADDRESSES_EACH] + websockets[:ADDRESSES_EACH]:
+            places.append(MemberAddress(public_key_of(peer), tuple(chosen)))
     return tuple(places[:MAX_PLACES])
 
 

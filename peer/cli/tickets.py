@@ -24,7 +24,7 @@ from peer.core.admission.grants import chain_rejection, may_invite
 from peer.core.admission.messages import MemberAddress
 from peer.core.admission.ticket import Ticket, TicketError, read_ticket, ticket_text
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import endpoint_of, is_name, scope_of
+from peer.core.routing.addresses import endpoint_of, is_name, scope_of, websocket_of
 from peer.core.routing.kademlia import ip_of
 from peer.errors import ConfigError
 from peer.identity import Identity, peer_id_of, public_key_in, public_key_of, verify
@@ -277,10 +277,10 @@ def _own_addresses(peer: PeerFile, identity: Identity) -> tuple[MemberAddress, .
     from peer.admission.tickets import member_addresses
     from peer.net.transport import expand
 
-    listening = [(address, endpoint_of(address)) for address in expand(peer.net.listen)]
-    known = [(address, endpoint) for address, endpoint in listening if endpoint is not None and endpoint.port]
-    outside = [address for address, endpoint in known if scope_of(endpoint.ip) != "loopback"]
-    addresses = [*peer.reach.announce, *(outside or [address for address, _ in known])]
+    listening = [(address, endpoint_of(address) or websocket_of(address)) for address in expand(peer.net.listen)]
+    known = [address for address, endpoint in listening if endpoint is not None and endpoint.port]
+    outside = [address for address in known if scope_of(ip_of(address) or "") != "loopback"]
+    addresses = [*peer.announced, *(outside or known)]
     if not addresses:
         raise ConfigError(
             "this device's port is not known yet, because net.listen has port 0; "

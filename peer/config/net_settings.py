@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Annotated, Literal
 
 import base58
@@ -10,6 +12,8 @@ import msgspec
 
 from peer.config.addresses import parse_address
 from peer.config.declarations import Section, setting
+from peer.core.routing.addresses import is_websocket
+from peer.core.routing.proxy import ProxyConfig, parse_proxy, without_password
 from peer.errors import ConfigError
 
 _LENGTHS = (34, 38)  # bytes of a peer id: the hash of a long key, or an Ed25519 key itself
@@ -21,6 +25,13 @@ def check_addresses(key: str, addresses: Iterable[str]) -> None:
         for peer in address.split("/p2p/")[1:]:
             if not _is_peer_id(peer.partition("/")[0]):
                 raise ConfigError(f"{key}: {address} does not end in a valid peer id; copy the whole address again")
+
+
+def _check_websockets(setting: str, addresses: Iterable[str]) -> None:
+    """Raise `ValueError` for an address that is meant as a WebSocket, but that no member could dial."""
+    for address in addresses:
+        if {"ws", "wss", "tls"} & set(address.split("/")[3:]) and not is_websocket(address):
+            raise ValueError(f"{setting}: {address} is not a WebSocket address, such as /dns4/NAME/tcp/443/tls/ws")
 
 
 def _is_peer_id(text: str) -> bool:
@@ -87,10 +98,47 @@ class NetSettings(Section, frozen=True, kw_only=True):
         tuple[Multiaddr, ...],
         setting(
             "Addresses to listen on, such as /ip4/0.0.0.0/tcp/4001 and /ip4/0.0.0.0/udp/4001/quic-v1. Port 0 takes a "
-            "free one. Other machines cannot reach 127.0.0.1.",
+            "free one. Other machines cannot reach 127.0.0.1. Members behind a proxy need a WebSocket: "
+            "/ip4/0.0.0.0/tcp/443/tls/ws, or /ip4/127.0.0.1/tcp/8080/ws behind a web server.",
             max_length=8,
         ),
     ] = ("/ip4/127.0.0.1/tcp/0",)
+    announce: Annotated[
+        tuple[Multiaddr, ...],
+        setting(
+            "Public addresses of the listeners, such as /dns4/swarm.example.org/tcp/443/tls/ws. Members and tickets "
+            "get them, together with those in reach.announce.",
+            max_length=4,
+        ),
+    ] = ()
+    proxy: Annotated[
+        str,
+        setting(
+            "HTTP proxy for WebSocket addresses that cannot be reached directly: http://HOST:PORT, with USER:PASSWORD@ "
+            "before HOST if it needs them. Empty: the variable HTTPS_PROXY."
+        ),
+    ] = ""
+    no_proxy: Annotated[
+        str,
+        setting(
+            "Names, domains, IPs and networks that are never dialed through the proxy, separated by commas. *: all. "
+            "Empty: the variable NO_PROXY."
+        ),
+    ] = ""
+    tls_certificate: Annotated[
+        Path | None,
+        setting(
+            "Certificate chain of a /tls/ws listener, in PEM format. A renewed file is used without a restart. Not "
+            "set: the device makes its own.",
+            example="fullchain.pem",
+        ),
+    ] = None
+    tls_key: Annotated[
+        Path | None,
+        setting(
+            "Key of that certificate, without a passphrase. Not set: it is in the same file.", example="privkey.pem"
+        ),
+    ] = None
     profile: Annotated[
         ProfileName,
         setting("The kind of network between the devices. It sets the defaults of the time limits below."),
@@ -205,7 +253,25 @@ class NetSettings(Section, frozen=True, kw_only=True):
         }
         return msgspec.structs.replace(PROFILES[self.profile], **chosen)
 
+    @property
+    def has_proxy_password(self) -> bool:
+        return without_password(self.proxy) != self.proxy
+
+    @property
+    def proxy_config(self) -> ProxyConfig:
+        """The proxy of this table, or else that of the environment."""
+        inherited = ProxyConfig.from_environment(os.environ)
+        return ProxyConfig(self.proxy or inherited.url, self.no_proxy or inherited.no_proxy)
+
     def __post_init__(self) -> None:
+        _check_websockets("announce", self.announce)
+        if self.proxy:
+            try:
+                parse_proxy(self.proxy)
+            except ValueError as error:
+                raise ValueError(f"proxy: {error}") from None
+        if self.tls_key is not None and self.tls_certificate is None:
+            raise ValueError("tls_key: set tls_certificate too")
         if self.metrics:
             try:
                 parse_address(self.metrics)
@@ -224,8 +290,8 @@ class ReachSettings(Section, frozen=True, kw_only=True):
     relay: Annotated[
         Literal["auto", "always", "never"],
         setting(
-            "Whether this device relays for members that cannot be reached directly. auto: while it is reachable. "
-            "always: also in an isolated LAN."
+            "Whether this device relays for members that cannot be reached directly. auto: while it is reachable, or "
+            "if it has a WebSocket address. always: also in an isolated LAN."
         ),
     ] = "auto"
     relays: Annotated[

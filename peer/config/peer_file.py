@@ -502,3 +502,8 @@ class PeerFile(Section, frozen=True, kw_only=True):
     control: ControlSettings = ControlSettings()
     log: LogSettings = LogSettings()
     attack: AttackerSettings = AttackerSettings()
+
+    @property
+    def announced(self) -> tuple[str, ...]:
+        """The addresses that the operator has set for other members to dial."""
+        return (*self.net.announce, *self.reach.announce)

@@ -24,9 +24,11 @@ from peer.config.reading import expected_values
 from peer.config.recipes import implied_by_recipe
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import toml_value
+from peer.core.routing.proxy import without_password
 from topology.text import text_of
 
 WIDTH = 100
+_COMMENTED_PASSWORD = re.compile(r"""(#.*?(?:https?://|proxy\s*=\s*["'](?!https?://))[^:\s]+):\S*@""")
 
 
 NEWER = frozenset(
@@ -133,6 +135,21 @@ def change_setting(path: Path, table: str, key: str, value: bool | int | str | l
     mode = path.stat().st_mode & 0o777
     atomic_write(path, tomlkit.dumps(document).encode())
     path.chmod(mode)
+
+
+def without_proxy_password(content: bytes) -> bytes:
+    """Return `peer.toml` without the password in `net.proxy`, and without those of proxies in comments."""
+    import tomlkit
+
+    original = text_of(content)
+    document = tomlkit.parse(original)
+    net = document.get("net", {})
+    if (url := net.get("proxy", "")) != without_password(url):
+        net["proxy"] = without_password(url)
+    text = _COMMENTED_PASSWORD.sub(r"\1@", tomlkit.dumps(document))
+    if text == original:
+        return content
+    return text.encode()
 
 
 def _with_default(text: str, table: str, key: str) -> str:

@@ -16,7 +16,9 @@ import msgspec
 from peer.config.peer_file import PeerFile
 from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import endpoint_of, scope_of
+from peer.core.routing.addresses import endpoint_of, is_websocket, scope_of
+from peer.core.routing.kademlia import ip_of
+from peer.core.routing.proxy import DialObstacle
 from peer.core.routing.reachability import ReachStatus
 from peer.errors import PACKAGES, pip_install
 from peer.status.device import CORRECTION, Finding, Level, Status
@@ -32,6 +34,7 @@ SOURCE_NAMES = {
 }
 PUBLIC = "public network"
 FAILS_AGAIN = 2
+NEED_RESTART = ("no_proxy", "excluded", "bad_proxy", "password_needed", "password_rejected")
 MIN_FREE_BYTES = 100_000_000
 MIN_FREE_FILES = 1000
 OLD_BACKUP_S = 180 * 86_400  # after half a year, few of the addresses in a backup may still work
@@ -47,6 +50,8 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     busy: tuple[str, ...] = ()  # addresses in `net.listen` that other programs use; only if no daemon runs
     answering: tuple[str, ...] = ()  # addresses in `swarm.bootstrap` that accept a TCP connection
     silent: tuple[str, ...] = ()
+    obstacle: DialObstacle | None = None  # why the addresses in `swarm.bootstrap` do not answer by WebSocket
+    are_settings_public: bool = False  # other users can read `peer.toml`
     free_bytes: int | None = None  # on the disk that holds the state
     free_files: int | None = None  # how many more files fit there
     swarm_id: str = ""  # in hex, from the current swarm file; "": not checked
@@ -71,8 +76,21 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_local(self) -> bool:
         """The daemon listens on loopback only."""
-        scopes = {scope_of(endpoint.ip) for address in self.peer.net.listen if (endpoint := endpoint_of(address))}
-        return scopes == {"loopback"}
+        scopes = {scope_of(ip) for ip in map(ip_of, self.peer.net.listen) if ip is not None}
+        is_behind_web_server = any(map(is_websocket, self.peer.announced))
+        return scopes == {"loopback"} and not is_behind_web_server and not self.reach.num_proxied
+
+    @property
+    def dial_obstacle(self) -> DialObstacle | None:
+        """Why WebSocket dials fail, if that keeps this device from members."""
+        obstacle = self.reach.obstacle or self.obstacle
+        if obstacle is None or self.is_refused or self.answering or self.reach.num_proxied:
+            return None
+        if self.status is not None and self.status.num_links and not obstacle.is_refusal:
+            return None
+        if obstacle.cause == "no_address" and not self.peer.swarm.bootstrap:
+            return None
+        return obstacle
 
     @property
     def ports(self) -> str:
@@ -155,6 +173,10 @@ def reachable(case: Evidence) -> Finding | None:
     if reach.verdict == "public":
         surely = "Few peers have tried so far, but it seems that others" if reach.is_likely else "Others"
         return Finding("reachability", "fine", f"{surely} can reach this device directly ({reach.reason}).")
+    if websockets := [address for address in (*case.peer.announced, *reach.listening) if is_websocket(address)]:
+        return Finding("reachability", "fine", f"Members behind a proxy dial this device at {websockets[0]}.")
+    if reach.num_proxied:
+        return None  # see `proxy`
     if reach.verdict == "private":
         return _private(case)
     if not case.peer.reach.autonat:
@@ -198,7 +220,7 @@ def _private(case: Evidence) -> Finding:
 
 def announced(case: Evidence) -> Finding | None:
     """Check that the addresses in `reach.announce` work."""
-    wrong = [address for address in case.peer.reach.announce if address.partition("/p2p/")[0] in case.reach.unreachable]
+    wrong = [address for address in case.peer.announced if address.partition("/p2p/")[0] in case.reach.unreachable]
     if wrong:
         says = f"reach.announce names {', '.join(wrong)}, but others cannot connect there."
         return Finding("announce", "problem", says, "Check the port forwarding in the router, or remove the address.")
@@ -208,7 +230,7 @@ def announced(case: Evidence) -> Finding | None:
 def port_mapping(case: Evidence) -> Finding | None:
     """Report whether the router forwards a port (UPnP or NAT-PMP)."""
     reach = case.reach
-    if not case.is_running or not reach.is_mapping:
+    if not case.is_running or not reach.is_mapping or reach.num_proxied:
         return None
     if reach.mapped:
         inner = [a for a in reach.mapped if (endpoint := endpoint_of(a)) and scope_of(endpoint.ip) != "public"]
@@ -238,8 +260,10 @@ def relays(case: Evidence) -> Finding | None:
         return None
     if reach.relays:
         return Finding("relays", "fine", f"Others reach this device through {_count(len(reach.relays), 'relay')}.")
-    if reach.public_network != "off":
-        return None  # see `public_network`
+    if reach.public_network != "off" or case.dial_obstacle is not None:
+        return None  # see `public_network` and `proxy`
+    if reach.is_relay and any(map(is_websocket, (*case.peer.announced, *reach.listening))):
+        return None  # members dial its WebSocket
     if reach.num_relays_known:
         says = "No known relay has accepted this device, so devices behind a router cannot reach it."
         do = "Check again in a minute. If the problem remains, name other relays in reach.relays."
@@ -256,6 +280,28 @@ def relays(case: Evidence) -> Finding | None:
         "Let a member with a public address join the swarm (any daemon relays when it can be reached), or name one in "
         "reach.relays. Without such a member, set discovery.public_network = true on all devices.",
     )
+
+
+def proxy(case: Evidence) -> Finding | None:
+    """Report the use of a proxy, or why members cannot be reached by WebSocket."""
+    if (obstacle := case.dial_obstacle) is not None:
+        is_linked = case.status is not None and case.status.num_links > 0
+        do = obstacle.advice
+        if case.status is not None and obstacle.cause in NEED_RESTART:
+            do += " The daemon reads its proxy when it starts."
+        return Finding("proxy", "note" if is_linked else "problem", obstacle.says, do)
+    if case.reach.num_proxied:
+        says = f"This device reaches {_count(case.reach.num_proxied, 'peer')} through the proxy {case.reach.proxy}."
+        return Finding("proxy", "fine", says)
+    return None
+
+
+def proxy_password(case: Evidence) -> Finding | None:
+    """Check that other users cannot read the proxy's password."""
+    if case.are_settings_public and case.peer.net.has_proxy_password:
+        says = "Other users of this machine can read the secret in net.proxy."
+        return Finding("settings", "note", says, "Run `chmod 600` on peer.toml.")
+    return None
 
 
 def public_network(case: Evidence) -> Finding | None:
@@ -297,6 +343,8 @@ def why_alone(reach: ReachStatus | None) -> str:
     reach = reach or ReachStatus()
     if reach.connecting:
         return f"connecting to {', '.join(reach.connecting)} through the public network"
+    if reach.obstacle is not None and reach.obstacle.proxy:
+        return f"{reach.obstacle.says} `murmuration doctor` shows the remedy"
     if reach.no_direct_path or reach.public_network in ("silent", "full"):
         return "the cause is below"
     if reach.public_network == "joining":
@@ -323,6 +371,8 @@ def bootstrap(case: Evidence) -> Finding | None:
         return Finding("swarm", "fine", says)
     if case.is_refused or case.reach.no_direct_path:
         return None
+    if case.dial_obstacle is not None and case.dial_obstacle.target:
+        return None  # see `proxy`
     if case.reach.public_network != "off":
         says = "No other member was found, neither at its last address nor in the public network."
         do = "Start another member. It needs discovery.public_network = true, unless it has a public address."
@@ -370,6 +420,8 @@ def paths(case: Evidence) -> Finding | None:
     if not reach.num_relayed:
         return None
     says = f"{reach.num_relayed} of {_count(total, 'connected peer')} are reached through a relay, which is slower."
+    if reach.num_proxied:
+        return Finding("paths", "fine", says)
     if not case.peer.reach.punch:
         return Finding("paths", "note", says, "Set reach.punch = true.")
     return Finding("paths", "note", says, "See reachability above: one open port on either side makes them direct.")
@@ -499,6 +551,8 @@ RULES: tuple[Rule, ...] = (
     reachable,
     announced,
     port_mapping,
+    proxy,
+    proxy_password,
     relays,
     public_network,
     direct_path,

@@ -4,8 +4,8 @@
 order that `peer.core.routing.discovery` chooses. `DialRace` dials one peer at all its addresses.
 
 While a peer is reached through a relay, its direct addresses are retried at growing intervals, because routers restart
-and devices move. While it is reached over QUIC, its TCP addresses are retried in the same way. A limited circuit gives
-no link: the dial succeeds only if a hole is punched.
+and devices move. While it is reached over QUIC or a proxy, its TCP addresses are retried in the same way. A limited
+circuit gives no link: the dial succeeds only if a hole is punched.
 
 A peer that is only wanted as an extra link is dialed after `NEWS_S`. While many peers join, the choice changes with
 each of them, and without this delay every device would link to every other. A device without links does not wait.
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import is_circuit, is_name, is_quic, split_peer
+from peer.core.routing.addresses import is_circuit, is_name, is_quic, is_websocket, split_peer
 from peer.core.routing.discovery import FALLBACK_SOURCES, NEWS_S, PERMANENT_SOURCES, Candidate, Candidates, Source
 from peer.core.routing.relaying import PUNCH_S
 from peer.core.timers import Backoff
@@ -85,6 +85,7 @@ class DialRace:
     """Dials one peer at all its addresses, by Happy Eyeballs [RFC 8305, §5]. The first connection cancels the rest.
 
     - The next attempt starts when the previous one has failed, or has run for `STAGGER_S`.
+    - WebSockets come after plain TCP, which is faster and needs no proxy.
     - QUIC starts when all TCP addresses have failed, or after `TCP_HEAD_START_S`. Its shorter handshake would otherwise
       win on every long path, but TCP transfers models faster.
     - Relays start when all direct addresses have failed, or after `HEAD_START_S`, because a circuit uses another peer's
@@ -105,6 +106,7 @@ class DialRace:
 
     async def run(self, addresses: Sequence[str]) -> bool:
         """Return True with the first connection, False when every attempt has failed."""
+        addresses = sorted(addresses, key=is_websocket)
         direct = [address for address in addresses if not is_circuit(address)]
         relayed = [address for address in addresses if is_circuit(address)]
         async with trio.open_nursery() as nursery:
@@ -384,11 +386,12 @@ class Dialer:
         """Dial the addresses that offer a better path. `Links` then moves the link."""
         if self._has_slow_path(peer):
             direct = [address for address in target.addresses if not is_circuit(address)]
-            has_quic = self._transport.path(peer) == "quic"
-            await self._race(peer, [address for address in direct if not (has_quic and is_quic(address))])
+            if self._transport.path(peer) != "relayed":
+                direct = [address for address in direct if not is_quic(address)]
+            await self._race(peer, direct)
 
     def _has_slow_path(self, peer: PeerId) -> bool:
-        return self._transport.path(peer) in ("relayed", "quic")
+        return self._transport.path(peer) in ("relayed", "quic", "proxied")
 
     async def _race(self, peer: PeerId, addresses: Sequence[str]) -> bool:
         """Dial a peer at its addresses, skipping those that end in another peer's id."""

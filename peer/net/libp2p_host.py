@@ -1,4 +1,4 @@
-"""The real `Transport`: TCP with Noise and yamux, QUIC and relays, by py-libp2p and `peer.net.stack`."""
+"""The real `Transport`: TCP with Noise and yamux, QUIC, WebSockets and relays, on top of py-libp2p."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ from peer.net.transport import (
     Traffic,
     allow_all,
 )
+from peer.net.websocket.transport import WebSocketConfig, WebSocketTransport
 
 
 class Libp2pStream:
@@ -119,7 +120,13 @@ class Libp2pTransport:
     """
 
     def __init__(
-        self, seed: bytes, listen: Sequence[str], limits: Limits | None = None, *, any_key: bool = False
+        self,
+        seed: bytes,
+        listen: Sequence[str],
+        limits: Limits | None = None,
+        websockets: WebSocketConfig | None = None,
+        *,
+        any_key: bool = False,
     ) -> None:
         quiet_loggers()
         self._listen = list(listen)
@@ -133,6 +140,7 @@ class Libp2pTransport:
         upgrader = Upgrader(noise, self._limits, any_key=any_key)
         self.swarm = BoundedSwarm(peer_id, peerstore, upgrader, self._limits, self._fault_log)
         self.host = Host(self.swarm)
+        self.websockets = WebSocketTransport(self.swarm, websockets or WebSocketConfig())
         self.peer_id = PeerId(peer_id.to_base58())
         self.traffic = Traffic()
         self.protocol_filter: ProtocolFilter = allow_all
@@ -195,7 +203,11 @@ class Libp2pTransport:
         try:
             await self.swarm.listen(*[Multiaddr(address) for address in self._listen])
         except OpenConnectionError as error:
-            do = "stop the program that uses it, or choose another port" if "in use" in str(error) else "correct it"
+            do = "correct it"
+            if "in use" in str(error):
+                do = "stop the program that uses it, or choose another port"
+            elif "denied" in str(error):
+                do = "a port below 1024 needs root, so run `murmuration service install` as root, or choose another one"
             raise UnavailableError(f"net.listen: cannot listen on {error}; {do} in peer.toml") from error
         except (MultiaddrError, ValueError) as error:
             raise ConfigError(f"net.listen: cannot listen on {error}; correct it in peer.toml") from error

@@ -2,7 +2,7 @@
 
 Two implementations of `Transport` pass the same tests (`tests/system/contract/`):
 
-- `peer.net.libp2p_host` is the real network: TCP, QUIC and relays, encrypted and multiplexed.
+- `peer.net.libp2p_host` is the real network: TCP, QUIC, WebSockets and relays, encrypted and multiplexed.
 - `tests/doubles/memory_transport.py` connects peers inside one process, for tests and virtual time.
 
 No remote can make `run()` raise. A transport frees all tasks, slots and buffers of a closed connection, and counts
@@ -117,8 +117,10 @@ async def inline(function: Callable[..., Any], *args: Any) -> Any:
     return function(*args)
 
 
-Path = Literal["limited", "relayed", "quic", "direct"]
-"""The route to a peer, worst first. "direct" is TCP. QUIC passes more routers, but is many times slower.
+Path = Literal["limited", "relayed", "quic", "proxied", "direct"]
+"""The route to a peer, worst first. "direct" is TCP, also with a WebSocket. QUIC passes more routers, but is slow.
+
+"proxied" is a WebSocket that we dialed through a proxy. The remote sees it as "direct", so both rank it above QUIC.
 
 "limited" leads through a relay that carries too few bytes for models, as public relays do. It serves only for punching.
 """

@@ -9,6 +9,7 @@ from peer.core.routing.relaying import RelayLimits
 from peer.net.link import LinkSettings
 from peer.net.nat.reachability import ReachConfig
 from peer.net.transport import Limits
+from peer.net.websocket.transport import WebSocketConfig
 
 
 def transport_limits(peer: PeerFile) -> Limits:
@@ -20,6 +21,11 @@ def transport_limits(peer: PeerFile) -> Limits:
         negotiate_s=timing.handshake_s,
         keepalive_s=timing.keepalive_s,
     )
+
+
+def websocket_config(peer: PeerFile) -> WebSocketConfig:
+    """Return the proxy and the certificate."""
+    return WebSocketConfig(peer.net.proxy_config, peer.net.tls_certificate, peer.net.tls_key, peer.announced)
 
 
 def link_settings(peer: PeerFile) -> LinkSettings:
@@ -41,7 +47,7 @@ def reach_config(peer: PeerFile) -> ReachConfig:
     return ReachConfig(
         relay=reach.relay,
         relays=reach.relays,
-        announce=reach.announce,
+        announce=peer.announced,
         maps_ports=reach.portmap,
         punches=reach.punch,
         asks_others=reach.autonat,

@@ -26,6 +26,7 @@ from rich.console import Console
 
 from peer.cli.device.service import _service_for, warn_of_service
 from peer.cli.main import exit_code_of
+from peer.config.reading import read_peer_file
 from peer.errors import ConfigError, UnavailableError
 from peer.logs import configure_logs
 from peer.store.ownership import only_one_daemon
@@ -353,6 +354,18 @@ def service_device(tmp_path: Path) -> Path:
     folder = tmp_path / "north 100 % $HOME"
     assert exit_code_of(["init", str(folder)]) == 0
     return folder
+
+
+def test_a_service_keeps_the_proxy_but_its_unit_has_no_password(
+    service_device: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("HTTPS_PROXY", "http://ada:s3cret@proxy.test:3128")
+    monkeypatch.setenv("NO_PROXY", ".clinic.test")
+    assert exit_code_of(["service", "install", "--print", str(service_device)]) == 0
+    assert "s3cret" not in "".join(capsys.readouterr())
+    net = read_peer_file(service_device / "peer.toml").net
+    assert (net.proxy, net.no_proxy) == ("http://ada:s3cret@proxy.test:3128", ".clinic.test")
+    assert (service_device / "peer.toml").stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")

@@ -60,7 +60,7 @@ async def test_a_transport_that_does_not_listen_dials(nursery):
     [
         ("/ip4/203.0.113.77/tcp/0", "203.0.113.77"),
         ("/ip4/127.0.0.1/udp/0", "only"),
-        ("/ip4/127.0.0.1/tcp/0/ws", "only"),
+        ("/ip4/127.0.0.1/tcp/0/http", "only"),
         ("nonsense", "nonsense"),
     ],
 )

@@ -25,7 +25,7 @@ from peer.config.components import COUNT_FILE, run_command
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
-from peer.config.template import change_setting
+from peer.config.template import change_setting, without_proxy_password
 from peer.errors import ConfigError
 from peer.identity import Identity, parse_key_file, seal, unseal, write_new
 from peer.train.team.task_files import task_files
@@ -70,6 +70,7 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
         for path in (newest.path, newest.path.with_suffix(".json")) if newest is not None else ():
             files[f"{STATE}{SNAPSHOTS}/{path.name}"] = path
     content = {name: path.read_bytes() for name, path in files.items() if path.is_file()}
+    content["peer.toml"] = without_proxy_password(content["peer.toml"])
     if with_model and (state / DATABASE).exists():
         content[f"{STATE}{DATABASE}"] = _copy_of(state / DATABASE)
     return content | {NOTE: note_of(time.time())}
@@ -160,6 +161,8 @@ def backup(folder: Path, file: Path, passphrase: bool, with_model: bool) -> None
         raise ConfigError(f"{file}: exists already; a backup is never overwritten") from None
     note_backup(peer.store.folder, content[NOTE])
     click.echo(f"made    {file}, {len(sealed) / 1000:,.0f} kB: {', '.join(content)}")
+    if peer.net.has_proxy_password:
+        click.echo("The backup omits the proxy's password. After `restore`, add it to net.proxy in peer.toml.")
     if not passphrase:
         click.echo(
             "Anyone who has this file can act as this device: keep it as safe as a password, or use --passphrase."

@@ -19,16 +19,17 @@ from peer.cli.device.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.cli.status_view import status_of, wrapped
 from peer.cli.terminal import PEER_FILE, echo_json, folder_argument, json_option, peer_file_in, with_commands
 from peer.config.components import needs_script
-from peer.config.peer_file import PeerFile
+from peer.config.peer_file import LogSettings, PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import swarm_id
 from peer.control.client import NoAnswerError, NoDaemonError
-from peer.core.routing.addresses import Endpoint, endpoint_of
+from peer.core.routing.addresses import Endpoint, endpoint_of, is_websocket, websocket_of
+from peer.core.routing.proxy import DialObstacle
 from peer.errors import ConfigError, MurmurationError, StoreError, need
 from peer.identity import peer_id_of, public_key_in
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.planning.checks import check_attacker, check_components
-from peer.status.device import Finding, Level
+from peer.status.device import Finding, Level, Status
 from peer.train.team.task_files import check_local_data, consent_needed
 
 CONNECT_S = 3.0
@@ -55,7 +56,13 @@ def id_in(swarm_file: Path) -> str:
 
 def held_by_others(addresses: Iterable[str]) -> tuple[str, ...]:
     """Return the listen addresses that another program is using."""
-    return tuple(address for address in addresses if (at := endpoint_of(address)) is not None and _is_busy(at))
+    return tuple(address for address in addresses if (at := _socket_of(address)) is not None and _is_busy(at))
+
+
+def _socket_of(address: str) -> Endpoint | None:
+    if websocket := websocket_of(address):
+        return Endpoint("tcp", websocket.host, websocket.port)
+    return endpoint_of(address)
 
 
 def _is_busy(endpoint: Endpoint) -> bool:
@@ -97,6 +104,40 @@ def _answers(host: str, port: int) -> bool:
     return False
 
 
+def websocket_obstacle(peer: PeerFile, status: Status | None) -> DialObstacle | None:
+    """Return why the bootstrap addresses cannot be reached by WebSocket, or None if that is not known.
+
+    The dials of a running daemon have priority, because its environment may name another proxy than this one.
+    """
+    proxy = peer.net.proxy_config
+    if status is not None and status.reach is not None:
+        if status.num_links or status.reach.obstacle:
+            return None
+        if status.reach.proxy and not any(map(is_websocket, peer.swarm.bootstrap)):
+            return DialObstacle("no_address")
+        if status.reach.proxy != proxy.name:
+            return None
+    if not proxy.url and not any(map(is_websocket, peer.swarm.bootstrap)):
+        return None
+    return _probe(peer)
+
+
+def _probe(peer: PeerFile) -> DialObstacle | None:
+    import trio
+
+    from peer.logs import configure_logs
+    from peer.net.libp2p_host import Libp2pTransport
+    from peer.node.net_options import transport_limits, websocket_config
+
+    async def probe() -> DialObstacle | None:
+        websockets = Libp2pTransport(os.urandom(32), [], transport_limits(peer), websocket_config(peer)).websockets
+        await websockets.probe(peer.swarm.bootstrap)
+        return websockets.obstacle_to(peer.swarm.bootstrap)
+
+    configure_logs(LogSettings(level="warning"))
+    return trio.run(probe)
+
+
 def why_none_starts(peer: PeerFile, folder: Path) -> str:
     """Return the error that `murmuration run` would stop with, or "" if it would start."""
     try:
@@ -120,6 +161,10 @@ def _check(peer: PeerFile, folder: Path) -> None:
     if not consent_needed(peer, swarm):
         check_local_data(peer, swarm, folder / PEER_FILE)
     own_id = peer_id_of(public_key_in(peer.identity.key))
+    if peer.net.tls_certificate is not None:
+        from peer.net.websocket.tls import GivenCertificate
+
+        GivenCertificate(peer.net.tls_certificate, peer.net.tls_key or peer.net.tls_certificate)
     state = peer.store.folder
     check_unchanged(state, swarm, peer.swarm.file)
     if owner_of(state) is not None:
@@ -189,6 +234,8 @@ def _findings_in(folder: Path) -> list[Finding]:
             busy=held_by_others(peer.net.listen) if is_stopped else (),
             answering=answering,
             silent=silent,
+            obstacle=None if answering else websocket_obstacle(peer, status),
+            are_settings_public=bool((folder / PEER_FILE).stat().st_mode & 0o044),
             **disk_room(peer.store.folder),
             swarm_id=id_in(peer.swarm.file),
             backup_age_s=backup_age_s(peer.store.folder),

@@ -190,10 +190,12 @@ def _carry_settings(old: Path, new: Path, ticket: Ticket) -> None:
     kept = {name: getattr(before, name) for name in before.__struct_fields__ if name not in OF_THE_OLD_SWARM}
     if before.data.path is not None:
         kept["data"] = msgspec.structs.replace(before.data, path=(old.absolute() / before.data.path.expanduser()))
+    net = peer_file_in(old).net  # with absolute paths
+    kept["net"] = net
     places = tuple(f"{way}/p2p/{peer_id_of(place.member)}" for place in ticket.places for way in place.addresses)
     settings = PeerFile(
         identity=IdentitySettings(name=before.identity.name),
         swarm=SwarmSettings(bootstrap=places, start_from="newest"),
         **kept,
     )
-    make_file(new / PEER_FILE, peer_toml(settings))
+    make_file(new / PEER_FILE, peer_toml(settings), is_secret=net.has_proxy_password)

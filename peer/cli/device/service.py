@@ -16,13 +16,17 @@ from typing import NamedTuple
 import click
 
 from peer.cli.run import WithScript
-from peer.cli.terminal import command_for, folder_argument, peer_file_in
+from peer.cli.terminal import PEER_FILE, command_for, folder_argument, peer_file_in
+from peer.config.net_settings import NetSettings
+from peer.config.template import change_setting
+from peer.core.routing.addresses import endpoint_of, websocket_of
+from peer.core.routing.proxy import without_password
 from peer.errors import ConfigError, MurmurationError
 from peer.quoting import excerpt, without_controls
 
 UNIT = """\
 # Made by `murmuration service install`.
-[Unit]
+{proxy}[Unit]
 Description=Murmuration: the device in {folder}
 Wants=network-online.target
 After=network-online.target
@@ -39,10 +43,12 @@ RestartSec=5
 # Exit code 2: a person must change a setting or file.
 RestartPreventExitStatus=2
 NoNewPrivileges=yes
-
+{capabilities}
 [Install]
 WantedBy={target}
 """
+
+FIRST_FREE_PORT = 1024  # lower ones need a privilege
 
 _NOT_LOADED = (3, 5, 36, 113)
 """Exit codes of `launchctl bootout` for a service that is not loaded, or that is still ending."""
@@ -79,7 +85,7 @@ def service() -> None:
 
 @service.command(cls=WithScript)
 @folder_argument
-@click.option("--print", "only_prints", is_flag=True, help="Only print the service's file.")
+@click.option("--print", "only_prints", is_flag=True, help="Print the service's file, and install nothing.")
 @click.pass_obj
 def install(script: tuple[str, ...], folder: Path, only_prints: bool) -> None:
     """Start the device in DIR (default: here) now, after each crash, and at each boot.
@@ -87,13 +93,16 @@ def install(script: tuple[str, ...], folder: Path, only_prints: bool) -> None:
     This uses systemd, or launchd on macOS. As root, it installs a system service that runs as the owner of DIR.
     Otherwise it installs a user service.
 
+    A service does not inherit HTTPS_PROXY and NO_PROXY, so they are saved in peer.toml, also with --print.
+
     `murmuration service install DIR -- python train.py` trains with a script, which runs in the current folder.
     """
     from peer.identity import read_key_file
 
     if read_key_file(peer_file_in(folder).identity.key).is_encrypted:
         raise ConfigError("the key has a passphrase; deploy/murmuration.service reads one from a file")
-    unit = _service_for(folder, _checked(script, folder))
+    unit = _service_for(folder, _checked(script, folder), peer_file_in(folder).net)
+    _keep_proxy(folder)
     if only_prints:
         click.echo(unit.content.decode(), nl=False)
         return
@@ -125,6 +134,26 @@ def warn_of_service(folder: Path) -> None:
             click.echo(f"This machine still starts the device: `{command_for('service remove', folder)}` ends that.")
 
 
+def _keep_proxy(folder: Path) -> None:
+    """Save the environment's proxy in `peer.toml`, unless that names one. The service's file is public."""
+    net = peer_file_in(folder).net
+    proxy = net.proxy_config
+    if not proxy.name:
+        if proxy.url:
+            click.echo("HTTPS_PROXY does not name an HTTP proxy, so the service does not use it.", err=True)
+        return
+    path = folder / PEER_FILE
+    before = path.stat()
+    if without_password(proxy.url) != proxy.url:
+        path.chmod(0o600)
+    for variable, key, value in (("HTTPS_PROXY", "proxy", proxy.url), ("NO_PROXY", "no_proxy", proxy.no_proxy)):
+        if value != getattr(net, key):
+            change_setting(path, "net", key, value)
+            click.echo(f"saved   {variable} as net.{key} in {path}", err=True)
+    if os.geteuid() == 0:
+        os.chown(path, before.st_uid, before.st_gid)  # the service runs as the folder's owner
+
+
 def _checked(script: Sequence[str], folder: Path) -> Sequence[str]:
     """Return the script's command as a service finds it. Raises `ConfigError` if the service could not start."""
     from peer.config.components import check_script, needs_script
@@ -143,7 +172,7 @@ def _checked(script: Sequence[str], folder: Path) -> Sequence[str]:
     return (str(Path(program).absolute()), *script[1:])  # a service has another PATH
 
 
-def _service_for(folder: Path, script: Sequence[str] = ()) -> SystemService:
+def _service_for(folder: Path, script: Sequence[str] = (), net: NetSettings | None = None) -> SystemService:
     folder = folder.resolve()
     working = Path.cwd() if script else folder
     name = f"murmuration-{re.sub(r'[^A-Za-z0-9_-]+', '-', folder.name).strip('-') or 'device'}"
@@ -155,15 +184,21 @@ def _service_for(folder: Path, script: Sequence[str] = ()) -> SystemService:
             raise ConfigError(f"{place!r}: a service cannot use this name; rename the folder")
     if odd := [word for word in script if without_controls(word) != word]:
         raise ConfigError(f"{excerpt(odd[0])}: a service cannot pass on the control characters in this argument")
-    describe = _launchd if sys.platform == "darwin" else _systemd
-    return describe(name, folder, command, working)
+    if sys.platform == "darwin":
+        return _launchd(name, folder, command, working)
+    return _systemd(name, folder, command, working, net or NetSettings())
 
 
-def _systemd(name: str, folder: Path, command: Sequence[str], working: Path) -> SystemService:
+def _systemd(name: str, folder: Path, command: Sequence[str], working: Path, net: NetSettings) -> SystemService:
     is_root = os.geteuid() == 0
     place = Path("/etc/systemd/system") if is_root else Path.home() / ".config" / "systemd" / "user"
     control = ("systemctl",) if is_root else ("systemctl", "--user")
+    listeners = [endpoint_of(address) or websocket_of(address) for address in net.listen]
+    needs_privilege = is_root and any(0 < one.port < FIRST_FREE_PORT for one in listeners if one)
+    proxy = net.proxy_config.name
     unit = UNIT.format(
+        proxy=f"# The proxy {proxy} (HTTPS_PROXY, NO_PROXY) is in [net] of peer.toml.\n" if proxy else "",
+        capabilities="AmbientCapabilities=CAP_NET_BIND_SERVICE\n" if needs_privilege else "",
         folder=_escaped(folder),
         working=_escaped(working),
         command=" ".join(map(_quoted, command)),

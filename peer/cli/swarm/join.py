@@ -38,13 +38,14 @@ from peer.config.column_map import ColumnMap, SwarmColumn, command_to_add
 from peer.config.components import needs_script, run_command
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, LogSettings, PeerFile, SwarmSettings, TrainSettings
-from peer.config.reading import read_swarm_file
+from peer.config.reading import read_swarm_file, read_toml
 from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.template import change_setting, peer_toml, swarm_toml
+from peer.config.toml_text import as_tables
 from peer.core.admission.grants import own_chain_rejection
 from peer.core.admission.messages import JoinAccepted
 from peer.core.admission.ticket import Ticket
-from peer.core.routing.addresses import is_circuit
+from peer.core.routing.addresses import is_circuit, is_websocket
 from peer.errors import ConfigError, MurmurationError, NetError
 from peer.identity import Identity, peer_id_of, verify
 from peer.quoting import escape_unprintable, excerpt
@@ -275,10 +276,10 @@ def join(
         prepare_trial(present.train.threads) if trains and not no_run else None
     )  # the passphrase is hidden by now
     own, name = None, present.identity.name
-    listen = present.net.listen if (folder / PEER_FILE).exists() else listen or listen_addresses()
+    listen = _listen_addresses(folder, present, listen)
     discovery = _discovery(ticket, present.discovery, public_network, takes_default=yes)
     is_new = new_key or not (folder / SWARM_FILE).exists()
-    admitted = functools.partial(_admitted, identity, ticket, listen, discovery, is_new=is_new)
+    admitted = functools.partial(_admitted, identity, ticket, present, listen, discovery, is_new=is_new)
     try:
         if trains:
             offered = admitted(only_looks=True)[1]
@@ -318,6 +319,15 @@ def join(
             click.echo(f"\nThis device only connects and relays. It waits for {advice}")
     else:
         run_here(folder, secret, _try_data(peer, swarm, folder, prewarmed))
+
+
+def _listen_addresses(folder: Path, present: PeerFile, given: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the addresses of an existing device or `peer.toml`, or else those for a new device."""
+    if (folder / PEER_FILE).exists():
+        is_written = "listen" in read_toml(folder / PEER_FILE, advice="").get("net", {})
+        if is_written or (folder / SWARM_FILE).exists() or present.swarm.bootstrap:
+            return present.net.listen
+    return given or listen_addresses()
 
 
 def _check_folder(folder: Path, ticket: Ticket) -> None:
@@ -387,6 +397,7 @@ def _settle_discovery(folder: Path, discovery: DiscoverySettings) -> None:
 def _admitted(
     identity: Identity,
     ticket: Ticket,
+    present: PeerFile,
     listen: tuple[str, ...],
     discovery: DiscoverySettings,
     *,
@@ -402,12 +413,15 @@ def _admitted(
 
     from peer.admission.tickets import rules_of
     from peer.net.public.joining import request_admission
+    from peer.node.net_options import websocket_config
 
     is_public = discovery.public_network and ticket.public is not None
     has_circuit = any(is_circuit(way) for place in ticket.places for way in place.addresses)
+    may_be_dialed = has_circuit or any(map(is_websocket, listen))  # by a hole punch, or from behind a proxy
     ask = functools.partial(
         request_admission,
-        listen=listen if is_public or (has_circuit and is_new) else (),  # for hole punching
+        listen=listen if is_public or (may_be_dialed and is_new) else (),
+        websockets=websocket_config(present),
         public_nodes=discovery.public_nodes if is_public else None,
         only_looks=only_looks,
         waits=is_new,
@@ -459,10 +473,22 @@ def _make_settings(
         store=store_for(swarm),
     )
     make_file(folder / PEER_FILE, peer_toml(settings))
+    if not (folder / SWARM_FILE).exists() and not peer_file_in(folder).swarm.bootstrap:
+        _complete_settings(folder, settings)
     if welcome.door_key:
         card = peer_file_in(folder).swarm.card
         write_card(card, card_of(welcome))
         click.echo(f"made    {relative_path(card)}")
+
+
+def _complete_settings(folder: Path, settings: PeerFile) -> None:
+    """Add `settings` to a `peer.toml` that the user wrote before joining, for example to name a proxy."""
+    written = read_toml(folder / PEER_FILE, advice="")
+    defaults = as_tables(PeerFile())
+    for table, values in as_tables(settings).items():
+        for key, value in values.items():
+            if value != defaults[table].get(key) and key not in written.get(table, {}):
+                change_setting(folder / PEER_FILE, table, key, value)
 
 
 def _check_files(folder: Path, swarm: SwarmFile) -> None:

@@ -6,10 +6,12 @@ Keys are free but addresses are not, so limits apply per *place* (`address_group
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections import Counter
 from collections.abc import Hashable, Mapping
 from functools import lru_cache
 from typing import Literal, NamedTuple, TypeVar
+from urllib.parse import quote, unquote
 
 Net = Literal["tcp", "udp"]
 Scope = Literal["loopback", "link_local", "private", "public", "unusable"]
@@ -51,7 +53,7 @@ class Endpoint(NamedTuple):
 def endpoint_of(address: str) -> Endpoint | None:
     """Parse `/ip4|ip6/<ip>/tcp/<port>` or `/ip4|ip6/<ip>/udp/<port>/quic-v1`, with an optional `/p2p/<id>`.
 
-    Return None for anything else, such as DNS names and circuits.
+    Return None for anything else, such as DNS names, WebSockets and circuits.
     """
     parts = address.split("/")[1:]
     if len(parts) >= 2 and parts[-2] == "p2p":
@@ -69,6 +71,39 @@ def endpoint_of(address: str) -> Endpoint | None:
     if not is_port or kind != f"ip{parsed.version}":
         return None
     return Endpoint("tcp" if parts[2] == "tcp" else "udp", str(parsed), int(port))
+
+
+class WebSocketAddress(NamedTuple):
+    """The parts of a WebSocket's multiaddr. `server_name` is the host's name in TLS and HTTP."""
+
+    host: str  # a name or an IP
+    port: int
+    is_secure: bool
+    server_name: str
+    path: str
+
+
+_NAME = r"[\w-]{1,63}(?:\.[\w-]{1,63})*\.?"
+_WEBSOCKET = re.compile(
+    rf"/(?:(?:ip4|dns[46]?)/(?P<name>{_NAME})|ip6/(?P<ip6>[0-9A-Fa-f:.]+))/tcp/(?P<port>\d{{1,5}})"
+    rf"/(?:ws|(?P<secure>wss|tls/ws|tls/sni/(?P<sni>{_NAME})/ws))"
+    r"(?:/http-path/(?P<path>[\w.~%-]+))?(?:/p2p/\w+)?",
+    re.ASCII,
+)
+
+
+@lru_cache(maxsize=MAX_REMEMBERED)
+def websocket_of(address: str) -> WebSocketAddress | None:
+    """Parse `/ip4|ip6|dns*/<host>/tcp/<port>[/tls[/sni/<name>]]/ws[/http-path/<path>]`, with an optional `/p2p/<id>`.
+
+    `/wss` is the older form of `/tls/ws`. Return None for anything else. The result is safe to use in HTTP headers.
+    """
+    found = _WEBSOCKET.fullmatch(address)
+    if found is None or int(found["port"]) > 65_535:
+        return None
+    host = found["name"] or found["ip6"]
+    path = "/" + quote(unquote(found["path"] or "").lstrip("/"))
+    return WebSocketAddress(host, int(found["port"]), bool(found["secure"]), found["sni"] or host, path)
 
 
 @lru_cache(maxsize=MAX_REMEMBERED)
@@ -142,6 +177,16 @@ def split_peer(address: str) -> tuple[str, str | None]:
 def is_quic(address: str) -> bool:
     """Return whether the address is dialed over QUIC."""
     return "/quic-v1" in address
+
+
+def is_websocket(address: str) -> bool:
+    """Return whether the address, or the relay in it, is dialed by WebSocket."""
+    return websocket_of(first_hop(address)) is not None
+
+
+def first_hop(address: str) -> str:
+    """Return the part of an address that is dialed directly: all before the first peer id."""
+    return address.partition("/p2p/")[0]
 
 
 def is_name(address: str) -> bool:

@@ -17,7 +17,8 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from peer.core.messages import MAX_ADDRESSES, PeerId
-from peer.core.routing.addresses import Endpoint, Net, endpoint_of, scope_of, subnet_of
+from peer.core.routing.addresses import Endpoint, Net, endpoint_of, scope_of, subnet_of, websocket_of
+from peer.core.routing.proxy import DialObstacle
 
 MAX_OF_ONE_NETWORK = 2  # two votes can reveal a symmetric NAT, but cannot outvote other networks
 
@@ -392,6 +393,7 @@ class ReachInputs:
     public: tuple[str, ...] = ()  # by dial-back
     private: tuple[str, ...] = ()
     circuits: tuple[str, ...] = ()  # with the local peer id
+    uses_proxy: bool = False  # a member was reached only through the proxy
 
 
 @dataclass(frozen=True)
@@ -409,11 +411,11 @@ class ReachPlan:
 
 def candidates(known: ReachInputs) -> list[str]:
     """Return the addresses to test by dial-back, most likely first."""
-    found = [address for address in known.announced if endpoint_of(address) is not None]
+    found = list(known.announced)
     found += [endpoint.address for endpoint in known.forwarded if scope_of(endpoint.ip) == "public"]
     found += [address for address in known.listening if _scope(address) == "public"]
     found += [mapped.endpoint.address for mapped in _trusted(known)]
-    return list(dict.fromkeys(found))
+    return [address for address in dict.fromkeys(found) if endpoint_of(address) is not None]
 
 
 def plan_reachability(known: ReachInputs, *, relay: RelayMode) -> ReachPlan:
@@ -441,16 +443,18 @@ def plan_reachability(known: ReachInputs, *, relay: RelayMode) -> ReachPlan:
     own_ips = {endpoint.ip for address in known.listening if (endpoint := endpoint_of(address)) is not None}
     is_behind_nat = any(mapped.endpoint.ip not in own_ips for mapped in known.seen) or known.nat == "symmetric"
     has_no_listener_outside = bool(known.listening) and is_local_only and not known.announced
-    wants_relays = judgement.verdict != "public" and not has_no_listener_outside
+    wants_relays = judgement.verdict != "public" and (known.uses_proxy or not has_no_listener_outside)
     circuits = known.circuits[:MAX_CIRCUITS] if wants_relays else ()
+    punchable = dict.fromkeys([*outer, *by_scope["public"], *by_scope["private"], *by_scope["loopback"]])
+    has_websocket = any(websocket_of(address) for address in (*known.announced, *known.listening))
     return ReachPlan(
         judgement=judgement,
         direct=tuple(dict.fromkeys(order))[: MAX_ADDRESSES - len(circuits)],
         circuits=circuits,
-        for_punching=tuple(dict.fromkeys([*outer, *by_scope["public"], *by_scope["private"], *by_scope["loopback"]])),
+        for_punching=tuple(address for address in punchable if not websocket_of(address)),
         is_behind_nat=is_behind_nat,
         wants_relays=wants_relays,
-        serves=_serves(judgement.verdict, bool(by_scope["public"]), relay),
+        serves=_serves(judgement.verdict, bool(by_scope["public"]), has_websocket, relay),
     )
 
 
@@ -463,6 +467,8 @@ def _reach_verdict(known: ReachInputs) -> ReachVerdict:
     """Return the verdict of the dial-backs, or infer one if they have none."""
     if known.asked.verdict != "unknown":
         return known.asked
+    if known.uses_proxy:
+        return ReachVerdict("private", "this device connects through a proxy", True)
     if known.nat == "symmetric" and not known.public:
         return ReachVerdict("private", "the router gives every connection a different port (symmetric NAT)", True)
     if not known.listening and not known.announced:
@@ -472,11 +478,14 @@ def _reach_verdict(known: ReachInputs) -> ReachVerdict:
     return known.asked
 
 
-def _serves(verdict: Verdict, has_public_interface: bool, relay: RelayMode) -> bool:
-    """Return whether to act as a relay. A device with a public interface may start before any dial-back."""
+def _serves(verdict: Verdict, has_public_interface: bool, has_websocket: bool, relay: RelayMode) -> bool:
+    """Return whether to act as a relay. A device with a public interface may start before any dial-back.
+
+    Dial-backs do not test WebSockets. The operator opens one for members that need a relay, so that is enough.
+    """
     if relay != "auto":
         return relay == "always"
-    return verdict == "public" or (verdict == "unknown" and has_public_interface)
+    return has_websocket or verdict == "public" or (verdict == "unknown" and has_public_interface)
 
 
 def addresses(now: ReachPlan, own_id: str) -> Sequence[str]:
@@ -485,6 +494,8 @@ def addresses(now: ReachPlan, own_id: str) -> Sequence[str]:
 
 
 def _scope(address: str) -> str:
+    if websocket := websocket_of(address):
+        return scope_of(websocket.host)
     endpoint = endpoint_of(address)
     return "unusable" if endpoint is None else scope_of(endpoint.ip)
 
@@ -523,6 +534,9 @@ class ReachStatus(msgspec.Struct, frozen=True, kw_only=True):
     num_dial_backs: int = 0  # requested by other peers
     num_direct: int = 0  # connected peers, by path
     num_relayed: int = 0
+    proxy: str = ""  # HOST:PORT, if one is set
+    num_proxied: int = 0  # connected peers that were dialed through the proxy
+    obstacle: DialObstacle | None = None  # why the latest WebSocket dials have failed
     public_network: PublicState = "off"
     connecting: tuple[str, ...] = ()  # names of members that are being dialed through the public network
     no_direct_path: tuple[str, ...] = ()  # names of members that only a limited relay leads to

@@ -7,7 +7,7 @@ import math
 import os
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -31,6 +31,7 @@ from peer.core.admission.rejections import RAISE_LIMIT, REJECTION_REASONS, SWARM
 from peer.core.admission.ticket import Ticket
 from peer.core.messages import NOT_A_MEMBER, PROTOCOL_VERSION, Grants, Hello, PeerId
 from peer.core.routing.addresses import endpoint_of, is_circuit
+from peer.core.routing.proxy import DialObstacle
 from peer.errors import FramingError, JoinRejectedError, NetError
 from peer.identity import Identity, peer_id_of, public_key_of
 from peer.net.admission.serving import FILE_PACE, JOIN_PROTOCOL
@@ -201,13 +202,14 @@ async def ask_to_join(
     on_progress: Callable[[str], None],
     *,
     only_looks: bool = False,
-    waits: bool = True,
+    patience_s: float = STARTING_S,
+    obstacle_to: Callable[[Iterable[str]], DialObstacle | None] = lambda _: None,
 ) -> Admitted:
     """Contact members one after another, and return the answer of the first that admits us. The transport must run.
 
     `on_progress` receives a line for each attempt. `only_looks` fetches the swarm's settings without using the ticket.
-    Members of version 0.2.0 and older use the ticket anyway, but the same `identity` can still join with it. `waits`
-    retries unreachable members for `STARTING_S`.
+    Members of version 0.2.0 and older use the ticket anyway, but the same `identity` can still join with it. Members
+    that are unreachable are retried for `patience_s`, unless `obstacle_to` their addresses is a proxy's refusal.
 
     Raises `JoinRejectedError` with the reason in plain words, or `NetError` if no member is reachable.
     """
@@ -215,6 +217,7 @@ async def ask_to_join(
     places, asked = deque(sorted(ticket.places, key=lambda place: any(map(is_circuit, place.addresses)))), set[PeerId]()
     busy, unreachable = list[MemberAddress](), list[MemberAddress]()
     refusal, is_other_version, is_strict = "", False, False
+    addresses = [address for place in ticket.places for address in place.addresses]
     began = trio.current_time()
     while places and len(asked) < MAX_ASKED:
         place = places.popleft()
@@ -240,10 +243,11 @@ async def ask_to_join(
                     unreachable.append(place)
                 case "no direct path":
                     is_strict = True
-        is_worth_waiting = waits and refusal in ("", "not_here")
-        again, patience_s = (busy, BUSY_S) if busy else (unreachable, STARTING_S if is_worth_waiting else 0.0)
-        if not places and again and trio.current_time() < began + patience_s:
-            on_progress(f"no answer yet; trying for up to {patience_s:g} s")
+        obstacle = obstacle_to(addresses)
+        is_worth_waiting = refusal in ("", "not_here") and not (obstacle and obstacle.is_refusal)
+        again, limit_s = (busy, BUSY_S) if busy else (unreachable, patience_s if is_worth_waiting else 0.0)
+        if not places and again and trio.current_time() < began + limit_s:
+            on_progress(f"no answer yet; trying for up to {limit_s:g} s")
             await trio.sleep(random.uniform(*BUSY_PAUSE_S) if busy else STARTING_PAUSE_S)
             asked.difference_update(peer_id_of(place.member) for place in again)
             places.extend(again)
@@ -260,7 +264,7 @@ async def ask_to_join(
         raise NetError("the members reject this version; install the same version of Murmuration as theirs")
     if busy:
         raise NetError("the members do not answer in time; try again in a minute")
-    raise NetError(_unreachable_message(len(asked), ticket.places))
+    raise NetError(_unreachable_message(len(asked), addresses, obstacle_to(addresses)))
 
 
 async def ask_again(transport: Transport, member: PeerId, swarm: bytes) -> JoinAccepted | None:
@@ -377,12 +381,16 @@ def _full_message(limit: int) -> str:
     )
 
 
-def _unreachable_message(num_asked: int, places: Sequence[MemberAddress]) -> str:
+def _unreachable_message(num_asked: int, addresses: Sequence[str], obstacle: DialObstacle | None) -> str:
     """Return the message for members that do not answer. It has the addresses that a firewall must allow."""
     if not num_asked:
         return "the ticket names no member to contact; ask for one that was made while a daemon was running"
-    endpoints = filter(None, (endpoint_of(address) for place in places for address in place.addresses))
-    named = list(dict.fromkeys(f"{endpoint.ip} port {endpoint.port}" for endpoint in endpoints))
+    named = list(dict.fromkeys(f"{at.ip} port {at.port}" for at in map(endpoint_of, addresses) if at))
     at = f" at {', '.join(named[:MAX_NAMED])}" if named else ""
     who = "the member" if num_asked == 1 else f"the {num_asked} members"
-    return f"{who}{at} cannot be reached. Is the daemon running there, and does the firewall allow the connection?"
+    if obstacle is not None and obstacle.target:
+        return f"{who} cannot be reached. {obstacle.says} {obstacle.advice}"
+    message = f"{who}{at} cannot be reached. Is the daemon running there, and does the firewall allow the connection?"
+    if obstacle is not None:
+        message += f" {obstacle.says} {obstacle.advice}"
+    return message

@@ -232,7 +232,7 @@ class AutonatServer:
             connection.strike("bad_message", protocol=AUTONAT)
             return
         peer_id = connection.muxed_conn.peer_id
-        if connection.is_relayed or remote is None:
+        if connection.is_relayed or connection.is_websocket or remote is None:
             answer = _response(Message.E_DIAL_REFUSED, "this connection does not show where you are")
         elif request.type != Message.DIAL or request.dial.peer.id != peer_id.to_bytes():
             answer = _response(Message.E_BAD_REQUEST, "not a request for yourself")

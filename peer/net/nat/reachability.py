@@ -21,7 +21,7 @@ from libp2p.identity.identify.pb.identify_pb2 import Identify
 from libp2p.peer.id import ID
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import Endpoint, Net, endpoint_of, scope_of, split_peer
+from peer.core.routing.addresses import Endpoint, Net, endpoint_of, scope_of, split_peer, websocket_of
 from peer.core.routing.reachability import (
     DialBackConfig,
     DialBackProbe,
@@ -45,7 +45,7 @@ from peer.net.nat.punch import HolePuncher
 from peer.net.stack.circuits import WANT
 from peer.net.stack.connection import Connection
 from peer.net.stack.host import Host, endpoint_in
-from peer.net.transport import UNSPECIFIED, own_ips
+from peer.net.transport import UNSPECIFIED, expand, own_ips
 
 
 class Listening:
@@ -73,6 +73,12 @@ class Listening:
             found += [endpoint._replace(ip=ip) for ip in ips]
         return list(dict.fromkeys(found))
 
+    def addresses(self) -> tuple[str, ...]:
+        """Return the addresses of `endpoints`, and those of the WebSocket listeners."""
+        bound = map(str, self._host.get_transport_addrs())
+        websockets = expand(address for address in bound if websocket_of(address))
+        return (*(endpoint.address for endpoint in self.endpoints()), *websockets)
+
     def has_quic(self) -> bool:
         """Return whether a QUIC socket listens on more than loopback."""
         return any(endpoint.net == "udp" and scope_of(endpoint.ip) != "loopback" for endpoint in self.endpoints())
@@ -93,7 +99,7 @@ POLL_S = 2.0  # a new DHCP lease is noticed within this time
 LOOK_S = 30.0
 SETTLE_S = 0.05  # inputs arrive in bursts, which are handled together
 GRACE_S = 1.0  # a peer that seems public waits this long for its first dial-back before it reserves at relays
-MAX_CANDIDATES = 16  # relay addresses
+MAX_CANDIDATES = 24  # relay addresses
 ADDRESSES_PER_RELAY = 2  # relays publish their most reliable address first
 
 log = structlog.get_logger()
@@ -180,7 +186,7 @@ class Reachability:
             address
             for peer, published in sorted(relays.items())
             if peer != self.transport.peer_id
-            for address in [address for address in published if endpoint_of(address) is not None][:ADDRESSES_PER_RELAY]
+            for address in _relay_addresses(published)
         )
         if known != self._known_relays:
             self._known_relays = known
@@ -242,6 +248,9 @@ class Reachability:
 
     def _identified(self, connection: Connection, message: Identify) -> None:
         remote = connection.muxed_conn.get_remote_address()
+        if connection.is_websocket:  # a proxy or a web server may be in between, so it shows nothing about our ports
+            self._wake()
+            return
         if connection.is_relayed or remote is None:
             return
         peer, ip = PeerId(connection.muxed_conn.peer_id.to_base58()), remote[0]
@@ -282,7 +291,7 @@ class Reachability:
         judged = {address: self.dial_backs.classify(address).verdict for address in self.dial_backs.addresses}
         return ReachInputs(
             announced=tuple(split_peer(address)[0] for address in self.config.announce),
-            listening=tuple(endpoint.address for endpoint in self.listening.endpoints()),
+            listening=self.listening.addresses(),
             forwarded=tuple(mapping.endpoint for mapping in self.mapper.mappings),
             seen=tuple(self.observed.mapped(now)),
             nat=self.observed.nat_kind(self.listening.ips, now),
@@ -290,6 +299,7 @@ class Reachability:
             public=tuple(address for address, verdict in judged.items() if verdict == "public"),
             private=tuple(address for address, verdict in judged.items() if verdict == "private"),
             circuits=tuple(self.transport.reservations.addresses()),
+            uses_proxy=self.transport.websockets.uses_proxy,
         )
 
     def _look(self) -> None:
@@ -337,6 +347,13 @@ class Reachability:
         self._wake()
 
 
+def _relay_addresses(published: Sequence[str]) -> list[str]:
+    """Return the addresses at which a relay is dialed: its best ones, and its best WebSocket."""
+    plain = [address for address in published if endpoint_of(address)]
+    websockets = [address for address in published if websocket_of(address)]
+    return plain[:ADDRESSES_PER_RELAY] + websockets[:1]
+
+
 def _ips(addresses: Sequence[str]) -> set[str]:
     return {endpoint.ip for endpoint in map(endpoint_of, addresses) if endpoint is not None}
 
@@ -381,4 +398,7 @@ def reach_status(reach: Reachability) -> ReachStatus:
         num_dial_backs=reach.autonat.num_served,
         num_direct=len(paths) - paths.count("relayed"),
         num_relayed=paths.count("relayed"),
+        proxy=transport.websockets.proxy.name,
+        num_proxied=paths.count("proxied"),
+        obstacle=transport.websockets.latest_obstacle(),
     )

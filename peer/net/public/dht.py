@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import address_group, endpoint_of, scope_of, split_peer
+from peer.core.routing.addresses import address_group, scope_of, split_peer
 from peer.core.routing.kademlia import Contact, ip_of, is_ed25519, peer_id_bytes
 from peer.core.routing.kademlia_records import RecordError, Validators, ValueSearch
 from peer.core.timers import Backoff
@@ -58,7 +58,7 @@ def well_known_nodes() -> tuple[str, ...]:
 
 def is_loopback_only(listen: Iterable[str]) -> bool:
     """Return whether a device listens on loopback only. Such a device stays out of the public network."""
-    return {scope_of(at.ip) if (at := endpoint_of(address)) else "" for address in listen} == {"loopback"}
+    return {scope_of(ip_of(address) or "") for address in listen} == {"loopback"}
 
 
 async def resolve(address: str, depth: int = 0) -> list[str]:

@@ -12,18 +12,21 @@ import trio
 
 from peer.core.admission.messages import MemberAddress
 from peer.core.admission.ticket import Ticket
+from peer.core.routing.addresses import first_hop, websocket_of
 from peer.core.timers import Backoff
 from peer.errors import JoinRejectedError, MurmurationError, NetError, UnavailableError
 from peer.identity import Identity, peer_id_of, public_key_of
-from peer.net.admission.joining import Admitted, NoDirectPathError, ask_to_join
+from peer.net.admission.joining import STARTING_S, Admitted, NoDirectPathError, ask_to_join
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.net.public.dht import PublicDht, is_loopback_only
 from peer.net.public.network import PublicNetwork
+from peer.net.websocket.transport import WebSocketConfig
 
 HEAD_START_S = 1.0  # for the ticket's addresses, so that a newcomer in the same LAN contacts no stranger
 SEARCH_S = 90.0  # the member may have started a moment ago, and a lookup can take half a minute
 SILENT_S = 20.0  # after this time, a public network that does not answer ends the search
+CALLED_S = 90.0  # a member that dials us needs a restart, or its next attempt
 AGAIN = Backoff(2.0, 16.0)
 
 log = structlog.get_logger()
@@ -36,6 +39,7 @@ async def request_admission(
     *,
     listen: Sequence[str] = (),
     public_nodes: Sequence[str] | None = None,
+    websockets: WebSocketConfig | None = None,
     only_looks: bool = False,
     waits: bool = True,
 ) -> Admitted:
@@ -43,14 +47,35 @@ async def request_admission(
 
     With `listen`, it punches holes like a daemon. `public_nodes` is None unless the user has agreed to the public
     network. Raises `ConfigError` if it cannot listen.
+
+    A member behind a proxy cannot be dialed. It can dial a newcomer that listens on a WebSocket, and then admits it.
     """
     uses_public = public_nodes is not None and bool(ticket.public and ticket.places) and not is_loopback_only(listen)
     outcomes: dict[bool, Admitted | MurmurationError] = {}  # by whether the public network was used
+    websockets = websockets or WebSocketConfig()
+    announced = [f"{first_hop(address)}/p2p/{identity.peer_id}" for address in websockets.announced]
 
     async def ask(places: Sequence[MemberAddress], *, waits: bool = False) -> Admitted:
         reach.transport.swarm.limited.addresses_changed()  # no long pauses, because the search is short
         named = msgspec.structs.replace(ticket, places=tuple(places))
-        return await ask_to_join(reach.transport, identity, named, on_progress, only_looks=only_looks, waits=waits)
+        transport = reach.transport
+        own = next(filter(websocket_of, (*announced, *transport.addresses())), None)
+        patience_s = STARTING_S if own is None else CALLED_S
+
+        def report(line: str) -> None:
+            on_progress(line)
+            if own is not None and line.startswith("no answer"):
+                on_progress(f"if that member can only dial out, add {own} to its swarm.bootstrap, and restart it")
+
+        return await ask_to_join(
+            transport,
+            identity,
+            named,
+            report,
+            only_looks=only_looks,
+            patience_s=patience_s if waits else 0.0,
+            obstacle_to=transport.websockets.obstacle_to,
+        )
 
     async def attempt(is_public: bool) -> None:
         try:
@@ -65,7 +90,7 @@ async def request_admission(
 
     try:
         async with trio.open_nursery() as nursery:
-            reach = await _start_transport(nursery, identity, listen)
+            reach = await _start_transport(nursery, identity, listen, websockets)
             for is_public in {False, uses_public}:
                 nursery.start_soon(attempt, is_public)
     except* MurmurationError as group:  # from `_start_transport`
@@ -76,13 +101,16 @@ async def request_admission(
     return outcome
 
 
-async def _start_transport(nursery: trio.Nursery, identity: Identity, listen: Sequence[str]) -> Reachability:
+async def _start_transport(
+    nursery: trio.Nursery, identity: Identity, listen: Sequence[str], websockets: WebSocketConfig
+) -> Reachability:
     """Listen on the device's ports, which its router may forward. If a daemon has them, as in `move`, use free ones."""
-    transport = Libp2pTransport(identity.seed, listen)
+    transport = Libp2pTransport(identity.seed, listen, websockets=websockets)
     try:
         await nursery.start(transport.run)
     except UnavailableError:
-        transport = Libp2pTransport(identity.seed, [re.sub(r"/(tcp|udp)/\d+", r"/\1/0", one) for one in listen])
+        free = [re.sub(r"/(tcp|udp)/\d+", r"/\1/0", one) for one in listen if not websocket_of(one)]
+        transport = Libp2pTransport(identity.seed, free, websockets=websockets)
         await nursery.start(transport.run)
     reach = Reachability(transport, ReachConfig(relay="never", maps_ports=False, asks_others=False), random.Random())
     if listen:

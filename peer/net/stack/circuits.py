@@ -26,7 +26,16 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import MultiaddrError
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import endpoint_of, is_circuit, scope_of, split_circuit, split_peer
+from peer.core.routing.addresses import (
+    endpoint_of,
+    is_circuit,
+    is_name,
+    scope_of,
+    split_circuit,
+    split_peer,
+    websocket_of,
+)
+from peer.core.routing.kademlia import ip_of
 from peer.core.routing.relaying import RENEW_S, RelaySelector, is_limited
 from peer.errors import FramingError, NetError
 from peer.net.dialing import DialRace
@@ -170,7 +179,9 @@ class Circuits:
         if target is None:
             raise OpenConnectionError(f"{address}: the address names a relay, but no target peer")
         try:
-            relay = await self._host.dial(relay_address)
+            relay = PeerId(str(split_peer(relay_address)[1]))
+            if self._host.path(relay) != "proxied":  # behind a proxy, the relay's other addresses would fail
+                relay = await self._host.dial(relay_address)
             if relay == self._swarm.self_id.to_base58():
                 raise OpenConnectionError(f"{address}: we are this relay")
             stream = await self._host.open_stream(relay, HOP)
@@ -409,11 +420,17 @@ class Reservations:
 
 
 def _ways(dialed: str, answer: HopMessage, relay: PeerId) -> list[str]:
-    """Return the relay addresses to publish: the public ones in its answer, then the one that we dialed."""
+    """Return the relay addresses to publish: the public ones in its answer, then the one that we dialed.
+
+    The second one is a WebSocket if the relay has any, because members behind a proxy can dial nothing else.
+    """
     reported = [
         text for data in list(answer.reservation.addrs)[:MAX_REPORTED] if (text := _public(data, relay)) is not None
     ]
-    return list(dict.fromkeys([*reported, split_peer(dialed)[0]]))[:ADDRESSES_PER_RELAY]
+    ways = list(dict.fromkeys([*reported, split_peer(dialed)[0]]))
+    plain = [way for way in ways if not websocket_of(way)]
+    websockets = [way for way in ways if websocket_of(way)][:1]
+    return plain[: ADDRESSES_PER_RELAY - len(websockets)] + websockets
 
 
 def _public(data: bytes, relay: PeerId) -> str | None:
@@ -424,4 +441,6 @@ def _public(data: bytes, relay: PeerId) -> str | None:
         return None
     endpoint = endpoint_of(place)
     is_public = endpoint is not None and scope_of(endpoint.ip) == "public"
+    if websocket_of(place):
+        is_public = is_name(place) or scope_of(ip_of(place) or "") == "public"
     return place if is_public and name in (None, ID.from_string(relay).to_base58()) else None

@@ -22,7 +22,7 @@ from libp2p.peer.id import ID
 from libp2p.stream_muxer.exceptions import MuxedConnUnavailable
 from trio.lowlevel import ParkingLot, checkpoint
 
-from peer.core.routing.addresses import address_group
+from peer.core.routing.addresses import address_group, websocket_of
 from peer.net.transport import RELAYED, Limits, Path
 
 if TYPE_CHECKING:
@@ -292,7 +292,7 @@ class MuxedConnection(IMuxedConn):
 
     @abstractmethod
     def get_remote_address(self) -> tuple[str, int] | None:
-        """Return the remote's IP and port, or None for a circuit."""
+        """Return the remote's IP and port, or None behind a relay or a proxy."""
 
     def get_local_address(self) -> tuple[str, int] | None:
         """Return the IP and port of our end, or None if it has no TCP socket."""
@@ -369,6 +369,12 @@ class Connection(SwarmConn):
     @property
     def is_relayed(self) -> bool:
         return self.path in RELAYED
+
+    @property
+    def is_websocket(self) -> bool:
+        """Whether it is a WebSocket. One of its ends may then be unable to dial any other port."""
+        addresses = self.muxed_conn.get_transport_addresses()
+        return self.path == "proxied" or any(websocket_of(str(address)) for address in addresses)
 
     @property
     def is_closed(self) -> bool:

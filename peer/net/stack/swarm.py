@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 from libp2p.abc import IMuxedConn, INetConn, INetStream, IRawConnection
+from libp2p.io.exceptions import ConnectionClosedError
 from libp2p.network.config import ConnectionConfig, RetryConfig
 from libp2p.network.exceptions import SwarmException
 from libp2p.network.stream.net_stream import NetStream
@@ -30,7 +31,7 @@ from libp2p.transport.exceptions import MuxerUpgradeFailure, OpenConnectionError
 from multiaddr import Multiaddr
 
 from peer.core.messages import PeerId
-from peer.core.routing.addresses import is_circuit, oldest_in_largest_group, split_circuit, split_peer
+from peer.core.routing.addresses import is_circuit, oldest_in_largest_group, split_circuit, split_peer, websocket_of
 from peer.core.routing.kademlia import ip_of
 from peer.core.routing.rate_limits import DialQuota
 from peer.core.routing.relaying import LimitedCircuits
@@ -43,8 +44,10 @@ from peer.net.transport import CLEANUP_S, FaultLog, Limits, Path, is_better, lea
 
 if TYPE_CHECKING:
     from peer.net.stack.circuits import Circuits
+    from peer.net.websocket.transport import WebSocketTransport
 
 JANITOR_S = 5.0  # resolution of keepalive, idle and linger times
+BYPASS_S = 2.0  # for a direct WebSocket to a peer that is already connected through the proxy
 DIAL_FAILURES = (SwarmException, OpenConnectionError, SecurityUpgradeFailure, MuxerUpgradeFailure, trio.TooSlowError)
 
 
@@ -60,7 +63,7 @@ class Dial:
 
 
 class BoundedSwarm(Swarm):
-    """Connections to peers over TCP and QUIC. `listen`, then `run` until cancelled."""
+    """Connections to peers over TCP, QUIC and WebSockets. `listen`, then `run` until cancelled."""
 
     listeners: dict[str, TcpListener | QuicEndpoint]  # type: ignore[assignment]  # as below
     connections: dict[ID, list[Connection]]  # type: ignore[assignment]  # the library's type is the interface
@@ -90,6 +93,7 @@ class BoundedSwarm(Swarm):
         self.crossings: dict[tuple[str, int], Callable[[TcpConnection], Awaitable[None]]] = {}
         """The endpoints that we are punching, each with the handler that takes over its inbound connections."""
         self.circuits: Circuits | None = None
+        self.websockets: WebSocketTransport | None = None
         self.limited = LimitedCircuits()
         self._kept: set[tuple[ID, str]] = set()  # peers whose idle connections stay open, with the reason
         self._paths: dict[ID, Path] = {}  # as last reported
@@ -127,9 +131,7 @@ class BoundedSwarm(Swarm):
         listeners: dict[str, TcpListener | QuicEndpoint] = {}
         try:
             for address in multiaddrs:
-                listeners[str(address)] = (
-                    self.quic.create_listener() if is_quic(address) else self._tcp.create_listener(self._accept)
-                )
+                listeners[str(address)] = self._create_listener(address)
                 await listeners[str(address)].listen(address)
             self.listeners.update(listeners)
         except OpenConnectionError as error:
@@ -139,6 +141,13 @@ class BoundedSwarm(Swarm):
                 if listener not in self.listeners.values():
                     listener.close_now()
         return True
+
+    def _create_listener(self, address: Multiaddr) -> TcpListener | QuicEndpoint:
+        if is_quic(address):
+            return self.quic.create_listener()
+        if self.websockets is not None and websocket_of(str(address)):
+            return self.websockets.create_listener(address)
+        return self._tcp.create_listener(self._accept)
 
     async def _janitor(self) -> None:
         while True:
@@ -169,8 +178,10 @@ class BoundedSwarm(Swarm):
         else:
             await self.accept(raw, remote[0] if remote else "unknown")
 
-    async def accept(self, raw: IRawConnection, culprit: str) -> Connection | None:
-        """Run the handshakes of an inbound connection. Returns None if they fail.
+    async def accept(
+        self, raw: IRawConnection, culprit: str, first_handshake: Callable[[], Awaitable[None]] | None = None
+    ) -> Connection | None:
+        """Run the handshakes of an inbound connection, after its own `first_handshake`. Returns None if they fail.
 
         If too many handshakes are pending, the oldest one of the most frequent source is dropped. Faults are logged for
         `culprit`, which is the remote's IP or the relay.
@@ -183,13 +194,15 @@ class BoundedSwarm(Swarm):
         self._handshakes[scope] = culprit
         try:
             with scope, trio.fail_after(self.limits.handshake_s):
+                if first_handshake is not None:
+                    await first_handshake()
                 connection = await self._upgrade(raw, None)
                 if connection.is_relayed:
                     self._report_slow_path(connection)
                 return connection
         except trio.TooSlowError:
             self.faults.note("handshake", culprit, error="stalled")
-        except (SecurityUpgradeFailure, MuxerUpgradeFailure) as error:
+        except (SecurityUpgradeFailure, MuxerUpgradeFailure, ConnectionClosedError) as error:
             self.faults.note("handshake", culprit, error=str(error))
         except SwarmException:
             pass  # refused and counted by `_admit`
@@ -389,8 +402,8 @@ class BoundedSwarm(Swarm):
                 if is_quic(address) and not through_relay:
                     return await self.dial_quic(address, peer_id, fresh=is_fresh)
                 with dial.connecting:
-                    raw = await self._connect(address, is_fresh)
-                if not dial.connecting.cancelled_caught:
+                    raw = await self._connect(address, is_fresh, existing)
+                if not dial.connecting.cancelled_caught and raw is not None:
                     dial.has_answered = not through_relay
                     return await self.upgrade_outbound_raw_conn(raw, peer_id)
                 if peer_id is None or (existing := self.newest(peer_id)) is None:
@@ -452,7 +465,14 @@ class BoundedSwarm(Swarm):
             return await self.dial_quic(address, peer_id, fresh=True)
         return await self.upgrade_outbound_raw_conn(await self._tcp.dial(address, is_fresh=True), peer_id)
 
-    async def _connect(self, address: Multiaddr, is_fresh: bool) -> IRawConnection:
+    async def _connect(self, address: Multiaddr, is_fresh: bool, existing: Connection | None) -> IRawConnection | None:
+        """Return a new raw connection, or None if the `existing` one is as good."""
+        if self.websockets is not None and websocket_of(str(address)):
+            if existing is None or existing.is_relayed:
+                return await self.websockets.dial(str(address))
+            with trio.move_on_after(BYPASS_S), suppress(OpenConnectionError):
+                return await self.websockets.dial(str(address), may_use_proxy=False)
+            return None
         if not is_circuit(str(address)):
             return await self._tcp.dial(address, is_fresh=is_fresh)
         if self.circuits is None:

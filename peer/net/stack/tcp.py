@@ -57,7 +57,11 @@ class OwnAddressError(OSError):
     """The address that was dialed is our own."""
 
 
-async def connect(host: str, port: int, source_of: SourceOf) -> trio.SocketStream:
+def _no_source(family: int, remote_ip: str) -> None:
+    """Use a fresh port."""
+
+
+async def connect(host: str, port: int, source_of: SourceOf = _no_source) -> trio.SocketStream:
     """Connect to an IP address or a name. Raises the `OSError` of the first address that failed."""
     found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     addresses = [(int(family), (str(address[0]), *address[1:])) for family, _, _, _, address in found]
@@ -317,7 +321,7 @@ class Tcp(TCP):
             host, port = socket_address(maddr)
             stream = await connect(host, port, _no_source if is_fresh else self.source_of)
         except (OSError, ValueError, MultiaddrError) as error:
-            raise OpenConnectionError(_reason(error)) from error
+            raise OpenConnectionError(system_reason(error)) from error
         return TcpConnection(stream, is_initiator=True)
 
     def source_of(self, family: int, remote_ip: str) -> Endpoint | None:
@@ -342,11 +346,7 @@ def _is_source(ip: str, family: int, remote_ip: str) -> bool:
     return own.is_unspecified or own.is_loopback == remote.is_loopback
 
 
-def _no_source(family: int, remote_ip: str) -> None:
-    """Use a fresh port."""
-
-
-def _reason(error: Exception) -> str:
+def system_reason(error: Exception) -> str:
     """Return the text of the innermost system error, which may be wrapped in causes and groups."""
     cause: BaseException = error
     while cause.__cause__ is not None:

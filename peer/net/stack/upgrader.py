@@ -38,7 +38,6 @@ from libp2p.utils.varint import encode_varint_prefixed
 from multiaddr import Multiaddr
 
 from peer.net.stack.connection import UnreadBudget
-from peer.net.stack.tcp import TcpConnection
 from peer.net.stack.yamux import YAMUX, Secured, Yamux
 from peer.net.transport import UNSUPPORTED_PROTOCOL, Limits
 
@@ -233,8 +232,8 @@ class NoiseSession(Secured):
 
     async def _read_into(self, buffer: memoryview) -> int:
         """Read from the raw connection. A circuit cannot read into a buffer."""
-        if isinstance(self._conn, TcpConnection):
-            return await self._conn.read_into(buffer)
+        if hasattr(self._conn, "read_into"):
+            return int(await self._conn.read_into(buffer))
         data = await self._conn.read(len(buffer))
         buffer[: len(data)] = data
         return len(data)
@@ -309,6 +308,10 @@ class NoiseSession(Secured):
     @property
     def is_limited(self) -> bool:
         return bool(getattr(self._conn, "is_limited", False))  # only circuits have the attribute
+
+    @property
+    def is_proxied(self) -> bool:
+        return bool(getattr(self._conn, "is_proxied", False))  # only WebSockets have the attribute
 
 
 class _Pattern(PatternXX):

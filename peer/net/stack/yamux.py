@@ -62,6 +62,11 @@ class Secured(ISecureConn):
         """Whether it runs through a relay that is too small for models."""
         return False
 
+    @property
+    def is_proxied(self) -> bool:
+        """Whether we have dialed it through a proxy."""
+        return False
+
     @abstractmethod
     def seal(self, parts: Sequence[bytes | memoryview]) -> memoryview:
         """Encrypt `parts` in order. The result is valid until the next call."""
@@ -159,6 +164,8 @@ class Yamux(MuxedConnection):
 
     @property
     def path(self) -> Path:
+        if self.secured_conn.is_proxied:
+            return "proxied"
         if self.get_connection_type() is not ConnectionType.RELAYED:
             return "direct"
         return "limited" if self.secured_conn.is_limited else "relayed"

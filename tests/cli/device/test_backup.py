@@ -17,6 +17,7 @@ from peer.cli.device.leave import STATE_FILES, _delete
 from peer.cli.main import EXIT_CONFIG
 from peer.config.peer_file import LogSettings, PeerFile, StoreSettings
 from peer.config.reading import read_peer_file, read_swarm_file
+from peer.config.template import change_setting
 from peer.identity import Identity
 from peer.store.backup_note import backup_age_s
 from tests.cli.conftest import Says
@@ -68,6 +69,16 @@ def test_a_restored_device_knows_which_rounds_it_gave_away(ada: Path, says: Says
     says("backup", "ada", "file")
     says("restore", "file", "new")
     assert Path("new/state/snapshots/privacy").read_bytes() == b"of 100 rounds"
+
+
+def test_a_backup_omits_the_password_of_the_proxy(ada: Path, says: Says) -> None:
+    change_setting(ada / "peer.toml", "net", "proxy", "http://ada:s3cret@proxy:3128")
+    with (ada / "peer.toml").open("a") as file:
+        file.write('# proxy = "http://ada:s3cret@old-proxy:3128"\n')
+    assert "omits the proxy's password" in says("backup", "ada", "file")
+    says("restore", "file", "new")
+    assert "s3cret" not in Path("new/peer.toml").read_text()
+    assert read_peer_file(Path("new/peer.toml")).net.proxy == "http://ada@proxy:3128"
 
 
 def test_an_older_backup_is_as_old_as_its_file(ada: Path, says: Says) -> None:

@@ -16,12 +16,16 @@ from tests.waiting import until
 
 GUARD_S = 20  # only reached when something hangs
 
-LISTEN = {"libp2p": "/ip4/127.0.0.1/tcp/0", "quic": "/ip4/127.0.0.1/udp/0/quic-v1"}
+LISTEN = {
+    "libp2p": "/ip4/127.0.0.1/tcp/0",
+    "quic": "/ip4/127.0.0.1/udp/0/quic-v1",
+    "wss": "/ip4/127.0.0.1/tcp/0/tls/ws",
+}
 
 Start = Callable[..., Awaitable[Transport]]
 
 
-@pytest.fixture(params=["memory", "libp2p", "quic"])
+@pytest.fixture(params=["memory", "libp2p", "quic", "wss"])
 def kind(request):
     return request.param
 

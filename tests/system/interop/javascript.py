@@ -37,7 +37,13 @@ class Javascript:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Be there until cancelled."""
-        command = ["node", str(HERE / "peer.mjs"), json.dumps(self._config)]
+        command = [
+            "node",
+            "--experimental-websocket",
+            "--no-warnings",
+            str(HERE / "peer.mjs"),
+            json.dumps(self._config),
+        ]
         self._process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         try:
             with trio.fail_after(OTHERS_GUARD_S):

@@ -3,7 +3,7 @@
 //     {"do": "ping", "address": "/ip4/..."}   ->   {"done": "ping", "ms": 3}   or   {"failed": "ping", "error": "..."}
 //
 // Its first line is {"ready": <peer id>, "addresses": [...]}. It ends when stdin does. The only argument is JSON:
-// {"kad": <protocol>, "serves": <bool>, "relays": <bool>, "listen": [<address>, ...]}.
+// {"kad": <protocol>, "serves": <bool>, "relays": <bool>, "listen": [<address>, ...], "pem": <key and certificate>}.
 import './node20.mjs'
 import { createInterface } from 'node:readline'
 import { noise } from '@chainsafe/libp2p-noise'
@@ -13,6 +13,7 @@ import { identify } from '@libp2p/identify'
 import { kadDHT, passthroughMapper } from '@libp2p/kad-dht'
 import { ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
+import { webSockets } from '@libp2p/websockets'
 import { multiaddr } from '@multiformats/multiaddr'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { createLibp2p } from 'libp2p'
@@ -24,6 +25,7 @@ const ECHO = '/test/echo/1'
 const SHA_256 = 0x12
 
 const config = JSON.parse(process.argv[2])
+process.env.NODE_TLS_REJECT_UNAUTHORIZED = '0' // our listeners make their own certificates
 const services = { identify: identify(), ping: ping() }
 if (config.kad) {
   services.dht = kadDHT({
@@ -40,7 +42,7 @@ if (config.relays) {
 
 const node = await createLibp2p({
   addresses: { listen: config.listen ?? ['/ip4/127.0.0.1/tcp/0'] },
-  transports: [tcp(), circuitRelayTransport()],
+  transports: [tcp(), webSockets({ https: config.pem && { key: config.pem, cert: config.pem } }), circuitRelayTransport()],
   connectionEncrypters: [noise()],
   streamMuxers: [yamux()],
   services

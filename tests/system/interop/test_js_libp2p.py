@@ -27,6 +27,7 @@ from peer.net.libp2p_host import Libp2pTransport
 from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.net.public.dht import PublicDht
 from peer.net.public.network import PublicNetwork
+from peer.net.websocket.tls import self_signed_pem
 from peer.version import AGENT
 from tests.system.interop.javascript import Javascript, why_not
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
@@ -43,9 +44,9 @@ VALIDATORS = Validators({NAMESPACE: PointerValidator(peer_id_of, verify)})
 class Ours:
     """Our transport and a DHT of ours on it."""
 
-    def __init__(self, number: int, protocol: str = PROTOCOL, *, serves: bool = True):
+    def __init__(self, number: int, protocol: str = PROTOCOL, *, serves: bool = True, suffix: str = ""):
         self.identity = Identity(number.to_bytes(32, "big"))
-        self.transport = Libp2pTransport(self.identity.seed, ["/ip4/127.0.0.1/tcp/0"])
+        self.transport = Libp2pTransport(self.identity.seed, [f"/ip4/127.0.0.1/tcp/0{suffix}"])
         self.dht = Dht(
             self.transport, random.Random(number), DhtSettings(protocol), VALIDATORS, ip_of=self.transport.ip_of
         )
@@ -100,6 +101,16 @@ async def test_either_end_dials_identifies_and_talks(join):
     await js_dials(await join(Ours(1)), js)
     await we_dial(ours := await join(Ours(2)), js)
     await large_frames_are_echoed(ours, js)
+
+
+@pytest.mark.parametrize("suffix", ["/tls/ws", pytest.param("/ws", marks=pytest.mark.slow)])
+async def test_either_end_dials_by_websocket(join, suffix):
+    js = await join(Javascript(listen=[f"/ip4/127.0.0.1/tcp/0{suffix}"], pem=self_signed_pem(["127.0.0.1"]).decode()))
+    assert js.addresses[0].partition("/p2p/")[0].endswith(suffix)
+    await js_dials(listener := await join(Ours(1, suffix=suffix)), js)
+    await large_frames_are_echoed(listener, js)
+    await we_dial(dialer := await join(Ours(2, suffix=suffix)), js)
+    await large_frames_are_echoed(dialer, js)
 
 
 async def large_frames_are_echoed(ours, js):
