@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 from libp2p.abc import IMuxedConn, INetConn, INetStream, IRawConnection
@@ -44,7 +44,6 @@ from peer.net.transport import CLEANUP_S, FaultLog, Limits, Path, is_better, lea
 
 if TYPE_CHECKING:
     from peer.net.stack.circuits import Circuits
-    from peer.net.websocket.transport import WebSocketTransport
 
 JANITOR_S = 5.0  # resolution of keepalive, idle and linger times
 BYPASS_S = 2.0  # for a direct WebSocket to a peer that is already connected through the proxy
@@ -60,6 +59,14 @@ class Dial:
         self.connecting = trio.CancelScope()  # covers the time before the handshakes
         self.has_answered = False  # a direct TCP connection exists
         self.done = trio.Event()
+
+
+class WebSockets(Protocol):
+    """The part of `peer.net.websocket.transport` that a swarm uses."""
+
+    def create_listener(self, address: Multiaddr) -> TcpListener: ...
+
+    async def dial(self, address: str, *, may_use_proxy: bool = True) -> IRawConnection: ...
 
 
 class BoundedSwarm(Swarm):
@@ -93,7 +100,7 @@ class BoundedSwarm(Swarm):
         self.crossings: dict[tuple[str, int], Callable[[TcpConnection], Awaitable[None]]] = {}
         """The endpoints that we are punching, each with the handler that takes over its inbound connections."""
         self.circuits: Circuits | None = None
-        self.websockets: WebSocketTransport | None = None
+        self.websockets: WebSockets | None = None
         self.limited = LimitedCircuits()
         self._kept: set[tuple[ID, str]] = set()  # peers whose idle connections stay open, with the reason
         self._paths: dict[ID, Path] = {}  # as last reported
