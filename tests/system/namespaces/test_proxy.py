@@ -57,6 +57,7 @@ def found_behind_a_proxy(world: Hospitals) -> None:
     world.start("server")
 
 
+@pytest.mark.slow
 def test_two_sites_behind_two_proxies_train_through_one_relay() -> None:
     with hospitals(anna="drop", ben="reject") as world:
         (location,) = blocks("docs/network-details.md", "nginx")
