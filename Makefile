@@ -113,6 +113,7 @@ methods: setup   ## Every method, simulated and with real daemons (three hours; 
 soak: setup      ## Thousands of random worlds against the invariants (an hour)
 	$(BIN)/python -m tests.netsim.soak 1000
 	$(BIN)/python -m tests.node.worlds 2000
+	$(BIN)/python -m tests.node.version_worlds 300
 
 experiments: setup ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes docs/experiments/
 	$(BIN)/python -m netsim.experiments.findings $(if $(MNIST),--mnist $(MNIST)) $(if $(CIFAR),--cifar $(CIFAR))

@@ -11,6 +11,7 @@
     MemberSearch      peer.node.member_search     finds members through the public network, if that is allowed
     SwarmContent      peer.node.content           announces and fetches the files of the `ContentStore`
     CurrentLearning   peer.runner                 the loop of local steps, exchange and mix
+    VersionService    peer.versions               versions of the model, on which all members agree
     Executor          peer.train.client.process   the trainer process, which alone imports torch
     StatusReporter    peer.monitoring.reporting   the status document and the metrics
     control           peer.control                HTTP for the command line, Prometheus and the status page
@@ -54,6 +55,7 @@ from peer.control.handlers import (
     settings_routes,
     state_routes,
     training_routes,
+    version_routes,
 )
 from peer.control.page import Page
 from peer.control.server import ControlAddress, serve_control
@@ -97,17 +99,18 @@ from peer.state.schema import OfferedModel
 from peer.state.shared_state import SharedState
 from peer.status.device import Finding, Status
 from peer.status.members import PeerList
-from peer.status.prometheus import DaemonMetrics
 from peer.store.address_book import ADDRESS_BOOK_FILE, AddressBook
 from peer.store.content import ContentStore
 from peer.store.content_folder import memory_folder
 from peer.store.incarnation import Incarnation
 from peer.store.ownership import Owner, claim, only_one_daemon
+from peer.store.state_files import HISTORY_FILE
 from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor
 from peer.train.team.task_files import consent_needed
 from peer.version import AGENT
+from peer.versions.service import VersionService
 from topology.families import registry as families
 
 INSTANCE_BYTES = 8  # of the random id that distinguishes two daemons with the same key
@@ -227,6 +230,7 @@ class Daemon:
         if isinstance(executor, ProcessExecutor):
             executor.output.notice = partial(note_report, self.notices)
         self.pauses = TrainingPauses(folder, peer.when) if executor is not None else None
+        self.versions = VersionService(self._parts, self.state, self.admission)
         self.current = self._make_learning(executor)
         self.node.layouts = LayoutChecker(
             transport,
@@ -238,10 +242,9 @@ class Daemon:
         self._alone = SoloBaselines(self.content, self.current.common, self.current.supervisor)
 
         # Output for users
-        self.metrics = DaemonMetrics()
         self.reporting = self._make_reporting(executor)
         self._history = MetricsHistory(
-            folder / "history.jsonl", self.reporting.status, self.members, self._findings, self.current.common
+            folder / HISTORY_FILE, self.reporting.status, self.members, self._findings, self.current.common
         )
         actions = page_actions(peer.swarm.file.parent, swarm, self.admission.ticket, self.pauses)
         self.page = Page(self._history.view, lambda: self._history.history.points, actions)
@@ -264,7 +267,7 @@ class Daemon:
         async with trio.open_nursery() as nursery:
             serve = partial(serve_control, owner_routes=owner_routes(self), metrics_at=self._peer.net.metrics)
             control: ControlAddress = await nursery.start(
-                serve, self._peer.control, self.reporting.status, self.metrics
+                serve, self._peer.control, self.reporting.status, self.reporting.metrics
             )
             self.reporting.http = control.http
             network = trio.CancelScope()
@@ -334,6 +337,7 @@ class Daemon:
         nursery.start_soon(self.current.poll_while_stuck)
         nursery.start_soon(self._addresses.keep_address_book)
         nursery.start_soon(self._publish_report)
+        nursery.start_soon(self.versions.run)
         nursery.start_soon(self._history.run)
         nursery.start_soon(self.reporting.watch_weights)
         if self.pauses is not None:
@@ -369,7 +373,7 @@ class Daemon:
             learning.progress.state, learning.progress.waiting_for = "waiting", "its key, which is in use"
         addresses = [*self._address_book.read(), *self._peer.swarm.bootstrap]
         async with trio.open_nursery() as nursery:
-            await nursery.start(serve_control, self._peer.control, self.reporting.status, self.metrics)
+            await nursery.start(serve_control, self._peer.control, self.reporting.status, self.reporting.metrics)
             fresh_key = partial(_key_use, self._identity, gives_way=True)
             await until_key_is_free(fresh_transport, self._greeting, fresh_key, other, addresses, self._rng)
             nursery.cancel_scope.cancel()
@@ -462,6 +466,7 @@ class Daemon:
             self._swarm,
             executor,
             settings=self.settings,
+            versions=self.versions,
             state=self.state,
             pauses=self.pauses,
             on_round=self._on_round,
@@ -474,9 +479,9 @@ class Daemon:
             self._swarm,
             learning=self.current.learning,
             executor=executor,
-            metrics=self.metrics,
             common=self.current.common,
             site_gain=self.current.gain,
+            version=self.versions.status,
             reach=self._search.status if self._search is not None else None,
             discovery=self.discovery,
             pauses=self.pauses,
@@ -594,6 +599,7 @@ def owner_routes(daemon: Daemon) -> list[Route]:
         *training_routes(daemon.pauses, daemon.current.save),
         *admission_routes(daemon.admission, daemon.leave),
         *settings_routes(daemon.settings, daemon.current.pace, daemon.members),
+        *version_routes(daemon.versions),
         *state_routes(daemon.state, daemon.members),
         *content_routes(daemon.content, daemon.store),
         *daemon.page.routes(),

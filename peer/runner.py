@@ -30,6 +30,7 @@ from peer.node.device_parts import DeviceParts
 from peer.node.net_options import membership_config
 from peer.state.shared_state import SharedState
 from peer.train.client.requests import Executor
+from peer.versions.service import VersionService
 from topology.errors import ComponentError
 from topology.families import registry as families
 from topology.registry import ComponentSpec
@@ -52,6 +53,7 @@ class CurrentLearning:
         executor: Executor | None,
         *,
         settings: LiveSettings,
+        versions: VersionService,
         state: SharedState,
         pauses: TrainingPauses | None,
         on_round: Callable[[], None],
@@ -69,6 +71,7 @@ class CurrentLearning:
         self._on_round = on_round
         self._on_change = on_change
         self._scope = trio.CancelScope()  # around the current loop
+        self._versions = versions
         self.common = HeldOutMetric(swarm, state, node.membership)
         self.gain = SiteGain(swarm, node.membership)
         self._round_s, self._round_ended_at = 0.0, trio.current_time()  # the last round's duration includes its pause
@@ -117,7 +120,9 @@ class CurrentLearning:
                         async with trio.open_nursery() as nursery:
                             nursery.start_soon(self._new_data.run, self.learning.supervisor)
                             nursery.start_soon(self.gain.run, self.learning)
-                            await self.learning.run()
+                            await self._versions.train(self.learning, self.swarm)
+                            nursery.cancel_scope.cancel()
+                        self._replace_loop(has_more_rounds=False)  # a version has ended it
                     else:
                         await trio.sleep_forever()
         finally:
@@ -127,7 +132,7 @@ class CurrentLearning:
 
     def look(self) -> None:
         """Cancel the current loop if new settings have taken effect."""
-        if self._settings.look(self.pace().round, is_stuck=self._is_stuck):
+        if self._settings.look(self.pace().round, is_stuck=self._is_stuck or self._versions.is_resting):
             if self.learning is not None:
                 self.learning.supervisor.hands_over = True
             self._scope.cancel()
@@ -136,7 +141,7 @@ class CurrentLearning:
         """Check for new settings while the trainer fails. No round ends then, and a fix may already be waiting."""
         while True:
             await trio.sleep(STUCK_LOOK_S)
-            if self._is_stuck:
+            if self._is_stuck or self._versions.is_resting:
                 self.look()
 
     @property
@@ -172,7 +177,10 @@ class CurrentLearning:
             newest,
             round_s,
             pause_s=round_s - busy_s,
-            counts_rounds=self.swarm.protocol.name == "rounds" and others_learn and measured_s > 0,
+            counts_rounds=self.swarm.protocol.name == "rounds"
+            and others_learn
+            and measured_s > 0
+            and not self._versions.is_resting,
         )
 
     def _apply(self, swarm: SwarmFile) -> None:
@@ -184,14 +192,17 @@ class CurrentLearning:
         self.common.follow(swarm)
         self._follow_graph(swarm.topology)
         self._node.membership.set_timing(membership_config(self._swarm_id, swarm))
+        self._replace_loop(has_more_rounds=were_over)
+
+    def _replace_loop(self, *, has_more_rounds: bool) -> None:
         if self._executor is not None:
             self._node.detach()
             self._node.membership.update_own(incarnation=self._parts.incarnation.renew())
-            config = train_config(self._parts.peer, swarm, self._parts.identity)
+            config = train_config(self._parts.peer, self.swarm, self._parts.identity)
             self._executor.configure({name: getattr(config, name) for name in SWARM_FIELDS})
             if self.learning is not None:
                 self.learning.supervisor.retire()
-            self.learning = self._new_learning(self._executor, has_more_rounds=were_over)
+            self.learning = self._new_learning(self._executor, has_more_rounds=has_more_rounds)
         self._on_change()
         self._node.flush()
 

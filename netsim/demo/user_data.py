@@ -84,7 +84,8 @@ def founder_settings(data: Path, task: str, options: DataOptions) -> SwarmFile:
             cause = cause.replace("--task language", "`swarm new --task language`")  # the demo needs labels
             raise ConfigError(f"{cause} ({data} is a copy of {options.data})" if str(data) in cause else cause)
         swarm: SwarmFile = read_swarm_file(Path(folder) / "swarm.toml")
-    return replace(swarm, seed=options.seed, membership=MembershipSettings())
+    rounds = replace(swarm.rounds, versions=False)  # they need a founder
+    return replace(swarm, seed=options.seed, rounds=rounds, membership=MembershipSettings())
 
 
 def _swarm_options(options: DataOptions) -> list[str]:

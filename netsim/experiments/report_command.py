@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 from rich.console import Console
 
 from netsim.experiments.report.curves import named, pools_of, write_event_files
@@ -13,6 +14,8 @@ from netsim.experiments.report.page import read_runs, write_report
 from netsim.experiments.report.paper import write_paper
 from netsim.experiments.report.style import COLUMN, parse_style
 from netsim.experiments.running import print_line
+from peer.cli.swarm.versions import write_version_report
+from peer.cli.terminal import PEER_FILE
 from peer.errors import need
 from peer.imports import long_lived_objects
 
@@ -63,6 +66,9 @@ from peer.imports import long_lived_objects
     type=click.Path(path_type=Path, dir_okay=False),
     help="A .gif or .mp4 file that shows the graph of the first run over time. MP4 needs ffmpeg.",
 )
+@click.option(
+    "--version", type=click.IntRange(min=1), metavar="N", help="For a device: version N, not the current one."
+)
 @click.option("--open", "opens", is_flag=True, help="Open the page when it is written.")
 def report(
     runs: tuple[Path, ...],
@@ -75,13 +81,21 @@ def report(
     style: str,
     event_folder: Path | None,
     animation: Path | None,
+    version: int | None,
     opens: bool,
 ) -> None:
     """Create an HTML report of RUN...: folders that `sim`, `sweep` or `emulate` wrote, or folders of such folders.
 
     One run is shown in detail. Several are compared: the seeds of a scenario are one curve with a confidence band. The
     page needs no network and no other file.
+
+    For the folder of a device, the page describes a version of its swarm's model. The daemon need not be running.
     """
+    if any((run / PEER_FILE).is_file() for run in runs):
+        _report_version(runs, version, out, opens=opens)
+        return
+    if version is not None:
+        raise click.UsageError(f"{runs[0]}: has no {PEER_FILE}; --version needs the folder of a device")
     need("pyarrow", "matplotlib")
     look = parse_style(style)
     console = Console()
@@ -102,5 +116,19 @@ def report(
         print_line(console, f"Curves: tensorboard --logdir {event_folder}")
     if animation is not None:
         print_line(console, f"Graph:  {animation}")
+    if opens:
+        click.launch(str(out))
+
+
+def _report_version(folders: tuple[Path, ...], number: int | None, out: Path, *, opens: bool) -> None:
+    context = click.get_current_context()
+    for parameter in context.command.params:
+        is_given = context.get_parameter_source(parameter.name or "") is ParameterSource.COMMANDLINE
+        if is_given and parameter.name not in ("runs", "out", "version", "opens"):
+            raise click.UsageError(f"{parameter.opts[0]} is only for folders of simulations")
+    if len(folders) > 1:
+        raise click.UsageError("the report of a version takes the folder of one device")
+    number = write_version_report(folders[0], number, out)
+    click.echo(f"Report of version {number}: {out}")
     if opens:
         click.launch(str(out))

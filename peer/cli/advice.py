@@ -13,7 +13,8 @@ from peer.quoting import escape_unprintable
 
 _WORD = r"(?:[^\s`']|'[^`']*')+"  # one argument, which may be quoted
 ON_THIS_DEVICE = (
-    "doctor|export|models|open|peers|resume|status|kv list|swarm (?:founders|members|tickets)",
+    "doctor|export(?: -o model)?|models|open|peers|report|resume|status|kv list",
+    "swarm (?:finish|founders|members|tickets)",
     f"(?:fetch|kv delete|swarm (?:ban|promote|unban|withdraw)) {_WORD}",
     f"swarm set {_WORD} {_WORD}",
 )

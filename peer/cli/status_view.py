@@ -37,6 +37,7 @@ from peer.status.device import (
     Status,
     WeightRow,
     describe_common_metric,
+    version_line,
 )
 from peer.status.members import PeerRow
 
@@ -137,6 +138,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         ("state", "training" if is_training else status.state + ("" if is_explained else waiting)),
         ("not checked", _not_judged(status)),
         ("round", _round(status) if status.state != "relay" else ""),
+        ("version", version_line(status)),
         ("data", _data(status.data)),
         (AUC, _ranked(status)),
         (status.metric, _newest_quality(status)),
@@ -285,6 +287,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("state", status.state + _waiting(status)),
         ("not checked", _not_judged(status)),
         ("round", _round(status)),
+        ("version", version_line(status)),
         ("data", _data(status.data)),
         (AUC, _ranked(status)),
         (status.metric, _quality(status)),

@@ -24,6 +24,9 @@ OF_SITES = frozenset(
 )
 """Settings that versions before 0.4.0 do not know."""
 
+OF_VERSIONS = frozenset({"rounds.versions", "rounds.version_patience"})
+"""The same, for versions of the model."""
+
 IN_PLACE = (
     "topology",
     "method.step",
@@ -86,12 +89,15 @@ def changed(swarm: SwarmFile, changes: Mapping[str, Any]) -> SwarmFile:
 
 def differing(one: SwarmFile, other: SwarmFile) -> dict[str, tuple[Any, Any]]:
     """Return path -> both values for each setting that differs. None means not set; a component is one value."""
-    first, second = _flat(_table_of(one)), _flat(_table_of(other))
+    first = flat_settings(one)
+    second = flat_settings(other)
     paths = dict.fromkeys([*first, *second])
     return {path: (first.get(path), second.get(path)) for path in paths if first.get(path) != second.get(path)}
 
 
-def _flat(table: Table) -> dict[str, Any]:
+def flat_settings(swarm: SwarmFile) -> dict[str, Any]:
+    """Return all settings by their paths. A component is one value."""
+    table = _table_of(swarm)
     sections = {name for name, setting in declared_settings(SwarmFile).items() if setting.section is not None}
     found: dict[str, Any] = {}
     for key, value in table.items():

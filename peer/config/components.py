@@ -132,6 +132,17 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
             lambda c: c.codec is not None and c.codec.carries == "part" and c.codec.chooses
         ),
     },
+    "versions": {
+        "algorithm {algorithm!r} gives each site a model of its own": (
+            lambda c: c.method.algorithm.name in ("fedcac", "knfu", "network-lasso")
+        ),
+        "mixer {mixer!r} gives sites different models": (
+            lambda c: c.method.mixer.name in ("bristle", "update-clustering")
+        ),
+        "algorithm {algorithm!r} cannot continue from a mean of models": (
+            lambda c: c.method.algorithm.name in ("frl", "one-byte-zo", "stiefel")
+        ),
+    },
     "overlap": {
         "a script does its steps after the mixing": lambda c: c.task == SCRIPT_TASK,
         "noise is added between local steps and mixing": lambda c: c.privacy.is_on,
@@ -217,6 +228,13 @@ def check_privacy(
                 "under noise, a table cannot learn the mean and spread of its columns; set `scales` in the task, or"
                 " create the swarm with `murmuration swarm new --param scales=rounded`"
             )
+
+
+def check_versions(swarm: SwarmFile) -> None:
+    """Raise `BadParameterError` if the members of this swarm cannot agree on one model."""
+    if not swarm.membership.founder:
+        raise BadParameterError("versions need a founder; `murmuration swarm new` makes a swarm that has one")
+    check_conflicts("versions", ComponentChoice(swarm.method), "{}, so the swarm can have no versions")
 
 
 def check_profiles(sampler: ComponentSpec, protocol: ComponentSpec, privacy: PrivacySettings) -> None:

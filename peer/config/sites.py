@@ -78,6 +78,11 @@ def why_not_by_rows(settings: SharedSettings) -> str:
     return ""
 
 
+def is_plain_mean(mixer: ComponentSpec) -> bool:
+    """Return whether a mixing rule trusts all models, unlike the robust ones."""
+    return _averaging_rule(mixer) in (*WEIGHTED_MEANS, "sign-vote")
+
+
 def _is_hidden(settings: SharedSettings) -> bool:
     return settings.privacy.is_on or is_secret(settings.protocol)
 

@@ -234,6 +234,25 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             smaller="devices rest earlier, and may mistake slow progress for none",
         ),
     ] = 0
+    versions: Annotated[
+        bool,
+        setting(
+            "Whether the members agree on versions: one model for all, after which they rest until there is new data "
+            "or a new member. It needs a founder. Simulations ignore it."
+        ),
+    ] = False
+    version_patience: Annotated[
+        int,
+        setting(
+            "A version comes after this many rounds without a better held-out loss. A fifth of them is enough if they "
+            "take over a minute. With a limit in total, the version comes after the last round instead.",
+            unit="rounds",
+            ge=1,
+            le=1_000_000,
+            larger="training outlasts longer stretches without progress",
+            smaller="the version comes sooner, and may be worse",
+        ),
+    ] = 50
     rest_max_s: Annotated[
         float,
         setting(

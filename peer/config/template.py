@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from peer.atomic import atomic_write
-from peer.config.changes import OF_SITES, IsUnderstood
+from peer.config.changes import OF_SITES, OF_VERSIONS, IsUnderstood
 from peer.config.declarations import Section, Setting, declared_settings
 from peer.config.peer_file import PeerFile
 from peer.config.reading import expected_values
@@ -42,6 +42,7 @@ NEWER = frozenset(
         "method.layout",
         "method.step_count",
         *OF_SITES,
+        *OF_VERSIONS,
         "rounds.patience",
         "rounds.rest_max_s",
     }

@@ -32,6 +32,7 @@ from peer.status.content import (
     ProvideRequest,
 )
 from peer.status.members import PeerList, Register
+from peer.status.versions import VersionStatus
 
 if TYPE_CHECKING:
     from peer.admission.tickets import InvitationTerms
@@ -224,6 +225,12 @@ class PauseResult(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: str = ""
 
 
+class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The version to return to."""
+
+    number: int
+
+
 class PageAddress(msgspec.Struct, frozen=True, kw_only=True):
     """The URL of the status page. It contains a secret token that admits one browser."""
 
@@ -260,6 +267,9 @@ SUCCESSOR = Call("GET", "/swarm/successor", Empty, TicketMade)  # that ticket, o
 SETTINGS = Call("GET", "/swarm/settings", Empty, SettingsView)
 CHANGE_SETTINGS = Call("POST", "/swarm/set", ChangeRequest, Changed)
 UNDO_SETTINGS = Call("POST", "/swarm/undo", Empty, Changed)
+
+FINISH = Call("POST", "/swarm/finish", Empty, VersionStatus)  # the answer is the state before the order
+ROLLBACK = Call("POST", "/swarm/rollback", RollbackRequest, VersionStatus)
 
 MODELS = Call("GET", "/models", Empty, ModelList)
 PIN = Call("POST", "/store/pin", CidRequest, ModelRow)

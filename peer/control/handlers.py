@@ -23,7 +23,7 @@ from starlette.types import Send
 from peer.admission.settings import LiveSettings, RoundPace
 from peer.admission.tickets import InvitationTerms
 from peer.atomic import plain_reason
-from peer.config.changes import OF_SITES, differing
+from peer.config.changes import OF_SITES, OF_VERSIONS, differing
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
 from peer.control import calls
@@ -67,12 +67,14 @@ from peer.status.content import (
     pin,
 )
 from peer.status.members import PeerList, Register
+from peer.status.versions import VersionStatus
 from peer.store.content import ContentStore, GcReport, VerifyReport
 from peer.store.pause import Pause
 
 if TYPE_CHECKING:
     from peer.admission.service import AdmissionService
     from peer.learning.pauses import TrainingPauses
+    from peer.versions.service import VersionService
 
 MAX_LISTED_BYTES = 2 * 1024**2  # half of the largest answer that a client accepts
 QUIET_S = 15.0  # between two keep-alive lines of `/kv/watch`
@@ -208,7 +210,7 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
 
     def outcome(written: DatedRevision, paths: dict[str, Any]) -> Changed:
         now, rows = pace(), [row for row in members().peers if row.state in ("here", "alive", "suspected")]
-        needed = KNOWS_SETTINGS if OF_SITES.isdisjoint(paths) else KNOWS_SITES
+        needed = KNOWS_SETTINGS if (OF_SITES | OF_VERSIONS).isdisjoint(paths) else KNOWS_SITES
         unaware = [row.peer for row in rows if row.state != "here" and needed not in row.capabilities]
         from_round = written.revision.from_round
         return Changed(
@@ -237,6 +239,21 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
         before = settings.coming()
         written = await settings.undo(pace())
         return outcome(written, {path: now for path, (_, now) in differing(before, settings.coming()).items()})
+
+    return routes
+
+
+def version_routes(versions: VersionService) -> Routes:
+    """Return the routes for the founders' orders about versions."""
+    routes = Routes()
+
+    @routes.handle(calls.FINISH)
+    async def finish(_: Empty) -> VersionStatus:
+        return await versions.finish()
+
+    @routes.handle(calls.ROLLBACK)
+    async def roll_back(request: calls.RollbackRequest) -> VersionStatus:
+        return await versions.roll_back(request.number)
 
     return routes
 

@@ -57,6 +57,9 @@ class LearningLoop(Protocol):
     async def run(self) -> None:
         """Learn, then keep serving. Only cancellation ends this, after the state is saved."""
 
+    async def forget_exchanges(self) -> None:
+        """Before `run`, discard saved models and open exchanges, because a version has replaced the trainer's model."""
+
 
 async def wait_for_learners(node: Node, sites: Sites, number: int, progress: LearningProgress) -> None:
     """Wait until `number` members are ready to train, this one included, or until another member has started.

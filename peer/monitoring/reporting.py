@@ -44,6 +44,7 @@ from peer.state.shared_state import SharedState
 from peer.status.device import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, WeightRow
 from peer.status.members import PeerList, PeerRow
 from peer.status.prometheus import DaemonMetrics
+from peer.status.versions import VersionStatus
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor
 from peer.train.team.task_files import consent_needed
@@ -143,9 +144,9 @@ class StatusReporter:
         *,
         learning: LearningLoop | None,
         executor: Executor | None,
-        metrics: DaemonMetrics,
         common: HeldOutMetric,
         site_gain: SiteGain | None = None,
+        version: Callable[[], VersionStatus | None] = lambda: None,
         reach: Callable[[], ReachStatus] | None = None,
         discovery: Discovery | None = None,
         pauses: TrainingPauses | None = None,
@@ -159,7 +160,8 @@ class StatusReporter:
         self._node = parts.node
         self._transport = parts.transport
         self._learning, self._executor = learning, executor
-        self._metrics = metrics
+        self.metrics = DaemonMetrics()
+        self._version = version
         self._common, self._site_gain = common, site_gain
         self._relay = LearningProgress(state="relay", waiting_for=consent_needed(peer, swarm))
         self._reach = reach
@@ -171,7 +173,7 @@ class StatusReporter:
         self._num_mixed = 0
         self._num_by_deadline = 0
         self._num_held_back = 0
-        metrics.watch(self.status)
+        self.metrics.watch(self.status)
 
     def restart(self, learning: LearningLoop | None, swarm: SwarmFile) -> None:
         """Switch to the learning loop that has started with new settings."""
@@ -187,10 +189,10 @@ class StatusReporter:
         self._num_held_back += not progress.mixed.heard_enough
         self._num_by_deadline += not progress.ready.met_quorum
         if progress.ready.next_round % self._gossip_steps == 0:
-            self._metrics.round_seconds.observe(progress.round_s)
+            self.metrics.round_seconds.observe(progress.round_s)
         note_labels(self._notices, progress.mixed.label_doubts, self._name)
         for slot in progress.ready.slots:
-            self._metrics.mixed_age_seconds.observe(slot.age_s)
+            self.metrics.mixed_age_seconds.observe(slot.age_s)
 
     async def watch_weights(self) -> None:
         """Keep the notices about members' weights up to date, until cancelled."""
@@ -307,6 +309,7 @@ class StatusReporter:
             privacy=(progress.trained or progress.opened).privacy if progress.opened is not None else None,
             labels_unchecked=why_labels_are_unchecked(self._swarm),
             notices=self._notices.all(),
+            version=self._version(),
             http=self.http,
         )
 

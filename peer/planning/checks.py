@@ -31,6 +31,7 @@ from peer.config.components import (
     check_conflicts,
     check_privacy,
     check_profiles,
+    check_versions,
 )
 from peer.config.peer_file import AttackerSettings, check_attack
 from peer.config.protocols import Pairs, Rounds, check_channels, check_secret, protocols, unused_setting
@@ -98,6 +99,8 @@ def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[
             "rounds.patience",
             lambda: _reject(f"only protocol 'rounds' can rest, not {protocol.name!r}: leave it out"),
         )
+    if swarm.rounds.versions:
+        yield "rounds.versions", lambda: check_versions(swarm)
     yield "privacy", lambda: check_privacy(swarm.privacy, task, protocol, method)
     if swarm.privacy.is_on:
         need("opacus")

@@ -145,7 +145,7 @@ def _both_sums(entries: Entries, cid: str) -> tuple[Sums, Sums] | None:
     if (text := entries.get(("bench", key))) is None or (mixed := sums_in(entries)) is None:
         return None
     alone = Sums(mixed.kind, (read("bench", key, text).value, *mixed.terms[1:]))
-    return (mixed, alone) if _is_possible(alone) else None
+    return (mixed, alone) if is_possible(alone) else None
 
 
 def sums_in(entries: Entries) -> Sums | None:
@@ -154,11 +154,14 @@ def sums_in(entries: Entries) -> Sums | None:
     for kind, number in NUM_TERMS.items():
         if terms.keys() == {f"{kind}/{place}" for place in range(number)}:
             sums = Sums(kind, tuple(terms[f"{kind}/{place}"] for place in range(number)))  # type: ignore[arg-type]
-            return sums if _is_possible(sums) else None
+            return sums if is_possible(sums) else None
     return None
 
 
-def _is_possible(sums: Sums) -> bool:
+def is_possible(sums: Sums) -> bool:
+    """Return whether sums from another member are consistent."""
+    if len(sums.terms) != NUM_TERMS[sums.kind]:
+        return False
     first, *_, rows = sums.terms
     if not all(map(math.isfinite, sums.terms)) or rows < 1:
         return False

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Protocol
 
 import msgspec
 
+from peer.status.versions import VersionRow
+
 if TYPE_CHECKING:
     from peer.store.content import ContentStore
     from peer.store.content_objects import StoredObject
@@ -45,6 +47,7 @@ class ModelList(msgspec.Struct, frozen=True, kw_only=True):
     models: tuple[ModelRow, ...]
     size_bytes: int  # in the store's own folder, unfinished files included
     max_bytes: int
+    versions: tuple[VersionRow, ...] = ()  # oldest first; only `murmuration models` fills this in
 
 
 class FetchResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,7 +161,10 @@ def row_of(stored: StoredObject, providers: int | None = None) -> ModelRow:
 
 def model_list(store: ContentStore, providers: Callable[[bytes], int | None] = lambda _digest: None) -> ModelList:
     """List the files in `store`. `providers(digest)` counts the other peers that are known to offer one."""
-    rows = tuple(row_of(stored, providers(stored.digest)) for stored in store.objects())
+    from peer.store.content_index import VERSION_LOG
+
+    files = (stored for stored in store.objects() if (stored.root.name, stored.root.author) != (VERSION_LOG, b""))
+    rows = tuple(row_of(stored, providers(stored.digest)) for stored in files)
     return ModelList(models=rows, size_bytes=store.size_bytes(), max_bytes=store.max_bytes)
 
 

@@ -15,6 +15,7 @@ import msgspec
 from peer.core.routing.reachability import ReachStatus
 from peer.results.histograms import RankingMetrics
 from peer.results.metrics import ACCURACY, format_metric, interval_suffix
+from peer.status.versions import VersionStatus
 
 SCHEMA = 1
 
@@ -224,7 +225,13 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     privacy: PrivacyStatus | None = None  # None: the swarm adds no noise
     labels_unchecked: str = ""  # why labels are not compared with the models of others; "": they are
     notices: tuple[Notice, ...] = ()  # the oldest first
+    version: VersionStatus | None = None  # of the model; None: the swarm has no versions
     http: str = ""  # where the loopback HTTP listens, "" when it is off
+
+
+def version_line(status: Status) -> str:
+    """Describe the current version and the next one. The text is empty if the swarm has no versions."""
+    return "" if status.version is None else status.version.in_words()
 
 
 def describe_common_metric(status: Status) -> tuple[str, str]:

@@ -111,6 +111,11 @@ class FilesOnDisk(NamedTuple):
     partials: set[bytes]
 
 
+def object_file(folder: Path, digest: bytes) -> Path:
+    """Return the file of a durable object of the store in `folder`, for a reader that does not open the store."""
+    return folder / "objects" / (root_cid(digest) + _DATA)
+
+
 class ContentFolder:
     """The files in `folder`, and the small volatile ones in `memory`. Methods raise `StoreError` if the disk fails."""
 

@@ -35,6 +35,21 @@ FETCHED = "fetched"  # a user fetched it
 POINTED = "pointed"  # a snapshot that the swarm's pointer names, or named recently
 EXCHANGE = "exchange"  # a model in transit between members
 LAST_EXCHANGE = "last exchange"  # the same, in the final merge
+VERSION_LOG = "version log"  # this and the following ones are explained in `peer.versions.files`
+PROPOSED_VERSION = "proposed version"
+NEXT_VERSION = "next version"
+MERGED_MODEL = "being merged"
+BEST_MODEL = "best so far"
+_OF_PROTOCOLS = (
+    POINTED,
+    EXCHANGE,
+    LAST_EXCHANGE,
+    VERSION_LOG,
+    PROPOSED_VERSION,
+    NEXT_VERSION,
+    MERGED_MODEL,
+    BEST_MODEL,
+)
 _NEWEST = ": newest"
 
 
@@ -45,7 +60,7 @@ def newest_for(purpose: str) -> str:
 
 def is_user_pin(reason: str) -> bool:
     """Return whether this is a user's pin, so that the loss of the file must be reported."""
-    return reason not in (POINTED, EXCHANGE, LAST_EXCHANGE) and not reason.endswith(_NEWEST)
+    return reason not in _OF_PROTOCOLS and not reason.endswith(_NEWEST)
 
 
 class Pin(NamedTuple):

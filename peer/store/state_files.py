@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import structlog
 
+HISTORY_FILE = "history.jsonl"
 TICKET_BOOK_FILE = "tickets.json"
 
 log = structlog.get_logger()

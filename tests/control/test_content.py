@@ -256,7 +256,9 @@ def test_no_daemon_is_told_apart_from_a_bad_one(tmp_path: Path) -> None:
 
 
 async def test_each_declared_call_has_one_route() -> None:
-    parts = dict.fromkeys(["pauses", "admission", "leave", "settings", "members", "state", "content", "store"])
+    parts = dict.fromkeys(
+        ["pauses", "admission", "leave", "settings", "members", "state", "content", "store", "versions"]
+    )
     daemon = SimpleNamespace(**parts, current=SimpleNamespace(save=None, pace=None), page=Page(list, list))
     served = [(min(route.methods), route.path) for route in owner_routes(daemon)]
     declared = [(call.method, call.path) for call in vars(calls).values() if isinstance(call, calls.Call)]

@@ -28,13 +28,13 @@ import tempfile
 import threading
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import structlog
@@ -60,7 +60,7 @@ from peer.net.transport import inline
 from peer.node.content import SwarmContent
 from peer.node.device_parts import DeviceParts
 from peer.node.net_options import link_settings, membership_config
-from peer.node.node import new_membership
+from peer.node.node import Node, new_membership
 from peer.notices import Notices
 from peer.store import content_objects
 from peer.store.content import ContentStore
@@ -336,12 +336,24 @@ class Device:
                 await nursery.start(transport.run)
                 membership.update_own(addresses=tuple(transport.addresses()))
                 await nursery.start(links.run)
+                await self._start_more(parts, nursery)
                 await nursery.start(node.run)
                 await nursery.start(content.run)
                 links.add_bootstrap([f"/memory/device-{i}" for i in range(len(self.plan.speeds)) if i != self.index])
-                await self.learning.run()
+
+                def next_loop() -> LearningLoop:
+                    membership.update_own(incarnation=incarnation.renew())
+                    return factory.learning()
+
+                await self._learn(node, next_loop)
         finally:
             store.close()
+
+    async def _start_more(self, parts: DeviceParts, nursery: trio.Nursery) -> None:
+        """Start further parts before the node."""
+
+    async def _learn(self, node: Node, next_loop: Callable[[], LearningLoop]) -> None:
+        await self.learning.run()
 
     def _check_files(self, store: ContentStore) -> None:
         assert not (damaged := store.verify().damaged), f"{self.name}: {damaged}"
@@ -373,7 +385,7 @@ async def play(plan: Plan, folder: Path) -> list[Device]:
             nursery.start_soon(device.run)
         async with trio.open_nursery() as faults:
             for fault in plan.faults:
-                faults.start_soon(_happen, fault, devices, network)
+                faults.start_soon(happen, fault, devices, network)
         survivors = [device for device in devices if not device.is_gone]
         while True:
             problem = await _problem(plan, survivors)
@@ -427,7 +439,8 @@ def _left_out_unnamed(device: Device, online: list[Device]) -> list[str]:
     return [name for name in got if got[name] < 0.45 * sizes[name] / sum(sizes.values()) and name not in warnings]
 
 
-async def _happen(fault: Fault, devices: list[Device], network: MemoryNetwork) -> None:
+async def happen(fault: Fault, devices: Sequence[Device], network: MemoryNetwork) -> None:
+    """Wait for the time of a fault, and cause it."""
     device = devices[fault.device]
     await trio.sleep_until(fault.at_s)
     match fault.kind:
@@ -492,32 +505,43 @@ def _virtual_machines(seed: int) -> Iterator[None]:
         yield
 
 
-def played(plan: Plan) -> list[Device]:
+class Family(NamedTuple):
+    """A kind of worlds. `module` plays its seeds."""
+
+    module: str
+    drawn: Callable[[int], Plan]
+    play: Callable[[Plan, Path], Awaitable[list[Any]]]
+
+
+PLAIN = Family("tests.node.worlds", lambda seed: drawn(seed), play)  # tests replace `drawn`
+
+
+def played(plan: Plan, family: Family = PLAIN) -> list[Device]:
     """Play a world in a folder of its own, and return its survivors."""
     with tempfile.TemporaryDirectory() as folder, _virtual_machines(plan.seed):
-        return trio.run(partial(play, plan, Path(folder)), clock=MockClock(autojump_threshold=0.0))
+        return trio.run(partial(family.play, plan, Path(folder)), clock=MockClock(autojump_threshold=0.0))
 
 
-def play_seed(seed: int) -> None:
+def play_seed(seed: int, family: Family = PLAIN) -> None:
     """Play the world of a seed; a failure names the command that repeats it."""
     try:
-        played(drawn(seed))
+        played(family.drawn(seed), family)
     except BaseException as error:
-        error.add_note(f"to play it again: python -m tests.node.worlds --seed {seed}")
+        error.add_note(f"to play it again: python -m {family.module} --seed {seed}")
         raise
 
 
-def main(arguments: list[str]) -> int:
+def main(arguments: list[str], family: Family = PLAIN) -> int:
     """Play seeds; return how many failed."""
     if arguments[:1] == ["--seed"]:
-        print(drawn(int(arguments[1])))
-        play_seed(int(arguments[1]))
+        print(family.drawn(int(arguments[1])))
+        play_seed(int(arguments[1]), family)
         return 0
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
     began, failed, seeds = time.perf_counter(), 0, range(int(arguments[0]))
     for seed in seeds:
         try:
-            play_seed(seed)
+            play_seed(seed, family)
         except Exception:
             failed += 1
             traceback.print_exc()

@@ -32,6 +32,9 @@ def finish(devices):
         changed = devices.does("swarm", "set", *setting, "cleveland")
         assert changed.returncode == 0, changed.stderr
     devices.until(lambda: [one.state for one in statuses()] == ["done"] * len(NAMES))
+    devices.until(lambda: all(one.version.state == "ready" for one in statuses()))
+    versions = [one.version.current for one in statuses()]
+    assert {(version.hash, version.members) for version in versions} == {(versions[0].hash, len(NAMES))}
     devices.until(lambda: all(one.gain for one in statuses()))
 
 

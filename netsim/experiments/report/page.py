@@ -32,65 +32,9 @@ from netsim.results.run_folder import RECORD, Run, read_run
 from peer.atomic import plain_reason
 from peer.cli.formatting import bytes_, number, ratio, seconds, share
 from peer.errors import ConfigError, StoreError
-from peer.version import VERSION
-
-STYLE = """
-:root { --paper: #eef2f4; --sheet: #fbfcfd; --ink: #16232e; --soft: #566775; --line: #d3dce2; --all: #0a716d; }
-@media screen and (prefers-color-scheme: dark) {
-  :root { --paper: #0f171e; --sheet: #16212a; --ink: #e6edf2; --soft: #9db0bf; --line: #2a3946; --all: #55c7ba; }
-}
-* { box-sizing: border-box; }
-html { color-scheme: light dark; }
-body { margin: 0 auto; padding: 20px clamp(12px, 3vw, 28px) 36px; max-width: 1400px; background: var(--paper);
-  color: var(--ink); font: 15px/1.5 system-ui, -apple-system, "Segoe UI", Roboto, "Liberation Sans", Arial, sans-serif;
-  font-variant-numeric: tabular-nums; }
-h1 { font-size: 16px; margin: 0; overflow-wrap: anywhere; }
-h2 { font-size: 20px; font-weight: 650; margin: 36px 0 12px; }
-p { margin: 8px 0 16px; max-width: 90ch; color: var(--soft); }
-.conclusion { margin-top: 20px; max-width: 62ch; color: var(--ink); font-size: clamp(20px, 2.4vw, 30px);
-  line-height: 1.2; font-weight: 700; letter-spacing: -.015em; text-wrap: balance; overflow-wrap: anywhere; }
-.conclusion em { color: var(--all); font-style: normal; white-space: nowrap; }
-figure, pre, .tile, .wide { background: var(--sheet); border-radius: 14px; padding: 16px 20px; }
-pre, code { font: 13px/1.6 ui-monospace, "SF Mono", Menlo, Consolas, "DejaVu Sans Mono", monospace; }
-pre { white-space: pre-wrap; overflow-wrap: anywhere; }
-.tiles { display: grid; grid-template-columns: repeat(auto-fit, minmax(150px, 1fr)); gap: 16px; margin: 16px 0; }
-.tile b { display: block; color: var(--all); font-size: 26px; line-height: 1.25; letter-spacing: -.01em; }
-.tile span { display: block; }
-.tile span, figcaption, footer { color: var(--soft); font-size: 13px; line-height: 1.4; }
-.plots { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 460px), 1fr)); gap: 16px; }
-.plots.lead { display: flex; flex-wrap: wrap; }
-.lead figure { flex: 2 1 280px; }
-.lead figure:first-child { flex: 3 1 420px; }
-figure { margin: 0; break-inside: avoid; }
-figure img { width: 100%; height: auto; max-height: 560px; object-fit: contain; display: block; margin-bottom: 6px; }
-.wide { overflow-x: auto; }
-table { border-collapse: collapse; width: 100%; font-size: 14px; }
-th { color: var(--soft); text-align: left; font-weight: 400; vertical-align: bottom; }
-th, td { padding: 6px 14px 6px 0; vertical-align: top; }
-thead + tbody td, tr + tr td { border-top: 1px solid var(--line); }
-td.n, th.n { text-align: right; }
-td.n, td.k { white-space: nowrap; }
-.key { display: inline-block; width: .8em; height: .8em; border-radius: 3px; margin-right: .5em;
-  outline: 1px solid var(--soft); }
-.facts td:first-child { color: var(--soft); white-space: nowrap; }
-.facts td:last-child { overflow-wrap: anywhere; width: 100%; }
-summary { cursor: pointer; color: var(--soft); }
-footer { margin-top: 36px; }
-@media print { body { padding: 0; font-size: 11pt; max-width: none; } .plots { grid-template-columns: 1fr 1fr; }
-  h2 { break-after: avoid; } .wide { overflow: visible; } }
-"""
-"""The look of a device's page, `peer/control/page.html`."""
+from peer.report.html import document, facts_table, table, tiles
 
 MAX_LEADING_GRAPHS = 2
-
-
-def _document(title: str, body: str) -> str:
-    return (
-        '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>{escape(title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n{body}\n"
-        f"<footer>Written by murmuration {escape(VERSION)}.</footer>\n</body>\n</html>\n"
-    )
 
 
 def figures(plots: Iterable[Plot]) -> str:
@@ -116,29 +60,6 @@ def _figure(plot: Plot) -> str:
         f'<figure id="{escape(plot.name)}"><img alt="{escape(plot.title)}" src="{source}">'
         f"<figcaption>{escape(plot.caption)}</figcaption></figure>"
     )
-
-
-def tiles(entries: Iterable[tuple[str, str]]) -> str:
-    """Return tiles for the headline figures, given as (value, label)."""
-    shown = (f'<div class="tile"><b>{escape(value)}</b><span>{escape(name)}</span></div>' for value, name in entries)
-    return f'<div class="tiles">{"".join(shown)}</div>'
-
-
-def _facts_table(facts: Iterable[tuple[str, str]]) -> str:
-    rows = (f"<tr><td>{escape(name)}</td><td>{escape(value)}</td></tr>" for name, value in facts)
-    return f'<div class="wide"><table class="facts">{"".join(rows)}</table></div>'
-
-
-def table(head: Sequence[str], rows: Iterable[Sequence[str]], numeric: Sequence[int] = ()) -> str:
-    """Return a table. The cells must be HTML already."""
-
-    def row(cells: Sequence[str], tag: str) -> str:
-        kinds = ["n" if place in numeric else "" if place else "k" for place in range(len(cells))]
-        return "".join(f'<{tag} class="{kind}">{cell}</{tag}>' for kind, cell in zip(kinds, cells, strict=True))
-
-    top = f"<thead><tr>{row(head, 'th')}</tr></thead>" if any(head) else ""
-    inner = "".join(f"<tr>{row(cells, 'td')}</tr>" for cells in rows)
-    return f'<div class="wide"><table>{top}<tbody>{inner}</tbody></table></div>'
 
 
 def paragraph(about: object) -> str:
@@ -190,7 +111,7 @@ def write_report(
                 written.append(png_folder / f"{plot.name}.png")
                 written[-1].write_bytes(png(plot.figure))
         page.parent.mkdir(parents=True, exist_ok=True)
-        page.write_text(_document(title, body), encoding="utf-8")
+        page.write_text(document(title, body), encoding="utf-8")
     except OSError as error:
         raise StoreError(f"cannot write {error.filename or page}: {plain_reason(error)}") from error
     return written
@@ -239,7 +160,7 @@ def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
         _scenario(run),
         "<h2>To repeat this run</h2>",
         _preformatted(record.command or "(not recorded)"),
-        _facts_table(_facts(run)),
+        facts_table(_facts(run)),
     ]
     return title, "\n".join(body), plots
 

@@ -14,10 +14,10 @@ import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import partial, wraps
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TextIO
 
 import click
 import msgspec
@@ -32,7 +32,7 @@ from peer.config.peer_file import PeerFile
 from peer.config.protocols import is_secret
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.control.calls import CHECKPOINT
+from peer.control.calls import CHECKPOINT, FETCH
 from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
 from peer.errors import ConfigError, StoreError, need
 from peer.planning.checks import check_components
@@ -40,28 +40,40 @@ from peer.quoting import escape_unprintable
 from peer.results.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES
 from peer.results.metrics import ClassRow, EvaluationResult
 from peer.results.tables import Cells, write_table
+from peer.status.content import CidRequest
+from peer.status.versions import HASH_DIGITS
 from peer.train.failures import as_trainer_error, describe_error
 from peer.train.readers.changes import split_part
 from peer.train.team.task_files import MIN_PREFIX, TaskFile, check_file, check_packages, task_files, untrusted_file
 
 if TYPE_CHECKING:
+    from peer.core.versions.log import Version
     from peer.train.export.writing import PreparedExport
     from peer.train.stored.model import GivenSnapshot, StoredModel
 
 
 class ModelSource(NamedTuple):
-    """A device that may run its swarm's code. Its model is the newest one, unless `cid` or `snapshot` names another."""
+    """A device that may run its swarm's code. Its model is the current version, or else the newest model.
+
+    `cid`, `snapshot` or `version` names another one.
+    """
 
     peer: PeerFile
     swarm: SwarmFile
     cid: str | None
     snapshot: Path | None
+    version: int | Literal["newest"] | None = None
 
     def load(self) -> StoredModel:
         """Return the model that all members share, on the CPU."""
         from peer.learning.trainer_setup import round_of_secret_mean
-        from peer.train.stored.model import load_model
+        from peer.train.stored.model import GivenSnapshot, load_model
 
+        may_be_version = not (self.cid or self.snapshot) and self.version != "newest"
+        number = self.version if isinstance(self.version, int) else None
+        if may_be_version and (found := version_file(self.peer, number)):
+            version, path = found
+            return load_model(self.peer, self.swarm, GivenSnapshot(path, version.round))._replace(version=version)
         if (given := self._given()) is not None:
             return load_model(self.peer, self.swarm, given)
         self._have_it_saved()
@@ -154,18 +166,69 @@ def _existing(_ctx: click.Context, _param: click.Parameter, value: str | None) -
 data_argument = click.argument("data", metavar="[DATA]", required=False, callback=_existing)
 
 
+class ModelChoice(NamedTuple):
+    """The arguments of `device_in` that choose a model."""
+
+    cid: str | None
+    snapshot: Path | None
+    version: int | Literal["newest"] | None
+
+
 def model_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options `--cid` and `--snapshot`, which choose another model than the newest."""
-    command = click.option(
-        "--snapshot", type=click.Path(path_type=Path, exists=True, dir_okay=False), help="Use the model in this file."
-    )(command)
-    return click.option(
+    """Add the options that choose a model. The command gets them as `choice`."""
+
+    @click.option(
+        "--version",
+        type=click.IntRange(min=1),
+        metavar="N",
+        help="Use version N. Default: the current version, or the newest model if there is none.",
+    )
+    @click.option("--newest", is_flag=True, help="Use this device's newest model, even if there is a version.")
+    @click.option(
         "--cid", callback=checked_cid, help="Use the model CID from the store; a running daemon downloads it."
-    )(command)
+    )
+    @click.option(
+        "--snapshot", type=click.Path(path_type=Path, exists=True, dir_okay=False), help="Use the model in this file."
+    )
+    @wraps(command)
+    def choosing(version: int | None, newest: bool, cid: str | None, snapshot: Path | None, **others: Any) -> Any:
+        given = {"--version": version, "--newest": newest, "--cid": cid, "--snapshot": snapshot}
+        if len(named := [name for name, value in given.items() if value]) > 1:
+            raise click.UsageError(f"{named[0]} and {named[1]} name two models; leave one out")
+        return command(choice=ModelChoice(cid, snapshot, "newest" if newest else version), **others)
+
+    return choosing
 
 
-def device_in(folder: Path, cid: str | None, snapshot: Path | None) -> ModelSource:
-    """Read the settings of the device in `folder`; `cid` and `snapshot` as in `model_options`.
+def version_file(peer: PeerFile, number: int | None = None) -> tuple[Version, Path] | None:
+    """Return version `number` with its verified file. The default is the current version, or None if there is none.
+
+    A running daemon downloads a file that is missing or damaged. Raises `ConfigError` or `StoreError`.
+    """
+    from peer.store.dag import root_cid
+    from peer.versions.ledger import SavedVersions
+
+    saved = SavedVersions.of(peer)
+    version = saved.current if number is None else saved.numbered(number)
+    if version is None:
+        return None
+    if not saved.is_intact(version):
+        try:
+            with progress_bar("fetching", is_shown=sys.stderr.isatty()) as show:
+                FETCH.send(peer, CidRequest(cid=root_cid(version.model)), show)
+        except NoDaemonError:
+            raise StoreError(
+                f"version {version.number} is missing or damaged on this device; start the daemon, which downloads it"
+            ) from None
+        if not saved.is_intact(version):
+            raise StoreError(f"the file of version {version.number} does not have the agreed hash")
+    return version, saved.path(version)
+
+
+def device_in(
+    folder: Path, cid: str | None = None, snapshot: Path | None = None, version: int | Literal["newest"] | None = None
+) -> ModelSource:
+    """Read the settings of the device in `folder`; the other arguments are as in `ModelSource`.
 
     Raises `ConfigError` when the task's code may not run here.
     """
@@ -173,8 +236,6 @@ def device_in(folder: Path, cid: str | None, snapshot: Path | None) -> ModelSour
         raise ConfigError(f"{folder}: is a file; name the folder of the device first, `.` for this one")
     if (folder / PROVENANCE_FILE).is_file():
         raise ConfigError(f"{folder}: is an exported model, and its README shows how to use it; name a device's folder")
-    if cid and snapshot:
-        raise click.UsageError("--cid and --snapshot name two models; leave one out")
     peer = peer_file_in(folder)
     swarm = read_swarm_file(peer.swarm.file)
     if swarm.task.name == SCRIPT_TASK:
@@ -184,7 +245,7 @@ def device_in(folder: Path, cid: str | None, snapshot: Path | None) -> ModelSour
         )
     check_components(swarm, peer.swarm.file)
     _check_code(peer, swarm, folder)
-    return ModelSource(peer, swarm, cid, snapshot)
+    return ModelSource(peer, swarm, cid, snapshot, version)
 
 
 def _check_code(peer: PeerFile, swarm: SwarmFile, folder: Path) -> None:
@@ -229,7 +290,12 @@ def counter(title: str, *, is_shown: bool) -> Iterator[Callable[[int], None]]:
 
 def _show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
     """Show on standard error which model is used."""
-    if with_round and stored.round is not None:
+    if (version := stored.version) is not None:
+        digits = version.sha256.hex()[:HASH_DIGITS]
+        sites = sum(one.share > 0 for one in version.contributors)
+        origin = f"model of round {version.round} from {sites} site{'s' * (sites != 1)}"
+        click.echo(f"version {version.number}, {origin}, hash {digits}", err=True)
+    elif with_round and stored.round is not None:
         click.echo(f"model of round {stored.round}", err=True)
     if stored.awaits_merge:
         click.echo("this is the local model, because the secret merge of all models has not ended here", err=True)
@@ -252,13 +318,13 @@ def write_json(batches: Iterable[Cells], out: TextIO) -> None:
 @data_argument
 @model_options
 @click.option("--json", "as_json", is_flag=True, help="One JSON line for each data set.")
-def evaluate(folder: Path, data: str | None, cid: str | None, snapshot: Path | None, as_json: bool) -> None:
-    """Measure the newest model of the device in DIR (default: here) on DATA, in total and for each class.
+def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool) -> None:
+    """Measure the model of the device in DIR (default: here) on DATA, in total and for each class.
 
     DATA has the same format as this device's training data. Without DATA, the model is measured on the common test set
     and on this device's held-out data. The daemon need not be running.
     """
-    device = device_in(folder, cid, snapshot)
+    device = device_in(folder, *choice)
     with running_user_code():
         from peer.train.stored.model import evaluate_set
 
@@ -298,20 +364,19 @@ def evaluate(folder: Path, data: str | None, cid: str | None, snapshot: Path | N
 def predict(
     folder: Path,
     data: str | None,
-    cid: str | None,
-    snapshot: Path | None,
+    choice: ModelChoice,
     tokens: int,
     each_class: bool | None,
     id_column: str | None,
     as_json: bool,
 ) -> None:
-    """Apply the newest model of the device in DIR (default: here) to each row of DATA.
+    """Apply the model of the device in DIR (default: here) to each row of DATA.
 
     DATA has the same format as this device's training data, but needs no target column. Without DATA, standard input is
     read. The output is CSV with one row for each input row: a number, a generated text, or a label with its
     probability, followed by the probability of each class. The daemon need not be running.
     """
-    device = device_in(folder, cid, snapshot)
+    device = device_in(folder, *choice)
     out = sys.stdout
     with _given(data, device.peer.data.path) as path, running_user_code():
         from peer.train.stored.predictions import answers_to, with_ids
@@ -356,10 +421,8 @@ def _given(data: str | None, own: Path | None) -> Iterator[str]:
 @click.option("--merge", is_flag=True, help="Merge adapters (LoRA) into the base model.")
 @click.option("--overwrite", is_flag=True, help="Replace any file, or an earlier export with added files.")
 @model_options
-def export(
-    folder: Path, output: Path, form: str | None, merge: bool, overwrite: bool, cid: str | None, snapshot: Path | None
-) -> None:
-    """Write the newest model of the device in DIR (default: here), so that other programs can use it.
+def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite: bool, choice: ModelChoice) -> None:
+    """Write the model of the device in DIR (default: here), so that other programs can use it.
 
     A folder gets the model, its tokenizer, the task's Python file, and a README that shows how to use the model without
     Murmuration. A table model comes with predict.py. If the output is a file such as model.pt, model.safetensors or
@@ -369,7 +432,7 @@ def export(
     if form == ONNX:
         need("onnx", "onnxscript", "onnxruntime")
     _check_output(output, overwrite=overwrite)
-    device = device_in(folder, cid, snapshot)
+    device = device_in(folder, *choice)
     with running_user_code():
         stored = device.load_fitted()
         with atomic_path(output, replaces=overwrite or _is_export(output)) as path:
@@ -384,6 +447,8 @@ def export(
     if stored.statistics == "local":
         click.echo("the model has means and variances of this device's data, for batch normalisation", err=True)
     at = "" if stored.round is None else f", round {stored.round}"
+    if stored.version is not None:
+        at += f", version {stored.version.number}"
     click.echo(f"{output}  {ready.form}{at}")
     if output.is_dir() and sys.stderr.isatty():
         click.echo(f"The model is in this folder. {output / 'README.md'} shows how to use it.", err=True)
@@ -479,16 +544,26 @@ def _write_folder(
         round=stored.round,
         form=ready.form,
         classes=task.classes,
-        measured=(*measured, *_of_all_members(device)),  # programs find the local figure first
+        measured=(*measured, *_of_all_members(device, stored)),  # programs find the local figure first
         statistics=stored.statistics,
         awaits_merge=stored.awaits_merge,
+        version=stored.version.number if stored.version else None,
+        version_hash=stored.version.sha256.hex() if stored.version else "",
     )
     write_card(path, provenance, ready, swarm.task, task)
     return ready
 
 
-def _of_all_members(device: ModelSource) -> Iterator[EvaluationResult]:
-    """Yield the newest figure of all members, if the daemon runs and the export is of its model."""
+def _of_all_members(device: ModelSource, stored: StoredModel) -> Iterator[EvaluationResult]:
+    """Yield the figure of all members: that of the version, or the newest one if the daemon runs."""
+    from peer.versions.ledger import SavedVersions
+
+    if stored.version is not None:
+        row = SavedVersions.of(device.peer).row(stored.version)
+        if row.is_held_out and len(row.sites) > 1 and row.rows:
+            data = f"the held-out data of {sum(site.value is not None for site in row.sites)} members"
+            yield EvaluationResult(data=data, samples=row.rows, metric=row.metric, value=row.value)
+        return
     if device.cid or device.snapshot:
         return
     with contextlib.suppress(NoAnswerError, RequestRefusedError):

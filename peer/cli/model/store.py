@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import click
+import msgspec
 
 from peer.atomic import HashingWriter, atomic_write
 from peer.cli.formatting import UNKNOWN, bytes_, plain_table, print_wide, seconds
@@ -16,6 +17,7 @@ from peer.cli.terminal import command_for, echo_json, folder_argument, json_opti
 from peer.errors import IntegrityError
 from peer.quoting import short_id
 from peer.status.content import CidRequest, FetchResult, ModelList, ModelRow
+from peer.status.versions import HASH_DIGITS, VersionRow
 
 cid_argument = click.argument("cid", metavar="CID", callback=checked_cid)
 
@@ -24,14 +26,41 @@ cid_argument = click.argument("cid", metavar="CID", callback=checked_cid)
 @folder_argument
 @json_option
 def models(folder: Path, as_json: bool) -> None:
-    """List the models and files of the device in DIR (default: here), with their CIDs."""
-    with content_of(peer_file_in(folder)) as content:
-        found = content.models()
+    """List the versions, the earlier models and the files of the device in DIR (default: here), with their CIDs."""
+    from peer.versions.ledger import version_rows
+
+    peer = peer_file_in(folder)
+    with content_of(peer) as content:
+        found = msgspec.structs.replace(content.models(), versions=tuple(version_rows(peer)))
     if as_json:
         echo_json(found)
-    else:
-        headings = ("cid", "kind", "name", "round", "author", "size", "tensors", "providers", "pinned")
-        _print_files(found, headings, map(_model_cells, found.models))
+        return
+    if found.versions:
+        columns = ("version", "made", "round", "members", "hash", "result", "")
+        cells = map(_version_cells, found.versions)
+        print_wide(plain_table(columns, cells, right=("version", "round", "members"), uncut=("hash",)))
+        click.echo()
+    headings = ("cid", "kind", "name", "round", "author", "size", "tensors", "providers", "pinned")
+    _print_files(found, headings, map(_model_cells, found.models))
+
+
+def _version_cells(row: VersionRow) -> tuple[str, ...]:
+    made = time.strftime("%Y-%m-%d %H:%M", time.localtime(row.made_s))
+    remarks = [
+        "current" * row.is_current,
+        "after a rollback" * row.is_rollback,
+        "not stored here" * (not row.is_stored),
+    ]
+    remark = ", ".join(filter(None, remarks))
+    return (
+        str(row.number),
+        made,
+        str(row.round),
+        str(row.members),
+        row.hash[:HASH_DIGITS],
+        row.figure or UNKNOWN,
+        remark,
+    )
 
 
 def _model_cells(row: ModelRow) -> tuple[str, ...]:

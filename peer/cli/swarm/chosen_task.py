@@ -410,7 +410,7 @@ def successor_settings(old: SwarmFile, task: ComponentSpec, method: SwarmFile | 
     """Return the old settings with another task, and with the method of `method` if that is given."""
     if method is not None:
         patience = old.rounds.patience if method.protocol.name == "rounds" else 0  # other protocols have no pauses
-        rounds = msgspec.structs.replace(old.rounds, patience=patience)
+        rounds = msgspec.structs.replace(old.rounds, patience=patience, versions=False)  # `swarm new` decides again
         old = msgspec.structs.replace(
             old, recipe=method.recipe, method=method.method, protocol=method.protocol, rounds=rounds
         )

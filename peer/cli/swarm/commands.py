@@ -12,6 +12,7 @@ import click
 
 from peer.cli.formatting import UNKNOWN, plain_table, print_wide, seconds
 from peer.cli.swarm.new import new
+from peer.cli.swarm.versions import finish, rollback
 from peer.cli.terminal import command_for, echo_json, folder_argument, json_option, peer_file_in
 from peer.cli.tickets import (
     display_name,
@@ -52,7 +53,7 @@ Cells = Callable[[Any, Mapping[str, str]], tuple[str, ...]]
 """Turns a row of the register, and the names of peers, into the cells of a table."""
 
 
-@click.group(commands=[new])
+@click.group(commands=[finish, rollback, new])
 def swarm() -> None:
     """Create a swarm and manage its members."""
 

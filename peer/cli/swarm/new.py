@@ -47,7 +47,7 @@ from peer.cli.swarm.trial import after_trial, device_option, prepare_trial, want
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in
 from peer.cli.tickets import agrees_to_public_network, public_network_option
 from peer.config.column_map import command_to_add
-from peer.config.components import run_command
+from peer.config.components import check_versions, run_command
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
 from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
@@ -61,6 +61,7 @@ from peer.planning.recipe_fits import limits_of, needed_of_task
 from peer.planning.site_fits import with_choice
 from peer.train.task import tasks
 from peer.train.team.task_files import reads_local_data
+from topology.errors import ComponentError
 from topology.registry import ComponentSpec
 
 DEFAULT_METHOD = "d-psgd"
@@ -205,7 +206,7 @@ def new(
     with one_line_for_files(relative_path(folder)):
         key = key_in(folder)
         founder = Identity.load(key, make_key(key, passphrase=passphrase) or passphrase_for(key))
-        swarm = _swarm(name, follows, admission, members_invite, founder)
+        swarm = _with_versions(_swarm(name, follows, admission, members_invite, founder))
         net = NetSettings(listen=listen or listen_addresses())
         device = PeerFile(identity=identity, net=net, discovery=discovery, train=train, store=store_for(swarm))
         make_file(folder / PEER_FILE, peer_toml(device))
@@ -384,6 +385,16 @@ def _swarm(name: str, follows: SwarmFile, admission: str, members_invite: bool, 
     )
     chosen: SwarmFile = msgspec.structs.replace(follows, name=name, membership=membership)
     return chosen
+
+
+def _with_versions(swarm: SwarmFile) -> SwarmFile:
+    """Turn versions on, unless the method has no common model."""
+    try:
+        check_versions(swarm)
+    except ComponentError as error:
+        click.echo(f"note    {error}")
+        return swarm
+    return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, versions=True))
 
 
 def _make_card(folder: Path, swarm: SwarmFile) -> None:

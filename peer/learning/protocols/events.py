@@ -17,6 +17,7 @@ from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic, Protocol, Self, TypeVar
 
@@ -35,6 +36,7 @@ from peer.learning.shell import wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 from peer.train.client.requests import (
     A,
@@ -255,7 +257,7 @@ class EventLearning(ABC, Generic[E]):
         self.supervisor = TrainerSupervisor(executor, restart=terms.restart, rng=terms.rng)
         self.progress = self.supervisor.progress
         self.sites = terms.sites or Sites(node)
-        self.round = 0
+        self._round_number = 0
         self.exchange: E | None = None  # None until the trainer is open
         self._node = node
         self._executor = executor
@@ -267,6 +269,10 @@ class EventLearning(ABC, Generic[E]):
     @property
     def counters(self) -> Counter[str]:
         return self.exchange.counters if self.exchange is not None else Counter()
+
+    @property
+    def round(self) -> int:
+        return max(self._round_number, self.progress.first_round)
 
     @property
     def last_met(self) -> dict[PeerId, float]:
@@ -282,7 +288,7 @@ class EventLearning(ABC, Generic[E]):
         try:
             async with trio.open_nursery() as nursery:
                 opened = await self.supervisor.open()
-                self.round = opened.round
+                self._round_number = opened.round
                 changes, self.exchange = await self._make_exchange(opened)
                 await nursery.start(self.exchange.run)
                 self._run_background(nursery, changes)
@@ -291,6 +297,10 @@ class EventLearning(ABC, Generic[E]):
                 await self._agree(changes, self.exchange)
         finally:
             await self.supervisor.aclose()
+
+    async def forget_exchanges(self) -> None:
+        with as_store_errors(self._terms.record):
+            await self._node.offload(partial(self._terms.record.unlink, missing_ok=True))
 
     @abstractmethod
     async def _make_exchange(self, opened: TrainerOpened) -> tuple[TrainerChanges[Any], E]:
@@ -377,7 +387,7 @@ class EventLearning(ABC, Generic[E]):
 
     def _note(self, finished: StepsFinished) -> None:
         progress, num_exchanges = self.progress, self.num_exchanges
-        self.round = finished.round
+        self._round_number = finished.round
         progress.trained = SnapshotWritten(
             Path(), b"", 0, finished.steps, finished.loss, finished.accuracy, learning_rate=finished.learning_rate
         )

@@ -245,7 +245,7 @@ class ModestLearning:
     def round(self) -> int:
         """The number of rounds that the newest known model has completed."""
         newest = self.exchange.core.newest if self.exchange is not None else None
-        return newest.round - 1 if newest is not None else 0
+        return newest.round - 1 if newest is not None else self.progress.first_round
 
     @property
     def counters(self) -> Counter[str]:
@@ -274,6 +274,16 @@ class ModestLearning:
             if self.exchange is not None:
                 self.exchange.leave()
             await self.supervisor.aclose()
+
+    async def forget_exchanges(self) -> None:
+        """Save the trainer's model as the newest one, from which all members continue."""
+        assert self.progress.opened is not None
+        transfers = self._make_transfers(self.supervisor, self.progress.opened)
+        saved = await self._saved_model(transfers)
+        self.progress.first_round = max(self.round, saved.round - 1 if saved else 0)
+        model = await self._write_model(transfers, WriteSnapshot(), self.round + 1, "aggregated")
+        await transfers.mark(model.digest)
+        self._has_more_rounds = True
 
     async def _saved_model(self, transfers: ModelTransfers) -> ModelRef | None:
         stored = await transfers.resume()
@@ -397,6 +407,7 @@ class ModestLearning:
             await self._news.wait()
 
     async def _save(self, transfers: ModelTransfers, newest: ModelRef) -> None:
+        self.progress.model_file = transfers.path(newest.digest)
         try:
             await transfers.mark(newest.digest)
         except StoreError as error:

@@ -228,7 +228,7 @@ class RoundLearning:
 
     @property
     def round(self) -> int:
-        return self.exchange.core.method_round if self.exchange is not None else 0
+        return self.exchange.core.method_round if self.exchange is not None else self.progress.first_round
 
     @property
     def counters(self) -> Counter[str]:
@@ -290,6 +290,9 @@ class RoundLearning:
         self.supervisor.wait_state("all others, for the last exchange")
         agreed = await exchange.merge.parts()
         await self._take_mean(exchange, agreed)
+
+    async def forget_exchanges(self) -> None:
+        """Do nothing, because rounds save no exchange."""
 
     def note_new_data(self) -> None:
         """Return to the normal rate of rounds. The neighbours follow, because each round wakes them."""

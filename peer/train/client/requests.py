@@ -8,6 +8,7 @@
     gain             Measure                                      a model that a member trained alone
                      CompareWithAlone                             for tables
     new data         Reload                                       between any two requests
+    versions         WriteModel ─▶ AdmitModel ─▶ MergeModels ─▶ EvaluateModel ─▶ RestoreModel
     secret merge     Mask ─▶ (all members get all masked models) ─▶ Unmask
 
 To add a request, define a struct here and add a handler to `Trainer.handlers`. The handler gets the fields as
@@ -39,6 +40,7 @@ from peer.core.messages import Digest, Manifest, PeerId
 from peer.core.rounds.influence import ModelWeight
 from peer.results.metrics import EvaluationResult, Sums
 from peer.status.device import DataStatus, GainStatus, PrivacyStatus
+from peer.status.site_figures import SiteFigures
 from topology.registry import ComponentSpec
 
 A = TypeVar("A")
@@ -428,6 +430,54 @@ class Unmask(TrainerRequest[OutgoingFile], frozen=True, tag=True):
 
     paths: tuple[Path, ...]
     masks: Masks
+
+
+# Versions -----------------------------------------------------------------------------------------------------------
+# Their files have the plain model, whatever snapshots have.
+
+
+class WriteModel(TrainerRequest[OutgoingFile], frozen=True, tag=True):
+    """Write the model of the last mix, or else the one in the admitted `snapshot`."""
+
+    snapshot: Path | None = None
+
+
+class AdmitModel(TrainerRequest[SnapshotVerdict], frozen=True, tag=True):
+    """Check a member's model, as `CheckSnapshot` checks a snapshot."""
+
+    path: Path
+
+
+class MergeModels(TrainerRequest[OutgoingFile], frozen=True, tag=True):
+    """Write the mean of admitted models, whose `weights` have the sum 1. With `is_robust`, write their median."""
+
+    paths: tuple[Path, ...]
+    weights: tuple[float, ...]
+    is_robust: bool = False
+
+
+class ModelFigures(msgspec.Struct, frozen=True):
+    """The result of `EvaluateModel`. `figures` is None if the file is invalid."""
+
+    figures: SiteFigures | None = None
+
+
+class EvaluateModel(TrainerRequest[ModelFigures], frozen=True, tag=True):
+    """Compute the figures that this site may publish. Sliced local steps are dropped.
+
+    `is_brief` leaves out intervals, curves and the gain. `alone` is the snapshot that this device trained alone.
+    """
+
+    path: Path
+    is_brief: bool = False
+    alone: Path | None = None
+
+
+class RestoreModel(TrainerRequest[Mixed], frozen=True, tag=True):
+    """Replace the model, forget the method's state, and write a checkpoint. The round becomes at least `round`."""
+
+    path: Path
+    round: int
 
 
 if TYPE_CHECKING:

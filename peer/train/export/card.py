@@ -37,6 +37,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     measured: tuple[EvaluationResult, ...] = ()
     statistics: str = ""  # as in `StoredModel`
     awaits_merge: bool = False  # ditto
+    version: int | None = None
+    version_hash: str = ""  # SHA-256 of the version's file in the store, hex
     files: tuple[str, ...] = ()  # all files of the export; a later export replaces only these
 
 
@@ -99,11 +101,15 @@ def write_card(
 def _readme(provenance: Provenance, usage: list[str]) -> str:
     name = in_markdown(" ".join(provenance.swarm.split()))
     at = "" if provenance.round is None else f", round {provenance.round}"
+    if provenance.version is not None:
+        at = f", version {provenance.version}{at}"
     largest_first = sorted(provenance.measured, key=lambda found: -found.samples)
     measured = [f"- {in_markdown(_with_reliable_auc(found).in_words())}" for found in largest_first] or [
         "- not measured"
     ]
     origin = f"by the members of swarm {provenance.swarm_id[:16]}."
+    if provenance.version is not None:
+        origin += f" The version's hash is {provenance.version_hash}."
     if provenance.awaits_merge:
         origin = f"on one device of swarm {provenance.swarm_id[:16]}, before the secret merge of all models had ended."
     return "\n".join(

@@ -185,6 +185,14 @@ class GradientOracle(ABC):
         """Return the number of training samples of each class, or nothing if the labels are unknown."""
         return {}
 
+    def tested_answers(self, x: Tensor) -> list[Answers]:  # noqa: ARG002  the interface
+        """Return the outputs for the held-out set, or else for the common test set. Nothing if they are unknown."""
+        return []
+
+    def tested_parts(self, x: Tensor, count: int) -> list[Sums]:  # noqa: ARG002  the interface
+        """Return the metric's sums for `count` equal parts of the same set. Nothing if it cannot be split."""
+        return []
+
     def answers(self, x: Tensor) -> Iterator[Answers]:  # noqa: ARG002  the interface
         """Yield the outputs of the model `x` [D] for all training samples, in order, batch by batch."""
         raise TrainerError("the samples of this device are not known to the trainer")
@@ -252,6 +260,19 @@ class ModelOracle(GradientOracle):
     def label_counts(self) -> dict[int, int]:
         targets = self._data.targets
         return {} if targets.ndim != 1 or targets.is_floating_point() else dict(Counter(targets.long().tolist()))
+
+    @torch.no_grad()
+    def tested_answers(self, x: Tensor) -> list[Answers]:
+        assert self._test is not None, "only without a trainer"
+        self._space.unflatten_(self._model, x)
+        self._model.eval()
+        batches = zip(*(torch.split(part, EVALUATION_BATCH) for part in self._test), strict=True)
+        return [Answers(self._model(inputs), targets) for inputs, targets in batches]
+
+    def tested_parts(self, x: Tensor, count: int) -> list[Sums]:
+        assert self._test is not None, "only without a trainer"
+        parts = [Data(*(tensor[first::count] for tensor in self._test)) for first in range(count)]
+        return [Sums("parts", (self.evaluate(x, part), 1)) for part in parts]
 
     def begin(self, batches: Batches) -> None:
         self._batches = batches

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, Subset, default_collate
 from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
 from peer.errors import TrainerError
-from peer.results.metrics import COMMON, HELD_OUT, EvaluationResult
+from peer.results.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
 from peer.train.client.settings import UNLIKE, TrainConfig
 from peer.train.data.loaders import (
     BatchIndices,
@@ -41,7 +41,7 @@ from peer.train.data.splits import LocalSets, is_indexable, unwrapped
 from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
 from peer.train.evaluation.micro_batches import micro_batches, micro_batching, terms_of
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
-from peer.train.local_task import Answers, LocalStatistics, LocalTask, size_of
+from peer.train.local_task import Answers, LocalStatistics, LocalTask, size_of, targets_of
 from peer.train.oracles import batch_norm
 from peer.train.oracles.base import (
     MAX_EVAL_SAMPLES,
@@ -374,6 +374,37 @@ class LocalOracle(GradientOracle):
         """Return the name of the common test set, or else of the held-out set, and up to `count` of its samples."""
         name, samples = (HELD_OUT, self._sets.held_out) if self._common is None else (COMMON, self._common)
         return name, [] if samples is None else list(self._some(samples, count))
+
+    @property
+    def _tested(self) -> Any:
+        return self._common if self._sets.held_out is None or self._config.hides_data else self._sets.held_out
+
+    @torch.no_grad()
+    def tested_answers(self, x: Tensor) -> list[Answers]:
+        self._load_for_eval(x)
+        self._fit_statistics()
+        found = []
+        for batch in self._some(self._tested, self._config.data.measured):
+            targets = targets_of(batch)
+            has_one_target = targets is not None and targets.numel() == size_of(batch)
+            if not has_one_target or not self.task.gives_answers(self._model, batch):
+                return []
+            found.append(self._evaluated(self.task.answers, batch))
+        return found
+
+    @torch.no_grad()
+    def tested_parts(self, x: Tensor, count: int) -> list[Sums]:
+        samples = self._tested
+        if not is_indexable(samples):
+            return []
+        self._load_for_eval(x)
+        self._fit_statistics()
+        places = [
+            place for pick in even_picks(len(samples), self._config.data.measured, count) for place in pick.numbers
+        ]
+        parts = [Subset(samples, places[first::count]) for first in range(count)]
+        measured = (self._measured(part, HELD_OUT) for part in parts)
+        return [one.sums for one in measured if one is not None and one.sums is not None]
 
     def held_out_losses(self, models_MD: Tensor) -> list[float]:
         """Return each model's loss on samples that this device never trains on, then the number of those."""

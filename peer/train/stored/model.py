@@ -27,9 +27,11 @@ from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.store import MessageLayout
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.core.versions.log import Version
 from peer.errors import IntegrityError, TrainerError
 from peer.results.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
 from peer.store.snapshots import StoredSnapshot, committed, verify_file
+from peer.store.tensor_file import snapshot_layout
 from peer.train.data.loaders import batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device
 from peer.train.data.splits import is_indexable, split_data, unwrapped
 from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
@@ -43,7 +45,7 @@ from peer.train.task import Task, tasks
 from peer.train.team.task_files import with_absolute_paths
 from peer.train.trainer.checkpoint import LOCAL, MIXED, SORTED, STORE
 from peer.train.trainer.optimizer_state import moments_of
-from peer.train.trainer.snapshots import SnapshotFormat, snapshot_form
+from peer.train.trainer.snapshots import PlainFormat, SnapshotFormat, snapshot_form
 
 
 class PublicSet(LocalTask):
@@ -90,6 +92,7 @@ class StoredModel(NamedTuple):
     """A trained model. `round` is None if it is unknown.
 
     `statistics` is "shared" or "local" (`peer.train.oracles.batch_norm.Choice`), or "" without batch normalisation.
+    `version` is None for a model that the members have not agreed on.
     `awaits_merge` means that the swarm's secret merge has not yet replaced this device's local model.
     """
 
@@ -100,6 +103,7 @@ class StoredModel(NamedTuple):
     device: torch.device = torch.device("cpu")
     statistics: str = ""
     awaits_merge: bool = False
+    version: Version | None = None
 
     def moved_to(self, name: str) -> StoredModel:
         """Move the model, in place, to the torch device `name` (as in `train.device`)."""
@@ -234,11 +238,13 @@ class _WeightLoader:
 
     def _take_snapshot(self, path: Path) -> None:
         """Load a snapshot, and the tensors that it lacks from the newest checkpoint."""
-        form = self._format
-        if not form.is_whole:
-            raise TrainerError("snapshots of this swarm hold no whole model; only checkpoints do")
         if not path.is_file():
             raise IntegrityError(f"{path}: no such file")
+        form = self._format
+        if not snapshot_layout(self._space.width).check(path):  # as versions and the history are
+            form = PlainFormat(self._space.width)
+        if not form.is_whole:
+            raise TrainerError("snapshots of this swarm hold no whole model; only checkpoints do")
         reason, _ = form.look(path, self._space)
         if reason:
             raise TrainerError(f"{path}: no model of this swarm ({reason.replace('_', ' ')})")

@@ -48,7 +48,8 @@ from peer.core.rounds.influence import ModelWeight
 from peer.errors import StoreError, TrainerError
 from peer.identity import peer_id_of
 from peer.results.metrics import ACCURACY
-from peer.status.device import PrivacyStatus
+from peer.status.device import GainStatus, PrivacyStatus
+from peer.status.site_figures import MIN_ROWS
 from peer.train.client import requests
 from peer.train.client.requests import (
     A,
@@ -70,6 +71,7 @@ from peer.train.local_task import LocalTask
 from peer.train.models.layout import described
 from peer.train.models.watch import named
 from peer.train.oracles.local import LocalOracle
+from peer.train.oracles.site_evaluation import gain_over_alone, site_figures
 from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
 from peer.train.trainer.checkpoint import CheckpointId, CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.label_check import LabelCheck
@@ -77,7 +79,7 @@ from peer.train.trainer.learner import Learner, TrainerOptions
 from peer.train.trainer.masking import mean_without, write_masked
 from peer.train.trainer.privacy import PrivateRounds, check_statistics
 from peer.train.trainer.setup import build_method
-from peer.train.trainer.snapshots import PublicCopyFormat, ReceivedMessages
+from peer.train.trainer.snapshots import PublicCopyFormat, ReceivedMessages, check_file, merged_model, write_model
 
 if TYPE_CHECKING:
     from peer.train.oracles.gain import TableGain
@@ -246,14 +248,73 @@ class Trainer(Learner):
 
     def compare_with_alone(self) -> requests.Gain:
         """Compare the table model of the last mix with the best one that this site could train alone."""
+        return requests.Gain(self._gain_of_table(self._mixed_x))
+
+    def _gain_of_table(self, x: Tensor) -> GainStatus | None:
         from peer.train.oracles.gain import TableGain
 
         assert isinstance(self._oracle, LocalOracle), "the task is a table"
         if self._table_gain is None:
             with heartbeats(self._heartbeat, "training the model alone"):
                 self._table_gain = TableGain.of(self._oracle)
-        mixed = self._x if self._state.mixed is None else self._state.mixed[0]
-        return requests.Gain(None if self._table_gain is None else self._table_gain.gain(mixed))
+        return None if self._table_gain is None else self._table_gain.gain(x)
+
+    @property
+    def _mixed_x(self) -> Tensor:
+        """The model [D] without the local steps since the last mix."""
+        return self._x if self._state.mixed is None else self._state.mixed[0]
+
+    def write_model(self, snapshot: Path | None) -> OutgoingFile:
+        with heartbeats(self._heartbeat, "writing"):
+            return write_model(self._config.folder, self._mixed_x if snapshot is None else self._mean([snapshot]))
+
+    def admit_model(self, path: Path) -> SnapshotVerdict:
+        with heartbeats(self._heartbeat, "looking at a model"):
+            reason, received = check_file(path, self._space)
+        return SnapshotVerdict(reason or ("norm_too_large" if received > self._norm_cap else ""))
+
+    def merge_models(self, paths: Sequence[Path], weights: Sequence[float], is_robust: bool) -> OutgoingFile:
+        with heartbeats(self._heartbeat, "merging"):
+            return write_model(
+                self._config.folder, merged_model(paths, self._space.width, weights, is_robust=is_robust)
+            )
+
+    def evaluate_model(self, path: Path, is_brief: bool, alone: Path | None) -> requests.ModelFigures:
+        """Compute the figures of a version that may leave this site."""
+        if check_file(path, self._space)[0]:
+            return requests.ModelFigures()
+        x = merged_model([path], self._space.width)
+        is_hidden = self._config.hides_data
+        figures = site_figures(self._oracle, x, is_hidden=is_hidden, is_brief=is_brief)
+        gain = None
+        if not (is_brief or is_hidden) and self._config.task.name == "table":
+            gain = self._gain_of_table(x)
+        elif alone is not None:
+            gain = gain_over_alone(figures.held_out, self.measure(alone).sums)
+        figures = msgspec.structs.replace(
+            figures,
+            gain=gain if gain is not None and gain.rows >= MIN_ROWS else None,
+            steps=None if is_hidden else self._state.steps,
+            privacy=None if self._privacy is None else self._privacy.status(),
+        )
+        return requests.ModelFigures(figures)
+
+    def restore_model(self, path: Path, round: int) -> Mixed:
+        """Continue from a version, as if it were the initial model. Rounds never go back."""
+        config, state = self._config, self._state
+        if reason := check_file(path, self._space)[0]:
+            raise TrainerError(f"{path}: no model of this swarm ({reason.replace('_', ' ')})")
+        round = max(round, -(-(state.round + state.trained) // config.gossip_steps))
+        exchange = max(state.round, min(round, config.total_rounds or round) * config.gossip_steps)
+        self._checkpoints.wait()
+        state.store = Store(x=merged_model([path], self._space.width).unsqueeze(0))
+        state.is_alone = False
+        self._state_copy = self._reusable_buffer = None
+        self._begin(exchange)
+        self._init_state(exchange)
+        self._save()
+        accuracy = self._accuracy()
+        return Mixed(exchange, 1, accuracy, 0.0, self._checkpoints.status(), own_accuracy=self._measured.own)
 
     @property
     def _can_measure_others(self) -> bool:
@@ -411,6 +472,11 @@ class Trainer(Learner):
             requests.Measure: self.measure,
             requests.CompareWithAlone: self.compare_with_alone,
             requests.CountLabels: lambda: requests.LabelCounts(self._oracle.label_counts()),
+            requests.WriteModel: self.write_model,
+            requests.AdmitModel: self.admit_model,
+            requests.MergeModels: self.merge_models,
+            requests.EvaluateModel: self.evaluate_model,
+            requests.RestoreModel: self.restore_model,
             requests.Mask: self.mask,
             requests.Unmask: self.unmask,
             requests.Save: self.save,

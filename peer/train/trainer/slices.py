@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Unpack
 
 import torch
@@ -105,6 +106,11 @@ class SlicedTrainer(Trainer):
         """Drop unfinished local steps, so that they are repeated with the new data."""
         self._drop_slices()
         return super().reload(version)
+
+    def evaluate_model(self, path: Path, is_brief: bool, alone: Path | None) -> requests.ModelFigures:
+        """Drop unfinished local steps, because the evaluation needs their module."""
+        self._drop_slices()
+        return super().evaluate_model(path, is_brief, alone)
 
     def _begin_slices(self, round: int) -> None:
         """Begin the local steps of `round` on a copy of the state."""

@@ -24,12 +24,16 @@ from aggregation.codecs.base import Codec, Field, Packet
 from aggregation.codecs.packing import pack_bits, packed_bytes, unpack_bits
 from aggregation.errors import PacketError
 from aggregation.method import ModelCodec
-from aggregation.neighbourhood import Ctx, Values, VectorValues
+from aggregation.neighbourhood import Ctx, Values, VectorValues, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, MessageLayout, Store
+from peer.atomic import atomic_write
 from peer.errors import TrainerError
+from peer.store.dag import chunk_bytes_for
 from peer.store.tensor_file import FileLayout, TensorFile, snapshot_layout
+from peer.train.client.requests import OutgoingFile
 from peer.train.tensors import (
+    PIECE_ENTRIES,
     EncodedSnapshots,
     Snapshots,
     check_message,
@@ -37,6 +41,7 @@ from peer.train.tensors import (
     encoded_file,
     map_packet,
     map_snapshot,
+    mean_of,
     packet_file,
     packet_layout,
     tensor_file,
@@ -370,3 +375,39 @@ class PublicCopyFormat(SnapshotFormat):
             except PacketError:
                 return "bad_file"
         return ""
+
+
+# Versions -----------------------------------------------------------------------------------------------------------
+# Their file is always the plain float32 vector, whatever the protocol and the codec send.
+
+VERSION_FILE = "model-for-version"
+
+
+def write_model(folder: Path, x_D: Tensor) -> OutgoingFile:
+    """Write a model into `folder`. The next call replaces the file, but never changes it."""
+    content = tensor_file({"x": x_D})
+    path = folder / VERSION_FILE
+    written = atomic_write(path, content.write, durable=False, chunk_bytes=chunk_bytes_for(content.size_bytes))
+    return OutgoingFile(path, written.size_bytes, written.chunks)
+
+
+def check_file(path: Path, space: ParamSpace) -> tuple[str, float]:
+    """Return the reason to reject a file, or "", and the norm of its parameters."""
+    return PlainFormat(space.width).look(path, space)
+
+
+def merged_model(
+    paths: Sequence[Path], width: int, weights: Sequence[float] = (), *, is_robust: bool = False
+) -> Tensor:
+    """Return the weighted mean [D] of checked files, or with `is_robust` the median of each entry."""
+    x_D = torch.empty(width)
+    models = PlainFormat(width).read(paths, x_D).models
+    for start in range(0, width, PIECE_ENTRIES):
+        piece = slice(start, min(start + PIECE_ENTRIES, width))
+        models_KC = block(models, piece, x_D.device)[0]
+        if is_robust:
+            middle = slice((len(paths) - 1) // 2, len(paths) // 2 + 1)
+            x_D[piece] = mean_of(models_KC.sort(dim=0).values[middle])
+        else:
+            x_D[piece] = mean_of(models_KC, weights)
+    return x_D

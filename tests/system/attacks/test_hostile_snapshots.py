@@ -204,7 +204,7 @@ async def test_bad_snapshot_costs_its_sender_the_connection_and_nothing_else(
             assert status.faults == {kind: 1}
             assert status.events.get("models_mixed", 0) == 0
             assert not daemon.node.links.is_linked(ATTACKER.peer_id)
-            assert f'murmuration_faults_total{{kind="{kind}"}} 1.0' in daemon.metrics.render().decode()
+            assert f'murmuration_faults_total{{kind="{kind}"}} 1.0' in daemon.reporting.metrics.render().decode()
             await two_more_rounds(daemon)
     assert [line["kind"] for line in logs if line["event"] == "peer_misbehaved"] == [kind]
     left = [stored.root for stored in opened_again(daemon).objects()]

@@ -1,0 +1,101 @@
+"""The commands for versions: `swarm finish`, `swarm rollback`, and `report` for a device's folder."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+
+from peer.cli.advice import for_device
+from peer.cli.status_view import status_of
+from peer.cli.terminal import folder_argument, peer_file_in
+from peer.config.peer_file import PeerFile
+from peer.config.reading import read_swarm_file
+from peer.control.calls import FINISH, HISTORY, ROLLBACK, RollbackRequest
+from peer.control.client import NoDaemonError
+from peer.errors import ConfigError
+from peer.quoting import escape_unprintable
+from peer.status.device import Status, version_line
+from peer.status.versions import VersionStatus
+
+LOOK_S = 0.25
+FINISH_S = 120.0  # the command waits this long for the version
+ROLLBACK_S = 10.0
+
+
+@click.command()
+@folder_argument
+def finish(folder: Path) -> None:
+    """End the training now: the members agree on a version, and rest.
+
+    Only a founder can do this, while its daemon runs. The command waits up to two minutes for the version.
+    """
+    peer = peer_file_in(folder)
+    before = FINISH.send(peer)
+    if before.state == "ready":
+        click.echo("Nothing was trained since the current version, so there is no new one.")
+
+    def is_over(version: VersionStatus) -> bool:
+        is_new = version.next_number > before.next_number and version.state != "fetching"
+        return is_new or version.state in ("ready", "waiting")
+
+    status = _status_when(peer, is_over, FINISH_S)
+    click.echo(for_device(escape_unprintable(version_line(status)), folder))
+    if status.version is not None and status.version.state in ("waiting", "agreeing"):
+        click.echo(
+            for_device("The order stays in force. `murmuration status` shows when the version is ready.", folder)
+        )
+
+
+@click.command()
+@click.argument("number", metavar="N", type=click.IntRange(min=1, max=2**31))
+@folder_argument
+def rollback(number: int, folder: Path) -> None:
+    """Take all members back to version N. Members that are offline follow when they reconnect.
+
+    Only a founder can do this, while its daemon runs. Later versions are kept. The swarm rests until there is new data,
+    a new member or a changed setting, and then trains on from version N.
+    """
+    peer = peer_file_in(folder)
+    ROLLBACK.send(peer, RollbackRequest(number=number))
+    status = _status_when(peer, lambda version: version.state == "ready", ROLLBACK_S)
+    click.echo(for_device(escape_unprintable(version_line(status)), folder))
+    click.echo("Online members follow now, and the others when they reconnect.")
+
+
+def _status_when(peer: PeerFile, is_over: Callable[[VersionStatus], bool], most_s: float) -> Status:
+    deadline = time.monotonic() + most_s
+    while True:
+        status = status_of(peer)
+        if status.version is None or is_over(status.version) or time.monotonic() >= deadline:
+            return status
+        time.sleep(LOOK_S)
+
+
+def write_version_report(folder: Path, number: int | None, out: Path) -> int:
+    """Write the report of a device's version, by default the current one, and return its number."""
+    from peer.atomic import atomic_path
+    from peer.identity import peer_id_of, public_key_in
+    from peer.report.version_page import VersionPage
+    from peer.status.history import RoundHistory, Since
+    from peer.store.state_files import HISTORY_FILE
+    from peer.versions.ledger import SavedVersions, read_ledger
+
+    peer = peer_file_in(folder)
+    saved = SavedVersions.of(peer)
+    version = saved.current if number is None else saved.numbered(number)
+    if version is None:
+        raise ConfigError(
+            f"{folder}: this device has no version yet; a founder makes one with `murmuration swarm finish FOUNDER_DIR`"
+        )
+    try:
+        points = HISTORY.send(peer, Since()).points
+    except NoDaemonError:
+        points = tuple(RoundHistory(peer.store.folder / HISTORY_FILE).points)
+    own_id = peer_id_of(public_key_in(peer.identity.key))
+    page = VersionPage(saved, version, read_swarm_file(peer.swarm.file), own_id)
+    with atomic_path(out, replaces=True) as path:
+        path.write_text(page.html(points, read_ledger(peer.store.folder).events), encoding="utf-8")
+    return version.number

@@ -1,0 +1,93 @@
+"""Small charts as inline SVG, in the colours of the page. A device needs no plotting library for its report."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from html import escape
+
+WIDTH, HEIGHT = 460, 290
+LEFT, RIGHT, TOP, BOTTOM = 58, 14, 26, 42  # margins
+LANE = 18  # the height of a member's row below the learning curve
+NUM_TICKS = 5
+ALL, LOCAL, FAINT = "var(--all)", "var(--soft)", "var(--line)"
+
+XY = tuple[float, float]
+
+
+def ticks(low: float, high: float) -> list[float]:
+    """Return round numbers between `low` and `high`."""
+    rough = (high - low) / NUM_TICKS
+    power = 10.0 ** math.floor(math.log10(rough))
+    step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= rough * 0.999)
+    return [number * step for number in range(math.ceil(low / step - 1e-9), math.floor(high / step + 1e-9) + 1)]
+
+
+def span(values: Sequence[float]) -> XY:
+    """Return a range that contains `values` with a margin."""
+    low = min(values, default=0.0)
+    high = max(values, default=1.0)
+    margin = 0.06 * (high - low) or 0.05 * abs(high) or 1.0
+    return low - margin, high + margin
+
+
+class SvgChart:
+    """Axes to draw on. `num_lanes` rows below them share the horizontal axis."""
+
+    def __init__(self, x_range: XY, y_range: XY, x_label: str, y_label: str, *, num_lanes: int = 0) -> None:
+        self._x_range = x_range
+        self._y_range = y_range
+        self._height = HEIGHT + LANE * num_lanes
+        self._label = f"{y_label} by {x_label}"
+        self._parts: list[str] = []
+        for value in ticks(*y_range):
+            self.line([(x_range[0], value), (x_range[1], value)], FAINT, width=1)
+            self._text(LEFT - 6, self._y(value) + 4, f"{value:.6g}", "end")
+        for value in ticks(*x_range):
+            self._text(self._x(value), HEIGHT - BOTTOM + 16, f"{value:.6g}", "middle")
+        self._text((LEFT + WIDTH - RIGHT) / 2, HEIGHT - 8, x_label, "middle")
+        self._text(0, 12, y_label, "start")
+
+    def line(self, points: Sequence[XY], colour: str, *, width: float = 2, is_dashed: bool = False) -> None:
+        places = " ".join(f"{self._x(x):.1f},{self._y(y):.1f}" for x, y in points)
+        dashes = ' stroke-dasharray="4 4"' if is_dashed else ""
+        self._parts.append(
+            f'<polyline points="{places}" fill="none" stroke="{colour}" stroke-width="{width}"{dashes}/>'
+        )
+
+    def dot(self, x: float, y: float, interval: XY | None = None) -> None:
+        """Draw a point of all sites, with a vertical line for its interval."""
+        if interval is not None:
+            self.line([(x, interval[0]), (x, interval[1])], ALL, width=1)
+        self._parts.append(f'<circle cx="{self._x(x):.1f}" cy="{self._y(y):.1f}" r="3.5" fill="{ALL}"/>')
+
+    def mark(self, x: float, text: str) -> None:
+        """Draw a labelled vertical line."""
+        self.line([(x, self._y_range[0]), (x, self._y_range[1])], "var(--ink)", width=1, is_dashed=True)
+        self._text(self._x(x), TOP - 5, text, "end")
+
+    def lane(self, number: int, name: str, spans: Sequence[XY]) -> None:
+        """Draw bars in a row below the axes."""
+        top = HEIGHT + LANE * number
+        for low, high in spans:
+            width = max(2.0, self._x(high) - self._x(low))
+            place = f'x="{self._x(low):.1f}" y="{top}" width="{width:.1f}" height="{LANE - 3}"'
+            self._parts.append(f'<rect {place} rx="3" fill="{FAINT}"/>')
+        self._text(LEFT + 4, top + LANE - 7, name, "start", colour="var(--ink)")
+
+    def figure(self, caption: str) -> str:
+        box = f'viewBox="0 0 {WIDTH} {self._height}" role="img" aria-label="{escape(self._label)}" font-size="12"'
+        return f"<figure><svg {box}>{''.join(self._parts)}</svg><figcaption>{escape(caption)}</figcaption></figure>"
+
+    def _x(self, value: float) -> float:
+        low, high = self._x_range
+        return LEFT + (value - low) / (high - low) * (WIDTH - LEFT - RIGHT)
+
+    def _y(self, value: float) -> float:
+        low, high = self._y_range
+        return HEIGHT - BOTTOM - (value - low) / (high - low) * (HEIGHT - BOTTOM - TOP)
+
+    def _text(self, x: float, y: float, text: str, anchor: str, colour: str = LOCAL) -> None:
+        self._parts.append(
+            f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" fill="{colour}">{escape(text)}</text>'
+        )

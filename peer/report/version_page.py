@@ -1,0 +1,281 @@
+"""Builds the report of a version from the ledger and the history of one device. It needs no daemon and no torch.
+
+All figures about other sites come from their signed evaluations, so every member's report has the same ones. Only the
+learning curve is this device's own view.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from html import escape
+
+from peer.config.changes import flat_settings
+from peer.config.components import why_metrics_hidden
+from peer.config.protocols import is_secret
+from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
+from peer.config.toml_text import toml_value
+from peer.core.messages import PeerId
+from peer.core.versions.log import Version
+from peer.quoting import short_id
+from peer.report.html import document, facts_table, table, tiles
+from peer.report.plots import answer_plots, learning_curve, online_spans
+from peer.results.metrics import ACCURACY, format_metric
+from peer.status.device import GainStatus
+from peer.status.history import Point
+from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, pooled
+from peer.status.versions import SiteRow
+from peer.versions.ledger import CATCH_UP_ROUNDS, MemberEvent, SavedVersions
+
+UNKNOWN = "-"
+MAX_EVENTS = 60
+REASONS = {
+    "no progress": "the held-out loss had stopped improving",
+    "last round": "all rounds were done",
+    "finish": "a founder ended the training",
+}
+EVENTS = {
+    "joined": "joined",
+    "offline": "went offline",
+    "online": "reconnected",
+    "new data": "loaded new data",
+    "restart": "was restarted",
+}
+
+
+class VersionPage:
+    """The report of `version`. `genesis` is the swarm file, and `own_id` the device that writes it."""
+
+    def __init__(self, saved: SavedVersions, version: Version, genesis: SwarmFile, own_id: PeerId) -> None:
+        self._saved = saved
+        self._version = version
+        self._row = saved.row(version)
+        self._figures = saved.figures(version)
+        self._overall = pooled(list(self._figures.values()))
+        self._swarm = read_canonical(version.settings)
+        self._genesis = genesis
+        self._own_id = own_id
+        self._names = {site.peer: site.name for site in self._row.sites}
+
+    def html(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
+        """Return the page. `points` and `events` are this device's history."""
+        title = f"{self._swarm.name}, version {self._version.number}"
+        sections = [
+            f"<h1>{escape(title)}</h1>",
+            self._summary(),
+            self._sites(),
+            self._gains(),
+            self._curves(points, [event for event in events if event.at_s <= self._version.made_s]),
+            self._method(),
+        ]
+        return document(title, "\n".join(filter(None, sections)))
+
+    def _summary(self) -> str:
+        row = self._row
+        overall = self._overall
+        sites = _counted(sum(site.share > 0 for site in row.sites), "site")
+        conclusion = f"One model from {sites}."
+        entries = [(str(len(row.sites)), "sites"), (f"{row.round:,}", "rounds")]
+        if rows := sum(site.rows for site in row.sites if site.share):
+            entries.insert(1, (f"{rows:,}", "training rows"))
+        if overall is not None:
+            value = escape(f"{overall.metric} {format_metric(overall.metric, overall.value)}")
+            conclusion = f"One model from {sites} has <em>{value}</em> {self._tested_on(overall)}."
+            if overall.interval is not None:
+                entries.insert(0, (_interval(overall), f"95 % interval of {overall.metric}"))
+        if (epsilon := self._epsilon()) is not None:
+            entries.append((f"{epsilon:.3g}", "ε, the largest of all sites"))
+        made = f"The members agreed on it on {_time(row.made_s)}, because {REASONS[self._version.reason]}."
+        return f'<p class="conclusion">{conclusion}</p>{_paragraph(made, self._left_out())}{tiles(entries)}'
+
+    def _tested_on(self, overall: SetFigures) -> str:
+        if not self._row.is_held_out:
+            return f"on the {overall.rows:,} rows of the common test set"
+        return f"on {overall.rows:,} held-out rows" if overall.rows else "in the mean of the sites' scripts"
+
+    def _left_out(self) -> str:
+        if reason := why_metrics_hidden(self._swarm):
+            return f"This report has no sizes and no figures from the sites' own rows, because {reason}."
+        return "" if self._overall else f"No site could measure it on at least {MIN_ROWS} rows."
+
+    def _epsilon(self) -> float | None:
+        return max((site.privacy.epsilon for site in self._figures.values() if site.privacy), default=None)
+
+    def _sites(self) -> str:
+        overall = self._overall
+        metric = overall.metric if overall else "metric"
+        head = ("site", "training rows", "share", "local steps", "tested rows", metric, "95 % interval", "AUC", "ε", "")
+        rows = [self._site_cells(site) for site in self._row.sites]
+        if overall is not None:
+            total = sum(site.rows for site in self._row.sites)
+            rows.append(["all sites", _count(total), "100 %", UNKNOWN, *_measured_cells(overall), UNKNOWN, ""])
+        used = [place for place in range(len(head)) if any(row[place] not in (UNKNOWN, "") for row in rows)]
+        numeric = [number for number, place in enumerate(used) if 0 < place < len(head) - 1]
+        cells = ([escape(row[place]) for place in used] for row in rows)
+        notes = ["The share is a site's weight in the merge."]
+        if self._row.is_held_out:
+            notes.append("No site has trained on its tested rows.")
+            notes.append("They also decided which model is the best, so new rows may give a slightly lower figure.")
+        if self._row.is_held_out and (
+            common := pooled([SiteFigures(common=one.common) for one in self._figures.values()])
+        ):
+            interval = f" ({_interval(common)})" if common.interval else ""
+            value = format_metric(common.metric, common.value)
+            notes.append(f"On the {common.rows:,} rows of the common test set, {common.metric} is {value}{interval}.")
+        return f"<h2>Sites</h2>{table([head[place] for place in used], cells, numeric)}{_paragraph(*notes)}"
+
+    def _site_cells(self, site: SiteRow) -> list[str]:
+        figures = self._figures.get(PeerId(site.peer), SiteFigures())
+        measured = figures.held_out if self._row.is_held_out else figures.common
+        remarks = ["offline at the merge" * (not site.is_present), "has not signed yet" * (not site.has_signed)]
+        if site.has_signed and measured is None and self._row.is_held_out:
+            remarks.append(f"fewer than {MIN_ROWS} held-out rows")
+        return [
+            site.name,
+            _count(site.rows),
+            format_metric(ACCURACY, site.share),
+            _count(figures.steps),
+            *_measured_cells(measured),
+            f"{figures.privacy.epsilon:.3g}" if figures.privacy else UNKNOWN,
+            "; ".join(filter(None, remarks)),
+        ]
+
+    def _gains(self) -> str:
+        if why_metrics_hidden(self._swarm):
+            return ""
+        gains = {self._names.get(peer, short_id(peer)): one.gain for peer, one in self._figures.items() if one.gain}
+        if not gains:
+            reason = "No site has a model of its own to compare with, so the gain of each site is not measured."
+            return f"<h2>Gain of each site</h2>{_paragraph(reason)}"
+        head = ("site", "metric", "together", "alone", "gain", "rows", "model alone", "result")
+        rows = ([escape(cell) for cell in (name, *_gain_cells(gain))] for name, gain in gains.items())
+        tested = " or ".join(sorted({gain.data.replace(" here", " at the site") for gain in gains.values()}))
+        note = f"Each site compares this version with a model from its own rows alone, on {tested}."
+        return f"<h2>Gain of each site</h2>{table(head, rows, range(2, 6))}{_paragraph(note)}"
+
+    def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
+        version = self._version
+        earlier = [one for one in self._saved.log.versions.values() if one.number <= version.number]
+        marks = {one.round: f"v{one.number}" for one in earlier}
+        spans = online_spans(events, version.round)
+        lanes = [(name, spans.get(peer, [])) for peer, name in self._names.items()]
+        joined = (event.round for event in events if (event.peer, event.kind) == (self._own_id, "joined"))
+        first_round = next(joined, 0) - CATCH_UP_ROUNDS  # a new device has skipped the rounds before
+        shown_points = [
+            point for point in points if first_round <= point.round <= version.round and self._may_show_curve()
+        ]
+        plots = answer_plots(self._overall) if self._overall else []
+        plots.append(learning_curve(shown_points, self._row.metric if shown_points else "", marks, lanes))
+        return f'<h2>Curves</h2><div class="plots">{"".join(plots)}</div>{self._events(events)}'
+
+    def _may_show_curve(self) -> bool:
+        """Return whether this device's metric in each round may be published."""
+        own = self._figures.get(self._own_id, SiteFigures())
+        return own.main is not None and not is_secret(self._swarm.protocol)
+
+    def _events(self, events: Sequence[MemberEvent]) -> str:
+        rows = [
+            (
+                _time(event.at_s),
+                f"{event.round:,}",
+                escape(self._names.get(event.peer, short_id(event.peer))),
+                EVENTS[event.kind],
+            )
+            for event in events[-MAX_EVENTS:]
+        ]
+        note = _paragraph("This device has seen these events.")
+        return f"<h2>Joins and outages</h2>{table(('time', 'round', 'site', 'event'), rows, [1])}{note}" if rows else ""
+
+    def _method(self) -> str:
+        swarm = self._swarm
+        method = swarm.method
+        chosen = "each site's best model so far" if self._version.is_earlier else "the sites' models"
+        facts = [
+            ("SHA-256 of the model", self._row.hash),
+            ("CID", self._row.cid),
+            ("swarm id", swarm_id(self._genesis).hex()),
+            ("task", swarm.task.name),
+            ("recipe", self._genesis.recipe or "none"),
+            ("method", f"{method.algorithm.name}, with the step {method.step.name} and the mixer {method.mixer.name}"),
+            ("exchange", f"protocol {swarm.protocol.name}, on the graph {swarm.topology.name}"),
+            ("version", f"the merge of {chosen}, after round {self._version.round:,}"),
+            ("privacy", self._privacy()),
+            ("signed by", ", ".join(site.name for site in self._row.sites if site.has_signed)),
+            *_software(self._figures, self._names),
+        ]
+        settings = "\n".join(f"{path} = {toml_value(value)}" for path, value in flat_settings(swarm).items())
+        return f"<h2>Model and method</h2>{facts_table(facts)}<h2>Settings</h2><pre>{escape(settings)}</pre>"
+
+    def _privacy(self) -> str:
+        privacy = self._swarm.privacy
+        epsilon = self._epsilon()
+        if epsilon is not None:
+            return f"ε = {epsilon:.3g} at δ = {privacy.delta:g}, for all data of one site; the largest of all sites"
+        if privacy.is_on:
+            return "noise was added, but no site has reported its ε"
+        secret = "; the merge was secret" if is_secret(self._swarm.protocol) else ""
+        return f"no noise, so there is no ε{secret}"
+
+
+def _software(figures: Mapping[PeerId, SiteFigures], names: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return a row for each package. Sites are named only if their versions differ."""
+    users: dict[str, dict[str, list[str]]] = {}
+    for peer, site in figures.items():
+        for package, version in site.software.items():
+            users.setdefault(package, {}).setdefault(version, []).append(names.get(peer, short_id(peer)))
+    rows = []
+    for package, by_version in users.items():
+        named = [f"{version} ({', '.join(sites)})" for version, sites in by_version.items()]
+        rows.append((package, "; ".join(named if len(named) > 1 else by_version)))
+    return rows
+
+
+def _measured_cells(figures: SetFigures | None) -> list[str]:
+    if figures is None:
+        return [UNKNOWN] * 4
+    auc = UNKNOWN if figures.auc is None else f"{figures.auc:.3f}"
+    return [_count(figures.rows), format_metric(figures.metric, figures.value), _interval(figures), auc]
+
+
+def _gain_cells(gain: GainStatus) -> list[str]:
+    metric = gain.metric
+    difference = gain.together - gain.alone
+    result = "better together" if difference > 0 else "better alone"
+    if abs(difference) <= gain.margin:
+        result = "no clear difference"
+    change = f"{100 * difference:+.1f} points" if metric == ACCURACY else f"{difference:+.3f}"
+    alone = gain.alternative or "its last model before it first mixed"
+    return [
+        metric,
+        format_metric(metric, gain.together),
+        format_metric(metric, gain.alone),
+        change,
+        f"{gain.rows:,}",
+        alone,
+        result,
+    ]
+
+
+def _interval(figures: SetFigures) -> str:
+    interval = figures.interval
+    if interval is None:
+        return UNKNOWN
+    if figures.metric == ACCURACY:
+        return f"{100 * interval.low:.0f} to {100 * interval.high:.0f} %"
+    return f"{interval.low:.3g} to {interval.high:.3g}"
+
+
+def _count(number: int | None) -> str:
+    return f"{number:,}" if number else UNKNOWN
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def _time(at_s: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(at_s))
+
+
+def _paragraph(*sentences: str) -> str:
+    return f"<p>{escape(' '.join(filter(None, sentences)))}</p>"

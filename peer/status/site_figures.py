@@ -1,0 +1,125 @@
+"""The figures that a site publishes about a version, and their sum over all sites. Imports no torch.
+
+Every figure is a sum over at least `MIN_ROWS` rows. For curves, a site sorts its rows by the model's answer, and sends
+sums over groups of neighbouring rows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+
+from peer.core.messages import Count, Word
+from peer.results.histograms import Z_95, IntervalEstimate, wilson_interval
+from peer.results.metrics import ACCURACY, EvaluationResult, Sums, total
+from peer.status.device import GainStatus, PrivacyStatus
+
+MIN_ROWS = 10
+MAX_GROUPS = 20
+
+
+class AnswerGroup(msgspec.Struct, frozen=True, array_like=True):
+    """Sums over rows with similar answers. A classifier's answer is a probability, and its target is 0 or 1."""
+
+    count: Annotated[int, msgspec.Meta(ge=1, le=2**53)]
+    answers: float
+    targets: float
+    squared_errors: float
+
+
+class SetFigures(msgspec.Struct, frozen=True, array_like=True):
+    """The evaluation of a model on one set."""
+
+    metric: Word
+    value: float
+    loss: float  # lower is better
+    rows: Count  # 0: a script has measured `value` on rows that it does not count
+    sums: Sums | None = None
+    error: float | None = None  # the standard error of `sums.mean`
+    auc: float | None = None
+    num_classes: Count = 0  # 0: the answers are amounts
+    groups: Annotated[tuple[AnswerGroup, ...], msgspec.Meta(max_length=MAX_GROUPS)] = ()
+
+    @property
+    def interval(self) -> IntervalEstimate | None:
+        """The 95 % interval, if the figures allow one."""
+        sums = self.sums
+        if sums is None or sums.mean is None:
+            return None
+        first, *rest = sums.terms
+        if self.metric == ACCURACY and 0 <= self.value <= 1:
+            return IntervalEstimate(self.value, *wilson_interval(self.value, sums.terms[-1]))
+        if self.error is None:
+            return None
+        margin = Z_95 * self.error * sums.terms[-1]
+        lowest = -math.inf if sums.kind == "parts" else 0.0
+        ends = [Sums(sums.kind, (max(lowest, first + side), *rest)).value for side in (-margin, margin)]
+        known = sorted(end for end in ends if end is not None)
+        return IntervalEstimate(self.value, *known) if known else None
+
+
+class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
+    """One site's figures for one model. Those that the swarm hides, or that describe too few rows, are None."""
+
+    held_out: SetFigures | None = None
+    common: SetFigures | None = None  # on the common test set
+    gain: GainStatus | None = None
+    steps: Count | None = None  # local steps that the site has done
+    privacy: PrivacyStatus | None = None
+    software: Annotated[dict[Word, Word], msgspec.Meta(max_length=8)] = {}
+
+    @property
+    def main(self) -> SetFigures | None:
+        return self.held_out or self.common
+
+
+def loss_of(measured: EvaluationResult) -> float | None:
+    """Return the figure by which models are compared. Lower is better."""
+    for loss in (measured.log_loss, measured.loss):
+        if loss is not None:
+            return loss
+    return None if measured.value is None else 1.0 - measured.value
+
+
+def pooled(sites: Sequence[SiteFigures]) -> SetFigures | None:
+    """Return the figures on the held-out rows of all sites. Without such rows, return those on the common test set."""
+    parts = [site.held_out for site in sites if site.held_out]
+    if not parts:
+        return next((site.common for site in sites if site.common), None)
+    first = parts[0]
+    parts = [part for part in parts if _form(part) == _form(first)]
+    sums = total(part.sums for part in parts if part.sums)
+    weights = [max(1, part.rows) for part in parts]
+    value = sums.value if sums else _mean([part.value for part in parts], weights)
+    if value is None:
+        return None
+    return SetFigures(
+        metric=first.metric,
+        value=value,
+        loss=_mean([part.loss for part in parts], weights),
+        rows=sum(part.rows for part in parts),
+        sums=sums,
+        error=_pooled_error(parts),
+        num_classes=first.num_classes,
+        groups=tuple(group for part in parts for group in part.groups),
+    )
+
+
+def _form(figures: SetFigures) -> object:
+    sums = figures.sums
+    return figures.metric, sums and (sums.kind, len(sums.terms))
+
+
+def _mean(values: Sequence[float], weights: Sequence[int]) -> float:
+    return sum(value * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
+
+
+def _pooled_error(parts: Sequence[SetFigures]) -> float | None:
+    known = [(part.error, part.sums.terms[-1]) for part in parts if part.sums and part.error is not None]
+    count = sum(count for _, count in known)
+    if len(known) < len(parts) or count <= 0:
+        return None
+    return math.hypot(*(error * count for error, count in known)) / count

@@ -1,0 +1,116 @@
+"""The status of versions, and its description for people."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from peer.results.metrics import ACCURACY, format_metric
+
+VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
+"""The way to the next version.
+
+    training   the members train
+    agreeing   they merge and evaluate their models
+    waiting    no majority of the training members is online
+    fetching   the current version is decided, and its model is on the way to this device
+    ready      the current version is on this device, and there is nothing new to learn
+"""
+
+RESTING = "new data or a new member"
+"""The `waiting_for` of a device that rests after a version."""
+
+HASH_DIGITS = 12  # that people see
+
+
+class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A training member at the time of a version."""
+
+    peer: str
+    name: str
+    rows: int  # in its training set; 0: the swarm hides them
+    share: float  # its weight in the merge, 0..1
+    value: float | None = None  # the version's metric at this site
+    is_present: bool = True  # False: it was offline or paused at the merge
+    has_signed: bool = True  # its evaluation
+
+
+class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One version. Its metric is on the held-out rows of all sites, or else on the common test set."""
+
+    number: int
+    hash: str  # SHA-256 of the model's file, hex
+    cid: str
+    round: int
+    made_s: float  # Unix time
+    reason: str  # "no progress", "last round" or "finish"
+    members: int  # that took part in the merge
+    sites: tuple[SiteRow, ...] = ()
+    metric: str = ""  # "": no site may or can publish one
+    value: float | None = None
+    low: float | None = None  # `low` and `high` are its 95 % interval
+    high: float | None = None
+    rows: int = 0  # on which it was measured
+    is_held_out: bool = True  # False: these rows are the common test set
+    is_current: bool = False  # commands use it by default
+    is_rollback: bool = False  # it is current, because a founder has returned to it
+    is_stored: bool = False  # its model is on this device
+
+    @property
+    def figure(self) -> str:
+        """The metric in words, or ""."""
+        if self.value is None:
+            return ""
+        data = "held-out rows" if self.is_held_out else "rows of the common test set"
+        figure = f"{self.metric} {format_metric(self.metric, self.value)}" + f" on {self.rows:,} {data}" * bool(
+            self.rows
+        )
+        if self.low is None or self.high is None:
+            return figure
+        if self.metric == ACCURACY:
+            return f"{figure}, likely {100 * self.low:.0f} to {100 * self.high:.0f} %"
+        return f"{figure}, likely {self.low:.3g} to {self.high:.3g}"
+
+
+class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The current version, and the progress towards the next one. Voters are the training members."""
+
+    state: VersionState
+    current: VersionRow | None = None  # the newest version, or the target of a rollback
+    next_number: int = 1
+    num_voters: int = 0
+    num_needed: int = 0
+    num_online: int = 0
+    missing: tuple[str, ...] = ()  # the names of some voters that are offline or paused
+    rounds_without_progress: int = 0
+    patience: int = 0  # such rounds lead to a version; 0: only the last round, a script or a founder does
+
+    def in_words(self) -> str:
+        """Return one or two sentences, and the command that comes next."""
+        current = self.current
+        if current is None:
+            return self._of_next()
+        if self.state == "fetching":
+            return f"Version {current.number} is agreed. This device is downloading its model."
+        members = f"{current.members} member{'s' * (current.members != 1)}"
+        facts = "; ".join(filter(None, [members, current.figure, f"hash {current.hash[:HASH_DIGITS]}"]))
+        ready = f"Version {current.number} is ready{', after a rollback' * current.is_rollback}: {facts}."
+        if self.state == "ready":
+            return f"{ready} Next: `murmuration report`, or `murmuration export -o model`"
+        return f"{ready} {self._of_next()}"
+
+    def _of_next(self) -> str:
+        version = f"Version {self.next_number}"
+        if self.state == "agreeing":
+            return f"{version} is being merged and evaluated."
+        if self.state == "waiting":
+            more = self.num_voters - self.num_online - len(self.missing)
+            missing = ", ".join(self.missing) + f" and {more} more" * (more > 0)
+            return (
+                f"{version} is waiting for a majority. It needs {self.num_needed} of {self.num_voters} training "
+                f"members, and has {self.num_online}. Offline or paused: {missing}."
+            )
+        if not self.patience:
+            return f"{version} comes when the training ends, or by a founder's `murmuration swarm finish`."
+        return f"{version} comes after {self.patience} rounds without progress ({self.rounds_without_progress} so far)."

@@ -1,0 +1,119 @@
+"""Watches the rounds of one learning loop: keeps its best model so far, and adds models to the history."""
+
+from __future__ import annotations
+
+import math
+
+import trio
+
+from peer.config.components import why_metrics_hidden
+from peer.config.protocols import is_secret
+from peer.config.swarm_file import SwarmFile
+from peer.core.versions.progress import LossPlateau, is_history_due
+from peer.learning.shell import LearningLoop
+from peer.status.site_figures import loss_of
+from peer.store.content_index import BEST_MODEL
+from peer.store.content_objects import StoredObject
+from peer.train.client.requests import EvaluateModel, OutgoingFile, WriteModel
+from peer.versions.files import HISTORY, VersionFiles
+
+WRITTEN_BYTES_PER_S = 1e6  # a large best model is replaced less often, to spare the disk
+
+
+class BestModel:
+    """The best model of `learning` since `begin`, by its local held-out loss. Methods raise the trainer's errors."""
+
+    def __init__(self, learning: LearningLoop, swarm: SwarmFile, files: VersionFiles) -> None:
+        self.plateau = LossPlateau(learning.round, trio.current_time())
+        self.stored: StoredObject | None = None  # None: the newest model is the best one known
+        self.is_measured = True
+        self.period = b""
+        self._learning = learning
+        self._swarm = swarm
+        self._files = files
+        self._round = learning.round
+        self._loss = math.inf  # of `stored`
+        self._next_write_at = -math.inf
+        self._history_round: int | None = None
+        self._history_at = trio.current_time()
+
+    async def begin(self, period: bytes) -> None:
+        """Start again, unless `period` is unchanged. It is a stamp of members, data, settings and the last version."""
+        if period == self.period:
+            return
+        self.plateau = LossPlateau(self._learning.round, trio.current_time())
+        self._round = self._learning.round
+        self._loss = math.inf
+        kept = [stored for stored in await self._files.pinned(BEST_MODEL) if stored.root.name == _name_of(period)]
+        self.stored = kept[-1] if kept else None  # from before a restart
+        if self.stored is not None:
+            loss = await self._loss_of_file(self.stored)
+            self._loss = math.inf if loss is None else loss
+        await self._files.release(BEST_MODEL, keep=[stored.digest for stored in kept[-1:]])
+        self.period = period
+
+    async def write_newest(self, name: str, pin: str | None) -> StoredObject:
+        """Store the model of the last mix."""
+        progress = self._learning.progress
+        written: OutgoingFile = await self._learning.supervisor.call(WriteModel(progress.model_file))
+        assert progress.opened is not None
+        return await self._files.add_model(written, name, self._learning.round, progress.opened.space, pin)
+
+    async def look(self) -> None:
+        """Note the newest round, if one has ended since the last call."""
+        learning = self._learning
+        if learning.round <= self._round or is_secret(self._swarm.protocol):
+            return
+        self._round = learning.round
+        mixed = learning.progress.mixed
+        if mixed is not None and mixed.rounds_without_progress is not None:  # the trainer keeps the best model itself
+            self.plateau.note(self._round, trio.current_time(), None, mixed.rounds_without_progress)
+        else:
+            loss = await self._keep_if_better()
+            self.is_measured = loss is not None
+            self.plateau.note(self._round, trio.current_time(), loss)
+        await self._add_to_history()
+
+    async def _keep_if_better(self) -> float | None:
+        """Return the loss of the newest model, and keep the model if it is the best one."""
+        is_unmeasured = self._learning.progress.model_file is not None  # under `modest`, another member has made it
+        loss = None if is_unmeasured else self._measured_loss()
+        if not is_unmeasured and (loss is None or loss >= self._loss):
+            if self.stored is not None and self.stored.volatile:  # it may stay the best one, so it must survive a crash
+                self.stored = await self._files.fetch(self.stored.digest, (), BEST_MODEL, 0)
+            return loss
+        if trio.current_time() < self._next_write_at and not is_unmeasured:
+            return loss
+        stored = await self.write_newest(_name_of(self.period), BEST_MODEL)
+        self._next_write_at = trio.current_time() + stored.root.size_bytes / WRITTEN_BYTES_PER_S
+        loss = await self._loss_of_file(stored) if is_unmeasured else self._measured_loss()  # a round may have ended
+        if loss is not None and loss < self._loss:
+            self.stored = stored
+            self._loss = loss
+        await self._files.release(BEST_MODEL, keep=[self.stored.digest] if self.stored else [])
+        return loss
+
+    def _measured_loss(self) -> float | None:
+        progress = self._learning.progress
+        if progress.own_accuracy is not None and not why_metrics_hidden(self._swarm):
+            return loss_of(progress.own_accuracy)
+        accuracy = progress.accuracy if progress.mixed is None else progress.mixed.accuracy
+        has_common_test = progress.opened is not None and progress.opened.has_common_test
+        return 1.0 - accuracy if has_common_test and accuracy is not None else None
+
+    async def _loss_of_file(self, stored: StoredObject) -> float | None:
+        figures = (await self._learning.supervisor.call(EvaluateModel(stored.path, is_brief=True))).figures
+        return figures.main.loss if figures and figures.main else None
+
+    async def _add_to_history(self) -> None:
+        if self._history_round is None:
+            self._history_round = max((stored.root.round for stored in await self._files.history()), default=0)
+        if is_history_due(self._round, self._history_round, trio.current_time() - self._history_at):
+            self._history_round = self._round
+            self._history_at = trio.current_time()
+            await self.write_newest(HISTORY, None)
+            await self._files.thin_history()
+
+
+def _name_of(period: bytes) -> str:
+    return f"best so far ({period.hex()[:6]})"

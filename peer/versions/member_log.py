@@ -1,0 +1,47 @@
+"""Records joins, outages and new data in the ledger, for the learning curve of the report."""
+
+from __future__ import annotations
+
+import time
+
+import trio
+
+from peer.core.messages import PeerId
+from peer.core.versions.planning import Survey
+from peer.versions.files import VersionFiles
+from peer.versions.ledger import MAX_EVENTS, EventKind, MemberEvent
+
+MEETING_S = 30.0  # after a start, a member that this device has not met yet does not count as offline
+
+
+class MemberLog:
+    """Compares each survey with the events in the ledger."""
+
+    def __init__(self, files: VersionFiles, own_id: PeerId) -> None:
+        self._files = files
+        self._own_id = own_id
+        self._started_at = trio.current_time()
+        self._data: dict[PeerId, bytes] = {}  # of the members that were online since the start
+
+    async def note(self, survey: Survey, round: int) -> None:
+        """Save the changes since the last call. Raises `StoreError`."""
+        events = self._files.ledger.events
+        newest = {event.peer: event.kind for event in events}
+        kinds = {peer: self._change(survey, peer, newest.get(peer)) for peer in survey.sites}
+        found = [MemberEvent(int(time.time()), round, peer, kind) for peer, kind in kinds.items() if kind]
+        self._data |= {peer: site.data for peer, site in survey.training.items()}
+        if found:
+            await self._files.update_ledger(events=(*events, *found)[-MAX_EVENTS:])
+
+    def _change(self, survey: Survey, peer: PeerId, newest: EventKind | None) -> EventKind | None:
+        site = survey.training.get(peer)
+        if site is None:
+            is_missed = peer in self._data or trio.current_time() >= self._started_at + MEETING_S
+            return "offline" if is_missed and newest not in (None, "offline") else None
+        if newest is None:
+            return "joined"
+        if newest == "offline":
+            return "online"
+        if peer == self._own_id and peer not in self._data:
+            return "restart"
+        return "new data" if self._data.get(peer, site.data) != site.data else None

@@ -1,0 +1,143 @@
+"""Reads and writes the members' posts about versions in the shared state.
+
+A post is MessagePack in base64, under a key "version/..." of the map `admitted`. Older releases forward and ignore it.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import trio
+
+from peer.admission.register import JOINED, NAME
+from peer.admission.service import AdmissionService
+from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.core.messages import PeerId, PublicKey
+from peer.core.versions.log import SignedEvaluation, VersionLog, stamp_of
+from peer.core.versions.paxos import Vote
+from peer.core.versions.planning import Candidates, FounderOrder, MemberPosts, ModelOffer, SiteState, Survey
+from peer.identity import peer_id_of, verify
+from peer.node.node import Node
+from peer.state.schema import Entries, as_text, read
+from peer.state.shared_state import SharedState
+
+VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "order"
+EVALUATIONS = ("evaluation/0", "evaluation/1")  # of the two candidates
+LATE_EVALUATION = "evaluation/late"  # of the current version
+LOOK_S = 1.0  # a survey is repeated after this time, even without a change
+PAUSE_S = 0.05  # between two surveys, so that a burst of changes stays cheap
+
+
+def settings_stamp(swarm: SwarmFile) -> bytes:
+    """Return a stamp of the settings that affect training."""
+    return stamp_of(msgspec.json.encode([swarm.method, swarm.rounds, swarm.topology], order="sorted"))
+
+
+class PostBoard:
+    """The posts of all members. `admission` knows the founders, the bans and the settings."""
+
+    def __init__(self, node: Node, state: SharedState, admission: AdmissionService, log: VersionLog) -> None:
+        self.own_id = node.membership.own_id
+        self.log = log
+        self.settings = admission.settings
+        self.swarm_id = swarm_id(admission.settings.genesis)
+        self._node = node
+        self._state = state
+        self._admission = admission
+        self._read: dict[PublicKey, tuple[Entries, PeerId, MemberPosts]] = {}
+        self._surveyed: tuple[object, Survey] | None = None
+
+    @property
+    def own(self) -> MemberPosts:
+        return self.survey().posts.get(self.own_id, MemberPosts())
+
+    def timestamp(self) -> int:
+        return self._state.timestamp()
+
+    def survey(self) -> Survey:
+        """Return this member's present knowledge."""
+        moment = (self._state.changed, self._node.view_changed, len(self.log), trio.current_time() // LOOK_S)
+        if self._surveyed is None or self._surveyed[0] != moment:
+            self._surveyed = (moment, self._new_survey())
+        return self._surveyed[1]
+
+    async def changed(self) -> None:
+        """Return when the survey may have changed."""
+        changed = self._state.changed
+        await trio.sleep(PAUSE_S)
+        with trio.move_on_after(LOOK_S):
+            await changed.wait()
+
+    async def confirmed(self) -> None:
+        """Wait until members have confirmed this device's document, which may be an old copy from a backup."""
+        await self._state.write({})
+        while JOINED not in self._state.own_entries:  # others would conclude that this device has left
+            await self._state.changed.wait()
+
+    async def publish(self, posts: Mapping[str, msgspec.Struct | None]) -> None:
+        """Write posts by their keys, durably. None deletes one. Raises `StateError` or `StoreError`."""
+        changes = {_key(name): None if post is None else _packed(post) for name, post in posts.items()}
+        own = self._state.own_entries
+        if any(own.get(key) != text for key, text in changes.items()):
+            await self._state.write(changes)
+
+    def _new_survey(self) -> Survey:
+        before = self._read
+        self._read = {}
+        for author, entries in self._state.entries_by_author().items():
+            known = before.get(author)
+            if known is None or known[0] is not entries:  # a changed document is a new object
+                known = (entries, peer_id_of(author), self._posts_in(author, entries))
+            self._read[author] = known
+        membership = self._node.membership
+        online = frozenset({self.own_id, *membership.members()})
+        left = {peer for entries, peer, posts in self._read.values() if posts.vote and JOINED not in entries}
+        coming = self.settings.coming()
+        return Survey(
+            log=self.log,
+            posts={peer: posts for _, peer, posts in self._read.values()},
+            online=online,
+            learners=frozenset(membership.learners()),
+            gone=self._admission.policy.banned | (left - online),
+            founders=self._admission.policy.founders,
+            settings=settings_stamp(coming),
+            has_last_round=coming.rounds.total > 0,
+        )
+
+    def _posts_in(self, author: PublicKey, entries: Entries) -> MemberPosts:
+        found = (_post(entries, name, SignedEvaluation) for name in (*EVALUATIONS, LATE_EVALUATION))
+        return MemberPosts(
+            name=read(*NAME, entries[NAME]) if NAME in entries else "",
+            vote=_post(entries, VOTE, Vote),
+            site=_post(entries, SITE, SiteState),
+            offer=_post(entries, OFFER, ModelOffer),
+            candidates=_post(entries, CANDIDATES, Candidates),
+            evaluations=tuple(one for one in found if one and self._is_signed(one, author)),
+            order=_post(entries, ORDER, FounderOrder),
+        )
+
+    def _is_signed(self, evaluation: SignedEvaluation, author: PublicKey) -> bool:
+        is_own = evaluation.peer == peer_id_of(author)
+        return is_own and verify(author, evaluation.signed_part(self.swarm_id), evaluation.signature)
+
+
+def _key(name: str) -> tuple[str, str]:
+    return "admitted", f"version/{name}"
+
+
+def _packed(post: msgspec.Struct) -> str:
+    return as_text(base64.b64encode(msgspec.msgpack.encode(post)).decode())
+
+
+def _post(entries: Entries, name: str, kind: type[Any]) -> Any:
+    """Return a post, or None if it is missing or unreadable."""
+    text = entries.get(_key(name))
+    if text is None:
+        return None
+    try:
+        return msgspec.msgpack.decode(base64.b64decode(msgspec.json.decode(text, type=str)), type=kind)
+    except (ValueError, RecursionError):  # msgspec's errors are ValueErrors
+        return None

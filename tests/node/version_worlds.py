@@ -1,0 +1,248 @@
+"""The random worlds of `worlds.py` with versions: the founder finishes and rolls back while devices fail.
+
+    python -m tests.node.version_worlds 1000        play the seeds 0 .. 999
+    python -m tests.node.version_worlds --seed 17   play one
+
+Besides the faults of `worlds.py`, the swarm is split in two, a device gets other data, and one may join late.
+
+Invariants:
+- no two devices ever have different models for one version;
+- no device forgets a version, and in the end every surviving device has every version, with the agreed hash;
+- every surviving device signs the current version, and all have the same current version;
+- after a last rollback, which one device misses, all trainers have the model of that version.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import random
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import trio
+from msgspec.structs import replace
+
+from peer.admission.register import JOINED
+from peer.config.peer_file import DataSettings
+from peer.config.swarm_file import MembershipSettings, swarm_id
+from peer.errors import MurmurationError
+from peer.identity import Identity, peer_id_of, public_key_of, verify
+from peer.learning.shell import LearningLoop
+from peer.net.transport import inline
+from peer.node.device_parts import DeviceParts
+from peer.node.node import Node
+from peer.state.shared_state import SharedState, WallClock
+from peer.train.client.requests import WriteModel
+from peer.versions.ledger import SavedVersions, read_ledger
+from peer.versions.service import VersionService
+from tests.doubles.memory_transport import MemoryNetwork
+from tests.node import worlds
+from tests.node.worlds import Device, Fault, Plan
+
+ORDERS = ("finish", "rollback", "new data", "split")
+FAULTS_S = 60.0
+
+
+def identity_of(seed: int, index: int) -> Identity:
+    return Identity(f"{seed}/{index}".encode().ljust(32, b"."))
+
+
+def drawn(seed: int) -> Plan:
+    """Return the world of a seed. Half of the worlds have a last round, and the others end when the loss is flat."""
+    rng = random.Random(f"versions/{seed}")
+    plan = worlds.drawn(seed)
+    swarm, count = plan.swarm, len(plan.speeds)
+    has_total = bool(swarm.protocol.params.get("group")) or rng.random() < 0.5
+    total = min(swarm.rounds.total, 4) * has_total
+    rounds = replace(swarm.rounds, versions=True, version_patience=2, total=total)
+    method = replace(swarm.method, step=replace(swarm.method.step, params={"lr": 1e-3}))  # flat at once
+    founder = MembershipSettings(founder=identity_of(seed, 0).peer_id)
+    swarm = replace(swarm, rounds=rounds, method=method, membership=founder)
+    faults = [dataclasses.replace(fault, at_s=rng.uniform(0.0, FAULTS_S / 2)) for fault in plan.faults]
+    for _ in range(rng.randint(2, 6)):
+        at_s, for_s = rng.uniform(0.0, FAULTS_S), rng.uniform(0.0, FAULTS_S)
+        faults.append(Fault(at_s, rng.choice(ORDERS), rng.randrange(count), 0, for_s, rng.randrange(24)))
+    if rng.random() < 0.5 and not swarm.protocol.params.get("secret"):
+        faults.append(Fault(0.0, "late", count - 1, for_s=rng.uniform(0.0, FAULTS_S)))
+        swarm = replace(swarm, rounds=replace(rounds, start_members=1))
+    speeds = [min(speed, 3.0) for speed in plan.speeds]
+    return dataclasses.replace(plan, swarm=swarm, faults=faults, speeds=speeds, data=list(plan.data))
+
+
+@dataclass
+class VersionedDevice(Device):
+    """A device with a shared state and versions. `known` has the hashes of the versions that it has ever had."""
+
+    versions: VersionService | None = None
+    known: dict[int, bytes] = field(default_factory=dict)
+
+    async def _start_more(self, parts: DeviceParts, nursery: trio.Nursery) -> None:
+        node = parts.node
+        swarm, rng = self.plan.swarm, random.Random(f"{self.name}/state/{self.num_lives}")
+        state = node.state = SharedState(
+            swarm_id(swarm),
+            self.identity,
+            self.state / "state.sqlite",
+            rng=rng,
+            send=node.links.send,
+            is_member=lambda author: peer_id_of(author) in node.membership.known(),
+            on_misbehaviour=node.punish,
+            offload=inline,
+            wall_clock=WallClock(
+                lambda: int((trio.current_time() + self.wall_offset_s + 30 * worlds.YEAR_S) * 1000), lambda: False
+            ),
+        )
+        await nursery.start(state.run)
+        state.put({JOINED: "1"})
+        admission: Any = SimpleNamespace(
+            settings=SimpleNamespace(genesis=swarm, present=swarm, coming=lambda: swarm),
+            policy=SimpleNamespace(founders=(swarm.membership.founder,), banned=frozenset()),
+        )
+        self.versions = VersionService(parts, state, admission)
+        nursery.start_soon(self.versions.run)
+
+    async def _learn(self, node: Node, next_loop: Callable[[], LearningLoop]) -> None:
+        assert self.versions is not None
+        versions = self.versions
+        while self.learning is not None:
+            await versions.train(self.learning, self.plan.swarm)
+            await trio.lowlevel.checkpoint()  # a killed device ends here
+            node.detach()
+            self.learning = next_loop()
+
+    def saved(self) -> SavedVersions:
+        ledger = read_ledger(self.state)
+        return SavedVersions(self.state, ledger.log(self.plan.swarm.membership.founder), ledger.rolled_back_to)
+
+    @property
+    def is_ready(self) -> bool:
+        status = self.learning and self.versions and self.versions.status()
+        return bool(status and status.state == "ready" and self.learning.progress.state in ("waiting", "done"))
+
+
+def check_versions(devices: list[VersionedDevice]) -> None:
+    """Compare the ledgers on all disks with each other, and with their past."""
+    for device in devices:
+        if device.learning is not None:  # the folder of a killed one is about to be replaced
+            found = {number: version.sha256 for number, version in device.saved().log.versions.items()}
+            assert device.known.items() <= found.items(), f"{device.name} has lost a version"
+            device.known = found
+    for number in {number for device in devices for number in device.known}:
+        hashes = {device.known[number] for device in devices if number in device.known}
+        assert len(hashes) == 1, f"two models for version {number}"
+
+
+def _problem(devices: list[VersionedDevice], everyone: list[VersionedDevice]) -> str:
+    """Return why the world is not over yet; empty if it is."""
+    for device in devices:
+        if not device.is_ready:
+            progress = device.learning and (device.learning.progress.state, device.learning.progress.waiting_for)
+            return f"{device.name} is not ready: {progress}, {device.versions and device.versions.status()}"
+    saved = [device.saved() for device in devices]
+    if len({(one.log.head, one.current) for one in saved}) > 1:
+        return "the logs or the current versions differ"
+    log, current = saved[0].log, saved[0].current
+    if any(len(device.known) > len(log.versions) for device in everyone):
+        return "a version is lost"
+    if not all(one.is_intact(version) for one in saved for version in log.versions.values()):
+        return "a model is missing"
+    signed = log.evaluations(current)
+    swarm = swarm_id(devices[0].plan.swarm)
+    assert all(verify(public_key_of(peer), one.signed_part(swarm), one.signature) for peer, one in signed.items())
+    due = {one.peer for one in current.contributors} & {device.identity.peer_id for device in devices}
+    return "" if due <= signed.keys() else "an evaluation is missing"
+
+
+async def _until_over(devices: list[VersionedDevice], everyone: list[VersionedDevice]) -> None:
+    deadline = trio.current_time() + worlds.PATIENCE_S
+    while (problem := _problem(devices, everyone)) and trio.current_time() < deadline:
+        await trio.sleep(2.0)
+    assert not problem, problem
+
+
+async def _watch(devices: list[VersionedDevice]) -> None:
+    while True:
+        check_versions(devices)
+        await trio.sleep(1.0)
+
+
+async def _happen(fault: Fault, devices: list[VersionedDevice], network: MemoryNetwork) -> None:
+    await trio.sleep_until(fault.at_s)
+    device, founder = devices[fault.device], devices[0]
+    match fault.kind:
+        case "finish" | "rollback" if founder.learning is not None and founder.versions is not None:
+            worlds.running.set(founder)
+            with contextlib.suppress(MurmurationError):  # too early, or its disk fails
+                if fault.kind == "finish":
+                    await founder.versions.finish()
+                else:
+                    await founder.versions.roll_back(1 + fault.number % max(1, len(founder.known)))
+        case "new data":
+            device.plan.data[device.index] = DataSettings(how="iid", of=9 + fault.number, index=device.index)
+            device.kill(0.0)
+        case "split":
+            pairs = [(one.name, other.name) for one in devices[: fault.device] for other in devices[fault.device :]]
+            for pair in pairs:
+                network.cut(*pair)
+            await trio.sleep(fault.for_s)
+            for pair in pairs:
+                network.mend(*pair)
+        case "gone" if len(device.saved().log.voters) < 3:
+            pass  # the others would rightly wait forever
+        case "finish" | "rollback" | "late":
+            pass
+        case _:
+            await worlds.happen(fault, devices, network)
+
+
+async def _run(device: VersionedDevice) -> None:
+    await trio.sleep(sum(one.for_s for one in device.plan.faults if (one.kind, one.device) == ("late", device.index)))
+    await device.run()
+
+
+async def _roll_back_all(survivors: list[VersionedDevice], everyone: list[VersionedDevice]) -> None:
+    """Return to version 1 while the last device is off, and compare the models in all trainers."""
+    founder = survivors[0]
+    survivors[-1].kill(20.0)
+    await founder.versions.roll_back(1)
+    await trio.sleep(25.0)
+    await _until_over(survivors, everyone)
+    for device in survivors:
+        saved = device.saved()
+        assert saved.current.number == 1, f"{device.name} has not gone back"
+        written = await device.learning.supervisor.retry_until_done(WriteModel())
+        assert written.path.read_bytes() == saved.path(saved.current).read_bytes(), f"{device.name} has another model"
+
+
+async def play(plan: Plan, folder: Path) -> list[VersionedDevice]:
+    """Play a world by a virtual clock, and return its survivors. A broken invariant raises `AssertionError`."""
+    network = MemoryNetwork(lambda one, other: plan.latency_s)
+    devices = [
+        VersionedDevice(index, folder / str(index), plan, network, identity_of(plan.seed, index))
+        for index in range(len(plan.speeds))
+    ]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_watch, devices)
+        for device in devices:
+            nursery.start_soon(_run, device)
+        async with trio.open_nursery() as faults:
+            for fault in plan.faults:
+                faults.start_soon(_happen, fault, devices, network)
+        survivors = [device for device in devices if not device.is_gone]
+        await _until_over(survivors, devices)
+        for device in devices:
+            device.doom = None
+        if not devices[0].is_gone:
+            await _roll_back_all(survivors, devices)
+        check_versions(devices)
+        nursery.cancel_scope.cancel()
+    return survivors
+
+
+if __name__ == "__main__":
+    sys.exit(min(1, worlds.main(sys.argv[1:], worlds.Family("tests.node.version_worlds", drawn, play))))
