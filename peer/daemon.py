@@ -244,7 +244,12 @@ class Daemon:
         # Output for users
         self.reporting = self._make_reporting(executor)
         self._history = MetricsHistory(
-            folder / HISTORY_FILE, self.reporting.status, self.members, self._findings, self.current.common
+            folder / HISTORY_FILE,
+            self.reporting.status,
+            self.members,
+            self._findings,
+            self.current.common,
+            self.reporting.graph,
         )
         actions = page_actions(peer.swarm.file.parent, swarm, self.admission.ticket, self.pauses)
         self.page = Page(self._history.view, lambda: self._history.history.points, actions)

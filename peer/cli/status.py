@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 WATCH_INTERVAL_S = 1.0
 TOP_INTERVAL_S = 2.0
+PLACE = ("peer", "name", "state", "since", "path")  # headings
 WEIGHTS = ("samples", "due", "weight")  # headings
 MAX_TOP_ROWS = 30
 REDIRECT = "open.html"
@@ -110,6 +111,8 @@ def _watch(console: Console, current: Callable[[], RenderableType], interval_s: 
 def peers(folder: Path, as_json: bool) -> None:
     """List the members of the swarm and their latest figures, as seen by the device in DIR (default: here).
 
+    A member's figure is measured on the common test set. Without one, it is measured on that member's held-out rows.
+
     "worth" is the median score that a member's models get from its neighbours. A neighbour gives 1 to the best models
     that it receives, and 0 to the worst. The column shows "-" unless the swarm sets method.contribution.
 
@@ -122,8 +125,11 @@ def peers(folder: Path, as_json: bool) -> None:
         return
     found, now = PEERS.decode(answer), time.time()
     figures = ("round", found.metric, "loss", "worth", *WEIGHTS)
-    headings = ("peer", "name", "state", "since", "path", *figures, "can", "address")
-    rows = (_peer_cells(row, found.metric, now) for row in found.peers)
+    headings: tuple[str, ...] = (*PLACE, *figures, "can", "address")
+    rows = [_peer_cells(row, found.metric, now) for row in found.peers]
+    if sys.stdout.isatty() and all(row.accuracy is None for row in found.peers):  # programs count the columns
+        place = len(PLACE) + 1
+        headings, *rows = [(*cells[:place], *cells[place + 1 :]) for cells in (headings, *rows)]
     table = plain_table(headings, rows, right=("since", *figures), uncut=("peer",))
     counts = Counter(row.state for row in found.peers if row.state != "here")
     total = ", ".join(f"{count} {state}" for state, count in counts.items()) or "no other member yet"

@@ -16,6 +16,7 @@ from peer.results.metrics import ACCURACY
 from peer.status.device import Finding, Status
 from peer.status.history import Point, RoundHistory, finite
 from peer.status.members import PeerList
+from peer.status.picture import SwarmGraph
 from peer.status.view import View, view_of
 from peer.store.daily_totals import DailyCounter, counts_of
 
@@ -35,8 +36,9 @@ class MetricsHistory:
         members: Callable[[], PeerList],
         findings: Callable[[Status], Sequence[Finding]],
         common: HeldOutMetric,
+        graph: Callable[[], SwarmGraph] = SwarmGraph,
     ) -> None:
-        self._common = common
+        self._common, self._graph = common, graph
         self.history = RoundHistory(path)
         self._status, self._members, self._findings = status, members, findings
         self._count = DailyCounter(self.history.day, {os.getpid(): counts_of(os.getpid())})
@@ -99,10 +101,9 @@ class MetricsHistory:
         )
 
     def view(self) -> View:
-        status = self._status()
-        return view_of(
-            status, self._members().peers, self._findings(status), self._day, self.history.points, time.time()
-        )
+        status, members = self._status(), self._members().peers
+        findings = self._findings(status)
+        return view_of(status, members, findings, self._day, self.history.points, time.time(), self._graph())
 
 
 def _of_local_steps(status: Status) -> Point:

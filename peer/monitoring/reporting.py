@@ -38,11 +38,14 @@ from peer.node.device_parts import DeviceParts
 from peer.node.discovery import Discovery
 from peer.quoting import short_id
 from peer.results.metrics import ACCURACY
+from peer.state.held_out import sums_in
 from peer.state.member_report import samples_in
 from peer.state.schema import CONTRIBUTION_PREFIX, read
 from peer.state.shared_state import SharedState
 from peer.status.device import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, WeightRow
+from peer.status.history import finite
 from peer.status.members import PeerList, PeerRow
+from peer.status.picture import SwarmGraph
 from peer.status.prometheus import DaemonMetrics
 from peer.status.versions import VersionStatus
 from peer.train.client.process import ProcessExecutor
@@ -113,6 +116,8 @@ def _row(
         return None if text is None else read(root, key, text)
 
     accuracy, loss = published("bench", "accuracy"), published("bench", "loss")
+    held_out = sums_in(entries)
+    figure = None if held_out is None else held_out.value  # without a common test set
     return PeerRow(
         peer=peer,
         name=published("member", "name") or "",
@@ -121,7 +126,7 @@ def _row(
         path=path,
         address=record.addresses[0] if record.addresses else "",
         round=published("member", "active_round"),
-        accuracy=accuracy.value if accuracy is not None else None,
+        accuracy=accuracy.value if accuracy is not None else finite(figure),
         loss=loss.value if loss is not None else None,
         worth=worth.get(peer),
         trains=record.trains,
@@ -211,6 +216,15 @@ class StatusReporter:
             for peer, one in self._recent().items()
         )
         return tuple(sorted(rows, key=lambda row: (-row.due, row.peer))[:MAX_WEIGHTS])
+
+    def graph(self) -> SwarmGraph:
+        """Return the swarm's edges, and the weights of the members whose sizes are known."""
+        edges = self._node.graph.edges
+        if self._learning is None:
+            return SwarmGraph(edges)
+        sites = self._learning.sites
+        due = sites.due_weights(sites.rows(), 1)
+        return SwarmGraph(edges, {str(peer): weight for peer, weight in due.items()})
 
     @property
     def is_apart(self) -> bool:

@@ -20,7 +20,7 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     path: str = ""  # "direct", "relayed"; "" without a connection
     address: str = ""  # the first address that it announces
     round: int | None = None  # the round of its latest figures
-    accuracy: float | None = None  # or another metric, see `PeerList`
+    accuracy: float | None = None  # or another metric, see `PeerList`; on the common test set, or its held-out rows
     loss: float | None = None
     worth: float | None = None  # 0..1: median contribution score from its neighbours; None: not scored
     trains: bool = True

@@ -11,7 +11,9 @@ import structlog
 from peer.results.metrics import ACCURACY, format_metric
 from peer.status.device import PAUSED, Finding, GainStatus, State, Status, describe_common_metric
 from peer.status.history import Point, finite
+from peer.status.lead import PageLead, capitalised, lead_of
 from peer.status.members import PeerRow
+from peer.status.picture import NO_GRAPH, LinkRow, SwarmGraph, links_between, shares_of
 from peer.store.daily_totals import DailyTotals
 
 log = structlog.get_logger()
@@ -57,6 +59,10 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     day: DailyTotals | None = None
     saved_round: int | None = None
     saved_age_s: float | None = None
+    lead: PageLead = PageLead()
+    links: tuple[LinkRow, ...] = ()
+    shares: dict[str, float] = {}  # peer id -> its share in the model, 0..1
+    shares_basis: str = ""
 
 
 def view_of(
@@ -66,6 +72,7 @@ def view_of(
     day: DailyTotals | None,
     history: Sequence[Point],
     now_s: float,
+    graph: SwarmGraph = NO_GRAPH,
 ) -> View:
     """Return the view at Unix time `now_s`. For this device and its neighbours, the status has the newest figures."""
     known = {row.peer: row.round for row in status.neighbours if row.round is not None}
@@ -76,6 +83,9 @@ def view_of(
     ranked = status.common.ranked if status.common is not None and has_all else status.ranked
     if shown and status.state != "relay":
         shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy)
+    is_paused = status.waiting_for.startswith(PAUSED)
+    title = "Paused" if is_paused else HEADLINES[status.state]
+    shares, shares_basis = shares_of(members, graph)
     return View(
         swarm=status.swarm,
         swarm_id=status.swarm_id,
@@ -89,7 +99,7 @@ def view_of(
         auc=None if ranked is None else ranked.auc.value,
         gain=status.gain,
         gain_basis=status.gain.basis if status.gain is not None and status.gain.alternative else "",
-        is_paused=status.waiting_for.startswith(PAUSED),
+        is_paused=is_paused,
         round=status.round,
         total_rounds=status.total_rounds,
         cares=tuple(finding for finding in findings if finding.level == "problem"),
@@ -98,6 +108,10 @@ def view_of(
         day=day,
         saved_round=status.saved.round,
         saved_age_s=status.saved.age_s,
+        lead=lead_of(status, title, f"{_doing(status)} {_company(status)}".strip()),
+        links=links_between(status, shown, graph),
+        shares={row.peer: shares[row.peer] for row in shown if row.peer in shares},
+        shares_basis=shares_basis,
     )
 
 
@@ -105,13 +119,15 @@ def _fresh(row: PeerRow, known: Mapping[str, int], status: Status) -> PeerRow:
     """Leave out the outdated figures of a member that trains. `known` has the newest round of each neighbour.
 
     Members publish figures about once a minute. Other members than neighbours are assumed to be in the local round.
+    A figure on held-out rows stays, because the swarm's figure is made of it.
     """
     published = row.round or 0
     is_in_step = bool(known) and row.state == "alive" and row.trains
     newest = max(published, known.get(row.peer, status.round if is_in_step else 0))
     is_over = 0 < status.total_rounds <= newest
     if published < (status.total_rounds if is_over else math.floor(FRESH * newest)):
-        row = msgspec.structs.replace(row, round=None, accuracy=None, loss=None)
+        accuracy = None if status.has_common_test else row.accuracy
+        row = msgspec.structs.replace(row, round=None, accuracy=accuracy, loss=None)
     return msgspec.structs.replace(row, round=newest) if row.peer in known else row
 
 
@@ -142,7 +158,7 @@ def _trend(metric: str, accuracy: float | None, history: Sequence[Point], now_s:
     else:
         ago = "an hour ago" if minutes < 90 else f"{round(minutes / 60)} hours ago"
     assert then.accuracy is not None
-    return f"{metric[:1].upper()}{metric[1:]} was {format_metric(metric, then.accuracy)} {ago}."
+    return f"{capitalised(metric)} was {format_metric(metric, then.accuracy)} {ago}."
 
 
 def _common(status: Status) -> str:

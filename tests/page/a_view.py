@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 
-from peer.status.device import Finding, GainStatus, Status
+from peer.status.device import CommonStatus, Finding, GainStatus, NeighbourRow, Status
 from peer.status.history import Point
 from peer.status.members import PeerRow
+from peer.status.picture import SwarmGraph
 from peer.status.view import View, view_of
 from peer.store.daily_totals import DailyTotals
 from tests.control.a_status import PEER, a_status
@@ -72,3 +73,44 @@ def a_view(**changes: object) -> View:
         }
     )  # fmt: skip
     return view_of(status, members(), CARES, DAY, history(), NOW_S)
+
+
+def a_swarm(size: int, **changes: object) -> View:
+    """Return the view of hospitals without a common test set. Member i has 100 (i + 1) rows, and member 1 relays.
+
+    Each member's neighbours are one and seven places away. The link to the last member is relayed.
+    """
+    peers = [PEER, *(f"12D3KooWmember{place:08}" for place in range(1, size))]
+    names = ["cleveland@ward", "budapest@lab", "long-beach@pc7", MARKUP, *(f"site-{n}@host" for n in range(4, size))]
+    edges = [
+        (peers[place], peers[(place + step) % size]) for place in range(size) for step in (1, 7, 2)[: 2 + (size < 7)]
+    ]
+    near = sorted({end for ends in edges if PEER in ends for end in ends} - {PEER})
+    paths = dict.fromkeys(near, "direct") | {peers[-1]: "relayed"}
+    rows = [
+        PeerRow(
+            peer=peer,
+            name=names[place],
+            state={0: "here", 20: "suspected", 30: "lost"}.get(place, "alive"),
+            since_s=NOW_S - 600,
+            path=paths.get(peer, ""),
+            round=NUM_ROUNDS,
+            accuracy=0.8 + place % 10 / 100,
+            relays=place == 1,
+            samples=100 * (place + 1),
+        )
+        for place, peer in enumerate(peers)
+    ]
+    neighbours = tuple(
+        NeighbourRow(peer=peer, linked=True, path=paths[peer], round=NUM_ROUNDS, age_s=60.0 if place == 1 else 0.2)
+        for place, peer in enumerate(near)
+    )
+    status = a_status(
+        **{
+            "state": "training", "round": NUM_ROUNDS, "accuracy_mixed": 0.9375, "has_common_test": False,
+            "common": CommonStatus(value=0.842, members=size, rows=19 * size), "neighbours": neighbours, "gain": GAIN,
+            "num_members": size, "num_neighbours": len(near), "num_neighbours_linked": len(near), **changes,
+        }
+    )  # fmt: skip
+    graph = SwarmGraph(edges, {row.peer: row.samples for row in rows})
+    return view_of(status, rows, (), DAY, history(), NOW_S, graph)

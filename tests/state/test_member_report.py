@@ -58,6 +58,18 @@ async def test_others_read_what_a_daemon_tells_of_itself(tmp_path: Path, autojum
             await trio.sleep(1)
         assert 5 <= a.state.core.head(a.identity.public_key)[0] - seq <= 20
         assert len([key for key in a.state.own_entries if key[0] == "snapshots"]) == 1
+
+
+async def test_without_a_common_test_set_a_member_shows_its_held_out_rows(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
+    async with state_swarm(tmp_path, probe_s=10.0) as swarm:
+        a, b = await swarm.start("a"), await swarm.start("b")
+        report = MemberReport(3, held_out=Sums("mean", (15.0, 20.0)))
+        publish = partial(publish_report, a.state, name="desk", num_members=lambda: 2, rng=random.Random(1))
+        swarm.nursery.start_soon(partial(publish, report=lambda: report))
+        await trio.sleep(2 * MIN_PAUSE_S)
+        assert [row.accuracy for row in peer_rows(b.membership, b.state, lambda _: "", 0.0).peers] == [None, 0.75]
         swarm.nursery.cancel_scope.cancel()
 
 

@@ -15,7 +15,7 @@ from peer.control.page import Page
 from peer.errors import StoreError
 from peer.learning.pauses import TrainingPauses
 from peer.store.pause import Pause, PauseFile
-from tests.page.a_view import GAIN, MARKUP, a_view, history
+from tests.page.a_view import GAIN, MARKUP, a_swarm, a_view, history
 from tests.page.browser import PROGRAM, Browser, running_browser
 from tests.waiting import until
 from topology.registry import ComponentSpec
@@ -23,6 +23,10 @@ from topology.registry import ComponentSpec
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(PROGRAM is None, reason="there is no Chromium")]
 
 TEXT = "document.body.innerText"
+CUT_OFF = """[...document.querySelectorAll('#graph text, #graph .mark')].filter((part) => {
+  const [box, frame] = [part, part.ownerSVGElement].map((one) => one.getBoundingClientRect());
+  return box.left < frame.left || box.right > frame.right || box.top < frame.top || box.bottom > frame.bottom;
+}).map((part) => part.outerHTML)"""
 
 
 @pytest.fixture(scope="module")
@@ -102,6 +106,33 @@ async def test_it_shows_all_and_fits(tmp_path: Path, nursery: trio.Nursery, brow
     for width in (390, 1280):
         for scheme in ("light", "dark"):
             await trio.to_thread.run_sync(look, (await page.open()).url, width, scheme)
+
+
+@pytest.mark.parametrize(("size", "num_links", "own_share"), [(4, 6, "10 %"), (50, 100, "0.1 %")])
+async def test_it_leads_with_the_swarm_and_draws_it(
+    tmp_path: Path, nursery: trio.Nursery, browser: Browser, size: int, num_links: int, own_share: str
+) -> None:
+    page = Page(lambda: a_swarm(size), history)
+    await nursery.start(page.run)
+
+    def count(selector: str) -> int:
+        return browser.evaluate(f"document.querySelectorAll('#graph {selector}').length")
+
+    def look(url: str, width: int, scheme: str) -> None:
+        browser.open(url, width=width, scheme=scheme)
+        browser.wait_for("document.querySelector('#chart polyline') !== null")
+        assert browser.evaluate("document.querySelector('h1').innerText") == "Learning at 84.2 %"  # locally 93.8 %
+        assert f"{19 * size} held-out rows of {size} members" in browser.evaluate(TEXT)
+        assert (count(".mark"), count(".link"), count("rect.mark"), count(".relayed")) == (size, num_links, 1, 1)
+        assert count(".exchange") == count(".near") - 1  # one neighbour has been silent for a minute
+        assert own_share in browser.evaluate("document.querySelector('#graph .here title').textContent")
+        assert browser.evaluate("document.querySelectorAll('img').length") == 0
+        assert browser.evaluate("document.documentElement.scrollWidth") <= width
+        assert browser.evaluate(CUT_OFF) == []
+        browser.screenshot(tmp_path / f"{width}-{scheme}.png")
+
+    for width, scheme in ((390, "light"), (390, "dark"), (1280, "light"), (1280, "dark")):
+        await trio.to_thread.run_sync(look, (await page.open()).url, width, scheme)
 
 
 async def test_it_invites_pauses_and_downloads(tmp_path: Path, nursery: trio.Nursery, browser: Browser) -> None:

@@ -1,0 +1,55 @@
+"""The first lines of the page: the figure of the whole swarm, and the state of its version."""
+
+from __future__ import annotations
+
+import msgspec
+
+from peer.results.metrics import ACCURACY, format_metric, interval_suffix
+from peer.status.device import Status, describe_common_metric
+from peer.status.history import finite
+
+
+class PageLead(msgspec.Struct, frozen=True, kw_only=True):
+    """The first lines of the page. Each but the title may be empty."""
+
+    title: str = ""
+    figure: str = ""  # of the whole swarm, never of this device's few rows
+    basis: str = ""  # the data behind the figure, or why there is none
+    version: str = ""  # the state of the version
+    command: str = ""  # to type next
+    activity: str = ""  # of this device
+
+
+def lead_of(status: Status, title: str, activity: str) -> PageLead:
+    """Return the page's first lines. `title` and `activity` describe this device."""
+    figure, basis = _swarm_figure(status)
+    return PageLead(title=title, figure=figure, basis=basis, activity=activity)
+
+
+def _swarm_figure(status: Status) -> tuple[str, str]:
+    """Return the figure of the whole swarm and its basis. The figure is empty if only local rows are measured."""
+    metric, common = status.metric, status.common
+    if status.has_common_test and finite(status.accuracy_mixed) is not None:
+        return _named(metric, status.accuracy_mixed), f"{capitalised(metric)} on the common test set."
+    if status.members_apart:
+        return "", "The swarm has no figure, because members have different models."
+    if status.why_not_common:
+        return "", f"The swarm has no figure, because {status.why_not_common}."
+    if common is None or common.members < 2:
+        return "", "The swarm has no figure until two members report results on their held-out rows."
+    if common.ranked is not None:
+        return f"AUC {common.ranked.auc.value:.3f}", f"{capitalised(describe_common_metric(status)[0])}."
+    rows = f"on {common.rows:,} held-out rows of {common.members} members"
+    interval = interval_suffix(metric, common.value, common.effective_rows or common.rows)
+    missing = f" Not yet included: {common.num_missing} more." if common.num_missing else ""
+    return _named(metric, common.value), f"{capitalised(metric)} {rows}{interval}.{missing}"
+
+
+def _named(metric: str, value: float | None) -> str:
+    """Format a value. A percentage needs no name."""
+    return format_metric(metric, value) if metric == ACCURACY else f"{metric} {format_metric(metric, value)}"
+
+
+def capitalised(text: str) -> str:
+    """Return `text` with a capital first letter, and the rest unchanged."""
+    return text[:1].upper() + text[1:]
