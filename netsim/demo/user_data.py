@@ -458,7 +458,7 @@ def real_commands(found: DemoComparison, options: DataOptions, first_classes: se
     return (
         "To do the same on real devices, give each its data. On the first device:\n"
         f"  {new} && murmuration run first\n"
-        "On each other device, with a TICKET from `murmuration swarm ticket first`:\n"
+        "On each other device, with a TICKET from `murmuration invite first`:\n"
         f"  murmuration join TICKET second --data {shlex.quote(second.data)}"
     )
 

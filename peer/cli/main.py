@@ -65,14 +65,16 @@ PLAIN_SIGNS = {
 """Replacements on a terminal without UTF-8."""
 
 SECTIONS: Mapping[str, Mapping[str, tuple[str, str]]] = {
-    "Begin": {
-        "swarm": ("peer.cli.swarm.commands:swarm", "Create a swarm and manage its members."),
+    "Set up": {
+        "invite": ("peer.cli.swarm.commands:ticket", "Print a ticket that admits other devices."),
+        "swarm": ("peer.cli.swarm.commands:swarm", "Manage the members, settings and versions of a swarm."),
         "join": ("peer.cli.swarm.join:join", "Join a swarm with a ticket."),
         "init": ("peer.cli.init:init", "Make the key and the settings files of a device."),
         "id": ("peer.cli.init:id_", "Show the peer id and public key of a device."),
     },
-    "Train": {
+    "Train and watch": {
         "run": ("peer.cli.run:run", "Run the daemon of a device."),
+        "stop": ("peer.cli.run:stop_", "Save the model and stop the daemon of a device."),
         "service": ("peer.cli.device.service:service", "Run a device as a service of this machine."),
         "pause": ("peer.cli.run:pause", "Pause training on a device."),
         "resume": ("peer.cli.run:resume", "Resume training after a pause."),
@@ -85,22 +87,20 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "doctor": ("peer.cli.device.doctor:doctor", "Find out what is wrong with a device."),
         "audit": ("peer.cli.model.audit:audit", "Test how much of a device's data others could reconstruct."),
     },
-    "Use the trained model": {
+    "Use models and files": {
         "evaluate": ("peer.cli.model.commands:evaluate", "Measure the trained model."),
         "predict": ("peer.cli.model.commands:predict", "Apply the trained model to new data."),
         "export": ("peer.cli.model.commands:export", "Write the trained model so that other programs can use it."),
+        "models": ("peer.cli.model.store:models", "List the models that a device holds."),
+        "fetch": ("peer.cli.model.store:fetch", "Download a file from other peers."),
+        "provide": ("peer.cli.model.store:provide", "Offer a file to other peers."),
+        "store": ("peer.cli.model.store:store", "Manage the content store."),
     },
     "Keep a device safe": {
         "backup": ("peer.cli.device.backup:backup", "Back up a device's key and settings."),
         "restore": ("peer.cli.device.backup:restore", "Restore a device from a backup."),
         "move": ("peer.cli.device.leave:move", "Follow a swarm that has moved to a new one."),
         "leave": ("peer.cli.device.leave:leave", "Leave a swarm."),
-    },
-    "Models and files": {
-        "models": ("peer.cli.model.store:models", "List the models that a device holds."),
-        "fetch": ("peer.cli.model.store:fetch", "Download a file from other peers."),
-        "provide": ("peer.cli.model.store:provide", "Offer a file to other peers."),
-        "store": ("peer.cli.model.store:store", "Manage the content store."),
     },
     "Try methods out": {
         "methods": ("peer.cli.methods:methods", "List the published methods and their components."),
@@ -110,7 +110,10 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, str]]] = {
 
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
-SHOW_NAMES = ("swarm", "join", "move", "init", "restore", "predict", "export")
+MOST_USED = ("swarm new", "invite", "join", "run", "status", "open", "stop", "predict", "export", "report")
+"""The first section of `--help`, in the order of use. The other sections leave these out."""
+
+SHOW_NAMES = ("swarm", "invite", "join", "move", "init", "restore", "predict", "export")
 """Commands that print names from data or from other devices, and that need no control codes themselves."""
 
 
@@ -160,9 +163,13 @@ class LazyGroup(click.Group):
         """Write the list of commands without importing them."""
         added = {name: _first_line(point) for name, point in _entry_points().items() if name not in COMMANDS}
         summaries = {name: summary for name, (_, summary) in COMMANDS.items()} | added
+        summaries["swarm new"] = "Create a swarm, with this device as its founder."
         width, last = max(map(len, summaries)), list(SECTIONS)[-1]
+        sections = {"Most used": [name for name in MOST_USED if name in summaries]}
         for heading, section in SECTIONS.items():
-            names = sorted([*section, *added]) if heading == last else list(section)
+            listed = sorted([*section, *added]) if heading == last else section
+            sections[heading] = [name for name in listed if name not in MOST_USED]
+        for heading, names in sections.items():
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(width), summaries[name]) for name in names])
 

@@ -1,4 +1,4 @@
-"""The commands that start and stop training: `run`, `pause` and `resume`."""
+"""The commands that start and stop training: `run`, `stop`, `pause` and `resume`."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ import click
 import msgspec
 
 from peer.cli.consent import with_consent
+from peer.cli.daemon_process import running_process, status_of_process, stop_process, with_script
 from peer.cli.passphrases import passphrase_for
-from peer.cli.status_view import SwarmView, short_view, status_of, swarm_view_of
+from peer.cli.scripts import WithScript
+from peer.cli.status_view import SwarmView, short_view, swarm_view_of
 from peer.cli.terminal import (
     PEER_FILE,
     SAVING,
@@ -30,12 +32,14 @@ from peer.cli.terminal import (
     name_of,
     peer_file_in,
     single_keys,
+    start_command,
     trust_option,
     until_interrupted,
 )
-from peer.cli.tickets import may_make_tickets
-from peer.control.calls import PAUSE, PauseRequest
-from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
+from peer.cli.tickets import invitation_lines, may_make_tickets, warning_about
+from peer.control.calls import PAUSE, TICKET, PauseRequest, TicketMade
+from peer.control.client import NoDaemonError
+from peer.core.admission.ticket import read_ticket
 from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need
 from peer.imports import long_lived_objects
 from peer.quoting import escape_unprintable
@@ -51,30 +55,19 @@ if TYPE_CHECKING:
 LOG_FILE = "log"  # in the state folder, while a terminal shows the view
 REFRESH_S = 1.0
 LAST_DRAW_S = 10.0  # a stalled terminal must not keep the process from ending
+ROUTER_S = 5.0  # the first ticket waits this long for the router to forward a port
 MAX_WAITING_LINES = 1000  # of a script's output
 _STDERR = 2
 _UNITS_S = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 _MAX_PAUSE_S = 365 * 86_400
 
 
-class WithScript(click.Command):
-    """A command that may end with `--` and another command line, which it keeps in `ctx.obj`."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        end = args.index("--") if "--" in args else len(args)
-        ctx.obj = tuple(args[end + 1 :])
-        return super().parse_args(ctx, args[:end])
-
-    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
-        return [*super().collect_usage_pieces(ctx), "[-- COMMAND ...]"]
-
-
 @click.command(cls=WithScript)
 @folder_argument
 @trust_option
 @click.option("--log", "shows_log", is_flag=True, help="Print the log instead of the view.")
-@click.pass_obj
-def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool) -> None:
+@click.option("--invites", type=click.IntRange(min=0), default=0, hidden=True)  # for `swarm new --run`
+def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int) -> None:
     """Run the daemon of the device in DIR (default: here) until Ctrl-C. A second Ctrl-C ends it without saving.
 
     A terminal shows the device's progress and problems, and the log goes to DIR/state/log. Without a terminal, the log
@@ -83,7 +76,7 @@ def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool) -> N
     `murmuration run DIR -- python train.py` trains with a script that calls `murmuration.join`.
     """
     try:
-        _run_device(script, folder, trust, shows_log)
+        _run_device(script, folder, trust, shows_log, invites)
     except* UnavailableError as group:  # exit code 1, because a service manager does not restart after code 2
         error = first_error(group)
         if isinstance(error, LockedError) and error.path.name == "daemon.lock":
@@ -92,8 +85,8 @@ def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool) -> N
         raise MurmurationError(str(error)) from None
 
 
-def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool) -> None:
-    """Check settings and files, then run the daemon until it is stopped."""
+def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int) -> None:
+    """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
     from peer.config.components import check_script
     from peer.config.reading import read_swarm_file
     from peer.identity import Identity
@@ -115,26 +108,53 @@ def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bo
     )
     from peer.logs import configure_logs
 
-    def serve(on_stop: Callable[[], None] = lambda: None) -> None:
+    def serve(show: Callable[[str], None], on_stop: Callable[[], None] = lambda: None) -> None:
         with long_lived_objects():  # after the checks, because trio and libp2p are slow to import
             import trio
 
             from peer.daemon import run_daemon
 
+        if invites:
+            _invite_when_started(peer, folder, invites, show)
         trio.run(until_interrupted, partial(run_daemon, peer, swarm, identity, script, prewarmed), on_stop)
 
     if shows_log or not _has_view(peer.log):
         configure_logs(msgspec.structs.replace(peer.log, file=None) if shows_log else peer.log)
-        serve()
+        serve(click.echo)
         return
     log_file = peer.log.file or peer.store.folder / LOG_FILE
     view = RunView(peer, folder, log_file, may_invite=may_make_tickets(peer, swarm, identity))
     configure_logs(msgspec.structs.replace(peer.log, file=log_file), on_output=view.output.append if script else None)
-    with view.shown() as stop:
-        serve(stop)
-    again = command_for("run", folder) + (f" -- {shlex.join(script)}" if script else "")
+    with view.shown() as end_view:
+        serve(view.output.append, end_view)
+    again = with_script(command_for("run", folder), script)
     with contextlib.suppress(OSError):  # the terminal may be closed
         click.echo(f"Stopped. Start again: {again}", err=True)
+
+
+def _invite_when_started(peer: PeerFile, folder: Path, uses: int, show: Callable[[str], None]) -> None:
+    """Start a thread that shows an invitation once this process's daemon knows its addresses."""
+    from peer.admission.tickets import InvitationTerms
+
+    def invite() -> None:
+        while (status := status_of_process(peer, os.getpid())) is None or _awaits_router(status):
+            time.sleep(REFRESH_S / 4)
+        try:
+            ticket = TICKET.send(peer, InvitationTerms(uses=uses)).ticket
+            lines = [*invitation_lines(peer, ticket, ""), *warning_about(read_ticket(ticket)).splitlines()]
+        except MurmurationError as error:
+            lines = [f"No ticket was made: {error}. Try again: {command_for('invite', folder)}"]
+        for line in ("", *lines, ""):
+            show(line)
+
+    msgspec.json.Decoder(tuple[Status, TicketMade, InvitationTerms])  # two threads must not prepare a struct at once
+    threading.Thread(target=invite, name="invitation", daemon=True).start()
+
+
+def _awaits_router(status: Status) -> bool:
+    reach = status.reach
+    is_open = reach is not None and reach.is_mapping and not reach.mapped and not reach.map_error
+    return is_open and status.uptime_s < ROUTER_S
 
 
 def _prewarm_trainer(peer: PeerFile) -> PrewarmedTrainer | None:
@@ -191,11 +211,7 @@ class RunView:
 
     def _screen(self, width: int) -> tuple[Text, Text] | None:
         """Return the device's status and the next steps, or None unless this process's daemon answers."""
-        try:
-            status = status_of(self._peer)
-        except (NoAnswerError, RequestRefusedError):
-            return None
-        if status.pid != os.getpid():
+        if (status := status_of_process(self._peer, os.getpid())) is None:
             return None
         steps = self._steps(may_invite=self._may_invite or status.shared.is_founder)
         return short_view(status, swarm_view_of(self._peer), self._folder, width), steps
@@ -207,7 +223,7 @@ class RunView:
             ("\n\nIn another terminal:\n  Open the page    ", "dim"),
             command_for("open", self._folder),
             ("\n  Invite a device  ", "dim"),
-            command_for("swarm ticket", self._folder) if may_invite else "ask the swarm's founder for a ticket",
+            command_for("invite", self._folder) if may_invite else "ask the swarm's founder for a ticket",
             ("\n  Read the log     ", "dim"),
             escape_unprintable(f"tail -f {shlex.quote(str(self._log_file))}"),
             "\nCtrl-C saves and stops.",
@@ -240,6 +256,21 @@ class RunView:
         while self.output:
             line = self.output.popleft().rpartition("\r")[2]  # the last state of a progress bar
             console.print(Text(escape_unprintable(Text.from_ansi(line).plain.expandtabs())), soft_wrap=True)
+
+
+@click.command("stop")
+@folder_argument
+def stop_(folder: Path) -> None:
+    """Stop the daemon of the device in DIR (default: here), as Ctrl-C does. The command waits until it has saved.
+
+    The device stays a member, and `murmuration run` continues. A service starts it again at the next boot.
+    """
+    peer = peer_file_in(folder)
+    if (pid := running_process(peer)) is None:
+        click.echo(f"{name_of(folder)} is not running.")
+        return
+    stop_process(peer, pid)
+    click.echo(f"Stopped. Start again: {start_command(folder, peer)}")
 
 
 @click.command()

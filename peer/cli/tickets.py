@@ -15,6 +15,7 @@ import click
 from peer.cli.init import folder_named
 from peer.cli.passphrases import passphrase_for
 from peer.cli.terminal import is_terminal
+from peer.config.components import SCRIPT_TASK
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
@@ -112,6 +113,7 @@ def invitation_lines(peer: PeerFile, text: str, label: str) -> list[str]:
             f"The ticket is valid until {_when(invitation.expires)}. Keep it as secret as a password.",
         ]
     swarm = read_swarm_file(peer.swarm.file)
+    has_script = swarm.task.name == SCRIPT_TASK
     if swarm.membership.admission == "allow-list":
         terms.append("Each device also needs `murmuration swarm allow` with its peer id.")
     return [
@@ -119,9 +121,10 @@ def invitation_lines(peer: PeerFile, text: str, label: str) -> list[str]:
         "",
         "On the other device, type:",
         "",
-        f"  murmuration join {text} {folder}",
+        f"  murmuration join {text} {folder}{' -- python train.py' if has_script else ''}",
         "",
-        "The last word is the new device's folder. You can choose another one.",
+        f"`{folder}` is the new device's folder. You can choose another one.",
+        *(["Replace `python train.py` with that site's command."] if has_script else []),
         *(["Add --data FILE with that device's data, or `join` asks for it."] if reads_local_data(swarm.task) else []),
     ]
 
@@ -228,15 +231,20 @@ def is_peer_id(text: str) -> bool:
 
 
 def member_id(peer: PeerFile, given: str) -> str:
-    """Return the full id of a member that is given by its id, the end of its id, or its name. Raises `ConfigError`."""
+    """Return the full id of a member that is given by its id, the end of its id, or its name. Raises `ConfigError`.
+
+    The short name `zurich` means `zurich@host`, unless a member has exactly that name.
+    """
     if is_peer_id(given):
         return given
-    names = names_of(peer)
+    names = names_of(peer) if given else {}
     found = [one for one, name in names.items() if name == given or (len(given) >= MIN_ENDING and one.endswith(given))]
+    found = found or [one for one, name in names.items() if name.rpartition("@")[0] == given]
     if len(found) == 1:
         return found[0]
     if found:
-        raise ConfigError(f"{given[:80]!r} may be {' or '.join(found[:4])}; give the full id")
+        choices = " or ".join(f"{one} ({escape_unprintable(names[one])})".removesuffix(" ()") for one in found[:4])
+        raise ConfigError(f"{given[:80]!r} may be {choices}; give the full id")
     raise ConfigError(f"{given[:80]!r} is neither a peer id nor a member; `murmuration peers` lists the members")
 
 

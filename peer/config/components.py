@@ -266,9 +266,10 @@ def needs_script(peer: PeerFile, swarm: SwarmFile) -> bool:
     return peer.train.enabled and swarm.task.name == SCRIPT_TASK
 
 
-def run_command(folder: Path, peer: PeerFile, swarm: SwarmFile) -> str:
-    """Return the command that starts the device in `folder`."""
-    return f"murmuration run {shlex.quote(str(folder))}{' -- python train.py' if needs_script(peer, swarm) else ''}"
+def run_command(folder: Path, peer: PeerFile, swarm: SwarmFile, script: Sequence[str] = ()) -> str:
+    """Return the command that starts the device in `folder`. Without `script`, a script's place has an example."""
+    end = ("--", *(script or ("python", "train.py"))) if needs_script(peer, swarm) else ()
+    return shlex.join(("murmuration", "run", str(folder), *end))
 
 
 def check_script(script: Sequence[str], peer: PeerFile, swarm: SwarmFile, folder: Path) -> None:

@@ -101,7 +101,7 @@ def test_a_terminal_shows_the_view_and_the_log_goes_to_a_file(device: Path, caps
     said = capsys.readouterr().err
     for part in ("cleveland", "7 of 30", "94.2 %", f"murmuration open {device}", "Ctrl-C saves and stops."):
         assert part in said
-    assert f"murmuration swarm ticket {device}" in said
+    assert f"murmuration invite {device}" in said
     assert said.endswith(f"quit without saving.\nStopped. Start again: murmuration run {device}\n")
     assert "epoch 1" not in said
     assert "epoch 1" in (device / "state" / "log").read_text()

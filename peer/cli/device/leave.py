@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,11 +12,12 @@ import click
 import msgspec
 
 from peer.atomic import DAMAGED, is_temporary
+from peer.cli.daemon_process import run_here, stop_process
 from peer.cli.device.service import warn_of_service
 from peer.cli.init import folder_named, make_file, relative_path
 from peer.cli.passphrases import VARIABLE, passphrase_for
 from peer.cli.status_view import status_of
-from peer.cli.swarm.join import join, run_here
+from peer.cli.swarm.join import join
 from peer.cli.terminal import PEER_FILE, folder_argument, peer_file_in, trust_option
 from peer.cli.tickets import display_name, names_of, ticket_in
 from peer.config.peer_file import IdentitySettings, PeerFile, SwarmSettings
@@ -27,11 +26,9 @@ from peer.config.template import peer_toml
 from peer.control.calls import LEAVE, SUCCESSOR
 from peer.control.client import process_at
 from peer.core.admission.ticket import Ticket
-from peer.errors import ConfigError, MurmurationError
+from peer.errors import MurmurationError
 from peer.identity import Identity, peer_id_of
 
-STOP_S = 900.0  # the time to save a large model, as in the service's file
-POLL_S = 0.1
 STATE_FILES = frozenset(
     [
         "addresses.json",
@@ -85,28 +82,13 @@ def leave(folder: Path, delete: bool, yes: bool) -> None:
     pid = process_at(peer.control.socket, status.pid)
     names = names_of(peer)
     keeper = LEAVE.send(peer).peer
-    stop(peer, pid)
+    stop_process(peer, pid)
     peer.swarm.card.unlink(missing_ok=True)
     kept = f"; {display_name(keeper, names)} keeps what this device has written" if keeper else ""
     click.echo(f"left {status.swarm}{kept}")
     warn_of_service(folder)
     if delete:
         _delete(peer, folder)
-
-
-def stop(peer: PeerFile, pid: int) -> None:
-    """Stop the daemon as Ctrl-C does, and wait until it has saved. `pid` must come from `process_at`."""
-    from peer.store.ownership import only_one_daemon
-
-    os.kill(pid, signal.SIGTERM)
-    deadline = time.monotonic() + STOP_S
-    while time.monotonic() < deadline:
-        try:
-            with only_one_daemon(peer.store.folder / "daemon.lock", "store.folder"):
-                return
-        except ConfigError:  # it still runs
-            time.sleep(POLL_S)
-    raise MurmurationError(f"the daemon (process {pid}) does not end; it notifies the swarm when it does")
 
 
 def _delete(peer: PeerFile, folder: Path) -> None:
@@ -167,11 +149,11 @@ def move(ctx: click.Context, folder: Path, new: Path | None, trust: str, no_run:
     _carry_settings(folder, new, ticket)
     if secret is not None:
         os.environ[VARIABLE] = secret  # `join` removes it
-    ctx.invoke(join, ticket_word=word, folder=new, trust=trust, passphrase=secret is not None, no_run=True)
+    ctx.invoke(join, ticket_word=word, folder=new, trust=trust, passphrase=secret is not None, no_run=True, script=())
     if (pause := PauseFile(peer.store.folder).read()) is not None:
         PauseFile(peer_file_in(new).store.folder).write(pause)
     if not no_run:
-        stop(peer, pid)
+        stop_process(peer, pid)
         warn_of_service(folder)
         run_here(new, secret)
 

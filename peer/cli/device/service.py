@@ -6,7 +6,6 @@ import contextlib
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -15,7 +14,7 @@ from typing import NamedTuple
 
 import click
 
-from peer.cli.run import WithScript
+from peer.cli.scripts import WithScript, with_program_found
 from peer.cli.terminal import PEER_FILE, command_for, folder_argument, peer_file_in
 from peer.config.net_settings import NetSettings
 from peer.config.template import change_setting
@@ -86,7 +85,6 @@ def service() -> None:
 @service.command(cls=WithScript)
 @folder_argument
 @click.option("--print", "only_prints", is_flag=True, help="Print the service's file, and install nothing.")
-@click.pass_obj
 def install(script: tuple[str, ...], folder: Path, only_prints: bool) -> None:
     """Start the device in DIR (default: here) now, after each crash, and at each boot.
 
@@ -165,11 +163,7 @@ def _checked(script: Sequence[str], folder: Path) -> Sequence[str]:
         command = f"{command_for('service install', folder)} -- python train.py"
         raise ConfigError(f"{peer.swarm.file}: this swarm is trained by a script: {command}")
     check_script(script, peer, swarm, folder)
-    if not script or shutil.which(script[0], path=Path(sys.executable).parent):  # the daemon looks there first
-        return script
-    if (program := shutil.which(script[0])) is None:
-        raise ConfigError(f"{script[0]!r} is not a program; write the whole command, such as: -- python train.py")
-    return (str(Path(program).absolute()), *script[1:])  # a service has another PATH
+    return with_program_found(script)  # a service has another PATH
 
 
 def _service_for(folder: Path, script: Sequence[str] = (), net: NetSettings | None = None) -> SystemService:

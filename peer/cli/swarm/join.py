@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import functools
-import os
 import re
 import shlex
-import sys
 from collections.abc import Mapping, Sequence
 from itertools import chain, repeat
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import click
 
 from peer.cli.consent import with_consent
+from peer.cli.daemon_process import run_here
 from peer.cli.init import (
     DATA_HELP,
     SWARM_FILE,
@@ -30,7 +29,8 @@ from peer.cli.init import (
     relative_path,
     store_for,
 )
-from peer.cli.passphrases import VARIABLE, passphrase_for
+from peer.cli.passphrases import passphrase_for
+from peer.cli.scripts import SetupWithScript, with_program_found
 from peer.cli.swarm.trial import device_option, prepare_trial, try_here
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in, trust_option
 from peer.cli.tickets import agrees_to_public_network, public_network_option, ticket_in
@@ -201,7 +201,7 @@ def _report(fitting: ColumnMap, given: ColumnMap) -> None:
                 click.echo(f"word    {own!r} in {name} is {repr(word) if word else 'skipped'}")
 
 
-@click.command()
+@click.command(cls=SetupWithScript)
 @click.argument("ticket_word", metavar="TICKET")
 @folder_argument
 @click.option("--data", default="", metavar="PATH", help=DATA_HELP)
@@ -241,6 +241,7 @@ def join(
     no_train: bool,
     no_run: bool,
     yes: bool,
+    script: tuple[str, ...],
 ) -> None:
     """Join a swarm with TICKET: set up a device in DIR (default: here) and start training.
 
@@ -248,6 +249,8 @@ def join(
     the rest with --column and --value. The ticket is only used once your data fit.
 
     A swarm may train with a Python file from its founder. That file runs only if you agree when asked, or with --trust.
+
+    If the swarm trains with a script, add yours: `murmuration join TICKET DIR -- python train.py`.
 
     With `-` as TICKET, the ticket is read from standard input, where other users of this machine cannot see it. You can
     repeat an interrupted command, because a device uses its ticket only once.
@@ -262,6 +265,7 @@ def join(
     configure_logs(LogSettings(level="warning"))
     ticket = ticket_in(ticket_word)
     check_data(data)
+    with_program_found(script)
     _check_folder(folder, ticket)
     own_key = key_in(folder)
     key = _pending_key(own_key, folder) if new_key else own_key
@@ -272,9 +276,10 @@ def join(
     present = peer_file_in(folder) if (folder / PEER_FILE).exists() else PeerFile()
     columns = columns_given(present.data.column_map, column, value)
     trains = present.train.enabled and not no_train
-    prewarmed = (
-        prepare_trial(present.train.threads) if trains and not no_run else None
-    )  # the passphrase is hidden by now
+    if script and not trains:
+        raise click.UsageError(f"this device does not train; leave out `-- {script[0]}`")
+    needs_trainer = trains and not no_run and not script
+    prewarmed = prepare_trial(present.train.threads) if needs_trainer else None  # the passphrase is hidden by now
     own, name = None, present.identity.name
     listen = _listen_addresses(folder, present, listen)
     discovery = _discovery(ticket, present.discovery, public_network, takes_default=yes)
@@ -284,6 +289,8 @@ def join(
         if trains:
             offered = admitted(only_looks=True)[1]
             click.echo(f"reached {escape_unprintable(offered.name)}; checking this device's data", err=True)
+            if script and not needs_script(present, offered):
+                raise ConfigError(f"this swarm trains without a script; leave out `-- {script[0]}` and the rest")
             own = _own_data(offered, folder, data, present.data.path, columns)
         if not (folder / PEER_FILE).exists() or (new_key and "@" in name):  # a copy has the original's FOLDER@HOST
             name = chosen_name(proposed_name(folder), takes_default=yes)
@@ -313,12 +320,12 @@ def join(
         _settle_data(folder, own)
     peer, swarm = peer_file_in(folder), read_swarm_file(folder / SWARM_FILE)
     peer = with_consent(peer, swarm, folder, trust)
-    if no_run or needs_script(peer, swarm):
-        click.echo(f"\nNext:\n  {run_command(folder, peer, swarm)}")
+    if no_run or (needs_script(peer, swarm) and not script):
+        click.echo(f"\nNext:\n  {run_command(folder, peer, swarm, script)}")
         if advice := consent_needed(peer, swarm):
             click.echo(f"\nThis device only connects and relays. It waits for {advice}")
     else:
-        run_here(folder, secret, _try_data(peer, swarm, folder, prewarmed))
+        run_here(folder, secret, _try_data(peer, swarm, folder, prewarmed), script=script)
 
 
 def _listen_addresses(folder: Path, present: PeerFile, given: tuple[str, ...]) -> tuple[str, ...]:
@@ -564,15 +571,3 @@ def _try_data(
     try_here(swarm, peer)
     dismiss(prewarmed)
     return fresh
-
-
-def run_here(folder: Path, passphrase: str | None, prewarmed: PrewarmedTrainer | None = None) -> NoReturn:
-    """Replace this process by `murmuration run`. This also removes the ticket from the public process list."""
-    click.echo(f"running {folder}; Ctrl-C stops, `murmuration run {quoted(folder)}` starts again")
-    sys.stdout.flush()
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # the daemon must not prompt again
-    environment = dict(os.environ) if passphrase is None else {**os.environ, VARIABLE: passphrase}
-    environment |= prewarmed.for_exec() if prewarmed is not None else {}
-    # -P keeps the current folder off the import path, because it contains files from the swarm
-    command = [sys.executable, "-P", "-m", "peer.cli.main", "run", str(folder)]
-    os.execve(sys.executable, command, environment)  # noqa: S606  # our own command, without a shell

@@ -15,6 +15,7 @@ import msgspec
 
 from aggregation.algorithms import registry as algorithms
 from peer.cli.brief import answered, is_brief, note_made, one_line_for_files
+from peer.cli.daemon_process import run_here, with_script
 from peer.cli.init import (
     DATA_HELP,
     SWARM_FILE,
@@ -31,6 +32,7 @@ from peer.cli.init import (
 )
 from peer.cli.model.commands import device_in
 from peer.cli.passphrases import passphrase_for
+from peer.cli.scripts import SetupWithScript, with_program_found
 from peer.cli.swarm.chosen_task import (
     ChosenTask,
     agree_to_copies,
@@ -44,10 +46,10 @@ from peer.cli.swarm.chosen_task import (
     successor_task,
 )
 from peer.cli.swarm.trial import after_trial, device_option, prepare_trial, wants_trial
-from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in
+from peer.cli.terminal import PEER_FILE, command_for, folder_argument, is_terminal, peer_file_in
 from peer.cli.tickets import agrees_to_public_network, public_network_option
 from peer.config.column_map import command_to_add
-from peer.config.components import check_versions, run_command
+from peer.config.components import SCRIPT_TASK, check_versions, run_command
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
 from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
@@ -73,7 +75,7 @@ ADMISSIONS = {
 }
 
 
-@click.command()
+@click.command(cls=SetupWithScript)
 @folder_argument
 @click.option("--name", help="Name of the swarm.")
 @click.option("--task", help="A Python file or the name of a task; default: table with --data, otherwise digits-mlp.")
@@ -114,6 +116,12 @@ ADMISSIONS = {
     metavar="SHARE",
     help="Largest share of one site in the model, such as 0.5.",
 )
+@click.option(
+    "--start-members",
+    type=click.IntRange(1, 10_000),
+    metavar="N",
+    help="Training begins when N members are online, this one included.",
+)
 @click.option("--admission", type=click.Choice(list(ADMISSIONS)), help="Who may join; default: invite.")
 @click.option("--members-invite", is_flag=True, help="Every member may invite others, not only you.")
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
@@ -121,6 +129,7 @@ ADMISSIONS = {
 @click.option("--passphrase", is_flag=True, help="Encrypt the key with a passphrase.")
 @device_option
 @click.option("--no-train", is_flag=True, help="This device only connects and relays: needs no torch.")
+@click.option("--run", "runs", is_flag=True, help="Also start the device, and print a ticket for the other members.")
 @click.option("-y", "--yes", is_flag=True, help="Accept all defaults.")
 def new(
     folder: Path,
@@ -137,6 +146,7 @@ def new(
     method: str | None,
     site_weights: SiteWeights | None,
     max_share: float | None,
+    start_members: int | None,
     admission: str | None,
     members_invite: bool,
     listen: tuple[str, ...],
@@ -144,13 +154,19 @@ def new(
     passphrase: bool,
     torch_device: str | None,
     no_train: bool,
+    runs: bool,
     yes: bool,
+    script: tuple[str, ...],
 ) -> None:
     """Create a swarm, with the device in DIR (default: here) as its founder.
 
     To train your own model on your own data, write a Python file with the functions model() and data(path):
 
       murmuration swarm new clinic --task patients.py --data patients.csv
+
+    To train with a script that calls `murmuration.join` or `murmuration.flower`, and to invite two more sites:
+
+      murmuration swarm new lab --start-members 3 --run -- python train.py
 
     The task is tried before anything is written. Edit swarm.toml before the first start. After that, `murmuration swarm
     set` changes settings.
@@ -159,11 +175,18 @@ def new(
         raise click.UsageError("--keep-optimizer needs --from")
     if start is not None and origins:
         raise click.UsageError("--start and --from name two models; leave one out")
+    if script:
+        task = _script_task(script, task, data, has_model=bool(origins or start), trains=not no_train)
+    if runs and template is not None:
+        raise click.UsageError("--template only writes a file; leave out --run")
+    if runs and task == SCRIPT_TASK and not script and not no_train:
+        raise click.UsageError("--run needs the script's command at the end, such as: -- python train.py")
     if template is not None:
         _write_template(folder / f"{template}.py")
         return
     if (folder / SWARM_FILE).exists():
-        raise ConfigError(f"{folder / SWARM_FILE}: exists already; name another folder for a new swarm")
+        start_it = f", or start this device: {with_script(command_for('run', folder), script)}" if runs else ""
+        raise ConfigError(f"{folder / SWARM_FILE}: exists already; name another folder for a new swarm{start_it}")
     name = name or _asked("Name of the swarm", folder.resolve().name[:64] or "swarm", yes)
     given, origin = parameters(param), next(iter(origins), None)
     if data and not no_train:
@@ -186,7 +209,7 @@ def new(
         )
         admission = admission or follows.membership.admission
         members_invite = members_invite or follows.membership.inviters == "members"
-    follows = with_choice(follows, site_weights, max_share)
+    follows = _starting_with(with_choice(follows, site_weights, max_share), start_members)
     if admission is None and not yes:
         click.echo("\n".join(f"  {word:<11} {meaning}" for word, meaning in ADMISSIONS.items()))
     admission = admission or _asked("Who may join", "invite", yes, list(ADMISSIONS))
@@ -205,7 +228,8 @@ def new(
 
     with one_line_for_files(relative_path(folder)):
         key = key_in(folder)
-        founder = Identity.load(key, make_key(key, passphrase=passphrase) or passphrase_for(key))
+        secret = make_key(key, passphrase=passphrase) or passphrase_for(key)
+        founder = Identity.load(key, secret)
         swarm = _with_versions(_swarm(name, follows, admission, members_invite, founder))
         net = NetSettings(listen=listen or listen_addresses())
         device = PeerFile(identity=identity, net=net, discovery=discovery, train=train, store=store_for(swarm))
@@ -223,11 +247,42 @@ def new(
         click.echo(f"note    {limit}")
     if yes and chosen.classes and origin is None and not added and "classes" not in given and not is_brief():
         _warn_of_other_classes(folder, chosen.classes)
-    click.echo(f"\nNext:\n  {run_command(folder, peer_file_in(folder), swarm)}")
-    click.echo(f"  murmuration swarm ticket {quoted(folder)}    in another terminal, to invite a device")
+    click.echo("\nNext, in another terminal:" if runs else "\nNext:")
+    if not runs:
+        invite = "invite" if is_brief() else "swarm ticket"  # programs may read the line of earlier versions
+        click.echo(f"  {run_command(folder, peer_file_in(folder), swarm, script)}")
+        click.echo(f"  murmuration {invite} {quoted(folder)}    in another terminal, to invite a device")
     if origin is not None:
         click.echo(f"  murmuration swarm move {quoted(origin)} {quoted(folder)}    for the members of the old swarm")
     click.echo(f"  murmuration backup {quoted(folder)} FILE     only this device can manage the swarm")
+    if runs:
+        others = max(1, swarm.rounds.start_members - (not no_train))
+        click.get_current_context().close()  # ends the trial's process, and removes temporary files
+        run_here(folder, secret, script=script, options=("--invites", str(others)))
+
+
+def _script_task(script: tuple[str, ...], task: str | None, data: str, *, has_model: bool, trains: bool) -> str:
+    """Return the task of a swarm that trains with `script`. Raises an error if the other options contradict it."""
+    conflicts = {
+        f"--task {task}": task not in (None, SCRIPT_TASK),
+        "--data": bool(data),
+        "--from and --start": has_model,
+        "--no-train": not trains,
+    }
+    for option, is_given in conflicts.items():
+        if is_given:
+            raise click.UsageError(f"a script trains with its own model and data; leave out {option}")
+    with_program_found(script)
+    return SCRIPT_TASK
+
+
+def _starting_with(swarm: SwarmFile, members: int | None) -> SwarmFile:
+    """Return the settings with `rounds.start_members`. Raises `ConfigError` if the swarm could never start."""
+    if members is None:
+        return swarm
+    if members > swarm.limits.max_members:
+        raise ConfigError(f"--start-members {members}: a swarm has at most {swarm.limits.max_members} members")
+    return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, start_members=members))
 
 
 def _warn_of_other_classes(folder: Path, classes: list[str]) -> None:

@@ -74,7 +74,7 @@ def read_ticket(text: str) -> Ticket:
             raise TicketError("the ticket is from another version of Murmuration")
         raise TicketError(
             f"not a ticket: a ticket begins with {PREFIX}; "
-            "replace TICKET with the text that `murmuration swarm ticket` printed"
+            "replace TICKET with the text that `murmuration invite` printed"
         )
     body = word.removeprefix(PREFIX)
     if len(word) > MAX_CHARACTERS:

@@ -1,0 +1,47 @@
+"""Commands that end with the command line of a training script: `-- python train.py`."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from peer.errors import ConfigError
+
+
+class WithScript(click.Command):
+    """A command that may end with `--` and another command line, which it gets as the parameter `script`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args and self.is_script(args) else len(args)
+        rest = super().parse_args(ctx, args[:end])
+        ctx.params["script"] = tuple(args[end + 1 :])
+        return rest
+
+    def is_script(self, args: list[str]) -> bool:  # noqa: ARG002  subclasses look at them
+        """Return whether the words after `--` are a script's command line."""
+        return True
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "[-- COMMAND ...]"]
+
+
+class SetupWithScript(WithScript):
+    """A command that creates a device. `--` may also just end its options, as in `swarm new -- -folder`."""
+
+    def is_script(self, args: list[str]) -> bool:
+        lenient = click.Context(self, allow_extra_args=True, resilient_parsing=True)
+        extra = click.Command.parse_args(self, lenient, list(args))
+        return bool(extra) or Path(lenient.params["folder"] or ".").is_file()
+
+
+def with_program_found(script: Sequence[str]) -> Sequence[str]:
+    """Return a script's command line so that it works with any PATH. Raises `ConfigError` if its program is missing."""
+    if not script or shutil.which(script[0], path=Path(sys.executable).parent):  # the daemon looks there first
+        return script
+    if (program := shutil.which(script[0])) is None:
+        raise ConfigError(f"{script[0]!r} is not a program; write the whole command, such as: -- python train.py")
+    return (str(Path(program).absolute()), *script[1:])
