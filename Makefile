@@ -35,6 +35,7 @@ $(VENV)/.demo: pyproject.toml constraints.txt deploy/install.py
 $(VENV)/.installed: $(VENV)/.demo
 	@echo "Installing the optional packages and the tools for tests"
 	@$(BIN)/python deploy/install.py optimal,hpc,formats,pretrained,quantized,onnx,datasets,privacy --group dev
+	@$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --constraint constraints.txt --group flower
 	@# libp2p brings trio-typing: stubs of the trio of 2022, which hide trio's own types from mypy.
 	@rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	@touch $@

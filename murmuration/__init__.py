@@ -8,7 +8,8 @@ while True:
     optimizer.step()
     swarm.step(loss)
 
-The trainers of transformers and Lightning need only `callback()` or `lightning_callback()`.
+The trainers of transformers and Lightning need only `callback()` or `lightning_callback()`. `flower(client)` runs a
+client of Flower.
 
 Or simulate swarms from Python and notebooks:
 
@@ -28,10 +29,11 @@ if TYPE_CHECKING:
     from torch import nn
 
     from netsim.experiments.running import Runs
+    from peer.train.script.flower import Arrays, ClientConfig
     from peer.train.script.session import ScriptSession
     from peer.train.script.trainers import Stateful
 
-__all__ = ["callback", "join", "lightning_callback", "results", "simulate"]
+__all__ = ["callback", "flower", "join", "lightning_callback", "results", "simulate"]
 
 
 def join(
@@ -63,7 +65,8 @@ def join(
     and all loops end together.
 
     After a crash or a pause, the daemon restarts the script. `model` then gets the newest saved weights, and `steps`
-    has the number of steps until then. The objects in `keep` get their saved `state_dict`.
+    has the number of steps until then. The objects in `keep` get their saved `state_dict`. `round` has the number of
+    rounds that the swarm has finished.
 
     The loop may end by itself, or `step` ends the script when all rounds are done. Use `with` if the last lines need
     the swarm's final model. The end of the block waits for the other devices:
@@ -128,6 +131,32 @@ def lightning_callback(
     from murmuration.callbacks import LightningSwarm, lightning_base
 
     return LightningSwarm.with_base(lightning_base(), samples, evaluate, unfreezes)
+
+
+def flower(
+    client: object,
+    *,
+    rounds: int | None = None,
+    config: ClientConfig | None = None,
+    initial_parameters: Sequence[Any] | None = None,
+) -> Arrays:
+    """Train with a client of Flower in the swarm of the device that runs this script. Return the final arrays.
+
+        parameters = murmuration.flower(MyClient(), rounds=10)
+
+    `client` has `get_parameters`, `fit` and `evaluate`, as a `NumPyClient` does. Flower itself is not needed. Each
+    round calls `fit` once, and then mixes the arrays of the sites by their numbers of examples.
+
+    Training ends after `rounds` rounds, at the setting `rounds.total`, or by `murmuration swarm finish`. `config` is a
+    dictionary, or a function of the round that returns one. `fit` and `evaluate` get it, with `server_round` and
+    `current_round`, which start at 1. `initial_parameters` replaces the call of `get_parameters`.
+
+    A site that joins late or restarts calls `fit` once more, only to learn its number of examples.
+    """
+    check_packages(FOR_TRAINING)
+    from peer.train.script.flower import run_client
+
+    return run_client(client, rounds, config or {}, initial_parameters)
 
 
 def simulate(

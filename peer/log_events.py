@@ -58,6 +58,7 @@ _TRAINING = {
     "frozen_weights_changed": "Training has changed frozen weights. They are saved, but members do not mix them.",
     "models_far_apart": "The models of the devices differ too much. All scripts must begin with the same weights.",
     "script_loop_ended": "The training script has finished its loop.",
+    "start_chosen": "The sites began with different random weights, so all continue from the model of one site.",
     "script_changed": "The training script has changed, so it begins at step 0 with the saved model.",
     "script_not_resumed": "The saved state of the training script is unusable, so the script begins at step 0.",
 }

@@ -37,7 +37,7 @@ class LeaderRank(ScriptProcess):
         return evaluate_on_ranks
 
     def broadcast(self, command: RankCommand) -> None:
-        self._group.send(command)
+        self._group.send(command, self.state.round)
         if command is RankCommand.GIVE:
             for name, tensor in self._group.gather().items():
                 if name in self._moving:  # the trainer rejects others that are trained
@@ -81,7 +81,7 @@ class FollowerRank:
     def follow(self) -> RankCommand:
         """Run the commands of rank 0 until one is `CONTINUE`, `START`, `OVER` or `LEAVE`. Return that command."""
         while True:
-            command = self._group.receive()
+            command, round = self._group.receive()
             if command is RankCommand.GIVE:
                 self._masters.note_trained()
                 self._group.gather()
@@ -97,6 +97,7 @@ class FollowerRank:
                 if command in (RankCommand.START, RankCommand.OVER):
                     self._group.scatter({})
                     self._masters.follow()
+                    self.state.round = round
                 return command
 
 
@@ -115,13 +116,15 @@ class _Group:
         # Commands may wait as long as the daemon does. They use gloo, so they never wait for a GPU.
         self._commands = dist.new_group(backend="gloo", timeout=timedelta(days=365))
 
-    def send(self, command: RankCommand) -> None:
-        dist.broadcast(torch.tensor(int(command)), src=0, group=self._commands)
+    def send(self, command: RankCommand, round: int = 0) -> None:
+        dist.broadcast(torch.tensor([int(command), round]), src=0, group=self._commands)
 
-    def receive(self) -> RankCommand:
-        command = torch.tensor(0)
-        dist.broadcast(command, src=0, group=self._commands)
-        return RankCommand(int(command))
+    def receive(self) -> tuple[RankCommand, int]:
+        """Return the next command, and the number of finished rounds if the command gives the script a model."""
+        message = torch.tensor([0, 0])
+        dist.broadcast(message, src=0, group=self._commands)
+        command, round = message.tolist()
+        return RankCommand(command), round
 
     def gather(self, *, frozen_too: bool = False) -> dict[str, Tensor]:
         """Gather the model's tensors on the CPU of rank 0. The other ranks get an empty dict."""

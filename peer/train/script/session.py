@@ -47,6 +47,7 @@ from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.trainers import (
     Evaluate,
     LoopState,
+    Measure,
     RankCommand,
     Script,
     ScriptProcess,
@@ -73,6 +74,11 @@ class ScriptSession:
     def steps(self) -> int:
         """The number of calls of `step` so far. After a restart it continues from the newest checkpoint."""
         return self._state.steps
+
+    @property
+    def round(self) -> int:
+        """The number of rounds that the swarm has finished. A site that joins late starts in the swarm's round."""
+        return self._state.round
 
     def step(self, loss: Tensor | float = math.nan) -> None:  # noqa: ARG002  subclasses report it
         """Call this after each step of the optimizer and its schedule, with the loss of the batch."""
@@ -109,6 +115,7 @@ class LeaderSession(ScriptSession):
         self._service = CommandServer(self._channel, partial(self._new_trainer, script), fatal, self._resume)
         self._commands = self._channel.commands()
         self._pending: protocol.Command | None = None  # the command that waits for the current local steps
+        self._counts_rounds = False  # the script has read a `round` above 0
         self._is_over = False  # the script may run its last lines
         self._has_exited = False  # it has run them
         self._has_failed = False  # it has exited with an error
@@ -118,6 +125,11 @@ class LeaderSession(ScriptSession):
         self._answer()
         if self._is_over:
             self._site.broadcast(RankCommand.START)  # the script runs one step, and that `step` call ends it
+
+    @property
+    def round(self) -> int:
+        self._counts_rounds = self._state.round > 0
+        return self._state.round
 
     def step(self, loss: Tensor | float = math.nan) -> None:
         if self._pending is not None:
@@ -162,7 +174,7 @@ class LeaderSession(ScriptSession):
     def _end_loop(self, command: protocol.Command, *, is_current: bool) -> None:
         """Answer `command` with the steps so far. Discard them unless the site's model `is_current`."""
         assert isinstance(command, protocol.RunRequest), "no other command waits for local steps"
-        if not self.steps:
+        if not self.steps and not self._counts_rounds:  # a loop over rounds may be over before a late site joins
             raise TrainerError(
                 "the script's loop has ended without a step: call swarm.step(loss) after optimizer.step()"
             )
@@ -207,11 +219,13 @@ class LeaderSession(ScriptSession):
                     continue
                 if begins:
                     self._pending = command
+                    self._state.round = self._trainer.round
                     self._site.broadcast(RankCommand.START)
                     self._masters.follow()
                     self._mixes.note_mixed()
                     return
             self._service.answer(command)
+        self._state.round = self._trainer.round
         self._trainer.show()
 
     def _watch_exit(self) -> None:
@@ -345,8 +359,9 @@ def join_swarm(
     *,
     by_epochs: bool = False,
     unfreezes: bool | None = None,
+    measure: Measure | None = None,
 ) -> ScriptSession:
-    """Implement `murmuration.join`."""
+    """Implement `murmuration.join`. `measure` is as in `Script`."""
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
     state = LoopState(keep)
@@ -368,7 +383,7 @@ def join_swarm(
     evaluated = None if evaluate is None else site.evaluated(evaluate)
     original = model if is_distributed() else None
     script = Script(site.model, samples, evaluated, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
-    return LeaderSession(script, site, connection)
+    return LeaderSession(script._replace(measure=measure), site, connection)
 
 
 def _has_leader_daemon(has_daemon: bool) -> bool:

@@ -33,7 +33,11 @@ from aggregation.param_space import ParamSpace
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
+from peer.config.sites import WEIGHTED_MEANS
+from peer.core.messages import PeerId
+from peer.core.rounds.influence import ModelWeight
 from peer.errors import ConfigError, TrainerError
+from peer.identity import peer_id_of
 from peer.results.metrics import ACCURACY, HELD_OUT, EvaluationResult
 from peer.train.client.requests import (
     AnyRequest,
@@ -52,6 +56,7 @@ from peer.train.models.layout import space_of, unfreezable_parameters
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import FrozenMonitor, named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ProgressHook, ignore
+from peer.train.script.random_start import RandomStart
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
 from peer.train.trainer.events import EventTrainer, PairTrainer, PushTrainer
 from peer.train.trainer.kinds import trainer_kind
@@ -59,10 +64,14 @@ from peer.train.trainer.learner import TrainerOptions
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_method, load_extensions
 from peer.train.trainer.slices import SlicedWork
+from peer.train.trainer.snapshots import PublicCopyFormat, ReceivedMessages
 from peer.train.trainer.stream import StreamTrainer
 
 Evaluate = Callable[[nn.Module], float]
 """Scores a model, and larger is better. It runs in evaluation mode, without gradients."""
+
+Measure = Callable[[], EvaluationResult | None]
+"""Evaluates the script's model as it is now."""
 
 
 class RankCommand(IntEnum):
@@ -93,6 +102,7 @@ class LoopState:
     def __init__(self, parts: Sequence[Stateful] = ()) -> None:
         self.parts = parts
         self.steps = 0
+        self.round = 0  # finished rounds; the trainer saves it
 
     def dump(self) -> bytes:
         file = io.BytesIO()
@@ -183,6 +193,7 @@ class Script(NamedTuple):
     by_epochs: bool = False  # its loop ends after a number of epochs, so a small site has fewer steps in all
     unfreezes: bool | None = None
     original: nn.Module | None = None  # the script's model, if `model` is its twin
+    measure: Measure | None = None  # only for a client of Flower, whose round is one step; replaces `evaluate`
 
 
 class ScriptLoop(GradientOracle):
@@ -192,7 +203,7 @@ class ScriptLoop(GradientOracle):
         super().__init__(script.model, space, on_progress)
         self.num_samples, self.batch_size = script.samples, batch_size
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
-        self._evaluate, self._metric = script.evaluate, script.metric
+        self._evaluate, self._metric, self._measure = script.evaluate, script.metric, script.measure
         self.has_exited = False  # the script's last lines may have changed its model and released its data
 
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:  # noqa: ARG002
@@ -214,16 +225,21 @@ class ScriptLoop(GradientOracle):
         self._space.unflatten_(self._model, x)
 
     def accuracy(self, x: Tensor) -> Accuracy:
-        if self._evaluate is None:
-            return Accuracy(None)
         try:
-            value = self.evaluated(x)
+            return Accuracy(None, self._result(x))
         except Exception:
             if not self.has_exited:
                 raise
             self.stop_evaluating()
             return Accuracy(None)
-        return Accuracy(None, EvaluationResult(data=HELD_OUT, samples=0, metric=self._metric, value=value))
+
+    def _result(self, x: Tensor) -> EvaluationResult | None:
+        if self._measure is not None:
+            self._space.unflatten_(self._model, x)
+            return self._measure()
+        if self._evaluate is None:
+            return None
+        return EvaluationResult(data=HELD_OUT, samples=0, metric=self._metric, value=self.evaluated(x))
 
     def evaluator(self, rng: torch.Generator) -> ScriptEvaluator:  # noqa: ARG002  the script chooses its samples
         return ScriptEvaluator(self)
@@ -231,13 +247,15 @@ class ScriptLoop(GradientOracle):
     @torch.no_grad()
     def evaluated(self, x: Tensor) -> float:
         """Return the script's score for the model `x` [D]. Raises `TrainerError` if it has no `evaluate`."""
+        if self._measure is not None and (result := self._result(x)) and result.value is not None:
+            return result.value
         if self._evaluate is None:
             raise TrainerError("the swarm's method judges models: give murmuration.join a function `evaluate`")
         self._space.unflatten_(self._model, x)
         return self._evaluate(self._model)
 
     def stop_evaluating(self) -> None:
-        self._evaluate = None
+        self._evaluate = self._measure = None
 
     def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:  # noqa: ARG002  the interface
         raise TrainerError("the swarm's method needs gradients, which a script does not provide; choose another")
@@ -269,6 +287,13 @@ class ScriptTrainer(Trainer):
         self._script = script
         self._before: TrainerState | None = None  # a copy of the state before the script's steps of this round
         super().__init__(config, **options)
+        is_new_client = script.measure is not None and not self._state.round
+        self._start = RandomStart(self._x, self._space) if is_new_client else None
+
+    @property
+    def round(self) -> int:
+        """The number of finished rounds."""
+        return self._state.round // self._config.gossip_steps
 
     @property
     def _loop(self) -> ScriptLoop:
@@ -277,6 +302,8 @@ class ScriptTrainer(Trainer):
 
     @property
     def _steps_per_round(self) -> int:
+        if self._script.measure is not None:
+            return 1
         config, rule = self._config, self._method.step_count
         own = config.local_epochs * -(-self._script.samples // config.batch_size)
         usual = config.local_steps or self._site.common_steps(own, config.local_epochs, config.batch_size)
@@ -378,13 +405,41 @@ class ScriptTrainer(Trainer):
     ) -> Mixed:
         """Mix, and warn if the devices seem to have started from different weights, because their mean is useless."""
         mixed = super().mix(round, next_round, degree, slots, site)
-        if round == 0 and mixed.disagreement > APART and all(slot.manifest.round == 0 for slot in slots):
+        if _is_first(round, slots) and mixed.disagreement > APART and not self._may_choose_start:
             self._on_notice(
                 "models_far_apart",
                 "after the first round already: all scripts must begin with the same weights; load pretrained ones, or"
                 " call torch.manual_seed before the model is made",
             )
         return mixed
+
+    @property
+    def _may_choose_start(self) -> bool:
+        """Whether this is a client of Flower that may trust one neighbour's model, as it would trust a server."""
+        is_trusting = self._config.mixer.name in WEIGHTED_MEANS and self._privacy is None
+        is_whole = self._format.is_whole and not isinstance(self._format, PublicCopyFormat)
+        return self._script.measure is not None and is_trusting and is_whole
+
+    def _mix(
+        self, round: int, degree: int, slots: Sequence[Slot], received: ReceivedMessages, *, catching_up: bool
+    ) -> dict[PeerId, ModelWeight]:
+        chosen = self._chosen_start(slots) if _is_first(round, slots) and self._may_choose_start else None
+        weights = super()._mix(round, degree, slots, received, catching_up=catching_up)
+        self._start = None
+        if chosen is not None:
+            self._x.copy_(chosen)
+            self._init_state(round)
+            self._on_notice("start_chosen", "the sites began with different random weights")
+        return weights
+
+    def _chosen_start(self, slots: Sequence[Slot]) -> Tensor | None:
+        """Return the model [D] of the site with the lowest id, or None if all sites have the same random start."""
+        start = self._start
+        if start is None or not any(start.is_missing_in(self._mean([slot.path]), self._x) for slot in slots):
+            return None
+        paths = {peer_id_of(slot.manifest.author): slot.path for slot in slots}
+        lowest = min(paths)
+        return self._mean([paths[lowest]]) if lowest < self._config.node else self._x.clone()
 
     def train_from(self, path: Path, round: int, site: Weighting = UNWEIGHTED) -> SnapshotWritten:  # noqa: ARG002  see `begin`
         return self.train(round, site)
@@ -438,6 +493,10 @@ class ScriptTrainer(Trainer):
     def _before_steps(self) -> TrainerState:
         assert self._before is not None, "`begin` came before"
         return self._before
+
+
+def _is_first(round: int, slots: Sequence[Slot]) -> bool:
+    return round == 0 and all(slot.manifest.round == 0 for slot in slots)
 
 
 class _Remainder(SlicedWork):

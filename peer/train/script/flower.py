@@ -1,0 +1,165 @@
+"""Drives a client of Flower as a training script: one call of `fit` is the local step of a round. Imports torch.
+
+The trainer exchanges a module that has the client's arrays as float32 parameters. The swarm needs a site's number of
+examples before its first round, and only `fit` returns it. So the first `fit` runs before the script joins. Its result
+is used if the swarm then starts from the same parameters.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from numbers import Integral, Real
+from typing import Any, NamedTuple, Protocol, runtime_checkable
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+
+from peer.errors import TrainerError
+from peer.results.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
+from peer.train.evaluation.measuring import DEFAULT_METRICS
+from peer.train.script.session import LeaderSession, ScriptSession, join_swarm
+
+Arrays = list[NDArray[Any]]
+ClientConfig = Mapping[str, Any] | Callable[[int], Mapping[str, Any]]
+
+
+@runtime_checkable
+class NumPyClient(Protocol):
+    """The methods of Flower's `NumPyClient`."""
+
+    def get_parameters(self, config: dict[str, Any], /) -> Arrays: ...
+
+    def fit(self, parameters: Arrays, config: dict[str, Any], /) -> tuple[Arrays, int, dict[str, Any]]: ...
+
+    def evaluate(self, parameters: Arrays, config: dict[str, Any], /) -> tuple[float, int, dict[str, Any]]: ...
+
+
+class FitResult(NamedTuple):
+    """The checked result of `fit`. `loss` is NaN if the client reports none."""
+
+    arrays: Arrays
+    examples: int
+    loss: float
+
+
+class ClientModel(nn.Module):
+    """A client's arrays as the parameters `array_000`, `array_001`, and so on."""
+
+    def __init__(self, arrays: Arrays) -> None:
+        super().__init__()
+        self._types = [array.dtype for array in arrays]
+        digits = max(3, len(str(len(arrays))))  # so that the names sort in the client's order
+        for place, array in enumerate(arrays):
+            self.register_parameter(f"array_{place:0{digits}}", nn.Parameter(torch.zeros(array.shape)))
+        self.load(arrays)
+
+    def arrays(self) -> Arrays:
+        """Return copies in the client's types. Whole numbers are rounded."""
+        values = (parameter.detach().numpy() for parameter in self.parameters())
+        pairs = zip(values, self._types, strict=True)
+        return [np.array(value if kind.kind == "f" else value.round(), dtype=kind) for value, kind in pairs]
+
+    def load(self, arrays: Arrays) -> None:
+        """Copy `arrays` into the parameters. Raises `TrainerError` if their shapes differ."""
+        wanted, found = [tuple(one.shape) for one in self.parameters()], [one.shape for one in arrays]
+        if found != wanted:
+            raise TrainerError(f"fit returned arrays of the shapes {found}, and the initial parameters have {wanted}")
+        for parameter, array in zip(self.parameters(), arrays, strict=True):
+            parameter.detach().numpy()[...] = array
+
+
+class FlowerScript:
+    """Calls `client` in place of Flower's server."""
+
+    def __init__(self, client: NumPyClient, config: ClientConfig, initial: Sequence[Any] | None) -> None:
+        self._client, self._config = client, config
+        self._round = 0  # of the last `fit` that counted; Flower's rounds start at 1
+        given = client.get_parameters({}) if initial is None else initial
+        self._model = ClientModel(_checked(given, "get_parameters" if initial is None else "initial_parameters"))
+
+    def run(self, rounds: int | None) -> Arrays:
+        """Train until `rounds` rounds are done or the swarm ends, and return the final arrays."""
+        initial = self._model.arrays()
+        first = self._fit(1)
+        examples = first.examples
+        with join_swarm(self._model, examples, None, measure=self._measure) as swarm:
+            is_at_start = all(map(np.array_equal, initial, self._model.arrays()))
+            while (done := _rounds_done(swarm)) < _last_round(swarm, rounds):
+                fitted = first if is_at_start and not done else self._fit(done + 1)
+                is_at_start = False
+                if fitted.examples != examples:
+                    warnings.warn(f"this site counts as {examples} examples, as in its first fit", stacklevel=3)
+                self._model.load(fitted.arrays)
+                self._round = done + 1
+                swarm.step(fitted.loss)
+        return self._model.arrays()
+
+    def _config_of(self, round: int) -> dict[str, Any]:
+        given = self._config(round) if callable(self._config) else self._config
+        return {"server_round": round, "current_round": round, **given}
+
+    def _fit(self, round: int) -> FitResult:
+        result = self._client.fit(self._model.arrays(), self._config_of(round))
+        arrays, examples, metrics = _triple(result, "fit", "parameters")
+        if examples < 1:
+            raise TrainerError(f"fit returned {examples} examples; a site needs at least one")
+        loss = metrics.get("train_loss", metrics.get("loss"))
+        return FitResult(_checked(arrays, "fit"), examples, float(loss) if isinstance(loss, Real) else math.nan)
+
+    def _measure(self) -> EvaluationResult | None:
+        """Evaluate the current parameters. The result has sums, which add up to the swarm's figure."""
+        result = self._client.evaluate(self._model.arrays(), self._config_of(max(1, self._round)))
+        loss, examples, metrics = _triple(result, "evaluate", "loss")
+        if examples < 1:  # the default of `NumPyClient`
+            return None
+        accuracy = metrics.get(ACCURACY)
+        if accuracy is not None and 0 <= float(accuracy) <= 1:
+            metric, sums = ACCURACY, Sums("mean", (float(accuracy) * examples, examples))
+        else:
+            metric, sums = DEFAULT_METRICS["loss"], Sums("loss", (float(loss) * examples, examples))
+        return EvaluationResult(data=HELD_OUT, samples=examples, metric=metric, value=sums.value, sums=sums)
+
+
+def run_client(client: object, rounds: int | None, config: ClientConfig, initial: Sequence[Any] | None) -> Arrays:
+    """Implement `murmuration.flower`."""
+    client = getattr(client, "numpy_client", client)  # the result of `to_client()`
+    if isinstance(client, type) or not isinstance(client, NumPyClient):
+        raise TrainerError("murmuration.flower needs an object with get_parameters, fit and evaluate: a NumPyClient")
+    if rounds is not None and rounds < 1:
+        raise TrainerError(f"murmuration.flower: rounds={rounds}; train at least one round")
+    return FlowerScript(client, config, initial).run(rounds)
+
+
+def _rounds_done(swarm: ScriptSession) -> int:
+    return swarm.round if isinstance(swarm, LeaderSession) else swarm.steps
+
+
+def _last_round(swarm: ScriptSession, rounds: int | None) -> float:
+    """Without `rounds`, the swarm ends the loop. A client without a daemon then fits once."""
+    if rounds is not None:
+        return rounds
+    return math.inf if isinstance(swarm, LeaderSession) else 1
+
+
+def _triple(result: object, method: str, first: str) -> tuple[Any, int, Mapping[str, Any]]:
+    match result:
+        case (value, Integral() as examples, Mapping() as metrics):
+            return value, int(examples), metrics
+    raise TrainerError(f"{method} must return ({first}, number of examples, dictionary of metrics)")
+
+
+def _checked(given: object, source: str) -> Arrays:
+    """Return copies of a client's arrays. Raises `TrainerError` unless their mean makes sense."""
+    if not isinstance(given, list | tuple) or not given:
+        raise TrainerError(f"{source} must give a list of NumPy arrays, with at least one")
+    arrays = [np.array(one) for one in given]
+    for place, array in enumerate(arrays):
+        if array.dtype.kind not in "fiub":
+            raise TrainerError(f"{source}: array {place} has the type {array.dtype}; only real numbers can be averaged")
+        if not (np.abs(array, dtype=np.float64) <= np.finfo(np.float32).max).all():
+            raise TrainerError(f"{source}: array {place} has NaN, or a number too large for float32")
+    return arrays
