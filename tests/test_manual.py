@@ -185,7 +185,7 @@ def test_settings_exist(page: str) -> None:
     named = set(re.findall(r"(?<![\w/.-])([a-z]+)\.(?!(?:py|toml|jsonl?|csv)\b)([a-z_]+)", code))
     for block in map(tomllib.loads, blocks(page, "toml")):
         named |= {(table, key) for table in block.keys() & tables.keys() for key in block[table]}
-    named.discard(("swarm", "steps"))  # an attribute in a training script
+    named -= {("swarm", "steps"), ("swarm", "round")}  # attributes in a training script
     assert [f"{table}.{key}" for table, key in named if table in tables and key not in tables[table]] == []
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 import signal
@@ -83,6 +84,16 @@ def running_process(peer: PeerFile) -> int | None:
             if time.monotonic() > deadline:
                 raise NoAnswerError(f"the daemon (process {pid}) still starts or saves; try again later") from None
         time.sleep(POLL_S)
+
+
+def script_of(pid: int) -> list[str]:
+    """Return the command line of the script that the daemon `pid` trains with. It is empty if there is none."""
+    import psutil
+
+    with contextlib.suppress(psutil.Error, ValueError):
+        words: list[str] = psutil.Process(pid).cmdline()
+        return words[words.index("--") + 1 :]
+    return []
 
 
 def stop_process(peer: PeerFile, pid: int) -> None:

@@ -19,7 +19,7 @@ import click
 import msgspec
 
 from peer.cli.consent import with_consent
-from peer.cli.daemon_process import running_process, status_of_process, stop_process, with_script
+from peer.cli.daemon_process import running_process, script_of, status_of_process, stop_process, with_script
 from peer.cli.passphrases import passphrase_for
 from peer.cli.scripts import WithScript
 from peer.cli.status_view import SwarmView, short_view, swarm_view_of
@@ -32,7 +32,6 @@ from peer.cli.terminal import (
     name_of,
     peer_file_in,
     single_keys,
-    start_command,
     trust_option,
     until_interrupted,
 )
@@ -269,8 +268,9 @@ def stop_(folder: Path) -> None:
     if (pid := running_process(peer)) is None:
         click.echo(f"{name_of(folder)} is not running.")
         return
+    again = with_script(command_for("run", folder), script_of(pid))
     stop_process(peer, pid)
-    click.echo(f"Stopped. Start again: {start_command(folder, peer)}")
+    click.echo(f"Stopped. Start again: {again}")
 
 
 @click.command()

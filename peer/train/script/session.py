@@ -106,7 +106,7 @@ class LeaderSession(ScriptSession):
     def __init__(self, script: Script, site: ScriptProcess, connection: socket.socket) -> None:
         super().__init__(site.state)
         self._site = site
-        self._has_ranks = is_distributed()
+        self._has_ranks, self._is_client = is_distributed(), script.measure is not None
         model = script.model if script.original is None else script.original
         self._masters, self._mixes = MasterWeights(model), OverwriteMonitor(model)
         self._channel = DaemonChannel(connection)
@@ -165,7 +165,8 @@ class LeaderSession(ScriptSession):
                 self._site.broadcast(RankCommand.CONTINUE)
                 return
             self._masters.note_trained()
-            self._mixes.note_trained()
+            if not self._is_client:  # a whole `fit` may well lead back to the last local model
+                self._mixes.note_trained()
             self._site.broadcast(RankCommand.GIVE)
             trainer.keep()
             self._service.answer(command)
