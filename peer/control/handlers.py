@@ -24,6 +24,7 @@ from peer.admission.settings import LiveSettings, RoundPace
 from peer.admission.tickets import InvitationTerms
 from peer.atomic import plain_reason
 from peer.config.changes import OF_SITES, OF_VERSIONS, differing
+from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
 from peer.control import calls
@@ -114,8 +115,9 @@ def page_actions(
     """Return the actions of the status page for the device in `folder`."""
 
     def invite() -> JoinCommand:
-        command = f"murmuration join {ticket(InvitationTerms(label='from the page'))} my-device"
-        note = f"The last word is the new device's folder. {TICKET_NOTES[swarm.membership.admission]}"
+        script = " -- python train.py" if swarm.task.name == SCRIPT_TASK else ""
+        command = f"murmuration join {ticket(InvitationTerms(label='from the page'))} my-device{script}"
+        note = f"`my-device` is the new device's folder. {TICKET_NOTES[swarm.membership.admission]}"
         return JoinCommand(command=command, note=note)
 
     return PageActions(invite, partial(_pause, pauses), partial(exported, folder))

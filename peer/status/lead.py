@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from peer.results.metrics import ACCURACY, format_metric, interval_suffix
-from peer.status.device import Status, describe_common_metric
+from peer.status.device import Status, describe_common_metric, version_line
 from peer.status.history import finite
+from peer.status.versions import HASH_DIGITS
 
 
 class PageLead(msgspec.Struct, frozen=True, kw_only=True):
@@ -22,8 +23,22 @@ class PageLead(msgspec.Struct, frozen=True, kw_only=True):
 
 def lead_of(status: Status, title: str, activity: str) -> PageLead:
     """Return the page's first lines. `title` and `activity` describe this device."""
-    figure, basis = _swarm_figure(status)
-    return PageLead(title=title, figure=figure, basis=basis, activity=activity)
+    version = status.version
+    if version is None or version.state != "ready" or version.current is None:
+        figure, basis = _swarm_figure(status)
+        line = version_line(status).replace("`", "")
+        return PageLead(title=title, figure=figure, basis=basis, version=line, activity=activity)
+    current = version.current
+    members = f"{current.members} member{'s' * (current.members != 1)}"
+    rollback = " A founder has returned to it." if current.is_rollback else ""
+    return PageLead(
+        title=f"Version {current.number} is ready",
+        figure="" if current.value is None else _named(current.metric, current.value),
+        basis=current.figure and f"{capitalised(current.figure)}.",
+        version=f"It is the model of {members}, with the hash {current.hash[:HASH_DIGITS]}.{rollback}",
+        command="murmuration report DIR",
+        activity=activity,
+    )
 
 
 def _swarm_figure(status: Status) -> tuple[str, str]:

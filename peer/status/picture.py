@@ -43,11 +43,13 @@ def links_between(status: Status, members: Sequence[PeerRow], graph: SwarmGraph)
     return (*remote_links, *(link for link in local.values() if listed.issuperset(link.ends)))
 
 
-def shares_of(members: Sequence[PeerRow], graph: SwarmGraph) -> tuple[dict[str, float], str]:
+def shares_of(status: Status, members: Sequence[PeerRow], graph: SwarmGraph) -> tuple[dict[str, float], str]:
     """Return each member's share in the model, 0..1, and how the shares were found.
 
     A device can measure the shares only if all members are its neighbours.
     """
+    if (version := status.version) is not None and version.state == "ready" and version.current is not None:
+        return {site.peer: site.share for site in version.current.sites}, f"shares in version {version.current.number}"
     training = [row for row in members if row.trains and row.state not in ("lost", "left")]
     measured = {row.peer: row.weight_got for row in training if row.weight_got is not None}
     if measured and len(measured) == len(training):

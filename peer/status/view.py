@@ -85,7 +85,7 @@ def view_of(
         shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy)
     is_paused = status.waiting_for.startswith(PAUSED)
     title = "Paused" if is_paused else HEADLINES[status.state]
-    shares, shares_basis = shares_of(members, graph)
+    shares, shares_basis = shares_of(status, members, graph)
     return View(
         swarm=status.swarm,
         swarm_id=status.swarm_id,

@@ -26,7 +26,7 @@ from peer.atomic import atomic_path, is_taken
 from peer.cli.formatting import UNKNOWN, plain_table, print_wide, progress_display
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.status_view import status_of
-from peer.cli.terminal import echo_json, folder_argument, peer_file_in
+from peer.cli.terminal import command_for, echo_json, folder_argument, peer_file_in
 from peer.config.components import SCRIPT_TASK, why_metrics_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import is_secret
@@ -226,11 +226,16 @@ def version_file(peer: PeerFile, number: int | None = None) -> tuple[Version, Pa
 
 
 def device_in(
-    folder: Path, cid: str | None = None, snapshot: Path | None = None, version: int | Literal["newest"] | None = None
+    folder: Path,
+    cid: str | None = None,
+    snapshot: Path | None = None,
+    version: int | Literal["newest"] | None = None,
+    *,
+    only_weights: bool = False,
 ) -> ModelSource:
     """Read the settings of the device in `folder`; the other arguments are as in `ModelSource`.
 
-    Raises `ConfigError` when the task's code may not run here.
+    Raises `ConfigError` when the task's code may not run here, or is a script. With `only_weights`, a script will do.
     """
     if folder.is_file():
         raise ConfigError(f"{folder}: is a file; name the folder of the device first, `.` for this one")
@@ -238,10 +243,10 @@ def device_in(
         raise ConfigError(f"{folder}: is an exported model, and its README shows how to use it; name a device's folder")
     peer = peer_file_in(folder)
     swarm = read_swarm_file(peer.swarm.file)
-    if swarm.task.name == SCRIPT_TASK:
+    if swarm.task.name == SCRIPT_TASK and not only_weights:
         raise ConfigError(
-            f"{peer.swarm.file}: the members' scripts have the model; save it there: torch.save(model.state_dict(),"
-            " 'model.pt')"
+            f"{peer.swarm.file}: the members' scripts have the model's code; get its weights with "
+            f"`{command_for('export', folder)} -o model.pt`"
         )
     check_components(swarm, peer.swarm.file)
     _check_code(peer, swarm, folder)
@@ -427,12 +432,14 @@ def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite:
     A folder gets the model, its tokenizer, the task's Python file, and a README that shows how to use the model without
     Murmuration. A table model comes with predict.py. If the output is a file such as model.pt, model.safetensors or
     model.onnx, only that is written. An earlier export is replaced. The daemon need not be running.
+
+    A swarm that trains with a script exports only the weights.
     """
     form = _form_of(output, form)
     if form == ONNX:
         need("onnx", "onnxscript", "onnxruntime")
     _check_output(output, overwrite=overwrite)
-    device = device_in(folder, *choice)
+    device = device_in(folder, *choice, only_weights=form in (None, "safetensors", "state-dict"))
     with running_user_code():
         stored = device.load_fitted()
         with atomic_path(output, replaces=overwrite or _is_export(output)) as path:
@@ -580,6 +587,8 @@ def _measured(device: ModelSource, stored: StoredModel) -> tuple[EvaluationResul
     from peer.train.stored.model import evaluate_set
 
     data = device.peer.data
+    if device.swarm.task.name == SCRIPT_TASK:
+        return ()
     try:
         stored = stored.moved_to(device.peer.train.device)
         return tuple(

@@ -19,6 +19,7 @@ from peer.train.export.table_program import PROGRAM
 from peer.train.export.writing import ADAPTERS, PreparedExport, has_adapters, is_sentence_classifier
 from peer.train.local_task import LocalTask
 from peer.train.stored.model import PublicSet
+from peer.train.stored.script_model import ScriptWeights
 from peer.train.tasks.pretrained.tasks import ImageTask, PretrainedTask, TextTask
 from peer.train.tasks.public_sets import ClassTask
 from peer.train.tasks.table.task import TableTask
@@ -88,6 +89,8 @@ def write_card(
         )
     if isinstance(task, TableTask):
         usage = _table_usage(task, ready.form)
+    elif isinstance(task, ScriptWeights):
+        usage = _script_usage(ready.form)
     else:
         lines = _onnx_lines(ready, task) if ready.form == ONNX else _torch_lines(folder, ready, spec, task)
         usage = ["To load it, run Python in this folder:", "", "```python", *lines, "```"]
@@ -96,6 +99,23 @@ def write_card(
     files = {PROVENANCE_FILE, *(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())}
     provenance = msgspec.structs.replace(provenance, files=tuple(sorted(files)))
     (folder / PROVENANCE_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(provenance)) + b"\n")
+
+
+def _script_usage(form: str) -> list[str]:
+    library, reader = ("safetensors.torch", "load_file") if form == "safetensors" else ("torch", "load")
+    return [
+        "The file has the weights that the members exchanged, as float32. Frozen weights may be missing.",
+        "Build `model` as the training script does, then:",
+        "",
+        "```python",
+        f"import {library}",
+        "",
+        f'model.load_state_dict({library}.{reader}("{FILES[form]}"), strict=False)',
+        "```",
+        "",
+        "The arrays of a Flower client are called `array_000`, `array_001`, and so on.",
+        "",
+    ]
 
 
 def _readme(provenance: Provenance, usage: list[str]) -> str:

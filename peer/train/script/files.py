@@ -2,8 +2,9 @@
 
     state   the script's number of steps, optimizer and schedule; one entry for each process that has a shard
     end     how far the script has ended (`ScriptEndRecord`)
+    layout  the names and shapes of the exchanged tensors, for `export`
 
-Both belong to one script with its arguments. A changed script starts at step 0, from the device's current model.
+The first two belong to one script with its arguments. A changed script starts at step 0, from the current model.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import pickle
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -23,6 +25,7 @@ from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 
 FOLDER = "script"  # inside the trainer's folder
+LAYOUT = "layout"
 
 
 class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -32,6 +35,18 @@ class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):
     has_exited: bool = False  # its last lines have run without an error
     total_rounds: int = 0  # the swarm's setting at that time
     steps: int = 0
+
+
+class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
+    """The name, shape and kind of each exchanged tensor, and the hash of the frozen ones (`ParamSpace`)."""
+
+    tensors: tuple[tuple[str, tuple[int, ...], str], ...]
+    base: bytes = b""
+
+
+def read_layout(trainer_folder: Path) -> ScriptLayout | None:
+    """Return the layout of the script that has run last, or None if none has. Raises `StoreError`."""
+    return read_record(trainer_folder / FOLDER / LAYOUT, ScriptLayout)
 
 
 def script_hash() -> bytes:
@@ -52,7 +67,7 @@ class ScriptFiles:
 
     def open(self, *, has_checkpoint: bool) -> bool:
         """Remove the files of other scripts, and return whether there were any. Without a checkpoint, remove all."""
-        kept = (self._state, self._end) if has_checkpoint else ()
+        kept = (self.folder / LAYOUT, *((self._state, self._end) if has_checkpoint else ()))
         with as_store_errors(self.folder):
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             removed = [path for path in self.folder.iterdir() if path not in kept]
@@ -79,6 +94,10 @@ class ScriptFiles:
     def write_end(self, end: ScriptEndRecord) -> None:
         self._make_folder()
         write_record(self._end, end)
+
+    def write_layout(self, layout: ScriptLayout) -> None:
+        if read_layout(self.folder.parent) != layout:
+            write_record(self.folder / LAYOUT, layout)
 
     def _make_folder(self) -> None:
         with as_store_errors(self.folder):

@@ -276,6 +276,10 @@ class LeaderSession(ScriptSession):
                 "script_changed", "the script or its arguments have changed; it starts at step 0 with the saved model"
             )
         try:
+            files.write_layout(self._trainer.layout)
+        except StoreError as error:
+            notice("script_not_saved", str(error))
+        try:
             with heartbeats(self._channel.progress, "resuming"):
                 if states := files.read_states():
                     self._site.load_states(states)

@@ -56,6 +56,7 @@ from peer.train.models.layout import space_of, unfreezable_parameters
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import FrozenMonitor, named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ProgressHook, ignore
+from peer.train.script.files import ScriptLayout
 from peer.train.script.random_start import RandomStart
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
 from peer.train.trainer.events import EventTrainer, PairTrainer, PushTrainer
@@ -294,6 +295,11 @@ class ScriptTrainer(Trainer):
     def round(self) -> int:
         """The number of finished rounds."""
         return self._state.round // self._config.gossip_steps
+
+    @property
+    def layout(self) -> ScriptLayout:
+        space = self._space
+        return ScriptLayout(tuple((one.shared_name, one.shape, one.kind) for one in space.segments), space.base)
 
     @property
     def _loop(self) -> ScriptLoop:

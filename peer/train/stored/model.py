@@ -25,6 +25,7 @@ from aggregation.method import Composition, ModelCodec
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.store import MessageLayout
+from peer.config.components import SCRIPT_TASK
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
@@ -41,6 +42,7 @@ from peer.train.local_task import Answers, LocalConfig, LocalTask, Score, size_o
 from peer.train.models.layout import space_of
 from peer.train.models.local_state import LocalState
 from peer.train.oracles.base import MAX_EVAL_SAMPLES
+from peer.train.stored.script_model import ScriptWeights
 from peer.train.task import Task, tasks
 from peer.train.team.task_files import with_absolute_paths
 from peer.train.trainer.checkpoint import LOCAL, MIXED, SORTED, STORE
@@ -124,6 +126,11 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     A snapshot lacks counters and personal layers, so these come from the newest local checkpoint. Raises `TrainerError`
     if there is no model. Exceptions from the team's code propagate.
     """
+    if swarm.task.name == SCRIPT_TASK:
+        weights = ScriptWeights(peer.store.folder / "snapshots")
+        model = weights.model()
+        round = _WeightLoader(peer, swarm, weights, model, weights.space).load(given)
+        return StoredModel(weights, model, weights.space, round)
     spec = with_absolute_paths(swarm.task, peer.swarm.file.parent)
     task = as_local(tasks.build(spec.name, spec.params), spec.name)
     task.own_columns = peer.data.column_map
@@ -216,6 +223,8 @@ class _WeightLoader:
                 x = file.get_tensor(MIXED if MIXED in names else f"{STORE}x")[0]
                 places = None if SORTED in names else self._places_in(x)
                 self._space.unflatten_(self._model, x if places is None else x[places])
+                if isinstance(self._task, ScriptWeights):  # it has only the exchanged tensors
+                    return
                 local = {name.removeprefix(LOCAL): file.get_tensor(name) for name in names if name.startswith(LOCAL)}
                 LocalState(self._model, self._space).load(local)
         except (OSError, safetensors.SafetensorError) as error:

@@ -8,6 +8,7 @@ import sys
 
 import numpy as np
 import pytest
+import safetensors.numpy
 
 from tests.manual import ROOT
 from tests.processes.devices import LISTEN, Devices
@@ -44,10 +45,20 @@ def check_result(devices: Devices, expected: np.ndarray) -> None:
     for name in SITES:
         found = printed(devices, name, r"coefficients ([-\d.e ]+)").split()
         np.testing.assert_allclose(list(map(float, found)), expected, atol=1e-5)
+    devices.until(lambda: devices.status("zurich").version.state == "ready")
     for name in SITES:
         daemon = devices.processes.pop(name)
         assert "Stopped" in devices.does("stop", name).stdout
         assert daemon.wait() == 0
+    for words, file in (
+        (("-o", "weights"), "weights/model.safetensors"),
+        (("--newest", "-o", "newest.safetensors"), "newest.safetensors"),
+    ):
+        exported = devices.does("export", "zurich", *words)
+        assert exported.returncode == 0, exported.stderr
+        arrays = safetensors.numpy.load_file(devices.folder / file)
+        assert {name: array.shape for name, array in arrays.items()} == {"array_000": (1, 3), "array_001": (1,)}
+        np.testing.assert_allclose(np.append(arrays["array_000"], arrays["array_001"]), expected, atol=1e-5)
 
 
 def waits_for_the_third(devices: Devices) -> None:
