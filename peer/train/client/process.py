@@ -423,7 +423,8 @@ class ProcessExecutor:
         if self._script and returncode is not None and not failed:
             answer = describe_script_end(self._script, returncode, self.output.kept)
         asked = command.request if isinstance(command, protocol.RunRequest) else command
-        self.last_error = f"trainer {type(asked).__name__.lower()}: {answer}"
+        stage = "open" if isinstance(asked, protocol.OpenTrainer) else type(asked).__name__.lower()
+        self.last_error = f"trainer {stage}: {answer}"
         raise TrainerError(self.last_error)
 
     async def _end(self) -> None:

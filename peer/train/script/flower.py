@@ -121,7 +121,10 @@ class FlowerScript:
             metric, sums = ACCURACY, Sums("mean", (float(accuracy) * examples, examples))
         else:
             metric, sums = DEFAULT_METRICS["loss"], Sums("loss", (float(loss) * examples, examples))
-        return EvaluationResult(data=HELD_OUT, samples=examples, metric=metric, value=sums.value, sums=sums)
+        judged = float(loss) if 0 <= float(loss) < math.inf else None  # it chooses the version's model
+        return EvaluationResult(
+            data=HELD_OUT, samples=examples, metric=metric, value=sums.value, sums=sums, log_loss=judged
+        )
 
 
 def run_client(client: object, rounds: int | None, config: ClientConfig, initial: Sequence[Any] | None) -> Arrays:

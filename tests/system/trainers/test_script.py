@@ -11,7 +11,8 @@ import torch
 import trio
 
 import murmuration
-from peer.config.peer_file import TrainSettings
+from peer.config.peer_file import PeerFile, StoreSettings, TrainSettings
+from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.errors import TrainerError
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import (
@@ -28,8 +29,9 @@ from peer.train.client.requests import (
     WriteSnapshot,
 )
 from peer.train.client.settings import TrainConfig
+from peer.train.stored.model import load_model
 from tests.train.forked import fork_trainers
-from tests.train.samples import SWARM, slot_of, without_age
+from tests.train.samples import SWARM, slot_of, values, without_age
 from tests.waiting import OTHERS_GUARD_S, until
 from topology.registry import ComponentSpec
 
@@ -91,6 +93,21 @@ async def test_the_scripts_loop_does_the_local_steps(tmp_path: Path) -> None:
         assert opened.accuracy < done[0].accuracy < done[-1].accuracy
         await device.aclose()
     assert device.lines == [], "nothing after the block: the rounds were not over"
+
+
+async def test_the_weights_of_a_script_fit_its_model(tmp_path: Path) -> None:
+    peer = PeerFile(store=StoreSettings(folder=tmp_path))
+    swarm = SwarmFile(name="lab", task=ComponentSpec("script"))
+    device = Device(tmp_path / "snapshots", swarm=swarm_id(swarm))
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        trained = values((await device.rounds(0, 2))[-1].path)
+        await device.aclose()
+    model = torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 1))
+    stored = load_model(peer, swarm)
+    model.load_state_dict(stored.model.state_dict())
+    assert stored.round == 2
+    assert stored.space.flatten(model).tolist() == trained.tolist()
 
 
 async def test_who_is_killed_in_the_middle_ends_as_who_was_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
