@@ -250,7 +250,7 @@ def _founded(side: int, count: int, folder: Path, codec: str, sampler: str, ever
     method = replace(swarm.method, local_steps=1, batch_size=32, step=ComponentSpec("sgd", {"lr": 0.1}))
     if codec:
         method = replace(method, codec=ComponentSpec(codec) if codec != "none" else None)
-    rounds = replace(swarm.rounds, start_members=count, quorum=1.0, interval_s=0.0)
+    rounds = replace(swarm.rounds, start_members=count, quorum=1.0, interval_s=0.0, versions=False)
     partners = ComponentSpec(sampler) if sampler else swarm.sampler
     (first / "swarm.toml").write_text(swarm_toml(replace(swarm, method=method, rounds=rounds, sampler=partners)))
     for device in others:

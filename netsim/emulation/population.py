@@ -130,7 +130,7 @@ class LivePopulation:
             sampler=scenario.topology.sampler,
             protocol=scenario.protocol,
             method=msgspec.structs.replace(scenario.method, weights=weights),
-            rounds=msgspec.structs.replace(scenario.rounds, start_members=members),
+            rounds=msgspec.structs.replace(scenario.rounds, start_members=members, versions=False),
             limits=scenario.limits,
             membership=scenario.membership,
             privacy=scenario.privacy,

@@ -20,8 +20,7 @@ DIAGONAL = [(0.0, 0.0), (1.0, 1.0)]
 
 def answer_plots(figures: SetFigures) -> list[str]:
     """Return the ROC and calibration curves of a classifier, or the residuals of a model of amounts."""
-    usable = [one for one in figures.groups if math.isfinite(one.answers + one.targets + one.squared_errors)]
-    groups = sorted(usable, key=lambda group: group.answers / group.count)
+    groups = sorted(figures.groups, key=lambda group: group.answers / group.count)
     if not groups:
         return []
     if not figures.num_classes:

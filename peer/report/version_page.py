@@ -35,7 +35,7 @@ REASONS = {
     "finish": "a founder ended the training",
 }
 EVENTS = {
-    "joined": "joined",
+    "joined": "was first seen",
     "offline": "went offline",
     "online": "reconnected",
     "new data": "loaded new data",
@@ -80,9 +80,13 @@ class VersionPage:
             entries.insert(1, (f"{rows:,}", "training rows"))
         if overall is not None:
             value = escape(f"{overall.metric} {format_metric(overall.metric, overall.value)}")
+            if row.auc is not None:
+                value = f"AUC {row.auc.value:.3f}</em> and <em>{value}"
             conclusion = f"One model from {sites} has <em>{value}</em> {self._tested_on(overall)}."
             if overall.interval is not None:
                 entries.insert(0, (_interval(overall), f"95 % interval of {overall.metric}"))
+        if row.auc is not None:
+            entries.insert(0, (f"{row.auc.low:.2f} to {row.auc.high:.2f}", "95 % interval of AUC"))
         if (epsilon := self._epsilon()) is not None:
             entries.append((f"{epsilon:.3g}", "ε, the largest of all sites"))
         made = f"The members agreed on it on {_time(row.made_s)}, because {REASONS[self._version.reason]}."
@@ -116,9 +120,12 @@ class VersionPage:
         if self._row.is_held_out:
             notes.append("No site has trained on its tested rows.")
             notes.append("They also decided which model is the best, so new rows may give a slightly lower figure.")
-        if self._row.is_held_out and (
-            common := pooled([SiteFigures(common=one.common) for one in self._figures.values()])
-        ):
+        if overall is not None and (ranked := overall.ranked) is not None:
+            constant = format_metric(ACCURACY, ranked.constant_accuracy)
+            notes.append(f"The classes are unequal, so always answering the common one has the accuracy {constant}.")
+            notes.append("The AUC of all sites comes from groups of rows, so it is slightly too low.")
+        common = pooled([SiteFigures(common=one.common) for one in self._figures.values()])
+        if self._row.is_held_out and common is not None:
             interval = f" ({_interval(common)})" if common.interval else ""
             value = format_metric(common.metric, common.value)
             notes.append(f"On the {common.rows:,} rows of the common test set, {common.metric} is {value}{interval}.")
@@ -129,7 +136,7 @@ class VersionPage:
         measured = figures.held_out if self._row.is_held_out else figures.common
         remarks = ["offline at the merge" * (not site.is_present), "has not signed yet" * (not site.has_signed)]
         if site.has_signed and measured is None and self._row.is_held_out:
-            remarks.append(f"fewer than {MIN_ROWS} held-out rows")
+            remarks.append(f"has no figure, which needs {MIN_ROWS} held-out rows")
         return [
             site.name,
             _count(site.rows),
@@ -148,7 +155,7 @@ class VersionPage:
             reason = "No site has a model of its own to compare with, so the gain of each site is not measured."
             return f"<h2>Gain of each site</h2>{_paragraph(reason)}"
         head = ("site", "metric", "together", "alone", "gain", "rows", "model alone", "result")
-        rows = ([escape(cell) for cell in (name, *_gain_cells(gain))] for name, gain in gains.items())
+        rows = ([escape(cell) for cell in (name, *_gain_cells(gain))] for name, gain in sorted(gains.items()))
         tested = " or ".join(sorted({gain.data.replace(" here", " at the site") for gain in gains.values()}))
         note = f"Each site compares this version with a model from its own rows alone, on {tested}."
         return f"<h2>Gain of each site</h2>{table(head, rows, range(2, 6))}{_paragraph(note)}"
@@ -233,7 +240,10 @@ def _software(figures: Mapping[PeerId, SiteFigures], names: Mapping[str, str]) -
 def _measured_cells(figures: SetFigures | None) -> list[str]:
     if figures is None:
         return [UNKNOWN] * 4
-    auc = UNKNOWN if figures.auc is None else f"{figures.auc:.3f}"
+    value = figures.auc
+    if value is None and (ranked := figures.ranked) is not None:
+        value = ranked.auc.value
+    auc = UNKNOWN if value is None else f"{value:.3f}"
     return [_count(figures.rows), format_metric(figures.metric, figures.value), _interval(figures), auc]
 
 

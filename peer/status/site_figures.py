@@ -13,12 +13,22 @@ from typing import Annotated
 import msgspec
 
 from peer.core.messages import Count, Word
-from peer.results.histograms import Z_95, IntervalEstimate, wilson_interval
+from peer.results.histograms import (
+    BIN_WIDTH,
+    NUM_BINS,
+    Z_95,
+    Histogram,
+    IntervalEstimate,
+    RankingMetrics,
+    ranking_metrics,
+    wilson_interval,
+)
 from peer.results.metrics import ACCURACY, EvaluationResult, Sums, total
 from peer.status.device import GainStatus, PrivacyStatus
 
 MIN_ROWS = 10
 MAX_GROUPS = 20
+MIN_RANKED_GROUPS = 10  # fewer would understate the AUC clearly
 
 
 class AnswerGroup(msgspec.Struct, frozen=True, array_like=True):
@@ -28,6 +38,17 @@ class AnswerGroup(msgspec.Struct, frozen=True, array_like=True):
     answers: float
     targets: float
     squared_errors: float
+
+    @property
+    def is_possible(self) -> bool:
+        return math.isfinite(self.answers + self.targets + self.squared_errors)
+
+    def as_histogram(self) -> Histogram:
+        """Return the rows of a classifier's group, as if all had its mean answer."""
+        chance = min(1 - 1e-9, max(1e-9, self.answers / self.count))
+        place = math.floor(math.log(chance / (1 - chance)) / BIN_WIDTH) + NUM_BINS // 2
+        inside = min(self.count, max(0, round(self.targets)))
+        return Histogram(min(NUM_BINS - 1, max(0, place)), (inside,), (self.count - inside,))
 
 
 class SetFigures(msgspec.Struct, frozen=True, array_like=True):
@@ -42,6 +63,13 @@ class SetFigures(msgspec.Struct, frozen=True, array_like=True):
     auc: float | None = None
     num_classes: Count = 0  # 0: the answers are amounts
     groups: Annotated[tuple[AnswerGroup, ...], msgspec.Meta(max_length=MAX_GROUPS)] = ()
+
+    @property
+    def ranked(self) -> RankingMetrics | None:
+        """AUC and average precision of two unequal classes. They come from the groups, so they are slightly low."""
+        if self.num_classes != 2 or len(self.groups) < MIN_RANKED_GROUPS:
+            return None
+        return ranking_metrics(((group.as_histogram(),), 1.0) for group in self.groups)
 
     @property
     def interval(self) -> IntervalEstimate | None:
@@ -104,7 +132,7 @@ def pooled(sites: Sequence[SiteFigures]) -> SetFigures | None:
         sums=sums,
         error=_pooled_error(parts),
         num_classes=first.num_classes,
-        groups=tuple(group for part in parts for group in part.groups),
+        groups=tuple(group for part in parts for group in part.groups if group.is_possible),
     )
 
 

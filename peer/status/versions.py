@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from peer.results.histograms import IntervalEstimate
 from peer.results.metrics import ACCURACY, format_metric
 
 VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
@@ -52,6 +53,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     low: float | None = None  # `low` and `high` are its 95 % interval
     high: float | None = None
     rows: int = 0  # on which it was measured
+    auc: IntervalEstimate | None = None  # only of two unequal classes, where accuracy says little
     is_held_out: bool = True  # False: these rows are the common test set
     is_current: bool = False  # commands use it by default
     is_rollback: bool = False  # it is current, because a founder has returned to it
@@ -63,7 +65,8 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
         if self.value is None:
             return ""
         data = "held-out rows" if self.is_held_out else "rows of the common test set"
-        figure = f"{self.metric} {format_metric(self.metric, self.value)}" + f" on {self.rows:,} {data}" * bool(
+        auc = "" if self.auc is None else f"AUC {self.auc}, "
+        figure = f"{auc}{self.metric} {format_metric(self.metric, self.value)}" + f" on {self.rows:,} {data}" * bool(
             self.rows
         )
         if self.low is None or self.high is None:

@@ -116,6 +116,11 @@ def object_file(folder: Path, digest: bytes) -> Path:
     return folder / "objects" / (root_cid(digest) + _DATA)
 
 
+def root_file(path: Path) -> Path:
+    """Return the spare copy of the root block beside an `object_file`."""
+    return path.with_suffix(_ROOT)
+
+
 class ContentFolder:
     """The files in `folder`, and the small volatile ones in `memory`. Methods raise `StoreError` if the disk fails."""
 

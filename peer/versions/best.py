@@ -14,8 +14,9 @@ from peer.learning.shell import LearningLoop
 from peer.status.site_figures import loss_of
 from peer.store.content_index import BEST_MODEL
 from peer.store.content_objects import StoredObject
+from peer.store.tensor_file import snapshot_size
 from peer.train.client.requests import EvaluateModel, OutgoingFile, WriteModel
-from peer.versions.files import HISTORY, VersionFiles
+from peer.versions.files import HISTORY, HISTORY_SHARE, VersionFiles
 
 WRITTEN_BYTES_PER_S = 1e6  # a large best model is replaced less often, to spare the disk
 
@@ -106,6 +107,9 @@ class BestModel:
         return figures.main.loss if figures and figures.main else None
 
     async def _add_to_history(self) -> None:
+        opened = self._learning.progress.opened
+        if opened is None or snapshot_size(opened.width) > HISTORY_SHARE * self._files.max_bytes:
+            return
         if self._history_round is None:
             self._history_round = max((stored.root.round for stored in await self._files.history()), default=0)
         if is_history_due(self._round, self._history_round, trio.current_time() - self._history_at):

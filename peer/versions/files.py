@@ -152,14 +152,14 @@ class VersionFiles:
         return found
 
     async def keep_version(self, version: Version, holders: Iterable[PeerId]) -> StoredObject:
-        return await self.fetch(version.model, holders, _pin_of(version), version.size_bytes)
+        return await self.fetch(version.model, holders, pin_of(version), version.size_bytes)
 
     async def keep_versions(self, log: VersionLog, current: Version, holders: Collection[PeerId]) -> None:
         """Pin the current version and the newest ones that fit, and unpin the others. Raises `NetError`."""
         room = max(1, int(VERSIONS_SHARE * self.max_bytes) // max(1, current.size_bytes))
         wanted = list(dict.fromkeys([current, *reversed(log.versions.values())]))
         for version in wanted[room:]:
-            await self._offload(self._store.unpin, version.model, _pin_of(version))
+            await self._offload(self._store.unpin, version.model, pin_of(version))
         for version in wanted[:room]:
             await self.keep_version(version, holders)
 
@@ -170,15 +170,17 @@ class VersionFiles:
         found = [stored for stored in objects if (stored.root.name, stored.root.author) == (HISTORY, own)]
         return sorted(found, key=lambda stored: stored.root.round)
 
+    def _has_room_for(self, history: Iterable[StoredObject]) -> bool:
+        return sum(stored.root.size_bytes for stored in history) <= HISTORY_SHARE * self.max_bytes
+
     async def thin_history(self) -> None:
         """Remove models from the history until it fits. Those that a user has pinned stay."""
         history = [stored for stored in await self.history() if not stored.pins]
-        while (
-            len(history) > MAX_HISTORY or sum(one.root.size_bytes for one in history) > HISTORY_SHARE * self.max_bytes
-        ):
+        while len(history) > MAX_HISTORY or not self._has_room_for(history):
             dropped = history.pop(least_needed([stored.root.round for stored in history]))
             await self._node.snapshot_cache.forget(dropped.digest)
 
 
-def _pin_of(version: Version) -> str:
+def pin_of(version: Version) -> str:
+    """Return the pin that keeps a version in the store."""
     return f"version {version.number}"

@@ -44,6 +44,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     rolled_back_to: Count = 0  # by an order that is not in the log yet
     restored: tuple[int, ...] = ()  # the `Survey.restart_point` that the trainer has followed
     events: tuple[MemberEvent, ...] = ()
+    is_off: bool = False  # a founder has turned versions off again
 
     def log(self, founder: PeerId) -> VersionLog:
         log = VersionLog(founder)
@@ -58,18 +59,19 @@ def read_ledger(state_folder: Path) -> Ledger:
 
 
 class SavedVersions:
-    """The versions in `log` on the device with `state_folder`. `rolled_back_to` is as in `Ledger`."""
+    """The versions in `log` on the device with `state_folder`. `log` is that of `ledger`."""
 
-    def __init__(self, state_folder: Path, log: VersionLog, rolled_back_to: int) -> None:
+    def __init__(self, state_folder: Path, log: VersionLog, ledger: Ledger) -> None:
         self.log = log
-        self.current = log.versions.get(rolled_back_to, log.current)
-        self._is_rolled_back = log.is_rolled_back or rolled_back_to > 0
+        self.current = log.versions.get(ledger.rolled_back_to, log.current)
+        self.default = None if ledger.is_off else self.current  # the model of commands; None: the newest one
+        self._is_rolled_back = log.is_rolled_back or ledger.rolled_back_to > 0
         self._content_folder = state_folder / "content"
 
     @classmethod
     def of(cls, peer: PeerFile) -> SavedVersions:
         ledger = read_ledger(peer.store.folder)
-        return cls(peer.store.folder, ledger.log(PeerId("")), ledger.rolled_back_to)
+        return cls(peer.store.folder, ledger.log(PeerId("")), ledger)
 
     def numbered(self, number: int) -> Version:
         """Return a version. Raises `ConfigError` if there is none with this number."""
@@ -101,6 +103,7 @@ class SavedVersions:
         figures = self.figures(version)
         overall = pooled(list(figures.values()))
         interval = overall and overall.interval
+        ranked = overall.ranked if overall else None
         sites = []
         for one in sorted(version.contributors, key=lambda one: one.name):
             measured = figures.get(one.peer, SiteFigures()).main
@@ -129,6 +132,7 @@ class SavedVersions:
             low=interval.low if interval else None,
             high=interval.high if interval else None,
             rows=overall.rows if overall else 0,
+            auc=ranked.auc if ranked else None,
             is_held_out=any(site.held_out for site in figures.values()),
             is_current=version == self.current,
             is_rollback=version == self.current and self._is_rolled_back,

@@ -49,7 +49,8 @@ class VersionService:
         self._rng = device.rng
         self._learning: LearningLoop | None = None
         self._training: VersionedTraining | None = None
-        self._kept: object = None  # the state of the log for which the models are stored
+        self._kept_current: object = None  # the states of the log for which the models are stored
+        self._kept_others: object = None
         self._row: tuple[object, VersionRow] | None = None
         self._member_log = MemberLog(self._files, self._board.own_id)
 
@@ -59,14 +60,15 @@ class VersionService:
 
     @property
     def is_resting(self) -> bool:
+        """Whether no rounds run, because there is nothing new to learn."""
         return self.is_on and self._board.survey().is_resting
 
     async def run(self) -> None:
         """Follow the log and keep its models, until cancelled."""
-        while not self.is_on:
+        while not (self.is_on or len(self._log)):
             await self._board.changed()
         async with trio.open_nursery() as nursery:
-            for step in (self._vote, self._keep_models, self._note_members):
+            for step in (self._vote, self._keep_current, self._keep_others, self._note_members):
                 nursery.start_soon(repeat, step, self._board.changed, self._rng)
 
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
@@ -102,17 +104,27 @@ class VersionService:
         do = "Compare the hashes in `murmuration models`. A founder can ban the devices whose versions are unwanted."
         self._notices.say(TOPIC, says, do)
 
-    async def _keep_models(self) -> None:
+    async def _keep_current(self) -> None:
+        """Save which version the commands use, and fetch its model."""
         survey = self._board.survey()
         rolled_back_to = survey.rollbacks[-1].number if survey.rollbacks else 0
-        await self._files.update_ledger(rolled_back_to=rolled_back_to)
+        is_off = not self._settings.coming().rounds.versions
+        await self._files.update_ledger(rolled_back_to=rolled_back_to, is_off=is_off)
         current = survey.current
-        wanted = (survey.log.epoch, current, current and self._saved().path(current).exists())
-        if wanted != self._kept:
+        wanted = (current, current and self._saved().path(current).exists())
+        if wanted != self._kept_current:
             await self._files.offer_entries()
             if current is not None:
-                await self._files.keep_versions(self._log, current, survey.online)
-            self._kept = wanted
+                await self._files.keep_version(current, survey.online)
+            self._kept_current = wanted
+
+    async def _keep_others(self) -> None:
+        """Fetch the other versions that fit. This is a step of its own, because no online member may have them."""
+        survey = self._board.survey()
+        wanted = (survey.log.epoch, survey.current)
+        if wanted != self._kept_others and survey.current is not None:
+            await self._files.keep_versions(self._log, survey.current, survey.online)
+            self._kept_others = wanted
 
     async def _note_members(self) -> None:
         if self._training is not None and self._training.knows_round:
@@ -196,7 +208,7 @@ class VersionService:
         return "training" if self._voter.planner.reason is None else "agreeing"
 
     def _saved(self) -> SavedVersions:
-        return SavedVersions(self._files.state_folder, self._log, self._files.ledger.rolled_back_to)
+        return SavedVersions(self._files.state_folder, self._log, self._files.ledger)
 
     def _current_row(self) -> VersionRow | None:
         saved = self._saved()

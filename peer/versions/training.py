@@ -48,7 +48,8 @@ async def repeat(
         try:
             has_more = await step()
         except (NetError, StateError, StoreError, TrainerError) as error:
-            log.info("version_step_failed", error=str(error))
+            if failures & (failures - 1) == 0:  # ever more rarely
+                log.info("version_step_failed", error=str(error))
             await trio.sleep(RETRY.delay(failures, rng))
             failures += 1
             continue

@@ -117,7 +117,7 @@ class VersionedDevice(Device):
 
     def saved(self) -> SavedVersions:
         ledger = read_ledger(self.state)
-        return SavedVersions(self.state, ledger.log(self.plan.swarm.membership.founder), ledger.rolled_back_to)
+        return SavedVersions(self.state, ledger.log(self.plan.swarm.membership.founder), ledger)
 
     @property
     def is_ready(self) -> bool:
@@ -244,5 +244,7 @@ async def play(plan: Plan, folder: Path) -> list[VersionedDevice]:
     return survivors
 
 
+WITH_VERSIONS = worlds.Family("tests.node.version_worlds", drawn, play)
+
 if __name__ == "__main__":
-    sys.exit(min(1, worlds.main(sys.argv[1:], worlds.Family("tests.node.version_worlds", drawn, play))))
+    sys.exit(min(1, worlds.main(sys.argv[1:], WITH_VERSIONS)))

@@ -35,7 +35,8 @@ from peer.train.team.task_files import task_files
 #     tar.gz      identity.key, membership.json, peer.toml, swarm.toml, the task's files,
 #                 state/addresses.json, state/tickets.json, state/backup.json (the backup's date),
 #                 state/snapshots/privacy (so that a restored device remembers its spent privacy budget),
-#                 and with the model also the newest checkpoint and all documents
+#                 and with the model also the newest checkpoint, all documents, the ledger of versions,
+#                 and the current version (version/root, version/model)
 #     encrypted   a key file (`peer.identity`) whose secret is the archive's key, an empty line, nonce, AES-GCM
 #
 # The names in the archive are fixed and do not depend on the paths in the settings. Missing files are left out.
@@ -44,6 +45,7 @@ SEALED = b"murmuration-key "
 NONCE_BYTES = 12
 TASK, STATE = "task/", "state/"
 NOTE = f"{STATE}backup.json"
+VERSION_ROOT, VERSION_MODEL = "version/root", "version/model"
 DATABASE = "state.sqlite"
 SNAPSHOTS = "snapshots"
 
@@ -69,11 +71,41 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
         newest = next((one for one in committed(state / SNAPSHOTS) if one.header.kind == "checkpoint"), None)
         for path in (newest.path, newest.path.with_suffix(".json")) if newest is not None else ():
             files[f"{STATE}{SNAPSHOTS}/{path.name}"] = path
+        files |= _version_files(peer)
     content = {name: path.read_bytes() for name, path in files.items() if path.is_file()}
     content["peer.toml"] = without_proxy_password(content["peer.toml"])
     if with_model and (state / DATABASE).exists():
         content[f"{STATE}{DATABASE}"] = _copy_of(state / DATABASE)
     return content | {NOTE: note_of(time.time())}
+
+
+def _version_files(peer: PeerFile) -> dict[str, Path]:
+    from peer.store.content_folder import root_file
+    from peer.versions.ledger import LEDGER_FILE, SavedVersions
+
+    files = {f"{STATE}{LEDGER_FILE}": peer.store.folder / LEDGER_FILE}
+    saved = SavedVersions.of(peer)
+    if saved.current is not None and saved.is_intact(saved.current):
+        model = saved.path(saved.current)
+        files |= {VERSION_MODEL: model, VERSION_ROOT: root_file(model)}
+    return files
+
+
+def _restore_version(peer: PeerFile, root_block: bytes, model: bytes) -> None:
+    """Put the current version into the store, under the CID that it had."""
+    from peer.store.content import ContentStore
+    from peer.store.dag import decode_root
+    from peer.versions.files import pin_of
+    from peer.versions.ledger import SavedVersions
+
+    current = SavedVersions.of(peer).current
+    if current is None:
+        return
+    store = ContentStore(peer.store.folder / "content", max_bytes=peer.store.content_bytes)
+    with closing(store), tempfile.TemporaryDirectory(dir=peer.store.folder) as folder:
+        path = Path(folder, "model")
+        path.write_bytes(model)
+        store.add_file(path, lambda _outline: decode_root(root_block), in_place=False, pinned=pin_of(current))
 
 
 def _copy_of(database: Path) -> bytes:
@@ -203,6 +235,8 @@ def restore(file: Path, folder: Path) -> None:
     for name, part in found.items():
         if name.startswith(STATE) and ".." not in Path(name).parts:
             make_file(peer.store.folder / Path(name).relative_to(STATE), part, is_secret=True)
+    if VERSION_ROOT in found and VERSION_MODEL in found:
+        _restore_version(peer, found[VERSION_ROOT], found[VERSION_MODEL])
     if NOTE not in found:  # as in older backups
         note_backup(peer.store.folder, note_of(file.stat().st_mtime))
     change_setting(folder / PEER_FILE, "swarm", "start_from", "newest")

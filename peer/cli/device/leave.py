@@ -55,6 +55,8 @@ STATE_FILES = frozenset(
         "snapshots",
         "swarm.json",
         "tickets.json",
+        "version-entry",
+        "versions",
         "state.own",
         "state.sqlite",
         "state.sqlite-wal",

@@ -73,7 +73,7 @@ class ModelSource(NamedTuple):
         number = self.version if isinstance(self.version, int) else None
         if may_be_version and (found := version_file(self.peer, number)):
             version, path = found
-            return load_model(self.peer, self.swarm, GivenSnapshot(path, version.round))._replace(version=version)
+            return load_model(self.peer, self.swarm, GivenSnapshot(path, version.round, version))
         if (given := self._given()) is not None:
             return load_model(self.peer, self.swarm, given)
         self._have_it_saved()
@@ -209,7 +209,7 @@ def version_file(peer: PeerFile, number: int | None = None) -> tuple[Version, Pa
     from peer.versions.ledger import SavedVersions
 
     saved = SavedVersions.of(peer)
-    version = saved.current if number is None else saved.numbered(number)
+    version = saved.default if number is None else saved.numbered(number)
     if version is None:
         return None
     if not saved.is_intact(version):

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 import safetensors.torch
 import torch
 from torch import Tensor, nn
@@ -91,6 +92,19 @@ def write_file(ready: PreparedExport, path: Path, classes: Sequence[str]) -> Non
     if sparse := [name for name, entry in ready.model.state_dict().items() if entry.layout != torch.strided]:
         raise TrainerError(f"{sparse[0]} is a sparse tensor, which safetensors cannot store; use --as state-dict")
     safetensors.torch.save_model(ready.model, str(path), metadata={"format": "pt", EXPORT_MARK: "1"})
+    _sort_metadata(path)
+
+
+def _sort_metadata(path: Path) -> None:
+    """Give one model the same bytes in each export. safetensors writes the metadata in a random order."""
+    with path.open("r+b") as file:
+        size_bytes = int.from_bytes(file.read(8), "little")
+        header = msgspec.json.decode(file.read(size_bytes))
+        header["__metadata__"] = dict(sorted(header["__metadata__"].items()))
+        content = msgspec.json.encode(header)
+        if len(content) <= size_bytes:
+            file.seek(8)
+            file.write(content.ljust(size_bytes))
 
 
 def write_folder(ready: PreparedExport, folder: Path, task: LocalTask, *, each_class: bool) -> None:

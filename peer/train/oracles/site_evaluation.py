@@ -34,10 +34,10 @@ def site_figures(oracle: GradientOracle, x_D: Tensor, *, is_hidden: bool, is_bri
     own = None if is_hidden else measured.own
     held_out = _figures_of(own)
     common = _figures_of(measured.common)
-    if held_out is not None and not is_brief:
-        held_out = _with_details(held_out, oracle, x_D)
-    if common is not None and own is None and not is_brief:
-        common = _with_details(common, oracle, x_D)
+    if own is not None and held_out is not None and not is_brief:
+        held_out = _with_details(held_out, own.auc, oracle, x_D)
+    if own is None and measured.common is not None and common is not None and not is_brief:
+        common = _with_details(common, measured.common.auc, oracle, x_D)
     software = {"Murmuration": VERSION, "Python": platform.python_version(), "PyTorch": str(torch.__version__)}
     return SiteFigures(held_out, common, software=software)
 
@@ -65,18 +65,26 @@ def _figures_of(measured: EvaluationResult | None) -> SetFigures | None:
     loss = loss_of(measured)
     if loss is None or not math.isfinite(measured.value + loss):
         return None
-    return SetFigures(measured.metric[:64], measured.value, loss, measured.samples, measured.sums, auc=measured.auc)
+    return SetFigures(measured.metric[:64], measured.value, loss, measured.samples, measured.sums)
 
 
-def _with_details(figures: SetFigures, oracle: GradientOracle, x_D: Tensor) -> SetFigures:
-    """Add the standard error and the groups for curves, as far as the team's code allows them."""
+def _with_details(figures: SetFigures, auc: float | None, oracle: GradientOracle, x_D: Tensor) -> SetFigures:
+    """Add the standard error, the AUC and the groups for curves, as far as the team's code allows them."""
     if figures.metric != ACCURACY:
         with contextlib.suppress(*UNFIT):  # a custom metric may need more rows than a part has
             figures = msgspec.structs.replace(figures, error=standard_error(oracle.tested_parts(x_D, NUM_PARTS)))
     with contextlib.suppress(*UNFIT):  # only the team's loss may know how to call the model
-        num_classes, groups = answer_groups(oracle.tested_answers(x_D))
-        figures = msgspec.structs.replace(figures, num_classes=num_classes, groups=groups)
+        answers = oracle.tested_answers(x_D)
+        num_classes, groups = answer_groups(answers)
+        auc = auc if num_classes and _num_in_rare_classes(answers) >= MIN_ROWS else None  # else it describes few rows
+        figures = msgspec.structs.replace(figures, auc=auc, num_classes=num_classes, groups=groups)
     return figures
+
+
+def _num_in_rare_classes(batches: Sequence[Answers]) -> int:
+    labels_N = torch.cat([labels.cpu() for _, labels in batches if labels is not None])
+    sizes_C = labels_N[labels_N >= 0].bincount()
+    return int(sizes_C.sum() - sizes_C.max())
 
 
 def standard_error(parts: Sequence[Sums]) -> float | None:

@@ -118,6 +118,7 @@ class GivenSnapshot(NamedTuple):
 
     path: Path
     round: int | None = None
+    version: Version | None = None  # that this file is
 
 
 def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = None) -> StoredModel:
@@ -137,8 +138,13 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     with torch_seeded(derived_seed(swarm.seed, swarm_id(swarm), "", 0, "model")):  # as on every device
         model = task.model()
     space = space_of(model, swarm.method)
+    counts = {name: count.clone() for name, count in model.named_buffers() if name.endswith("num_batches_tracked")}
     round = _WeightLoader(peer, swarm, task, model, space).load(given)
-    return StoredModel(task, model.eval(), space, round)
+    version = given.version if given else None
+    if version is not None:  # a site's own counts of batches would make its export differ from the others'
+        for name, count in counts.items():
+            model.get_buffer(name).copy_(count)
+    return StoredModel(task, model.eval(), space, round, version=version)
 
 
 def load_moments(peer: PeerFile, swarm: SwarmFile) -> dict[str, Tensor]:

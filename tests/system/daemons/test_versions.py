@@ -6,13 +6,14 @@ import hashlib
 import json
 import shutil
 import signal
+import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import pytest
 
 from peer.status.versions import RESTING, VersionRow
-from tests.processes.devices import LISTEN, Devices
+from tests.processes.devices import COMMAND, LISTEN, Devices
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions
 
@@ -75,6 +76,12 @@ def exported_hash(devices: Devices, name: str, *options: str) -> str:
     return hashlib.sha256((devices.folder / "exported" / "model.safetensors").read_bytes()).hexdigest()
 
 
+def predicted(devices: Devices, name: str, *options: str) -> str:
+    done = devices.does("predict", name, TEST_FILE, *options)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
 def test_hospitals_agree_through_a_kill_a_minority_a_rollback_and_a_new_member(devices: Devices) -> None:
     three = ("cleveland", "budapest", "zurich")
     for name in (*three, "long-beach"):
@@ -111,7 +118,8 @@ def test_hospitals_agree_through_a_kill_a_minority_a_rollback_and_a_new_member(d
     assert "Version 1 is ready, after a rollback" in does(devices, "swarm", "rollback", "1", "cleveland")
     devices.starts("budapest", "run", "budapest")
     assert agreed(devices, three, lambda row: row.is_rollback).hash == first.hash
-    assert exported_hash(devices, "budapest", "--newest") == first_export
+    assert exported_hash(devices, "budapest") == first_export
+    assert predicted(devices, "budapest", "--newest") == predicted(devices, "cleveland", "--version", "1")
     assert exported_hash(devices, "zurich", "--version", "2") != first_export
 
     devices.starts("long-beach", "join", ticket, "long-beach", "--data", "long-beach.csv", "-y", *LISTEN)
@@ -139,14 +147,27 @@ def test_an_older_swarm_has_versions_only_after_its_founder_turns_them_on(device
     assert agreed(devices, ["old"], lambda row: row.number == 1).reason == "last round"
 
 
-def test_a_founder_ends_the_loops_of_scripts(devices: Devices) -> None:
-    (devices.folder / "endless.py").write_text(
-        "import murmuration, torch\n"
-        "model = torch.nn.Linear(2, 1)\n"
-        "optimizer = torch.optim.SGD(model.parameters(), lr=0.01)\n"
-        "swarm = murmuration.join(model, samples=100)\n"
-        "while True:\n"
-        "    loss = model(torch.randn(8, 2)).square().mean()\n"
-        "    optimizer.zero_grad(); loss.backward(); optimizer.step()\n"
-        "    swarm.step(loss)\n"
-    )
+def test_a_founder_ends_the_loops_of_scripts(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = ("north", "south")
+    does(devices, "swarm", "new", "north", "--task", "script", "-y", *LISTEN)
+    set_before_start(devices, "north", start_members=2)
+
+    def start(name: str) -> None:
+        script = [EXAMPLES / "script/train.py", EXAMPLES / f"wine/{name}.csv", EXAMPLES / "wine/test.csv"]
+        with monkeypatch.context() as patch:  # not forked, because a forked script gets no arguments
+            patch.setattr("tests.processes.devices.COMMAND", [sys.executable, "-u", *COMMAND[1:]])
+            devices.starts(name, "run", name, "--", sys.executable, *map(str, script))
+
+    start("north")
+    does(devices, "join", ticket_of(devices, "north"), "south", "--no-run", "-y", *LISTEN)
+    start("south")
+    devices.until(lambda: all((status := devices.status(name)) and (status.accuracy_mixed or 0) > 0.9 for name in names))
+    assert "Version 1 is ready: 2 members" in does(devices, "swarm", "finish", "north")
+    version = agreed(devices, names, lambda row: row.number == 1)
+    assert version.value > 0.8
+    end(devices, "south")
+    does(devices, "swarm", "rollback", "1", "north")
+    start("south")
+    assert agreed(devices, names, lambda row: row.is_rollback).hash == version.hash
+    does(devices, "report", "south")
+    assert not [name for name in names if "trainer_failed" in devices.log(name)]

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from peer.atomic import atomic_write
 from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.store import snapshots
-from tests.node import worlds
+from tests.node import version_worlds, worlds
 
 SEEDS = range(40)
 
@@ -40,3 +40,8 @@ def test_a_missing_fsync_is_found_and_the_failure_names_its_seed(monkeypatch, ca
     printed = capsys.readouterr().err
     assert "a checkpoint is damaged" in printed
     assert "python -m tests.node.worlds --seed 0" in printed
+
+
+@pytest.mark.parametrize("seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, *range(3, 9)))])
+def test_versions_agree_and_none_is_lost(seed):
+    worlds.play_seed(seed, version_worlds.WITH_VERSIONS)

@@ -1,0 +1,198 @@
+"""The commands that read versions from a device's folder: `models`, `evaluate`, `export`, `report` and `backup`."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import random
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+import pytest
+from sklearn.metrics import roc_auc_score
+from torch import tensor
+
+from peer.cli.main import EXIT_CONFIG
+from peer.cli.terminal import peer_file_in
+from peer.config.reading import read_swarm_file
+from peer.config.swarm_file import MethodSettings, PrivacySettings, canonical
+from peer.config.template import change_setting
+from peer.core.versions.log import Contributor, LogEntry, SignedEvaluation, Version
+from peer.results.metrics import ACCURACY
+from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, pooled
+from peer.store.content import ContentStore
+from peer.store.record import write_record
+from peer.train.local_task import Answers
+from peer.train.oracles.site_evaluation import answer_groups
+from peer.train.trainer.rounds import Trainer
+from peer.versions.ledger import LEDGER_FILE, SavedVersions, read_ledger
+from tests.cli.conftest import Says
+from tests.cli.trained_device import file_task, make_device, trained
+from tests.wording import mentions
+from topology.registry import ComponentSpec
+
+CLASSIFIER = """
+from pathlib import Path
+import torch
+from torch import nn
+
+def model():
+    return nn.Sequential(nn.BatchNorm1d(2, affine=False), nn.Linear(2, 2))
+
+def data(path):
+    inputs = torch.randn(int(Path(path).read_text()), 2, generator=torch.Generator().manual_seed(0))
+    return torch.utils.data.TensorDataset(inputs, (inputs[:, 0] > 0).long())
+"""
+LINEAR = CLASSIFIER.replace("nn.BatchNorm1d(2, affine=False), ", "")
+REGRESSION = LINEAR.replace("Linear(2, 2)", "Linear(2, 1)").replace("(inputs[:, 0] > 0).long()", "inputs[:, :1]")
+FOLDER, STATE = Path("north"), Path("north/state")
+HOSTILE = "<img src=x>"
+
+
+@dataclasses.dataclass
+class Site:
+    """A device without a daemon, which makes versions alone."""
+
+    trainer: Trainer
+    round: int = 1
+
+    def add_version(self) -> Version:
+        """Save the trainer's model as a version, as a daemon does. Then train for another round."""
+        peer = peer_file_in(FOLDER)
+        written = self.trainer.write_model(None)
+        with closing(ContentStore(STATE / "content", max_bytes=peer.store.content_bytes)) as store:
+            stored = store.add_file(written.path, in_place=False, pinned="version")
+        figures = msgspec.msgpack.encode(self.trainer.evaluate_model(stored.path, False, None).figures)
+        log = SavedVersions.of(peer).log
+        version = Version(
+            number=log.next_number,
+            model=stored.digest,
+            sha256=hashlib.sha256(stored.path.read_bytes()).digest(),
+            size_bytes=written.size_bytes,
+            round=self.round,
+            made_s=1_800_000_000,
+            reason="finish",
+            is_earlier=False,
+            contributors=(Contributor("A", HOSTILE, 100, 1.0, True),),
+            settings=canonical(read_swarm_file(peer.swarm.file)),
+        )
+        entry = LogEntry(
+            log.head, ("A",), version, evaluations=(SignedEvaluation("A", stored.digest, figures=figures),)
+        )
+        change_ledger(entries=(*read_ledger(STATE).entries, (stored.digest, msgspec.msgpack.encode(entry))))
+        self.trainer.train(self.round)
+        self.trainer.mix(self.round, self.round + 1, 0, [])
+        self.trainer.save()
+        self.round += 1
+        return version
+
+
+def change_ledger(**changes: object) -> None:
+    write_record(STATE / LEDGER_FILE, msgspec.structs.replace(read_ledger(STATE), **changes))
+
+
+def site_of(code: str = LINEAR, rows: int = 400, **swarm: object) -> Site:
+    Path("rows").write_text(str(rows))
+    method = MethodSettings(step=ComponentSpec("sgd", {"lr": 0.1}))
+    config = make_device(FOLDER, file_task(FOLDER, code), data=Path("rows").absolute(), method=method, **swarm)
+    return Site(trained(config))
+
+
+def exported(says: Says, *options: str, folder: str = "north") -> bytes:
+    says("export", folder, "-o", "model.safetensors", *options)
+    return Path("model.safetensors").read_bytes()
+
+
+def report(says: Says, *options: str) -> str:
+    says("report", "north", *options)
+    return Path("report.html").read_text()
+
+
+def test_commands_use_the_current_version_unless_another_model_is_named(says: Says) -> None:
+    site = site_of()
+    first = exported(says)
+    assert mentions(says("export", "north", "--version", "1", "-o", "m.pt", code=EXIT_CONFIG), "no version yet")
+    assert mentions(says("report", "north", code=EXIT_CONFIG), "no version yet … swarm finish")
+    versions = [site.add_version(), site.add_version()]
+    second, newest = exported(says), exported(says, "--newest")
+    assert len({first, second, newest}) == 3
+    assert exported(says, "--version", "1") == first
+    assert "versions 1 to 2" in says("evaluate", "north", "--version", "3", code=EXIT_CONFIG)
+    assert "two models" in says("evaluate", "north", "--version", "1", "--newest", code=EXIT_CONFIG)
+    listed = json.loads(says("models", "north", "--json"))["versions"]
+    assert [(row["hash"], row["is_current"]) for row in listed] == [(v.sha256.hex(), v.number == 2) for v in versions]
+
+    change_ledger(rolled_back_to=1)
+    assert exported(says) == first
+    assert "after a rollback" in says("models", "north")
+    change_ledger(is_off=True)
+    assert exported(says) == newest
+
+
+def test_the_export_of_a_version_does_not_depend_on_later_training(says: Says) -> None:
+    site = site_of(CLASSIFIER)
+    change_setting(FOLDER / "peer.toml", "train", "statistics", "shared")
+    site.add_version()
+    before = exported(says)
+    site.add_version()
+    assert {exported(says, "--version", "1") for _ in range(8)} == {before}
+
+
+def test_a_damaged_version_is_never_used(says: Says) -> None:
+    version = site_of().add_version()
+    path = SavedVersions.of(peer_file_in(FOLDER)).path(version)
+    path.write_bytes(path.read_bytes()[:-1] + b"\1")
+    assert mentions(says("evaluate", "north", code=1), "version 1 is missing or damaged … start the daemon")
+
+
+def test_a_backup_with_the_model_has_the_current_version(says: Says) -> None:
+    site_of().add_version()
+    says("backup", "north", "file", "--with-model")
+    says("restore", "file", "new")
+    assert exported(says, folder="new") == exported(says)
+
+
+def test_the_report_has_the_figures_of_evaluate_and_keeps_names_as_text(says: Says) -> None:
+    version = site_of().add_version()
+    measured = json.loads(says("evaluate", "north", "--json"))
+    page = report(says)
+    assert f"accuracy {100 * measured['value']:.1f} %</em> on {measured['samples']} held-out rows" in page
+    assert mentions(page, f"ROC curve … Calibration … Learning curve … {version.sha256.hex()} … method.step")
+    assert HOSTILE not in page
+    assert "&lt;img src=x&gt;" in page
+    assert "http" not in page
+
+
+def test_the_report_of_amounts_has_residuals_and_an_interval(says: Says) -> None:
+    site_of(REGRESSION).add_version()
+    assert mentions(report(says), "95 % interval of … Residuals")
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [({"rows": 60}, "No site could measure it"), ({"privacy": PrivacySettings(noise=1.0, clip=1.0)}, "ε = ")],
+)
+def test_no_figure_leaves_a_site_with_few_rows_or_under_noise(says: Says, options: dict, reason: str) -> None:
+    version = site_of(**options).add_version()
+    (figures,) = SavedVersions.of(peer_file_in(FOLDER)).figures(version).values()
+    assert (figures.held_out, figures.gain) == (None, None)
+    page = report(says)
+    assert reason in page
+    assert "ROC" not in page
+
+
+def test_groups_of_ten_rows_give_about_the_auc_of_all_rows() -> None:
+    rng = random.Random(1)
+    labels = [int(rng.random() < 0.1) for _ in range(3000)]
+    scores = [rng.gauss(1.5 * label - 2.0, 1.0) for label in labels]
+    sites = []
+    for part in (slice(0, 125), slice(125, 1000), slice(1000, None)):
+        answers = Answers(tensor([[0.0, score] for score in scores[part]]), tensor(labels[part]))
+        num_classes, groups = answer_groups([answers])
+        assert min(group.count for group in groups) >= MIN_ROWS
+        sites.append(
+            SiteFigures(SetFigures(ACCURACY, 0.9, 0.3, len(labels[part]), None, None, None, num_classes, groups))
+        )
+    assert pooled(sites).ranked.auc.value == pytest.approx(roc_auc_score(labels, scores), abs=0.01)
