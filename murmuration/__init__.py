@@ -11,6 +11,10 @@ while True:
 The trainers of transformers and Lightning need only `callback()` or `lightning_callback()`. `flower(client)` runs a
 client of Flower.
 
+Or create, run and use a device, also in a notebook:
+
+north = murmuration.Device.create("north", data=frame, target="disease")
+
 Or simulate swarms from Python and notebooks:
 
 runs = murmuration.simulate("demo", {"peers.count": 50}, seeds=[1, 2, 3])
@@ -19,6 +23,7 @@ runs.plot()
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,12 +33,47 @@ from murmuration.name_clash import FOR_SIMULATION, FOR_TRAINING, check_packages
 if TYPE_CHECKING:
     from torch import nn
 
+    from murmuration.device import Device
     from netsim.experiments.running import Runs
+    from peer.errors import ConfigError, MurmurationError
     from peer.train.script.flower import Arrays, ClientConfig
     from peer.train.script.session import ScriptSession
     from peer.train.script.trainers import Stateful
+    from peer.version import VERSION as __version__  # noqa: N811
 
-__all__ = ["callback", "flower", "join", "lightning_callback", "results", "simulate"]
+__all__ = [
+    "ConfigError",
+    "Device",
+    "MurmurationError",
+    "__version__",
+    "callback",
+    "flower",
+    "join",
+    "lightning_callback",
+    "results",
+    "simulate",
+]
+
+_IMPORTED_LATE = {
+    "Device": ("murmuration.device", "Device"),
+    "ConfigError": ("peer.errors", "ConfigError"),
+    "MurmurationError": ("peer.errors", "MurmurationError"),
+    "__version__": ("peer.version", "VERSION"),
+}
+"""Name -> its module and its name there. They are imported on first use, after the check for clashing names."""
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+
+    def __getattr__(name: str) -> Any:
+        if name not in _IMPORTED_LATE:
+            raise AttributeError(f"module 'murmuration' has no attribute {name!r}")
+        check_packages(FOR_TRAINING)
+        module, attribute = _IMPORTED_LATE[name]
+        return getattr(importlib.import_module(module), attribute)
+
+
+def __dir__() -> list[str]:
+    return __all__
 
 
 def join(

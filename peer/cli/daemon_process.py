@@ -110,8 +110,8 @@ def stop_process(peer: PeerFile, pid: int) -> None:
 def _is_stopping(peer: PeerFile) -> bool:
     try:
         return status_of(peer).state == "stopping"
-    except NoDaemonError:
-        return True
+    except NoAnswerError as error:
+        return isinstance(error, NoDaemonError)  # it has closed its socket
 
 
 def _lock_holder(peer: PeerFile) -> str | None:

@@ -66,7 +66,8 @@ _MAX_PAUSE_S = 365 * 86_400
 @trust_option
 @click.option("--log", "shows_log", is_flag=True, help="Print the log instead of the view.")
 @click.option("--invites", type=click.IntRange(min=0), default=0, hidden=True)  # for `swarm new --run`
-def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int) -> None:
+@click.option("--background", is_flag=True, hidden=True)  # for `murmuration.Device`: the log goes to the state folder
+def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool) -> None:
     """Run the daemon of the device in DIR (default: here) until Ctrl-C. A second Ctrl-C ends it without saving.
 
     A terminal shows the device's progress and problems, and the log goes to DIR/state/log. Without a terminal, the log
@@ -75,7 +76,7 @@ def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invi
     `murmuration run DIR -- python train.py` trains with a script that calls `murmuration.join`.
     """
     try:
-        _run_device(script, folder, trust, shows_log, invites)
+        _run_device(script, folder, trust, shows_log, invites, background)
     except* UnavailableError as group:  # exit code 1, because a service manager does not restart after code 2
         error = first_error(group)
         if isinstance(error, LockedError) and error.path.name == "daemon.lock":
@@ -84,7 +85,9 @@ def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invi
         raise MurmurationError(str(error)) from None
 
 
-def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int) -> None:
+def _run_device(
+    script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool
+) -> None:
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
     from peer.config.components import check_script
     from peer.config.reading import read_swarm_file
@@ -117,11 +120,12 @@ def _run_device(script: tuple[str, ...], folder: Path, trust: str, shows_log: bo
             _invite_when_started(peer, folder, invites, show)
         trio.run(until_interrupted, partial(run_daemon, peer, swarm, identity, script, prewarmed), on_stop)
 
-    if shows_log or not _has_view(peer.log):
-        configure_logs(msgspec.structs.replace(peer.log, file=None) if shows_log else peer.log)
+    log_file = peer.log.file or peer.store.folder / LOG_FILE
+    if shows_log or background or not _has_view(peer.log):
+        file = log_file if background else peer.log.file
+        configure_logs(msgspec.structs.replace(peer.log, file=None if shows_log else file))
         serve(click.echo)
         return
-    log_file = peer.log.file or peer.store.folder / LOG_FILE
     view = RunView(peer, folder, log_file, may_invite=may_make_tickets(peer, swarm, identity))
     configure_logs(msgspec.structs.replace(peer.log, file=log_file), on_output=view.output.append if script else None)
     with view.shown() as end_view:

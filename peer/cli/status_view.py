@@ -20,8 +20,8 @@ import msgspec
 
 from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, seconds, share
-from peer.control.calls import STATUS, VIEW, Call, Empty
-from peer.control.client import NoAnswerError, RequestRefusedError
+from peer.control.calls import HISTORY, STATUS, VIEW, Call, Empty
+from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
 from peer.core.messages import HARMLESS_FAULTS
 from peer.core.routing.reachability import ReachStatus
 from peer.monitoring.diagnostics import why_alone
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
     from peer.config.peer_file import PeerFile
+    from peer.status.history import Point
 
 BETWEEN_ROUNDS = "the time of the next round"  # a `waiting_for` of each round
 LABEL_WIDTH = 12
@@ -63,6 +64,17 @@ class SwarmView(msgspec.Struct, frozen=True, kw_only=True):
 def status_of(peer: PeerFile) -> Status:
     """Return the status of a device's daemon. Raises `NoAnswerError`."""
     return decode(STATUS.send_raw(peer))
+
+
+def history_of(peer: PeerFile) -> Sequence[Point]:
+    """Return a device's learning curve, from its daemon or else from its state folder."""
+    from peer.status.history import RoundHistory, Since
+    from peer.store.state_files import HISTORY_FILE
+
+    try:
+        return HISTORY.send(peer, Since()).points
+    except NoDaemonError:
+        return RoundHistory(peer.store.folder / HISTORY_FILE).points
 
 
 def decode(answer: bytes) -> Status:

@@ -114,11 +114,20 @@ def with_folder(error: MurmurationError, ctx: click.Context) -> str:
     """Return the message of a command's error, with the folder of the device that the command has read."""
     devices: dict[Path, PeerFile] = ctx.meta.get("devices", {})
     for folder, peer in devices.items():
-        if isinstance(error, NoDaemonError) and str(peer.control.socket) in str(error):
-            return f"{name_of(folder)} is not running. Start it: {start_command(folder, peer)}"
-        if len(devices) == 1:
-            return with_commands(str(error), folder, peer)
+        if len(devices) == 1 or _is_not_running(error, peer):
+            return message_for(error, folder, peer)
     return str(error)
+
+
+def message_for(error: MurmurationError, folder: Path, peer: PeerFile) -> str:
+    """Return the message of an error about the device in `folder`, with commands that work as printed."""
+    if _is_not_running(error, peer):
+        return f"{name_of(folder)} is not running. Start it: {start_command(folder, peer)}"
+    return with_commands(str(error), folder, peer)
+
+
+def _is_not_running(error: MurmurationError, peer: PeerFile) -> bool:
+    return isinstance(error, NoDaemonError) and str(peer.control.socket) in str(error)
 
 
 def echo_json(value: object) -> None:

@@ -293,7 +293,7 @@ def counter(title: str, *, is_shown: bool) -> Iterator[Callable[[int], None]]:
         yield partial(progress.advance, progress.add_task(title, total=None))
 
 
-def _show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
+def show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
     """Show on standard error which model is used."""
     if (version := stored.version) is not None:
         digits = version.sha256.hex()[:HASH_DIGITS]
@@ -304,6 +304,19 @@ def _show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
         click.echo(f"model of round {stored.round}", err=True)
     if stored.awaits_merge:
         click.echo("this is the local model, because the secret merge of all models has not ended here", err=True)
+
+
+def evaluated(device: ModelSource, data: str | None, folder: Path) -> tuple[StoredModel, list[EvaluationResult]]:
+    """Return the model, and its results on `data` or else on the usual sets. This runs the team's code."""
+    from peer.train.stored.model import evaluate_set
+
+    stored = device.load_fitted().moved_to(device.peer.train.device)
+    sets = device.usual_sets(stored) if data is None else [(data, stored.task.data(data))]
+    with counter("measured on", is_shown=sys.stderr.isatty()) as count:
+        found = [evaluate_set(stored, samples, name, device.batch_size, on_batch=count) for name, samples in sets]
+    if not found:
+        raise ConfigError(f"{folder}: there is no common test set and no held-out data; name a file to measure on")
+    return stored, found
 
 
 def _class_cells(row: ClassRow) -> tuple[str, ...]:
@@ -331,15 +344,8 @@ def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool)
     """
     device = device_in(folder, *choice)
     with running_user_code():
-        from peer.train.stored.model import evaluate_set
-
-        stored = device.load_fitted().moved_to(device.peer.train.device)
-        sets = device.usual_sets(stored) if data is None else [(data, stored.task.data(data))]
-        with counter("measured on", is_shown=sys.stderr.isatty()) as count:
-            found = [evaluate_set(stored, samples, name, device.batch_size, on_batch=count) for name, samples in sets]
-    if not found:
-        raise ConfigError(f"{folder}: there is no common test set and no held-out data; name a file to measure on")
-    _show_origin(stored)
+        stored, found = evaluated(device, data, folder)
+    show_origin(stored)
     for one in found:
         if as_json:
             echo_json(one)
@@ -396,7 +402,7 @@ def predict(
                 answers = with_ids(answers, path, id_column)
             (write_json if as_json else write_table)(answers, out)
     out.flush()
-    _show_origin(stored)
+    show_origin(stored)
 
 
 @contextlib.contextmanager
@@ -448,7 +454,7 @@ def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite:
             else:
                 path.mkdir()
                 ready = _write_folder(device, stored, path, form, merge=merge)
-    _show_origin(stored, with_round=False)
+    show_origin(stored, with_round=False)
     if ready.notice:
         click.echo(ready.notice, err=True)
     if stored.statistics == "local":

@@ -9,12 +9,11 @@ from pathlib import Path
 import click
 
 from peer.cli.advice import for_device
-from peer.cli.status_view import status_of
+from peer.cli.status_view import history_of, status_of
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
-from peer.control.calls import FINISH, HISTORY, ROLLBACK, RollbackRequest
-from peer.control.client import NoDaemonError
+from peer.control.calls import FINISH, ROLLBACK, RollbackRequest
 from peer.errors import ConfigError
 from peer.quoting import escape_unprintable
 from peer.status.device import Status, version_line
@@ -79,8 +78,6 @@ def write_version_report(folder: Path, number: int | None, out: Path) -> int:
     from peer.atomic import atomic_path
     from peer.identity import peer_id_of, public_key_in
     from peer.report.version_page import VersionPage
-    from peer.status.history import RoundHistory, Since
-    from peer.store.state_files import HISTORY_FILE
     from peer.versions.ledger import SavedVersions, read_ledger
 
     peer = peer_file_in(folder)
@@ -90,12 +87,8 @@ def write_version_report(folder: Path, number: int | None, out: Path) -> int:
         raise ConfigError(
             f"{folder}: this device has no version yet; a founder makes one with `murmuration swarm finish FOUNDER_DIR`"
         )
-    try:
-        points = HISTORY.send(peer, Since()).points
-    except NoDaemonError:
-        points = tuple(RoundHistory(peer.store.folder / HISTORY_FILE).points)
     own_id = peer_id_of(public_key_in(peer.identity.key))
     page = VersionPage(saved, version, read_swarm_file(peer.swarm.file), own_id)
     with atomic_path(out, replaces=True) as path:
-        path.write_text(page.html(points, read_ledger(peer.store.folder).events), encoding="utf-8")
+        path.write_text(page.html(history_of(peer), read_ledger(peer.store.folder).events), encoding="utf-8")
     return version.number

@@ -1,0 +1,99 @@
+"""Runs commands of the command line for `Device`, each in its own process.
+
+A notebook has an event loop, signal handlers and logs of its own, which the commands would disturb.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import click
+
+from peer.cli.daemon_process import PROGRAM
+from peer.cli.main import EXIT_CONFIG
+from peer.errors import ConfigError, MurmurationError
+
+ERROR = "murmuration: "  # begins the last lines of a command that fails
+ENCODING = {"PYTHONIOENCODING": "utf-8"}
+NEXT_STEPS = "Next:"  # the rest of the output names commands for a terminal
+
+
+def run_command(*words: str, given: str = "", is_shown: bool = True) -> str:
+    """Run a command with the input `given`, print its lines as they come, and return them. Raises its error."""
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    lines = []
+    with subprocess.Popen([*PROGRAM, *words], env=os.environ | ENCODING, encoding="utf-8", **pipes) as process:  # noqa: S603  # our program
+        assert process.stdin is not None
+        assert process.stdout is not None
+        try:
+            with process.stdin:
+                process.stdin.write(given)
+            for line in process.stdout:
+                lines.append(line)
+                is_shown = is_shown and not line.startswith((ERROR, NEXT_STEPS))
+                if is_shown and line.strip():
+                    sys.stdout.write(line)
+        except BaseException:
+            process.terminate()  # an interrupted cell must not wait for the command
+            raise
+    if process.returncode:
+        raise error_of(process.returncode, "".join(lines))
+    return "".join(lines)
+
+
+def error_of(exit_code: int, output: str) -> MurmurationError:
+    """Return the exception for a command that has ended with `exit_code` and `output`."""
+    found = re.search(rf"^{ERROR}(.*)", output, re.MULTILINE | re.DOTALL)
+    if found is None:
+        return MurmurationError(f"the process ended with code {exit_code}\n{output[-2000:]}".strip())
+    return (ConfigError if exit_code == EXIT_CONFIG else MurmurationError)(found[1].strip())
+
+
+def options_for(command: click.Command, keywords: Mapping[str, Any], *, reserved: Iterable[str] = ()) -> list[str]:
+    """Return keywords as options of `command`: `start_members=3` becomes `--start-members=3`.
+
+    Other keywords become `--param` if the command has that option. Raises `TypeError` otherwise.
+    """
+    known = {name: option for option in command.params if isinstance(option, click.Option) for name in option.opts}
+    words: list[str] = []
+    for keyword, value in keywords.items():
+        name = f"--{keyword.rstrip('_').replace('_', '-')}"  # `from_` is --from
+        if name in reserved or (name not in known and "--param" not in known):
+            raise TypeError(f"unexpected keyword argument {keyword!r}")
+        if value is None:
+            continue
+        if name not in known:
+            words += _parameters({keyword: value})
+        elif name == "--param" and isinstance(value, Mapping):
+            words += _parameters(value)
+        else:
+            words += _option(name, known[name], value)
+    return words
+
+
+def _parameters(values: Mapping[str, Any]) -> list[str]:
+    return [f"--param={name}={json.dumps(value, default=_plain)}" for name, value in values.items()]
+
+
+def _plain(value: Any) -> Any:
+    """Convert paths, and the arrays and numbers of NumPy and pandas."""
+    return value.tolist() if hasattr(value, "tolist") else os.fspath(value)
+
+
+def _option(name: str, option: click.Option, value: Any) -> Iterator[str]:
+    if option.is_flag:
+        if not isinstance(value, bool):
+            raise TypeError(f"{name} is True or False, not {value!r}")
+        yield from [name] if value else option.secondary_opts
+    elif option.multiple and isinstance(value, Mapping):
+        yield from (f"{name}={key}={'' if one is None else one}" for key, one in value.items())
+    elif option.multiple and isinstance(value, list | tuple):
+        yield from (f"{name}={one}" for one in value)
+    else:
+        yield f"{name}={value}"

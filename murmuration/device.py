@@ -1,0 +1,302 @@
+"""`murmuration.Device`: create, run and use a device from Python."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import shlex
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+from murmuration.commands import ENCODING, error_of, options_for, run_command
+from murmuration.frames import Data, as_file, frame_of, predictions_of, saved_in
+from murmuration.progress import progress_bar, progress_of
+from peer.cli.daemon_process import POLL_S, PROGRAM, running_process, status_of_process, stop_process
+from peer.cli.model import commands as model_commands
+from peer.cli.status_view import history_of, status_of
+from peer.cli.swarm import commands as swarm_commands
+from peer.cli.swarm.join import join
+from peer.cli.swarm.new import new
+from peer.cli.terminal import command_for, message_for, peer_file_in
+from peer.config.peer_file import PeerFile
+from peer.config.toml_text import toml_value
+from peer.control.calls import PEERS
+from peer.control.client import NoAnswerError, NoDaemonError
+from peer.errors import ConfigError, MurmurationError, TrainerError
+from peer.results.metrics import EvaluationResult
+from peer.status.device import CORRECTION, Status
+from peer.status.history import Point
+from peer.status.members import PeerRow
+from peer.status.versions import VersionRow
+
+if TYPE_CHECKING:
+    from pandas import DataFrame
+    from torch import nn
+
+    from peer.train.stored.model import StoredModel
+
+Folder = str | os.PathLike[str]
+
+LOOK_S = 0.5
+MAX_FAILURES = 3  # of the trainer in a row, before `wait` gives up
+MAX_TOKENS = 50  # as in `murmuration predict`
+
+
+class Device:
+    """The device in `folder`. Its methods do what the commands do.
+
+        north = Device.create("north", data=frame, target="disease")
+        with north.running():
+            ticket = north.invite(uses=2)
+            north.wait(members=3)
+        north.predict(frame)
+
+    All methods raise `MurmurationError` with the command's message. Wrong options or data raise `ConfigError`.
+    """
+
+    def __init__(self, folder: Folder) -> None:
+        self.folder = Path(folder).expanduser().absolute()
+        self._daemon: subprocess.Popen[bytes] | None = None  # if this object has started it
+        peer_file_in(self.folder)
+
+    def __repr__(self) -> str:
+        return f"Device({str(self.folder)!r})"
+
+    @classmethod
+    def create(cls, folder: Folder, data: Data | None = None, *, test: Data | None = None, **options: Any) -> Self:
+        """Create a swarm with this device as its founder, as `murmuration swarm new -y` does.
+
+        `data` and `test` are paths or data frames. A data frame is saved in `folder`, without its index. `options` are
+        those of the command, such as `start_members=3` or `listen=[...]`. Other keywords are parameters of the task,
+        such as `target="disease"`.
+        """
+        path = Path(folder).expanduser().absolute()
+        with as_file(test, "test.csv") as test_file, saved_in(path, data) as data_file:
+            keywords = {"data": data_file, "test": test_file, **options}
+            run_command("swarm", "new", str(path), "-y", *options_for(new, keywords, reserved=("--run", "--template")))
+        return cls(path)
+
+    @classmethod
+    def join(cls, ticket: str, folder: Folder, data: Data | None = None, **options: Any) -> Self:
+        """Join a swarm, as `murmuration join -y --no-run` does.
+
+        `data` is as in `create`. `options` are those of the command, such as `column={"weight": "kg * 2.2"}`.
+        """
+        path = Path(folder).expanduser().absolute()
+        with saved_in(path, data) as data_file:
+            words = options_for(join, {"data": data_file, **options}, reserved=("--no-run",))
+            run_command("join", "-", str(path), "-y", "--no-run", *words, given=ticket)  # hidden from other users
+        return cls(path)
+
+    # The daemon ----------------------------------------------------------------------------------------------------
+
+    def start(self, script: str | Sequence[str] = ()) -> None:
+        """Start the daemon, and return when it answers. A swarm with a script needs one, such as "python train.py".
+
+        The daemon runs until `stop`, or until this Python process exits. Its log is in the folder `state`.
+        """
+        words = shlex.split(script) if isinstance(script, str) else list(map(str, script))
+        command = [*PROGRAM, "run", str(self.folder), "--background", *(["--", *words] if words else [])]
+        peer = self._peer
+        with tempfile.TemporaryFile() as output:
+            streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            # In its own session, so that an interrupted cell does not stop it.
+            daemon = subprocess.Popen(command, env=os.environ | ENCODING, start_new_session=True, **streams)  # noqa: S603  # our program
+            try:
+                while daemon.poll() is None and status_of_process(peer, daemon.pid) is None:
+                    time.sleep(POLL_S)
+            except BaseException:
+                daemon.terminate()
+                daemon.wait()
+                raise
+            if daemon.returncode is not None:
+                output.seek(0)
+                raise error_of(daemon.returncode, output.read().decode(errors="replace"))
+        self._daemon = daemon
+        atexit.register(self._end_own_daemon)
+
+    def stop(self) -> None:
+        """Stop the daemon, and return when it has saved. Nothing happens if none runs."""
+        with self._messages() as peer:
+            self._end_own_daemon()
+            if (pid := running_process(peer)) is not None:
+                stop_process(peer, pid)
+
+    @contextlib.contextmanager
+    def running(self, script: str | Sequence[str] = ()) -> Iterator[Self]:
+        """Run the daemon during a `with` block. `script` is as in `start`."""
+        self.start(script)
+        try:
+            yield self
+        finally:
+            self._end_own_daemon()
+
+    def _end_own_daemon(self) -> None:
+        atexit.unregister(self._end_own_daemon)
+        if self._daemon is not None:
+            if self._daemon.poll() is None:
+                stop_process(self._peer, self._daemon.pid)
+            self._daemon.wait()
+            self._daemon = None
+
+    # The swarm -----------------------------------------------------------------------------------------------------
+
+    def invite(self, uses: int = 1, **options: Any) -> str:
+        """Return a ticket for `uses` devices, which is secret. `options` are those of `murmuration invite`."""
+        words = options_for(swarm_commands.ticket, {"uses": uses, **options}, reserved=("--qr",))
+        return run_command("invite", str(self.folder), *words, is_shown=False).split()[-1]
+
+    def wait(self, members: int = 1, *, version: int = 1, timeout: float | None = None) -> VersionRow:
+        """Show a progress bar until a version is ready, and return it.
+
+        The version has at least `members` members, and at least the number `version`. Raises `TimeoutError` after
+        `timeout` seconds, and `MurmurationError` if this device stops or cannot train.
+        """
+        began = time.monotonic()
+        text = "The daemon does not answer."
+        with self._messages() as peer, progress_bar() as show:
+            while True:
+                if (status := _status_unless_busy(peer)) is not None:
+                    current = self._ready_version(status)
+                    if current is not None and current.members >= members and current.number >= version:
+                        show(1.0, f"Version {current.number} is ready. {current.figure}".strip())
+                        return current
+                    share, text = progress_of(status, members)
+                    show(share, text)
+                if timeout is not None and time.monotonic() - began >= timeout:
+                    raise TimeoutError(f"no such version after {timeout:g} s. {text}")
+                time.sleep(LOOK_S)
+
+    def _ready_version(self, status: Status) -> VersionRow | None:
+        """Return the version at which the swarm rests, if it does. Raises an error if waiting is useless."""
+        if status.version is None:
+            turn_on = "murmuration swarm set rounds.versions true"
+            raise ConfigError(f"this swarm makes no versions; a founder turns them on: `{turn_on}`")
+        if status.waiting_for.startswith(CORRECTION) or (status.state == "relay" and status.waiting_for):
+            raise ConfigError(f"this device waits for {status.waiting_for}")
+        if status.trainer.failures >= MAX_FAILURES:
+            raise TrainerError(f"{status.trainer.last_error}; see `{command_for('doctor', self.folder)}`")
+        return status.version.current if status.version.state == "ready" else None
+
+    def finish(self) -> None:
+        """End the training now, as a founder's `murmuration swarm finish` does. `wait` then returns the version."""
+        run_command("swarm", "finish", str(self.folder))
+
+    def rollback(self, version: int) -> None:
+        """Take all members back to a version, as a founder's `murmuration swarm rollback` does."""
+        run_command("swarm", "rollback", str(version), str(self.folder))
+
+    def set(self, key: str, value: Any) -> None:
+        """Change a setting of the running swarm, as a founder's `murmuration swarm set` does."""
+        run_command("swarm", "set", key, toml_value(value), str(self.folder))
+
+    def status(self) -> Status:
+        """Return the status of the running daemon. It has the fields of `murmuration status --json`."""
+        with self._messages() as peer:
+            return status_of(peer)
+
+    def peers(self) -> DataFrame:
+        """Return the members that the running daemon knows, with the fields of `murmuration peers --json`."""
+        with self._messages() as peer:
+            return frame_of(PEERS.send(peer).peers, PeerRow)
+
+    # Results, which need no daemon ---------------------------------------------------------------------------------
+
+    def history(self) -> DataFrame:
+        """Return the learning curve. `accuracy` is this device's metric, and `mean` is that of all members."""
+        with self._messages() as peer:
+            return frame_of(history_of(peer), Point, without=("day",))
+
+    def versions(self) -> DataFrame:
+        """Return the versions, oldest first."""
+        from peer.versions.ledger import version_rows
+
+        with self._messages() as peer:
+            return frame_of(version_rows(peer), VersionRow, without=("sites",))
+
+    def model(self, version: int | None = None) -> nn.Module:
+        """Return the model of a version, in evaluation mode on the CPU.
+
+        The default is the current version, or the newest model if there is none.
+        """
+        with self._model_source(version) as source:
+            stored = source.load_fitted()
+        _note_origin(stored)
+        return stored.model.cpu()
+
+    def predict(self, data: Data, version: int | None = None) -> DataFrame:
+        """Return the columns of `murmuration predict` for each row of `data`, with its index.
+
+        The result's `attrs["version"]` has the number of the version that was used.
+        """
+        with as_file(data, "data.csv") as path, self._model_source(version) as source:
+            from peer.train.stored.predictions import answers_to
+
+            stored = source.load_fitted().moved_to(source.peer.train.device)
+            each_class = source.gives_each_class
+            batches = answers_to(stored, str(path), source.batch_size, max_tokens=MAX_TOKENS, each_class=each_class)
+            answers = predictions_of(batches, stored.task.classes, data)
+        _note_origin(stored)
+        answers.attrs["version"] = stored.version and stored.version.number
+        return answers
+
+    def evaluate(self, data: Data | None = None, version: int | None = None) -> DataFrame:
+        """Measure the model on `data`. The default is one row each for the common test set and the held-out data."""
+        with as_file(data, "data.csv") as path, self._model_source(version) as source:
+            stored, results = model_commands.evaluated(source, path, self.folder)
+        _note_origin(stored)
+        return frame_of(results, EvaluationResult, without=("classes", "sums", "ranked", "histograms"))
+
+    def export(self, output: Folder, version: int | None = None, **options: Any) -> None:
+        """Write the model for other programs. `options` are those of `murmuration export`, such as `as_="onnx"`."""
+        keywords = {"output": os.fspath(output), "version": version, **options}
+        run_command("export", str(self.folder), *options_for(model_commands.export, keywords))
+
+    def report(self, output: Folder, version: int | None = None) -> None:
+        """Write the HTML report of a version, as `murmuration report` does."""
+        from peer.cli.swarm.versions import write_version_report
+
+        with self._messages():
+            write_version_report(self.folder, version, Path(output))
+
+    @property
+    def _peer(self) -> PeerFile:
+        return peer_file_in(self.folder)
+
+    @contextlib.contextmanager
+    def _messages(self) -> Iterator[PeerFile]:
+        """Yield the device's settings. Errors in the block name its folder, as they do on the command line."""
+        peer = self._peer
+        try:
+            yield peer
+        except MurmurationError as error:
+            error.args = (message_for(error, self.folder, peer),)
+            raise
+
+    @contextlib.contextmanager
+    def _model_source(self, version: int | None) -> Iterator[model_commands.ModelSource]:
+        with self._messages():
+            source = model_commands.device_in(self.folder, version=version)
+            with model_commands.running_user_code():
+                yield source
+
+
+def _note_origin(stored: StoredModel) -> None:
+    """Name the model on standard error, unless it is a version. Other sites may have another model."""
+    if stored.version is None:
+        model_commands.show_origin(stored)
+
+
+def _status_unless_busy(peer: PeerFile) -> Status | None:
+    """Return the status, or None if the daemon is too busy to answer in time. Raises `NoDaemonError`."""
+    try:
+        return status_of(peer)
+    except NoDaemonError:
+        raise
+    except NoAnswerError:
+        return None

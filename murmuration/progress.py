@@ -1,0 +1,60 @@
+"""The progress bar of `Device.wait`, for notebooks, terminals and logs."""
+
+from __future__ import annotations
+
+import contextlib
+import html
+import sys
+from collections.abc import Callable, Iterator
+
+from peer.cli.formatting import progress_display
+from peer.quoting import escape_unprintable
+from peer.status.device import Status, version_line
+from peer.status.versions import RESTING
+
+Show = Callable[[float | None, str], None]
+"""Shows the share that is done, 0..1 or None if it is unknown, and a text."""
+
+
+def progress_of(status: Status, members: int) -> tuple[float | None, str]:
+    """Return the way to a version with `members` members. The share falls back whenever the model improves."""
+    version = status.version
+    assert version is not None
+    if version.state == "ready" and version.current is not None:
+        current = version.current
+        return None, f"Version {current.number} has {current.members} of {members} members. Waiting for {RESTING}."
+    if status.waiting_for and status.waiting_for != RESTING:
+        return None, f"Waiting for {status.waiting_for}."
+    if status.state == "starting":
+        return None, "Starting."
+    text = f"Round {status.round:,}, members online: {status.num_members}. {version_line(status)}"
+    if status.total_rounds:
+        return min(1.0, status.round / status.total_rounds), text
+    return min(1.0, version.rounds_without_progress / version.patience) if version.patience else None, text
+
+
+@contextlib.contextmanager
+def progress_bar() -> Iterator[Show]:
+    """Yield the function that updates the bar. Without a notebook or a terminal, nothing is shown."""
+    ipython = sys.modules.get("IPython")
+    if ipython is not None and hasattr(ipython.get_ipython(), "kernel"):
+        yield _notebook_bar()
+        return
+    from rich.progress import BarColumn, TextColumn
+
+    columns = BarColumn(bar_width=20), TextColumn("{task.description}", markup=False)
+    with progress_display(*columns, is_shown=sys.stderr.isatty()) as progress:
+        task = progress.add_task("", total=1.0)
+        yield lambda share, text: progress.update(task, completed=share or 0.0, description=escape_unprintable(text))
+
+
+def _notebook_bar() -> Show:
+    """Use the browser's own element, which needs no widgets. Texts contain members' names, so they are escaped."""
+    handle = sys.modules["IPython"].display.display({"text/plain": ""}, raw=True, display_id=True)
+
+    def show(share: float | None, text: str) -> None:
+        value = "" if share is None else f' value="{share:.3f}"'
+        element = f'<progress max="1"{value}></progress> <span class="tex2jax_ignore">{html.escape(text)}</span>'
+        handle.update({"text/html": element, "text/plain": escape_unprintable(text)}, raw=True)
+
+    return show
