@@ -93,17 +93,17 @@ def page(folder: Path) -> None:
 
     founder, *others = HOSPITALS
     with contextlib.ExitStack() as daemons:
-        sets_up(founder, "swarm", "new")
+        sets_up(founder, "swarm", "new", "--start-members", str(len(HOSPITALS)))
         starts(founder)
         does("backup", founder, "backup")  # otherwise the page asks for one
-        waits_for(r'"round": ?[1-9]')
-        ticket = does("swarm", "ticket", founder, "--uses", "3").strip()
+        waits_for("members: 1 of")
+        ticket = does("invite", founder, "--uses", "3").strip()
         for name in others:
             sets_up(name, "join", "--no-run", ticket)
         for name in others:
             starts(name)
-        waits_for(rf'"common": ?{{[^}}]*"members": ?{len(HOSPITALS)}')
-        waits_for(r'"round": ?(2[5-9]|[3-9]\d)\d')  # the figures have settled
+        waits_for(r'"version": ?{"state": ?"ready"')
+        waits_for(r'"gain": ?{')
         with running_browser(folder / "profile") as browser:
             for scheme in SCHEMES:
                 browser.open(re.search(r"http://\S+", does("open", founder, "--no-open"))[0], width=1200, scheme=scheme)

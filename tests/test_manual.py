@@ -35,7 +35,13 @@ from tests.manual import ROOT, USER_PAGES, blocks, lines_of, spans, text_of
 from topology.registry import ComponentSpec
 
 GENERATED = ("pieces.md", "results.md", "scenario.md", "settings.md", "metrics.md")
-DETAILS = ("docs/task-details.md", "docs/gpus.md", "docs/device-details.md", "docs/network-details.md")
+DETAILS = (
+    "docs/python.md",
+    "docs/task-details.md",
+    "docs/gpus.md",
+    "docs/device-details.md",
+    "docs/network-details.md",
+)
 RELEASED_LINKS = (
     "../README.md#quick-start",
     "architecture.md#the-same-scenario-with-real-daemons",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from peer.status.device import Status
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 
 COMMAND = [sys.executable, "-m", "peer.cli.main"]
+TICKET = r"murmuration join (\S+) "  # in an invitation
 LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
 
 
@@ -69,6 +71,11 @@ class Devices:
             assert not is_hopeless, "\n".join(self.log(name)[-1500:] for name in self.processes)
             time.sleep(pause_s)
             pause_s = min(1.0, 1.2 * pause_s)
+
+    def printed(self, name: str, pattern: str) -> str:
+        """Wait until a running command prints `pattern`, and return its first group."""
+        self.until(lambda: re.search(pattern, self.log(name)))
+        return re.search(pattern, self.log(name))[1]
 
     def log(self, name: str) -> str:
         return (self.folder / f"{name}.log").read_text(errors="replace")

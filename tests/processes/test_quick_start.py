@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.devices import LISTEN
+from tests.processes.devices import LISTEN, TICKET
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
@@ -48,13 +48,10 @@ def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices
     for words in quick_start():
         match words:
             case ["swarm", "new", name, *_]:
-                made = devices.does(*words, *LISTEN)
-                assert made.returncode == 0, made.stderr
-            case ["run", name]:
-                devices.starts(name, *words)
-                devices.until(lambda name=name: (one := devices.status(name)) and one.round >= 2)
+                devices.starts(name, *words, *LISTEN)
+                ticket = devices.printed(name, TICKET)
             case ["join", "TICKET", name, *others]:
-                devices.starts(name, "join", printed["swarm"].strip(), name, *others, *LISTEN)
+                devices.starts(name, "join", ticket, name, *others, *LISTEN)
             case [command, *_]:
                 if command == "status":
                     finish(devices)
@@ -62,6 +59,8 @@ def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices
                 assert done.returncode == 0, done.stderr
                 printed[command] = done.stdout
 
+    assert "Version 1 is ready" in printed["status"]
+    assert (devices.folder / "report.html").exists()
     assert (devices.folder / "heart-model" / "README.md").exists()
     assert re.search(r"Together \d+ %, alone \d+ %, on \d+ rows .* Alone is ", printed["status"].splitlines()[-1])
     right = [line.rsplit(",", 1)[1] for line in (ROOT / "examples/heart/test.csv").read_text().splitlines()[1:]]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import runpy
 import sys
 
@@ -11,7 +10,7 @@ import pytest
 import safetensors.numpy
 
 from tests.manual import ROOT
-from tests.processes.devices import LISTEN, Devices
+from tests.processes.devices import LISTEN, TICKET, Devices
 
 pytestmark = pytest.mark.processes
 
@@ -36,14 +35,9 @@ def central_fedavg() -> np.ndarray:
     return np.concatenate([array.ravel() for array in arrays])
 
 
-def printed(devices: Devices, name: str, pattern: str) -> str:
-    devices.until(lambda: re.search(pattern, devices.log(name)))
-    return re.search(pattern, devices.log(name))[1]
-
-
 def check_result(devices: Devices, expected: np.ndarray) -> None:
     for name in SITES:
-        found = printed(devices, name, r"coefficients ([-\d.e ]+)").split()
+        found = devices.printed(name, r"coefficients ([-\d.e ]+)").split()
         np.testing.assert_allclose(list(map(float, found)), expected, atol=1e-5)
     devices.until(lambda: devices.status("zurich").version.state == "ready")
     for name in SITES:
@@ -93,7 +87,7 @@ def test_each_site_needs_one_command(devices: Devices) -> None:
         devices.starts(name, *words, name, "-y", *LISTEN, "--", sys.executable, str(CLIENT), str(SITES[name]))
 
     starts("cleveland", "swarm", "new", "--run", "--start-members", "3")
-    ticket = printed(devices, "cleveland", r"murmuration join (\S+) ")
+    ticket = devices.printed("cleveland", TICKET)
     starts("budapest", "join", ticket)
     waits_for_the_third(devices)
     starts("zurich", "join", ticket)

@@ -19,6 +19,8 @@ from pathlib import Path
 
 import pytest
 
+from peer.config.reading import read_swarm_file
+from peer.status.device import Status
 from tests.manual import ROOT, USER_PAGES, Line, blocks, lines_of
 from tests.processes.devices import COMMAND, LISTEN, Devices
 from tests.third_party.test_package import installed_in
@@ -67,6 +69,12 @@ class Reader:
     def _murmuration(self, words: list[str], *, is_rejected: bool) -> None:
         here = self.devices.folder
         match words:
+            case ["swarm", "new", name, *_] if "--run" in words:  # in its steps, to shorten the swarm between them
+                end = words.index("--") if "--" in words else len(words)
+                task = ["--task", "script"] * (end < len(words))
+                self._murmuration([*(word for word in words[:end] if word != "--run"), *task], is_rejected=False)
+                self._murmuration(["run", name, *words[end:]], is_rejected=False)
+                self._murmuration(["invite", name, "--uses", "0"], is_rejected=False)
             case ["swarm", "new", name, *_]:
                 self._does(*_on_loopback(words))
                 settings = here / name / "swarm.toml"
@@ -90,7 +98,10 @@ class Reader:
                 daemon = self.devices.processes.pop(name)
                 self._does(*words)
                 assert daemon.wait(OTHERS_GUARD_S) == 0
-            case ["swarm", "ticket", *_]:
+            case ["report", name] if name in self.devices.processes:
+                self.devices.until(lambda: self.devices.status(name).version.state == "ready")
+                self._does(*words)
+            case ["invite", *_]:
                 self.printed["TICKET"] = self._does(*words).strip()
             case ["id", _]:
                 self.printed["PEER"] = re.search(r"12D3\w+", self._does(*words))[0]
@@ -117,7 +128,16 @@ class Reader:
         """Start a device. Wait for a founder's first round, or until a later member has the final model."""
         self.devices.starts(name, *words)
         rounds = 1 if words[0] == "run" else 0 if "--no-train" in words else ROUNDS
-        self.devices.until(lambda: (status := self.devices.status(name)) and (status.round or 0) >= rounds)
+
+        def has_begun() -> bool:
+            status = self.devices.status(name)
+            return status is not None and (status.round >= rounds or self._awaits_more(name, status))
+
+        self.devices.until(has_begun)
+
+    def _awaits_more(self, name: str, status: Status) -> bool:
+        """Return whether the swarm starts only after a later command."""
+        return status.num_members < read_swarm_file(self.devices.folder / name / "swarm.toml").rounds.start_members
 
     def _watches(self, words: list[str]) -> None:
         """Start a command that runs until Ctrl-C, and end it after its first output."""

@@ -4,7 +4,7 @@ import pytest
 
 from peer.config.template import change_setting
 from tests.processes import test_quick_start as quick_start
-from tests.processes.devices import LISTEN
+from tests.processes.devices import LISTEN, TICKET
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -14,8 +14,8 @@ HOSPITAL = quick_start.ROOT / "examples" / "heart" / "test.csv"
 
 
 def shorten(folder):
-    """Let the swarm wait for all four devices, and end after a few rounds."""
-    for key, value in {"total": ROUNDS, "start_members": 4, "interval_s": 0.0}.items():
+    """Let the swarm end after a few rounds."""
+    for key, value in {"total": ROUNDS, "interval_s": 0.0}.items():
         change_setting(folder / "swarm.toml", "rounds", key, value)
 
 
@@ -24,7 +24,9 @@ def finish_with_a_restart(devices):
     devices.processes["zurich"].terminate()
     devices.processes["zurich"].wait()
     devices.starts("zurich", "run", "zurich")
-    devices.until(lambda: all((one := devices.status(name)) and one.state == "done" for name in quick_start.NAMES))
+    devices.until(
+        lambda: all((one := devices.status(name)) and one.version.state == "ready" for name in quick_start.NAMES)
+    )
 
 
 @pytest.mark.parametrize("kind", ["cuda", "mps"])
@@ -34,16 +36,17 @@ def test_the_quick_start(kind, add_gpu, devices):
     printed = {}
     for words in quick_start.quick_start():
         match words:
-            case ["run", name]:
+            case ["swarm", "new", name, *_]:
+                assert not devices.does(*(word for word in words if word != "--run"), *LISTEN).returncode
                 shorten(devices.folder / name)
-                devices.starts(name, *words)
-                devices.until(lambda name=name: devices.status(name))
+                devices.starts(name, "run", name, "--invites", "3")
+                ticket = devices.printed(name, TICKET)
             case ["join", "TICKET", name, *others]:
-                devices.starts(name, "join", printed["swarm"].strip(), name, *others, *LISTEN)
-            case [command, *others]:
+                devices.starts(name, "join", ticket, name, *others, *LISTEN)
+            case [command, *_]:
                 if command == "status":
                     finish_with_a_restart(devices)
-                done = devices.does(*words, *(LISTEN if others[0] == "new" else ()))
+                done = devices.does(*words)
                 assert done.returncode == 0, done.stderr
                 printed[command] = done.stdout
     trainers = [devices.status(name).trainer for name in quick_start.NAMES]
