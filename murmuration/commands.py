@@ -21,7 +21,7 @@ from peer.errors import ConfigError, MurmurationError
 
 ERROR = "murmuration: "  # begins the last lines of a command that fails
 ENCODING = {"PYTHONIOENCODING": "utf-8"}
-NEXT_STEPS = "Next:"  # the rest of the output names commands for a terminal
+NEXT_STEPS = ("Next:", "  murmuration run ", "  murmuration swarm ticket ")  # lines that only a terminal needs
 
 
 def run_command(*words: str, given: str = "", is_shown: bool = True) -> str:
@@ -36,8 +36,8 @@ def run_command(*words: str, given: str = "", is_shown: bool = True) -> str:
                 process.stdin.write(given)
             for line in process.stdout:
                 lines.append(line)
-                is_shown = is_shown and not line.startswith((ERROR, NEXT_STEPS))
-                if is_shown and line.strip():
+                is_shown = is_shown and not line.startswith(ERROR)
+                if is_shown and line.strip() and not line.startswith(NEXT_STEPS):
                     sys.stdout.write(line)
         except BaseException:
             process.terminate()  # an interrupted cell must not wait for the command

@@ -29,7 +29,7 @@ from peer.control.calls import PEERS
 from peer.control.client import NoAnswerError, NoDaemonError
 from peer.errors import ConfigError, MurmurationError, TrainerError
 from peer.results.metrics import EvaluationResult
-from peer.status.device import CORRECTION, Status
+from peer.status.device import CORRECTION, Status, resting_version
 from peer.status.history import Point
 from peer.status.members import PeerRow
 from peer.status.versions import VersionRow
@@ -181,7 +181,7 @@ class Device:
             raise ConfigError(f"this device waits for {status.waiting_for}")
         if status.trainer.failures >= MAX_FAILURES:
             raise TrainerError(f"{status.trainer.last_error}; see `{command_for('doctor', self.folder)}`")
-        return status.version.current if status.version.state == "ready" else None
+        return resting_version(status)
 
     def finish(self) -> None:
         """End the training now, as a founder's `murmuration swarm finish` does. `wait` then returns the version."""

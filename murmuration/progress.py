@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 from peer.cli.formatting import progress_display
 from peer.quoting import escape_unprintable
-from peer.status.device import Status, version_line
+from peer.status.device import Status, resting_version, version_line
 from peer.status.versions import RESTING
 
 Show = Callable[[float | None, str], None]
@@ -20,9 +20,11 @@ def progress_of(status: Status, members: int) -> tuple[float | None, str]:
     """Return the way to a version with `members` members. The share falls back whenever the model improves."""
     version = status.version
     assert version is not None
-    if version.state == "ready" and version.current is not None:
-        current = version.current
-        return None, f"Version {current.number} has {current.members} of {members} members. Waiting for {RESTING}."
+    if (current := resting_version(status)) is not None:
+        few = (
+            f" has only {current.members} of {members} members" if current.members < members else " is the current one"
+        )
+        return None, f"Version {current.number}{few}. Waiting for {RESTING}."
     if status.waiting_for and status.waiting_for != RESTING:
         return None, f"Waiting for {status.waiting_for}."
     if status.state == "starting":

@@ -15,7 +15,7 @@ import msgspec
 from peer.core.routing.reachability import ReachStatus
 from peer.results.histograms import RankingMetrics
 from peer.results.metrics import ACCURACY, format_metric, interval_suffix
-from peer.status.versions import VersionStatus
+from peer.status.versions import VersionRow, VersionStatus
 
 SCHEMA = 1
 
@@ -227,6 +227,11 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     notices: tuple[Notice, ...] = ()  # the oldest first
     version: VersionStatus | None = None  # of the model; None: the swarm has no versions
     http: str = ""  # where the loopback HTTP listens, "" when it is off
+
+
+def resting_version(status: Status) -> VersionRow | None:
+    """Return the current version if it is on this device and the swarm has nothing new to learn."""
+    return status.version.current if status.version is not None and status.version.state == "ready" else None
 
 
 def version_line(status: Status) -> str:

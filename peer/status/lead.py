@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from peer.results.metrics import ACCURACY, format_metric, interval_suffix
-from peer.status.device import Status, describe_common_metric, version_line
+from peer.status.device import Status, describe_common_metric, resting_version, version_line
 from peer.status.history import finite
 from peer.status.versions import HASH_DIGITS
 
@@ -23,12 +23,10 @@ class PageLead(msgspec.Struct, frozen=True, kw_only=True):
 
 def lead_of(status: Status, title: str, activity: str) -> PageLead:
     """Return the page's first lines. `title` and `activity` describe this device."""
-    version = status.version
-    if version is None or version.state != "ready" or version.current is None:
+    if (current := resting_version(status)) is None:
         figure, basis = _swarm_figure(status)
         line = version_line(status).replace("`", "")
         return PageLead(title=title, figure=figure, basis=basis, version=line, activity=activity)
-    current = version.current
     members = f"{current.members} member{'s' * (current.members != 1)}"
     rollback = " A founder has returned to it." if current.is_rollback else ""
     return PageLead(

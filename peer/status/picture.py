@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from peer.status.device import Status
+from peer.status.device import Status, resting_version
 from peer.status.members import PeerRow
 
 MAX_LINKS_SHOWN = 2000
@@ -48,8 +48,8 @@ def shares_of(status: Status, members: Sequence[PeerRow], graph: SwarmGraph) -> 
 
     A device can measure the shares only if all members are its neighbours.
     """
-    if (version := status.version) is not None and version.state == "ready" and version.current is not None:
-        return {site.peer: site.share for site in version.current.sites}, f"shares in version {version.current.number}"
+    if (version := resting_version(status)) is not None:
+        return {site.peer: site.share for site in version.sites}, f"shares in version {version.number}"
     training = [row for row in members if row.trains and row.state not in ("lost", "left")]
     measured = {row.peer: row.weight_got for row in training if row.weight_got is not None}
     if measured and len(measured) == len(training):

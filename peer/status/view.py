@@ -9,7 +9,7 @@ import msgspec
 import structlog
 
 from peer.results.metrics import ACCURACY, format_metric
-from peer.status.device import PAUSED, Finding, GainStatus, State, Status, describe_common_metric
+from peer.status.device import PAUSED, Finding, GainStatus, State, Status, describe_common_metric, resting_version
 from peer.status.history import Point, finite
 from peer.status.lead import PageLead, capitalised, lead_of
 from peer.status.members import PeerRow
@@ -83,6 +83,7 @@ def view_of(
     ranked = status.common.ranked if status.common is not None and has_all else status.ranked
     if shown and status.state != "relay":
         shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy)
+    shown = _as_in_version(shown, status)
     is_paused = status.waiting_for.startswith(PAUSED)
     title = "Paused" if is_paused else HEADLINES[status.state]
     shares, shares_basis = shares_of(status, members, graph)
@@ -129,6 +130,15 @@ def _fresh(row: PeerRow, known: Mapping[str, int], status: Status) -> PeerRow:
         accuracy = None if status.has_common_test else row.accuracy
         row = msgspec.structs.replace(row, round=None, accuracy=accuracy, loss=None)
     return msgspec.structs.replace(row, round=newest) if row.peer in known else row
+
+
+def _as_in_version(rows: list[PeerRow], status: Status) -> list[PeerRow]:
+    """While the swarm rests, give the members of its version that model's round and figures."""
+    version = resting_version(status)
+    if version is None:
+        return rows
+    sites = {site.peer: {"round": version.round, "accuracy": site.value} for site in version.sites if site.is_present}
+    return [msgspec.structs.replace(row, **sites.get(row.peer, {})) for row in rows]
 
 
 def _doing(status: Status) -> str:

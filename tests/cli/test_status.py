@@ -30,7 +30,7 @@ from peer.status.device import (
     Status,
     TrainerStatus,
 )
-from peer.status.members import PeerRow
+from peer.status.members import PeerList, PeerRow
 from peer.status.view import View, view_of
 from peer.version import AGENT
 from tests.control.a_status import PEER, a_status
@@ -357,3 +357,17 @@ def test_how_it_is_reached_is_shown() -> None:
     public = shown(a_status(reach=ReachStatus(verdict="public", is_likely=True, is_relay=True, num_reserved_here=3)))
     assert "public, likely" in public
     assert "3 peers, 0 circuits" in public
+
+
+@pytest.mark.parametrize("accuracy", [None, 0.75])
+def test_a_terminal_shows_no_empty_column_of_figures(
+    device: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, accuracy: float | None
+) -> None:
+    rows = PeerList(peers=(PeerRow(peer=PEER, state="here", since_s=0.0, round=77, accuracy=accuracy, loss=0.5),))
+    monkeypatch.setattr("peer.control.client.http_get", lambda _socket, _path: msgspec.json.encode(rows))
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "200")
+    assert exit_code_of(["peers", str(device)]) == 0
+    out = Text.from_ansi(capsys.readouterr().out).plain
+    assert ("accuracy" in out) == (accuracy is not None)
+    assert re.search(r"77 +75\.0 % +0\.5" if accuracy else r"77 +0\.5", out)

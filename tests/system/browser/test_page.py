@@ -14,7 +14,9 @@ from peer.control.handlers import page_actions
 from peer.control.page import Page
 from peer.errors import StoreError
 from peer.learning.pauses import TrainingPauses
+from peer.status.versions import SiteRow, VersionRow, VersionStatus
 from peer.store.pause import Pause, PauseFile
+from tests.control.a_status import PEER
 from tests.page.a_view import GAIN, MARKUP, a_swarm, a_view, history
 from tests.page.browser import PROGRAM, Browser, running_browser
 from tests.waiting import until
@@ -133,6 +135,28 @@ async def test_it_leads_with_the_swarm_and_draws_it(
 
     for width, scheme in ((390, "light"), (390, "dark"), (1280, "light"), (1280, "dark")):
         await trio.to_thread.run_sync(look, (await page.open()).url, width, scheme)
+
+
+async def test_it_leads_with_a_version_that_is_ready(nursery: trio.Nursery, browser: Browser) -> None:
+    sites = (SiteRow(peer=PEER, name="", rows=100, share=0.37, value=0.61),)
+    row = VersionRow(
+        number=2, hash="ab" * 32, cid="", round=9, made_s=0, reason="finish", members=4, sites=sites,
+        metric="accuracy", value=0.833, rows=54,
+    )  # fmt: skip
+    states = [VersionStatus(state="waiting", missing=(MARKUP,)), VersionStatus(state="ready", current=row)]
+    page = Page(lambda: a_swarm(4, version=states[0]), history)
+    await nursery.start(page.run)
+
+    def look(url: str) -> None:
+        browser.open(url, width=390, scheme="light")
+        browser.wait_for(f"{TEXT}.includes('waiting for a majority')")
+        assert browser.evaluate("document.querySelectorAll('img').length") == 0
+        del states[0]
+        browser.evaluate("look(), 0")
+        browser.wait_for("document.querySelector('h1').innerText === 'Version 2 is ready at 83.3 %'")
+        assert browser.evaluate("document.querySelector('#members .here').innerText").endswith("37 %\t61.0 %")
+
+    await trio.to_thread.run_sync(look, (await page.open()).url)
 
 
 async def test_it_invites_pauses_and_downloads(tmp_path: Path, nursery: trio.Nursery, browser: Browser) -> None:

@@ -161,7 +161,9 @@ def test_a_founder_ends_the_loops_of_scripts(devices: Devices, monkeypatch: pyte
     start("north")
     does(devices, "join", ticket_of(devices, "north"), "south", "--no-run", "-y", *LISTEN)
     start("south")
-    devices.until(lambda: all((status := devices.status(name)) and (status.accuracy_mixed or 0) > 0.9 for name in names))
+    devices.until(
+        lambda: all((status := devices.status(name)) and (status.accuracy_mixed or 0) > 0.9 for name in names)
+    )
     assert "Version 1 is ready: 2 members" in does(devices, "swarm", "finish", "north")
     version = agreed(devices, names, lambda row: row.number == 1)
     assert version.value > 0.8
