@@ -23,7 +23,12 @@ from peer.imports import long_lived_objects
 @click.command()
 @click.argument("runs", nargs=-1, required=True, metavar="RUN...", type=click.Path(path_type=Path))
 @click.option(
-    "--out", default="report.html", show_default=True, type=click.Path(path_type=Path, dir_okay=False), help="The page."
+    "-o",
+    "--out",
+    default="report.html",
+    show_default=True,
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="The page.",
 )
 @click.option(
     "--png", "png_folder", type=click.Path(path_type=Path, file_okay=False), help="Folder for the plots as PNG files."

@@ -90,7 +90,18 @@ class VersionPage:
         if (epsilon := self._epsilon()) is not None:
             entries.append((f"{epsilon:.3g}", "ε, the largest of all sites"))
         made = f"The members agreed on it on {_time(row.made_s)}, because {REASONS[self._version.reason]}."
-        return f'<p class="conclusion">{conclusion}</p>{_paragraph(made, self._left_out())}{tiles(entries)}'
+        notes = _paragraph(made, self._lineage(), self._left_out())
+        return f'<p class="conclusion">{conclusion}</p>{notes}{tiles(entries)}'
+
+    def _lineage(self) -> str:
+        """Name the version that training has continued from, and the current one if that is another."""
+        log = self._saved.log
+        sentences = []
+        if (parent := log.parents[self._version.number]) is not None:
+            sentences.append(f"Its training continued from version {parent}.")
+        if self._saved.current is not None and not self._row.is_current:
+            sentences.append(f"The swarm's current version is {self._saved.current.number}.")
+        return " ".join(sentences)
 
     def _tested_on(self, overall: SetFigures) -> str:
         if not self._row.is_held_out:

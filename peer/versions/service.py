@@ -77,7 +77,7 @@ class VersionService:
         if not swarm.rounds.versions:
             await learning.run()
             return
-        self._training = VersionedTraining(self._parts, learning, swarm, lambda: self._voter.is_behind, self._rng)
+        self._training = VersionedTraining(self._parts, learning, swarm, self._rng)
         try:
             await self._training.run()
         finally:

@@ -65,16 +65,9 @@ def patience_of(swarm: SwarmFile) -> int:
 
 
 class VersionedTraining:
-    """The loop `learning` with the settings `swarm`. `is_behind()` is true while entries of the log are missing."""
+    """The loop `learning` with the settings `swarm`."""
 
-    def __init__(
-        self,
-        parts: MemberParts,
-        learning: LearningLoop,
-        swarm: SwarmFile,
-        is_behind: Callable[[], bool],
-        rng: UniformSource,
-    ) -> None:
+    def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, rng: UniformSource) -> None:
         self.best = BestModel(learning, swarm, parts.files)
         self.merge = VersionMerge(parts, learning, swarm, self.best)
         self._secret = parts.identity.secret_for("data stamp")
@@ -82,7 +75,6 @@ class VersionedTraining:
         self._files = parts.files
         self._learning = learning
         self._swarm = swarm
-        self._is_behind = is_behind
         self._rng = rng
         self._is_training = False
         self._data_since_round = 0  # the round in which the present data was loaded
@@ -120,9 +112,7 @@ class VersionedTraining:
         opened = await self._learning.supervisor.open()
         self._note_round(opened.round)
         nursery.start_soon(repeat, self._take_part, self._board.changed, self._rng)
-        with trio.move_on_after(CATCH_UP_S):
-            while self._is_behind() or not self._is_site_published():
-                await self._board.changed()
+        await self._catch_up()
         async with trio.open_nursery() as resting:
             resting.start_soon(repeat, self._restore, self._board.changed, self._rng)
             ends_script = self._swarm.task.name == SCRIPT_TASK
@@ -132,9 +122,15 @@ class VersionedTraining:
                     ends_script = False
                     resting.start_soon(self._learning.supervisor.end_script)
                 await self._board.changed()
+                await self._catch_up()  # news may arrive before a missed rollback, and the old model must not spread
             resting.cancel_scope.cancel()
         self._learning.progress.state = "starting"
         self._learning.progress.waiting_for = ""
+
+    async def _catch_up(self) -> None:
+        with trio.move_on_after(CATCH_UP_S):
+            while self._board.survey().is_behind or not self._is_site_published():
+                await self._board.changed()
 
     def _show_waiting(self, missing: Version | None) -> None:
         supervisor = self._learning.supervisor

@@ -45,7 +45,6 @@ class LogVoter:
         self, board: PostBoard, files: VersionFiles, next_version: Callable[[Survey], LogEntry | None]
     ) -> None:
         self.planner = VersionPlanner(trio.current_time())
-        self.is_behind = False  # it is fetching entries
         self.conflicts: Sequence[PeerId] = ()  # members whose log contradicts the local one
         self._board = board
         self._files = files
@@ -56,8 +55,7 @@ class LogVoter:
         """Do the next step, and return whether there was one. Raises `NetError`, `StateError` or `StoreError`."""
         survey = self._board.survey()
         step = self._next_step(survey)
-        self.is_behind = isinstance(step, LearnEntries)
-        if not self.is_behind:
+        if not isinstance(step, LearnEntries):
             self.conflicts = survey.poll.dissenters
         match step:
             case LearnEntries():

@@ -13,14 +13,19 @@ import msgspec
 import peer.core
 
 
-def tagged_structs():
+def messages():
+    """Yield the name and the fields of each tagged struct, and of each one that members share about versions."""
     for found in pkgutil.walk_packages(peer.core.__path__, "peer.core."):
         for thing in vars(importlib.import_module(found.name)).values():
             is_struct = isinstance(thing, type) and issubclass(thing, msgspec.Struct)
-            if is_struct and thing.__module__ == found.name and thing.__struct_config__.tag is not None:
-                yield thing
+            if not is_struct or thing.__module__ != found.name:
+                continue
+            if tag := thing.__struct_config__.tag:
+                yield tag, *thing.__struct_encode_fields__
+            elif found.name.startswith("peer.core.versions."):
+                yield f"version/{thing.__name__}", *thing.__struct_encode_fields__
 
 
 def test_tags_and_fields_are_those_that_other_versions_expect():
-    today = [" ".join([kind.__struct_config__.tag, *kind.__struct_encode_fields__]) for kind in tagged_structs()]
+    today = [" ".join(message) for message in messages()]
     assert sorted(today) == sorted(Path(__file__).with_name("wire_tags.txt").read_text().splitlines())

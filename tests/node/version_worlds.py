@@ -28,7 +28,6 @@ import trio
 from msgspec.structs import replace
 
 from peer.admission.register import JOINED
-from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MembershipSettings, swarm_id
 from peer.errors import MurmurationError
 from peer.identity import Identity, peer_id_of, public_key_of, verify
@@ -183,7 +182,9 @@ async def _happen(fault: Fault, devices: list[VersionedDevice], network: MemoryN
                 else:
                     await founder.versions.roll_back(1 + fault.number % max(1, len(founder.known)))
         case "new data":
-            device.plan.data[device.index] = DataSettings(how="iid", of=9 + fault.number, index=device.index)
+            data = device.plan.data[device.index]
+            other = {"path": data.path.with_name("budapest.csv")} if data.path else {"of": 9 + fault.number}
+            device.plan.data[device.index] = replace(data, **other)
             device.kill(0.0)
         case "split":
             pairs = [(one.name, other.name) for one in devices[: fault.device] for other in devices[fault.device :]]

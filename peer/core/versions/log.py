@@ -105,6 +105,7 @@ class VersionLog:
         self.head = b""  # the digest of the newest entry
         self.voters: tuple[PeerId, ...] = (founder,)
         self.versions: dict[int, Version] = {}
+        self.parents: dict[int, int | None] = {}  # the version that was current before each one
         self.rollbacks: set[RollbackOrder] = set()
         self.epoch = 0  # the number of versions and rollbacks
         self.current: Version | None = None
@@ -140,6 +141,7 @@ class VersionLog:
             self._evaluations.setdefault(evaluation.model, {}).setdefault(evaluation.peer, evaluation)
         if entry.version is not None:
             self.versions[entry.version.number] = entry.version
+            self.parents[entry.version.number] = self.current.number if self.current else None
             self.current = entry.version
             self.ends_training = entry.version.reason != "last round"  # slow members still finish their rounds
         elif entry.rollback is not None:

@@ -129,6 +129,11 @@ class Survey:
         leaders = sorted(voters & self.training.keys()) or sorted(voters & self.online)
         return Poll(Vote(len(self.log), self.log.head), voters, votes, self.online, leaders)
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether an online member has entries that the local log lacks."""
+        return any(vote.length > len(self.log) for peer, vote in self.poll.votes.items() if peer in self.online)
+
     @cached_property
     def rollbacks(self) -> list[RollbackOrder]:
         """The rollbacks that are not in the log yet, oldest first. They apply at once, even without a majority."""

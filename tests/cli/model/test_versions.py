@@ -127,6 +127,7 @@ def test_commands_use_the_current_version_unless_another_model_is_named(says: Sa
     change_ledger(rolled_back_to=1)
     assert exported(says) == first
     assert "after a rollback" in says("models", "north")
+    assert mentions(report(says, "--version", "2"), "continued from version 1 … current version is 1")
     change_ledger(is_off=True)
     assert exported(says) == newest
 
