@@ -70,12 +70,17 @@ class GaussianMechanism(NamedTuple):
         return steps.digest()
 
 
+def uniform(seed: bytes, count: int) -> NDArray[np.float64]:
+    """Return `count` numbers in (0, 1], unpredictable without `seed`: SHAKE-256."""
+    bits = np.frombuffer(hashlib.shake_256(seed).digest(8 * count), dtype="<u8")
+    return ((bits >> np.uint64(11)) + np.uint64(1)).astype(np.float64) * 2.0**-53
+
+
 def normal(seed: bytes, count: int) -> NDArray[np.float64]:
-    """Return `count` numbers from N(0, 1), unpredictable without `seed`: SHAKE-256, then the Box-Muller transform."""
+    """Return `count` numbers from N(0, 1), unpredictable without `seed`: the Box-Muller transform of `uniform`."""
     half = (count + 1) // 2
-    bits = np.frombuffer(hashlib.shake_256(seed).digest(16 * half), dtype="<u8")
-    uniform = ((bits >> np.uint64(11)) + np.uint64(1)) * 2.0**-53  # in (0, 1]
-    radius, angle = np.sqrt(-2.0 * np.log(uniform[:half])), 2.0 * np.pi * uniform[half:]
+    drawn = uniform(seed, 2 * half)
+    radius, angle = np.sqrt(-2.0 * np.log(drawn[:half])), 2.0 * np.pi * drawn[half:]
     return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]
 
 

@@ -31,6 +31,7 @@ _TRAINING = {
     "trainer_silent": "A step of training takes unusually long. The device keeps waiting for it.",
     "stop_waits_for_the_trainer": "The device stops when the model is saved.",
     "stopped_unsaved": "The device stopped before the model was saved. The next start repeats the latest rounds.",
+    "privacy_ledger_missing": "The privacy budget counts as spent, as after a restore. The device only mixes.",
     "training_diverged": "Training gave invalid numbers, so this round was undone. If this happens again, "
     "lower the learning rate (method.step.lr).",
     "round": "A round is done.",

@@ -41,7 +41,7 @@ from peer.train.local_task import LocalTask
 from peer.train.task import tasks
 from peer.train.team.task_files import task_files
 from topology.disruption import registry as targets
-from topology.errors import TopologyError
+from topology.errors import BadParameterError, TopologyError
 from topology.families import registry as families
 from topology.families.base import Family, SpatialFamily, scatter
 from topology.graph import Graph
@@ -105,6 +105,7 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
     yield "method.algorithm", lambda: check_channels(scenario.protocol, method.algorithm)
     yield "method.algorithm", lambda: check_algorithm(method, scenario.task)
     yield "protocol", lambda: check_overlap(scenario.task, scenario.protocol, method, scenario.privacy)
+    yield "privacy.epsilon", lambda: _check_no_epsilon(scenario)
     yield "privacy", lambda: check_privacy(scenario.privacy, scenario.task, scenario.protocol, method)
     yield "", lambda: _check_protocol(scenario)
     for key in ("latency_s", "jitter_s", "up_bytes_s", "down_bytes_s"):
@@ -294,3 +295,8 @@ def _check_graph(scenario: Scenario, first: _FirstSeed) -> None:
     if needs_graph and mixers.is_builtin(scenario.method.mixer.name):
         most = max(graph.degree(name) for name in graph.nodes)
         mixers.build(scenario.method.mixer.name, scenario.method.mixer.params).require(most + 1)
+
+
+def _check_no_epsilon(scenario: Scenario) -> None:
+    if scenario.privacy.epsilon:
+        raise BadParameterError("only real devices protect single records; a simulation takes privacy.noise")

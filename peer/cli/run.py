@@ -89,7 +89,7 @@ def _run_device(
     script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool
 ) -> None:
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
-    from peer.config.components import check_script
+    from peer.config.components import check_script, check_site_privacy
     from peer.config.reading import read_swarm_file
     from peer.identity import Identity
     from peer.planning.checks import check_attacker, check_components
@@ -100,6 +100,7 @@ def _run_device(
     if peer.train.enabled and not script:
         need("torch")
     check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
+    check_site_privacy(peer, swarm)
     check_attacker(peer.attack, folder / PEER_FILE)
     peer = with_consent(peer, swarm, folder, trust)
     check_local_data(peer, swarm, folder / PEER_FILE)

@@ -242,6 +242,8 @@ def _data(data: DataStatus | None) -> str:
     if data is None:
         return ""
     samples = f"{data.samples:,} training sample{'s' * (data.samples != 1)}"
+    if data.is_noisy:
+        samples = f"about {data.samples:,} records or persons, counted with noise" if data.samples else "not counted"
     if data.is_stream:
         samples = f"a stream, {samples} a round"
     held_out = f" and {data.held_out:,} held out" if data.held_out else ""
@@ -433,6 +435,9 @@ def _saved(status: Status) -> str:
 def _privacy(privacy: PrivacyStatus | None) -> str:
     if privacy is None:
         return ""
+    if privacy.budget is not None:
+        spent = f"eps {privacy.epsilon:.3g} of {privacy.budget:g} for each {privacy.unit}, at delta {privacy.delta:g}"
+        return spent + ("; the budget is spent, so this device only mixes" if privacy.is_spent else "")
     return f"eps {privacy.epsilon:.3g} at delta {privacy.delta:g} after {privacy.rounds} rounds"
 
 

@@ -25,7 +25,7 @@ from aggregation.wrappers import Hat
 from aggregation.wrappers import registry as wrappers
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import is_secret
-from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
+from peer.config.swarm_file import MIN_EPSILON, MethodSettings, PrivacySettings, SwarmFile
 from peer.errors import ConfigError
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec, Registry
@@ -37,6 +37,9 @@ _Component = TypeVar("_Component")
 
 SCRIPT_TASK = "script"
 COUNT_FILE = "privacy"  # in the folder of snapshots; counts the rounds that have spent privacy
+
+BATCHED_TASKS = ("images", "table", "text")
+"""Built-in tasks that work with `privacy.epsilon`. Their losses keep the records of a batch apart."""
 
 SEND_NO_MODELS = ("decoupled-momentum", "dgc", "distributed-lion", "frl", "one-bit-adam", "one-byte-zo", "prototypes")
 """Algorithms that send updates, masks or embeddings of a common model, but not the model."""
@@ -222,12 +225,55 @@ def check_privacy(
     """Raise `BadParameterError` if a device would send something that the noise does not protect."""
     if privacy.is_on:
         check_conflicts("privacy", ComponentChoice(method, protocol.name, task.name))
+        if privacy.epsilon and (reason := _why_no_epsilon(privacy, task, protocol, method)):
+            raise BadParameterError(f"with epsilon, {reason}")
         given = {name for name, value in task.params.items() if value}
         if task.name == "table" and given & {"numbers", "dates"} and not given & {"scales", "start"}:
             raise BadParameterError(
                 "under noise, a table cannot learn the mean and spread of its columns; set `scales` in the task, or"
                 " create the swarm with `murmuration swarm new --param scales=rounded`"
             )
+
+
+def _why_no_epsilon(
+    privacy: PrivacySettings, task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings
+) -> str:
+    """Return why these settings cannot give each record a guarantee, or ""."""
+    params = task.params
+    trained = params.get("train", "head" if task.name == "images" else "lora")
+    if protocol.name != "rounds":
+        return f"the protocol must be 'rounds', not {protocol.name!r}"
+    if not method.local_steps:
+        return "set method.local_steps, because epochs would reveal the number of records"
+    if params.get("start"):
+        return "a swarm cannot start from a trained model, which the guarantee does not cover"
+    if privacy.unit == "person" and not (task.name == "table" and params.get("person")):
+        return "only a table with a column for persons can protect persons"
+    if task.name == "table" and any(params.get(name) for name in ("with_linear", "embeds", "ridge")):
+        return "a table cannot have with_linear, embeds or ridge; leave them out"
+    if task.name == "table" and params.get("scales") and params.get("sends_scales", True):
+        return "a table needs sends_scales = false"
+    if task.name == "language" or (task.name in ("images", "text") and trained not in ("head", "sentence")):
+        return "only the last layer of a pretrained classifier can be trained; use --param train=head"
+    return ""
+
+
+def check_site_privacy(peer: PeerFile, swarm: SwarmFile) -> None:
+    """Raise `ConfigError` if a training device would not get the guarantee that it demands, or that the swarm has."""
+    demand, data = peer.train.max_epsilon, peer.data
+    if not peer.train.enabled:
+        return
+    if 0 < demand < MIN_EPSILON:
+        raise ConfigError(f"train.max_epsilon: must be at least {MIN_EPSILON:g}")
+    if demand and not swarm.privacy.epsilon:
+        raise ConfigError(
+            f"this site demands ε = {demand:g} (train.max_epsilon), but the swarm has no guarantee for records; ask for"
+            " a swarm from `murmuration swarm new --epsilon`"
+        )
+    if swarm.privacy.epsilon and (data.of > 1 or data.samples is not None):
+        raise ConfigError("data.of and data.samples choose records by position, which ε does not cover; leave them out")
+    if swarm.privacy.epsilon and data.test is not None:
+        raise ConfigError("data.test: leave it out, because ε does not cover its results; use `murmuration evaluate`")
 
 
 def check_versions(swarm: SwarmFile) -> None:

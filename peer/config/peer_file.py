@@ -15,6 +15,7 @@ from peer.config.addresses import parse_loopback
 from peer.config.column_map import ColumnMap
 from peer.config.declarations import Section, setting
 from peer.config.net_settings import GIB, DiscoverySettings, Multiaddr, NetSettings, ReachSettings
+from peer.config.swarm_file import MAX_EPSILON
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
 
@@ -84,6 +85,17 @@ class TrainSettings(Section, frozen=True, kw_only=True):
             smaller="leaves cores to other programs",
         ),
     ] = 1
+    max_epsilon: Annotated[
+        float,
+        setting(
+            "The weakest guarantee for each record that this site accepts. The device adds more noise than the swarm "
+            "if necessary, and does not train in a swarm without privacy.epsilon. 0: no demand.",
+            ge=0.0,
+            le=MAX_EPSILON,
+            larger="this site teaches the model more",
+            smaller="its records are safer",
+        ),
+    ] = 0.0
     trusts: Annotated[
         tuple[Sha256, ...],
         setting(

@@ -17,6 +17,9 @@ from peer.errors import ConfigError
 from topology.registry import ComponentSpec
 
 MIB = 1024**2
+MIN_EPSILON = 0.1
+MAX_EPSILON = 50.0
+MAX_RECORD_DELTA = 1e-5
 
 RecipeName = Annotated[
     str,
@@ -433,7 +436,7 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
 
 
 class PrivacySettings(Section, frozen=True, kw_only=True):
-    """Differential privacy for each device's data. It is off unless noise is above 0."""
+    """Differential privacy: for all data of a site with noise, or for each record with epsilon."""
 
     noise: Annotated[
         float,
@@ -449,7 +452,8 @@ class PrivacySettings(Section, frozen=True, kw_only=True):
     clip: Annotated[
         float,
         setting(
-            "Maximum norm of the change to the model in one round of local steps. Larger changes are scaled down.",
+            "Maximum norm of the change to the model in one round of local steps. Larger changes are scaled down. With "
+            "epsilon, it bounds the gradient of one record or person.",
             gt=0.0,
             le=1e6,
             larger="nothing useful is cut off; more noise",
@@ -467,9 +471,48 @@ class PrivacySettings(Section, frozen=True, kw_only=True):
         ),
     ] = 1e-5
 
+    epsilon: Annotated[
+        float,
+        setting(
+            "The guarantee for each record or person, from `murmuration swarm new --epsilon`. Each device derives its "
+            "noise from it. 0: off.",
+            ge=0.0,
+            le=MAX_EPSILON,
+            larger="better models, which reveal more",
+            smaller="more noise",
+        ),
+    ] = 0.0
+    unit: Annotated[
+        Literal["record", "person"],
+        setting("The unit that epsilon protects. person: all rows of a table with one value in task.person."),
+    ] = "record"
+    steps: Annotated[
+        int,
+        setting(
+            "Local steps that share epsilon. After them, a device only mixes.",
+            unit="steps",
+            ge=1,
+            le=100_000,
+            larger="more noise in each step",
+            smaller="training ends sooner",
+        ),
+    ] = 300
+
     @property
     def is_on(self) -> bool:
-        return self.noise > 0
+        return self.noise > 0 or self.epsilon > 0
+
+    def at_most(self, max_epsilon: float) -> PrivacySettings:
+        """Return the settings of a site that demands `max_epsilon`. 0 is no demand."""
+        return msgspec.structs.replace(self, epsilon=min(self.epsilon, max_epsilon or self.epsilon))
+
+    def __post_init__(self) -> None:
+        if self.epsilon and self.noise:
+            raise ValueError("noise: leave it out, because each device derives its noise from epsilon")
+        if 0 < self.epsilon < MIN_EPSILON:
+            raise ValueError(f"epsilon: must be at least {MIN_EPSILON:g}")
+        if self.epsilon and self.delta > MAX_RECORD_DELTA:
+            raise ValueError(f"delta: must be at most {MAX_RECORD_DELTA:g} with epsilon")
 
 
 class SwarmFile(Section, frozen=True, kw_only=True):

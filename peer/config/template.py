@@ -123,7 +123,7 @@ def _comment(text: str) -> list[str]:
     return [f"# {line}" for line in textwrap.wrap(text, WIDTH - 2, break_on_hyphens=False, break_long_words=False)]
 
 
-def change_setting(path: Path, table: str, key: str, value: bool | int | str | list[str] | Mapping[str, Any]) -> None:
+def change_setting(path: Path, table: str, key: str, value: bool | float | str | list[str] | Mapping[str, Any]) -> None:
     """Set one key in the TOML file `path`. Comments, formatting and symbolic links are kept. Raises `StoreError`."""
     import tomlkit
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec.structs import asdict, replace
 
 from peer.atomic import atomic_write
-from peer.config.components import why_metrics_hidden
+from peer.config.components import check_site_privacy, why_metrics_hidden
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
@@ -31,6 +31,7 @@ SWARM_FIELDS = (*MethodSettings.__struct_fields__, "total_rounds", "norm_cap_fac
 
 def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainConfig:
     """Return the settings of this device's trainer."""
+    check_site_privacy(peer, swarm)
     train, hides_data = peer.train, bool(why_metrics_hidden(swarm))
     if hides_data:
         train = replace(train, statistics="shared")
@@ -53,9 +54,9 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         checkpoint_every_rounds=peer.store.checkpoint_every_rounds,
         norm_cap_factor=swarm.limits.norm_cap_factor,
         max_members=swarm.limits.max_members,
-        privacy=swarm.privacy,
+        privacy=swarm.privacy.at_most(peer.train.max_epsilon),
         hides_data=hides_data,
-        secret=identity.secret_for("noise") if swarm.privacy.is_on else b"",
+        secret=identity.secret_for("noise") if swarm.privacy.noise else b"",
         attacker=peer.attack,
     )
 

@@ -102,6 +102,8 @@ def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[
     if swarm.rounds.versions:
         yield "rounds.versions", lambda: check_versions(swarm)
     yield "privacy", lambda: check_privacy(swarm.privacy, task, protocol, method)
+    if swarm.privacy.epsilon and not issubclass(tasks.piece(task.name), LocalTask):
+        yield "privacy", lambda: _reject(f"task {task.name!r} has public data, which need no epsilon; name --data")
     if swarm.privacy.is_on:
         need("opacus")
     yield "method.mixer", lambda: _check_neighbourhoods(swarm)

@@ -226,6 +226,8 @@ class VersionPage:
 
     def _privacy(self) -> str:
         privacy = self._swarm.privacy
+        if privacy.epsilon:
+            return f"at most ε = {privacy.epsilon:g} at δ = {privacy.delta:g}, for each {privacy.unit} at one site"
         epsilon = self._epsilon()
         if epsilon is not None:
             return f"ε = {epsilon:.3g} at δ = {privacy.delta:g}, for all data of one site; the largest of all sites"

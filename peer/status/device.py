@@ -82,6 +82,7 @@ class DataStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_stream: bool = False
     since_s: float | None = None  # Unix time at which these files were first loaded; None: the trainer reads no files
     version: str = ""  # a hash of the names, sizes and times of these files
+    is_noisy: bool = False  # `samples` is a count of records or persons with noise, under `privacy.epsilon`
 
 
 class SharedStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,11 +112,14 @@ class SourceStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PrivacyStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The privacy spent so far: (ε, δ)-differential privacy of all of this device's data."""
+    """The privacy spent so far: (ε, δ)-differential privacy of this site's data, of a record or of a person."""
 
     epsilon: float
     delta: float
     rounds: int
+    unit: Literal["site", "record", "person"] = "site"
+    budget: float | None = None  # the ε at which local steps end
+    is_spent: bool = False
 
 
 class CommonStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -240,6 +240,8 @@ def restore(file: Path, folder: Path) -> None:
     if NOTE not in found:  # as in older backups
         note_backup(peer.store.folder, note_of(file.stat().st_mtime))
     change_setting(folder / PEER_FILE, "swarm", "start_from", "newest")
+    if swarm.privacy.epsilon:
+        click.echo("This device only mixes from now on, because a backup cannot know how much privacy budget is left.")
     if peer.data.path is not None and not peer.data.path.exists():
         click.echo(
             f"{peer.data.path}: this device's data is not here; change data.path in {relative_path(folder / PEER_FILE)}"

@@ -18,7 +18,7 @@ from peer.atomic import free_files
 from peer.cli.device.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.cli.status_view import status_of, wrapped
 from peer.cli.terminal import PEER_FILE, echo_json, folder_argument, json_option, peer_file_in, with_commands
-from peer.config.components import needs_script
+from peer.config.components import check_site_privacy, needs_script
 from peer.config.peer_file import LogSettings, PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import swarm_id
@@ -157,6 +157,7 @@ def _check(peer: PeerFile, folder: Path) -> None:
     if peer.train.enabled and not needs_script(peer, swarm):
         need("torch")
     check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
+    check_site_privacy(peer, swarm)
     check_attacker(peer.attack, folder / PEER_FILE)
     if not consent_needed(peer, swarm):
         check_local_data(peer, swarm, folder / PEER_FILE)

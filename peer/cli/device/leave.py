@@ -21,7 +21,7 @@ from peer.cli.swarm.join import join
 from peer.cli.terminal import PEER_FILE, folder_argument, peer_file_in, trust_option
 from peer.cli.tickets import display_name, names_of, ticket_in
 from peer.config.peer_file import IdentitySettings, PeerFile, SwarmSettings
-from peer.config.reading import INIT, read_settings
+from peer.config.reading import INIT, read_settings, read_swarm_file
 from peer.config.template import peer_toml
 from peer.control.calls import LEAVE, SUCCESSOR
 from peer.control.client import process_at
@@ -142,6 +142,8 @@ def move(ctx: click.Context, folder: Path, new: Path | None, trust: str, no_run:
     from peer.store.pause import PauseFile
 
     peer = peer_file_in(folder)
+    if read_swarm_file(peer.swarm.file).privacy.epsilon:
+        raise ConfigError("a new swarm would add to the ε of your records; if you accept that, join it with a ticket")
     pid = 0 if no_run else process_at(peer.control.socket, status_of(peer).pid)
     word = SUCCESSOR.send(peer).ticket
     if not word:

@@ -144,6 +144,8 @@ def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> N
     device. The daemon need not be running.
     """
     device = device_in(folder, None, None)
+    if device.swarm.privacy.epsilon:
+        raise ConfigError("this swarm's ε already bounds every such attack; `murmuration status` shows it")
     with running_user_code(), progress(is_shown=sys.stderr.isatty()) as on_step:
         from peer.train.stored.audit import MAX_SAMPLES, AuditedModel, DryRunTrainer
         from peer.train.stored.audit import audit as attack

@@ -28,7 +28,7 @@ from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.status_view import status_of
 from peer.cli.terminal import command_for, echo_json, folder_argument, peer_file_in
 from peer.config.components import SCRIPT_TASK, why_metrics_hidden
-from peer.config.peer_file import PeerFile
+from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.protocols import is_secret
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -98,7 +98,8 @@ class ModelSource(NamedTuple):
         """Yield the common test set and the samples that the trainer holds out, with their names."""
         from peer.train.stored.model import usual_sets
 
-        return usual_sets(stored.task, self.peer.data, self.peer.store.folder / "snapshots")
+        data = DataSettings() if self.swarm.privacy.epsilon else self.peer.data  # no records are held out then
+        return usual_sets(stored.task, data, self.peer.store.folder / "snapshots")
 
     def load_fitted(self) -> StoredModel:
         """Return the model with batch normalisation statistics that suit this device's data.

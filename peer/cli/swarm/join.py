@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
 from peer.cli.consent import with_consent
 from peer.cli.daemon_process import run_here
@@ -31,11 +32,12 @@ from peer.cli.init import (
 )
 from peer.cli.passphrases import passphrase_for
 from peer.cli.scripts import SetupWithScript, with_program_found
+from peer.cli.swarm.guarantee import checked_epsilon, settle_budget, show_guarantee
 from peer.cli.swarm.trial import device_option, prepare_trial, try_here
 from peer.cli.terminal import PEER_FILE, folder_argument, is_terminal, peer_file_in, trust_option
 from peer.cli.tickets import agrees_to_public_network, public_network_option, ticket_in
 from peer.config.column_map import ColumnMap, SwarmColumn, command_to_add
-from peer.config.components import needs_script, run_command
+from peer.config.components import check_site_privacy, needs_script, run_command
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, LogSettings, PeerFile, SwarmSettings, TrainSettings
 from peer.config.reading import read_swarm_file, read_toml
@@ -217,6 +219,12 @@ def _report(fitting: ColumnMap, given: ColumnMap) -> None:
     metavar="COLUMN:OWN=WORD",
     help="In COLUMN, your value OWN means the swarm's WORD, as in --value smoker:false=0. Repeatable.",
 )
+@click.option(
+    "--epsilon",
+    type=float,
+    callback=checked_epsilon,
+    help="Demand differential privacy with at most this ε for your records. It may be below the swarm's.",
+)
 @trust_option
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
 @public_network_option
@@ -232,6 +240,7 @@ def join(
     data: str,
     column: tuple[str, ...],
     value: tuple[str, ...],
+    epsilon: float | None,
     trust: str,
     listen: tuple[str, ...],
     public_network: bool | None,
@@ -274,6 +283,8 @@ def join(
     secret = make_key(key, passphrase=passphrase) or passphrase_for(key)
     identity = Identity.load(key, secret)
     present = peer_file_in(folder) if (folder / PEER_FILE).exists() else PeerFile()
+    if epsilon is not None:
+        present = msgspec.structs.replace(present, train=msgspec.structs.replace(present.train, max_epsilon=epsilon))
     columns = columns_given(present.data.column_map, column, value)
     trains = present.train.enabled and not no_train
     if script and not trains:
@@ -291,6 +302,8 @@ def join(
             click.echo(f"reached {escape_unprintable(offered.name)}; checking this device's data", err=True)
             if script and not needs_script(present, offered):
                 raise ConfigError(f"this swarm trains without a script; leave out `-- {script[0]}` and the rest")
+            check_site_privacy(present, offered)
+            show_guarantee(offered, present.train.max_epsilon)
             own = _own_data(offered, folder, data, present.data.path, columns)
         if not (folder / PEER_FILE).exists() or (new_key and "@" in name):  # a copy has the original's FOLDER@HOST
             name = chosen_name(proposed_name(folder), takes_default=yes)
@@ -307,12 +320,16 @@ def join(
         _check_files(folder, swarm)
         _make_settings(folder, ticket, welcome, swarm, listen, trains=not no_train, name=name)
         _keep_files(folder, swarm, files)
+        _settle_demand(folder, epsilon)  # before the folder is complete, so that it never trains with a larger ε
+        if is_new:
+            settle_budget(peer_file_in(folder), swarm, is_copy=new_key)
         if new_key:
             _replace_key(own_key, key)
             if name != present.identity.name:
                 change_setting(folder / PEER_FILE, "identity", "name", name)
         make_file(folder / SWARM_FILE, swarm_toml(swarm))  # last, because it marks the folder as complete
         click.echo(f"joined  {escape_unprintable(swarm.name)}, as {identity.peer_id}")
+    _settle_demand(folder, epsilon)
     _settle_discovery(folder, discovery)
     if torch_device is not None:
         change_setting(folder / PEER_FILE, "train", "device", torch_device)
@@ -390,6 +407,11 @@ def _discovery(
         return DiscoverySettings(public_network=True, public_nodes=present.public_nodes or offered)
     except ValueError as error:
         raise ConfigError(escape_unprintable(f"the ticket is unusable: {error}")) from None
+
+
+def _settle_demand(folder: Path, epsilon: float | None) -> None:
+    if epsilon is not None:
+        change_setting(folder / PEER_FILE, "train", "max_epsilon", epsilon)
 
 
 def _settle_discovery(folder: Path, discovery: DiscoverySettings) -> None:

@@ -45,6 +45,7 @@ from peer.cli.swarm.chosen_task import (
     successor_settings,
     successor_task,
 )
+from peer.cli.swarm.guarantee import checked_epsilon, declare_public, settle_budget, show_guarantee
 from peer.cli.swarm.trial import after_trial, device_option, prepare_trial, wants_trial
 from peer.cli.terminal import PEER_FILE, command_for, folder_argument, is_terminal, peer_file_in
 from peer.cli.tickets import agrees_to_public_network, public_network_option
@@ -59,6 +60,7 @@ from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.planning.checks import check_components, min_members
 from peer.planning.fitting import draft_settings, fit_settings, with_classes_of, with_method
+from peer.planning.private_fits import LINEAR_TABLE, with_guarantee, with_person
 from peer.planning.recipe_fits import limits_of, needed_of_task
 from peer.planning.site_fits import with_choice
 from peer.train.task import tasks
@@ -122,6 +124,16 @@ ADMISSIONS = {
     metavar="N",
     help="Training begins when N members are online, this one included.",
 )
+@click.option(
+    "--epsilon",
+    type=float,
+    callback=checked_epsilon,
+    help="Give each record differential privacy with this ε, such as 3.",
+)
+@click.option("--person", metavar="COLUMN", help="With --epsilon, protect all rows of a table's person together.")
+@click.option(
+    "--public-schema", is_flag=True, help="With --epsilon, declare the table's columns, categories and scales public."
+)
 @click.option("--admission", type=click.Choice(list(ADMISSIONS)), help="Who may join; default: invite.")
 @click.option("--members-invite", is_flag=True, help="Every member may invite others, not only you.")
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
@@ -147,6 +159,9 @@ def new(
     site_weights: SiteWeights | None,
     max_share: float | None,
     start_members: int | None,
+    epsilon: float | None,
+    person: str | None,
+    public_schema: bool,
     admission: str | None,
     members_invite: bool,
     listen: tuple[str, ...],
@@ -181,6 +196,12 @@ def new(
         raise click.UsageError("--template only writes a file; leave out --run")
     if runs and task == SCRIPT_TASK and not script and not no_train:
         raise click.UsageError("--run needs the script's command at the end, such as: -- python train.py")
+    if epsilon is None and (person or public_schema):
+        raise click.UsageError("--person and --public-schema need --epsilon")
+    if epsilon and (origins or start or site_weights or max_share):
+        raise click.UsageError(
+            "--epsilon does not cover --from, --start, --site-weights or --max-share; leave them out"
+        )
     if template is not None:
         _write_template(folder / f"{template}.py")
         return
@@ -195,6 +216,8 @@ def new(
         question = f"Task (table suits a CSV file): a Python file, or {_names()}"
         task = task or _asked(question, "table" if data else "digits-mlp", yes)
         suits = _suited_parameters(task, method)
+        if epsilon and task == "table":
+            given = {**LINEAR_TABLE, **given}
         chosen = _chosen(task, data, test, given, added, suits, takes_default=yes, trains=not no_train)
         chosen = chosen if start is None else starting_from(chosen, start)
         if method is None:
@@ -202,7 +225,12 @@ def new(
             params = {**_suited_parameters(task, method), **chosen.piece.params}
             chosen = chosen._replace(piece=ComponentSpec(chosen.piece.name, params))
         chosen = _fit_for(method, chosen, given)
+        if person and task == "table":
+            chosen = chosen._replace(piece=ComponentSpec(task, with_person(chosen.piece.params, person)))
         follows = draft_settings(method, chosen.piece)
+        if epsilon:
+            follows = with_guarantee(follows, epsilon, per_person=bool(person))
+            start_members = start_members or _asked_members(takes_default=yes)
     else:
         chosen, follows = _successor(
             origins, task, data, test, given, added, method, takes_default=yes, keeps_optimizer=keep_optimizer
@@ -217,13 +245,16 @@ def new(
     check_components(follows, folder / SWARM_FILE)
     show_data(chosen, is_successor=origin is not None)
     agree_to_copies(chosen, asks=is_terminal() and not yes)
+    if epsilon:
+        declare_public(chosen.piece, is_declared=public_schema, asks=is_terminal() and not yes)
     identity = _identity(folder, origin, takes_default=yes)
     discovery = _discovery(folder, origin, public_network, takes_default=yes)
     present = peer_file_in(folder) if (folder / PEER_FILE).exists() else PeerFile()
     train = TrainSettings(enabled=not no_train, device=torch_device or present.train.device)
+    is_settled = origin is not None or bool(epsilon)  # a trial would fit the settings to the secret number of records
     if wants_trial(chosen) and not no_train:
-        follows = after_trial(follows, chosen, is_settled=origin is not None, device=train.device)
-    elif origin is None:
+        follows = after_trial(follows, chosen, is_settled=is_settled, device=train.device)
+    elif not is_settled:
         follows = fit_settings(follows, None)
 
     with one_line_for_files(relative_path(folder)):
@@ -240,12 +271,14 @@ def new(
             change_setting(folder / PEER_FILE, "train", "device", train.device)
         _settle(folder, chosen)
         _make_card(folder, swarm)
+        settle_budget(peer_file_in(folder), swarm)
         make_file(folder / SWARM_FILE, swarm_toml(swarm))
+    _show_privacy(swarm, peer_file_in(folder).train.max_epsilon)
     if (least := min_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
     for limit in limits_of(swarm.recipe, swarm.task):
         click.echo(f"note    {limit}")
-    if yes and chosen.classes and origin is None and not added and "classes" not in given and not is_brief():
+    if yes and chosen.classes and not is_settled and not added and "classes" not in given and not is_brief():
         _warn_of_other_classes(folder, chosen.classes)
     click.echo("\nNext, in another terminal:" if runs else "\nNext:")
     if not runs:
@@ -283,6 +316,26 @@ def _starting_with(swarm: SwarmFile, members: int | None) -> SwarmFile:
     if members > swarm.limits.max_members:
         raise ConfigError(f"--start-members {members}: a swarm has at most {swarm.limits.max_members} members")
     return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, start_members=members))
+
+
+def _asked_members(*, takes_default: bool) -> int:
+    """Ask for the number of sites, because a site that joins after the last round adds nothing."""
+    if takes_default or not is_terminal():
+        return 2
+    answer: int = click.prompt("Number of sites to wait for", default=2, type=click.IntRange(1, 10_000))
+    return answer
+
+
+def _show_privacy(swarm: SwarmFile, max_epsilon: float) -> None:
+    if not swarm.privacy.epsilon:
+        return
+    show_guarantee(swarm, max_epsilon)
+    if swarm.privacy.unit == "record" and (person := swarm.task.params.get("person")):
+        click.echo(f"warning {person!r} seems to identify persons. To protect them, create the swarm with --person.")
+    rounds = swarm.rounds
+    click.echo(
+        f"note    Training starts with {rounds.start_members} devices (--start-members), and has {rounds.total} rounds."
+    )
 
 
 def _warn_of_other_classes(folder: Path, classes: list[str]) -> None:
@@ -367,6 +420,8 @@ def _successor(
     """Return the task and the settings of a swarm that continues the swarm of the devices in `origins`."""
     devices = [device_in(origin, None, None) for origin in origins]
     old = devices[0]
+    if old.swarm.privacy.epsilon:
+        raise ConfigError("--from: a second swarm would spend the ε of the same records again; leave it out")
     path = data_given(data, example="") if data else None
     folder = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))
     ask = partial(_asked_of_data, takes_default=takes_default)

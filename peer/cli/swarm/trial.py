@@ -16,7 +16,7 @@ from peer.cli.formatting import bytes_, seconds
 from peer.cli.init import relative_path
 from peer.cli.swarm.chosen_task import ChosenTask
 from peer.config.peer_file import DEVICES, DataSettings, PeerFile, TrainSettings
-from peer.config.swarm_file import SwarmFile
+from peer.config.swarm_file import PrivacySettings, SwarmFile
 from peer.imports import long_lived_objects
 from peer.planning.fitting import ONE_NEIGHBOUR, fit_settings, may_fit_batches, only_embeds, steps_in, with_size_limit
 from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
@@ -116,6 +116,7 @@ def _tried(
             train=train,
             folder=Path(folder),
             max_bytes=2**60,
+            privacy=swarm.privacy if swarm.privacy.epsilon else PrivacySettings(),
         )
         trial = run_trial(config, fits_batches=fits_batches)
     for reason in trial.skipped_gpus:

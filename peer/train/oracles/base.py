@@ -21,6 +21,7 @@ from aggregation.neighbourhood import Evaluator
 from aggregation.param_space import ParamSpace
 from peer.errors import TrainerError
 from peer.results.metrics import ACCURACY, COMMON, EvaluationResult, Sums
+from peer.status.device import PrivacyStatus
 from peer.train.client.settings import TrainConfig
 from peer.train.data.loaders import to_device
 from peer.train.data.splits import is_indexable, labels_of, unwrapped
@@ -180,6 +181,10 @@ class GradientOracle(ABC):
     @abstractmethod
     def evaluator(self, rng: torch.Generator) -> Evaluator:
         """Return an evaluator for received models. It draws local samples with `rng`."""
+
+    def privacy_status(self) -> PrivacyStatus | None:
+        """Return the privacy loss of the gradients so far, or None if they have no noise."""
+        return None
 
     def label_counts(self) -> dict[int, int]:
         """Return the number of training samples of each class, or nothing if the labels are unknown."""

@@ -193,6 +193,7 @@ class Learner:
             is_stream=oracle.is_stream,
             since_s=split.since_s,
             version=version,
+            is_noisy=bool(self._config.privacy.epsilon),
         )
         return TrainingData(oracle, public, class_sums, status, split)
 

@@ -295,7 +295,7 @@ class Trainer(Learner):
             figures,
             gain=gain if gain is not None and gain.rows >= MIN_ROWS else None,
             steps=None if is_hidden else self._state.steps,
-            privacy=None if self._privacy is None else self._privacy.status(),
+            privacy=self._privacy_status(),
         )
         return requests.ModelFigures(figures)
 
@@ -516,7 +516,7 @@ class Trainer(Learner):
 
     def _private_rounds(self) -> PrivateRounds | None:
         config = self._config
-        if not config.privacy.is_on:
+        if not config.privacy.noise:
             return None
         if isinstance(self._task, LocalTask):
             learns_statistics = self._task.learns_statistics
@@ -531,7 +531,7 @@ class Trainer(Learner):
 
     def _privacy_status(self) -> PrivacyStatus | None:
         if self._privacy is None:
-            return None
+            return self._oracle.privacy_status()
         return self._privacy.status()
 
     def _sort_inputs(self) -> None:
@@ -728,7 +728,7 @@ class Trainer(Learner):
         self._check_view([manifest.author for manifest in manifests], ctx)
         # An evaluator reads local data without noise, so private swarms have none.
         evaluator = None
-        if self._privacy is None:
+        if not self._config.privacy.is_on:
             evaluator = self._oracle.evaluator(ctx.rng(0, "samples to judge by"))
         arrived = {}
         if received.arrived is not None:
@@ -751,7 +751,7 @@ class Trainer(Learner):
         """Return the check for wrong labels. It needs local data, models in the messages, and no privacy noise."""
         oracle = self._oracle
         is_rare = any(channel.name == "x" for channel in self._message.rare)  # NaN in most messages
-        has_models = self._message.has_model and not is_rare and self._privacy is None
+        has_models = self._message.has_model and not is_rare and not self._config.privacy.is_on
         return LabelCheck(oracle) if isinstance(oracle, LocalOracle) and has_models else None
 
     def _reputations(self, slots: Sequence[Slot]) -> dict[PeerId, float]:

@@ -13,6 +13,7 @@ from aggregation.contribution import with_scoring
 from aggregation.method import Composition, Method
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
+from peer.config.components import BATCHED_TASKS
 from peer.errors import TrainerError
 from peer.native import speed_up_mixing
 from peer.train.client.settings import TrainConfig
@@ -72,11 +73,21 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook, on_notice: Notice
     on_progress("building the model", 0, 0)
     with seeded(config, device, "model", node=""):  # the same on every device
         model = initial_model(task)
+    if config.privacy.epsilon and config.task.name in BATCHED_TASKS:
+        _zero_single_layer(model)
     space = space_of(model, config)
     device = device_for(model, device, config.train.device, on_notice)
     model.to(device)
     space.lend_to(model)
     return Setup(device, task, method, attacker, model, space)
+
+
+def _zero_single_layer(model: nn.Module) -> None:
+    """Start a linear model at zero, because few noisy steps would not correct random weights."""
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    if sum(parameter.ndim > 1 for parameter in trained) == 1:
+        for parameter in trained:
+            nn.init.zeros_(parameter)
 
 
 def load_extensions(config: TrainConfig, on_notice: NoticeHook) -> None:
@@ -130,6 +141,8 @@ def load_task_data(setup: Setup, config: TrainConfig, on_progress: ProgressHook,
     assert task is not None, "a script loads its data itself"
     if isinstance(task, LocalTask):
         return _load_files(setup, task, config, on_progress, on_notice)
+    if config.privacy.epsilon:
+        raise TrainerError("privacy.epsilon needs a task that reads local data")
     return _load_public_set(setup, task, config, on_progress)
 
 
@@ -138,6 +151,10 @@ def _load_files(
 ) -> LoadedData:
     if setup.attacker is not None and setup.attacker.changes_labels:
         raise TrainerError("an attack on labels needs a public set; the task reads this device's own data")
+    if config.privacy.epsilon:
+        from peer.train.private.oracle import PrivateOracle  # Opacus needs seconds to load
+
+        return LoadedData(PrivateOracle(setup.model, setup.space, task, config, setup.device, on_progress, on_notice))
     sets = split_data(task, config.data, config.folder)
     common_test = task.common_test()
     public = None

@@ -11,6 +11,7 @@ import msgspec
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import PublicCopies
 from aggregation.store import MessageLayout
+from peer.store.privacy_ledger import PrivacyLedger
 from peer.train.client import protocol
 from peer.train.client.settings import TrainConfig
 from peer.train.client.trial import Trial, TrialRequest, batch_size_for
@@ -54,7 +55,9 @@ class TrialTrainer(Trainer):
 
     def _load_data(self) -> LoadedData:
         task = self._task
-        if not isinstance(task, LocalTask):
+        if self._config.privacy.epsilon:  # nothing is sent, so the trial has a budget of its own
+            PrivacyLedger().write(self._config.folder)
+        if self._config.privacy.epsilon or not isinstance(task, LocalTask):
             return super()._load_data()
         sets, common = split_data(task, self._config.data), task.common_test()
         self._has_own_batches = sets.loader is not None and sets.loader.batch_size is not None
@@ -73,7 +76,7 @@ class TrialTrainer(Trainer):
         own = self._oracle if isinstance(self._oracle, LocalOracle) else None
         parameters = list(self._model.parameters())
         return Trial(
-            samples=opened.samples,
+            samples=getattr(own, "num_units", opened.samples),  # without the noise of `privacy.epsilon`
             is_stream=own is not None and own.is_stream,
             batch_size=own.batch_size if own else self._config.batch_size,
             has_own_batches=self._has_own_batches,

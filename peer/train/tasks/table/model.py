@@ -279,7 +279,7 @@ class RowSet(Dataset[Any]):
     """Rows [N, K], with targets [N] or without, in memory or mapped into it."""
 
     def __init__(self, chunks: Iterable[RowChunk]) -> None:
-        inputs, targets, self._persons = joined(chunks) or [None] * 3
+        inputs, targets, self.persons = joined(chunks) or [None] * 3
         self._parts = [torch.from_numpy(part) for part in (inputs, targets) if part is not None]
 
     def __len__(self) -> int:
@@ -293,8 +293,8 @@ class RowSet(Dataset[Any]):
             for part in self._parts:
                 for word in part[some].numpy().reshape(len(found[some]), -1).view(np.uint32).T:
                     found[some] = mixed_bits(found[some] ^ word)
-        if self._persons is not None and len(np.unique(self._persons)) > 1:
-            return np.where(self._persons > 0, self._persons, found)
+        if self.persons is not None and len(np.unique(self.persons)) > 1:
+            return np.where(self.persons > 0, self.persons, found)
         return found
 
     def __getitem__(self, place: Any) -> Any:

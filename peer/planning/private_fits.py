@@ -1,0 +1,70 @@
+"""Chooses the model and the settings of a new swarm with `--epsilon`. Nothing here depends on the founder's rows."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from peer.config.column_map import key
+from peer.config.swarm_file import PrivacySettings, SwarmFile
+from peer.planning.site_fits import with_every_site
+from topology.registry import ComponentSpec
+
+ROUNDS, LOCAL_STEPS = 60, 5
+DEADLINE_S = 60.0  # a measured time would reveal the founder's number of rows
+
+LINEAR_TABLE = {"with_linear": False, "embeds": False, "hidden": [], "sends_scales": False, "scales": "rounded"}
+"""The parameters of a table's model. The usual one learns from held-out rows and from statistics without noise."""
+
+
+class StepSizes(NamedTuple):
+    """The expected batch, the bound on a record's gradient, and the first learning rate."""
+
+    batch_size: int
+    clip: float
+    lr: float
+
+
+OF_LAST_LAYER = StepSizes(1024, 1.0, 20.0)
+OF_OWN_MODEL = StepSizes(256, 1.0, 1.0)
+
+
+def with_person(params: Mapping[str, Any], person: str) -> dict[str, Any]:
+    """Return the parameters of a table whose column `person` identifies persons, and is no input."""
+    kept = {**params, "person": person}
+    for name in params.keys() & {"numbers", "dates"}:
+        kept[name] = [column for column in params[name] if key(column) != key(person)]
+    for name in params.keys() & {"categories", "scales", "missing"}:
+        kept[name] = {column: value for column, value in params[name].items() if key(column) != key(person)}
+    return kept
+
+
+def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> SwarmFile:
+    """Return the settings for DP-SGD. The falling learning rate averages the noise of the last rounds."""
+    sizes = _step_sizes(draft.task)
+    method = replace(
+        draft.method,
+        step=ComponentSpec("sgd", {"lr": sizes.lr, "schedule": "linear"}),
+        step_count=None,
+        local_steps=LOCAL_STEPS,
+        batch_size=sizes.batch_size,
+        site_weights="off",
+        max_stretch=1.0,
+    )
+    privacy = PrivacySettings(
+        epsilon=epsilon, unit="person" if per_person else "record", steps=ROUNDS * LOCAL_STEPS, clip=sizes.clip
+    )
+    rounds = replace(draft.rounds, total=ROUNDS, patience=0, deadline_s=DEADLINE_S)
+    return with_every_site(replace(draft, method=method, privacy=privacy, rounds=rounds), None)
+
+
+def _step_sizes(task: ComponentSpec) -> StepSizes:
+    """A table's row has the squared length K + 1 for K columns. The loss of an amount is four times as curved."""
+    if task.name != "table":
+        return OF_LAST_LAYER if task.name in ("images", "text") else OF_OWN_MODEL
+    squared = 1 + sum(len(task.params.get(name, ())) for name in ("numbers", "dates", "categories"))
+    steepness = 1 if task.params.get("classes") else 2
+    return StepSizes(1024, round(steepness * math.sqrt(squared), 1), float(f"{2 / (steepness**2 * squared):.2g}"))
