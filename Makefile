@@ -104,6 +104,7 @@ pretrained: setup ## A pretrained model learns folders of images, of which each 
 
 slow: setup-all  ## The papers' experiments (minutes); writes what they measured to docs/claims.md
 	$(BIN)/pip install --quiet --constraint constraints.txt --group slow
+	$(BIN)/pip install --quiet --no-deps dp-accounting==0.6.0 absl-py dm-tree wrapt  # it would downgrade attrs
 	$(BIN)/pytest -m slow tests/acceptance --figures docs/claims.md
 	$(BIN)/pytest -m slow tests --ignore tests/acceptance
 

@@ -69,6 +69,8 @@ def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[
         return
     yield "protocol", lambda: _check_protocol(swarm)
     yield "task", lambda: tasks.check(task.name, task.params)
+    if swarm.privacy.epsilon and not issubclass(tasks.piece(task.name), LocalTask):
+        yield "privacy", lambda: _reject(f"epsilon needs a table, images, texts or a Python file, not {task.name!r}")
     if task.name == SCRIPT_TASK:
         yield "method", lambda: check_conflicts("script", ComponentChoice(method))
     yield "method.step", lambda: _check(steps, method.step)
@@ -102,8 +104,6 @@ def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[
     if swarm.rounds.versions:
         yield "rounds.versions", lambda: check_versions(swarm)
     yield "privacy", lambda: check_privacy(swarm.privacy, task, protocol, method)
-    if swarm.privacy.epsilon and not issubclass(tasks.piece(task.name), LocalTask):
-        yield "privacy", lambda: _reject(f"task {task.name!r} has public data, which need no epsilon; name --data")
     if swarm.privacy.is_on:
         need("opacus")
     yield "method.mixer", lambda: _check_neighbourhoods(swarm)

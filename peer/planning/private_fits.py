@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from peer.config.column_map import key
 from peer.config.swarm_file import PrivacySettings, SwarmFile
+from peer.errors import ConfigError
 from peer.planning.site_fits import with_every_site
 from topology.registry import ComponentSpec
 
@@ -33,7 +34,12 @@ OF_OWN_MODEL = StepSizes(256, 1.0, 1.0)
 
 
 def with_person(params: Mapping[str, Any], person: str) -> dict[str, Any]:
-    """Return the parameters of a table whose column `person` identifies persons, and is no input."""
+    """Return the parameters of a table whose column `person` identifies persons, and is no input.
+
+    Raises `ConfigError`.
+    """
+    if key(params.get("target", "")) == key(person):
+        raise ConfigError(f"--person: {person!r} would be predicted; name another column with --param target=COLUMN")
     kept = {**params, "person": person}
     for name in params.keys() & {"numbers", "dates"}:
         kept[name] = [column for column in params[name] if key(column) != key(person)]
@@ -62,9 +68,9 @@ def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> Swa
 
 
 def _step_sizes(task: ComponentSpec) -> StepSizes:
-    """A table's row has the squared length K + 1 for K columns. The loss of an amount is four times as curved."""
+    """A table's row has the squared length K + 1 for K columns. The loss of an amount is steeper than a class's."""
     if task.name != "table":
         return OF_LAST_LAYER if task.name in ("images", "text") else OF_OWN_MODEL
     squared = 1 + sum(len(task.params.get(name, ())) for name in ("numbers", "dates", "categories"))
-    steepness = 1 if task.params.get("classes") else 2
-    return StepSizes(1024, round(steepness * math.sqrt(squared), 1), float(f"{2 / (steepness**2 * squared):.2g}"))
+    clip, lr = (0.5, 8.0) if task.params.get("classes") else (2.0, 1.0)
+    return StepSizes(1024, round(clip * math.sqrt(squared), 1), float(f"{lr / squared:.2g}"))

@@ -12,9 +12,10 @@ import msgspec
 
 from peer.atomic import plain_reason
 from peer.errors import StoreError
+from peer.store.incarnation import TRACES
 from peer.store.record import read_record, write_record
 
-LEDGER_FILE = "privacy-ledger"  # in the trainer's folder
+LEDGER_FILE = "privacy-ledger"  # in the state folder
 
 
 class NoisePlan(msgspec.Struct, frozen=True, array_like=True):
@@ -45,12 +46,11 @@ class PrivacyLedger(msgspec.Struct, frozen=True, array_like=True):
 
 
 def open_ledger(folder: Path) -> None:
-    """Give a new device its budget. A `folder` that exists may belong to a device that has trained, and gets none."""
-    try:
-        folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        folder.mkdir(mode=0o700)
-    except FileExistsError:
+    """Give a new device its budget. A state `folder` that was used may have spent one, and gets none."""
+    if any((folder / name).exists() for name in (*TRACES, LEDGER_FILE)):
         return
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise StoreError(f"cannot create {folder}: {plain_reason(error)}") from error
     PrivacyLedger().write(folder)

@@ -44,6 +44,7 @@ STATE_FILES = frozenset(
         "log.1",
         "log.2",
         "open.html",
+        "privacy-ledger",
         "owner.json",
         "pause.json",
         "public-nodes.json",

@@ -76,14 +76,12 @@ def declare_public(task: ComponentSpec, *, is_declared: bool, asks: bool) -> Non
 
 def settle_budget(peer: PeerFile, swarm: SwarmFile, *, is_copy: bool = False) -> None:
     """Open the privacy ledger of a new device. A copy of a device gets no budget."""
-    from peer.learning.trainer_setup import SNAPSHOTS
-
     if not swarm.privacy.epsilon:
         return
     if is_copy:
-        close_ledger(peer.store.folder / SNAPSHOTS)
+        close_ledger(peer.store.folder)
         click.echo(
             "note    A copied device has no privacy budget, and only mixes. With other data, join in a new folder."
         )
     else:
-        open_ledger(peer.store.folder / SNAPSHOTS)
+        open_ledger(peer.store.folder)

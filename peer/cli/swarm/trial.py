@@ -114,7 +114,7 @@ def _tried(
             local_steps=STEPS,
             data=msgspec.structs.replace(data, measured=swarm.method.batch_size),
             train=train,
-            folder=Path(folder),
+            folder=Path(folder, "snapshots"),
             max_bytes=2**60,
             privacy=swarm.privacy if swarm.privacy.epsilon else PrivacySettings(),
         )

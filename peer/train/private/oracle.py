@@ -64,12 +64,12 @@ class PrivateOracle(LocalOracle):
         self._records, self._collate_records = _records_of(task, config)
         self._unit_N = _units_of(self._records, config)
         self.num_units = int(self._unit_N.max()) + 1
-        self.budget = budget.PrivacyBudget(config.privacy, config.folder, self.num_units, config.batch_size)
+        self.budget = budget.PrivacyBudget(config.privacy, config.folder.parent, self.num_units, config.batch_size)
         self._num_paid = 0
         nothing = LocalSets(train=[], held_out=None)
         super().__init__(model, space, task, nothing, task.common_test(), config, device, on_progress, on_notice)
         if self.budget.plan is None:
-            on_notice("privacy_ledger_missing", f"{config.folder} has no ledger, so this device only mixes")
+            on_notice("privacy_ledger_missing", f"{config.folder.parent} has no ledger, so this device only mixes")
         else:
             self.num_samples = self.budget.plan.count
 

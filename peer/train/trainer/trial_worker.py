@@ -56,7 +56,7 @@ class TrialTrainer(Trainer):
     def _load_data(self) -> LoadedData:
         task = self._task
         if self._config.privacy.epsilon:  # nothing is sent, so the trial has a budget of its own
-            PrivacyLedger().write(self._config.folder)
+            PrivacyLedger().write(self._config.folder.parent)
         if self._config.privacy.epsilon or not isinstance(task, LocalTask):
             return super()._load_data()
         sets, common = split_data(task, self._config.data), task.common_test()
