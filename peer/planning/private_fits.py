@@ -17,8 +17,18 @@ from topology.registry import ComponentSpec
 ROUNDS, LOCAL_STEPS = 60, 5
 DEADLINE_S = 60.0  # a measured time would reveal the founder's number of rows
 
-LINEAR_TABLE = {"with_linear": False, "embeds": False, "hidden": [], "sends_scales": False, "scales": "rounded"}
-"""The parameters of a table's model. The usual one learns from held-out rows and from statistics without noise."""
+LINEAR_TABLE = {
+    "with_linear": False,
+    "embeds": False,
+    "hidden": [],
+    "sends_scales": False,
+    "scales": "rounded",
+    "spreads": 2,
+}
+"""The parameters of a table's model. The usual one learns from held-out rows and from statistics without noise.
+
+Numbers are divided by two standard deviations [Gelman 2008], so that they take no more of the clip than categories.
+"""
 
 
 class StepSizes(NamedTuple):
@@ -68,9 +78,11 @@ def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> Swa
 
 
 def _step_sizes(task: ComponentSpec) -> StepSizes:
-    """A table's row has the squared length K + 1 for K columns. The loss of an amount is steeper than a class's."""
+    """The sizes for a table follow the usual squared length of a row. The loss of an amount is steeper."""
     if task.name != "table":
         return OF_LAST_LAYER if task.name in ("images", "text") else OF_OWN_MODEL
-    squared = 1 + sum(len(task.params.get(name, ())) for name in ("numbers", "dates", "categories"))
-    clip, lr = (0.5, 8.0) if task.params.get("classes") else (2.0, 1.0)
+    params = task.params
+    num_numbers = len(params.get("numbers", ())) + len(params.get("dates", ()))
+    squared = 1 + num_numbers / 4 + len(params.get("categories", ()))
+    clip, lr = (0.5, 6.0) if task.params.get("classes") else (2.0, 1.0)
     return StepSizes(1024, round(clip * math.sqrt(squared), 1), float(f"{lr / squared:.2g}"))

@@ -32,7 +32,7 @@ def test_settings_from_the_data_need_a_declaration(heart: Says) -> None:
     assert not Path("ada").exists()
     shown = heart(*NEW, "--public-schema")
     swarm = read_swarm_file(Path("ada/swarm.toml"))
-    fixed = {"with_linear", "hidden", "sends_scales"}
+    fixed = {"with_linear", "hidden", "sends_scales", "spreads"}
     assert all(f"  {name} = " in shown for name in swarm.task.params.keys() - fixed)
     assert (swarm.privacy.epsilon, swarm.rounds.total * swarm.method.local_steps) == (3, swarm.privacy.steps)
     assert PrivacyLedger.read(Path("ada/state")) == PrivacyLedger()

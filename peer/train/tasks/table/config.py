@@ -57,6 +57,8 @@ class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
     scales: dict[str, Scale] = msgspec.field(default_factory=dict)
     """Fixed mean and standard deviation of each column with numbers or dates (days since 1970), as `[privacy]` needs
     them. Empty: they are learned."""
+    spreads: Annotated[float, msgspec.Meta(ge=1, le=10)] = 1.0
+    """Numbers are divided by this many of the standard deviations in `scales`. With 2, they vary like categories."""
     sends_scales: bool = True
     """Whether `scales` are sent and mixed with the model. Rules that measure the length of models need false."""
     ridge: Annotated[float, msgspec.Meta(ge=0, le=1e3)] = 0.0

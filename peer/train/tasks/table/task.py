@@ -123,7 +123,8 @@ class TableTask(LocalTask):
 
     @property
     def _scales(self) -> list[tuple[float, float]]:
-        return [self.config.scales[name] for name in (*self.config.numbers, *self.config.dates)]
+        scales = (self.config.scales[name] for name in (*self.config.numbers, *self.config.dates))
+        return [(mean, spread * self.config.spreads) for mean, spread in scales]
 
     @property
     def architecture(self) -> dict[str, Any]:
