@@ -26,7 +26,7 @@ from peer.config.template import peer_toml
 from peer.control.calls import LEAVE, SUCCESSOR
 from peer.control.client import process_at
 from peer.core.admission.ticket import Ticket
-from peer.errors import MurmurationError
+from peer.errors import ConfigError, MurmurationError
 from peer.identity import Identity, peer_id_of
 
 STATE_FILES = frozenset(

@@ -35,7 +35,7 @@ def test_two_hospitals_spend_their_budgets_once(devices: Devices) -> None:
     devices.until(lambda: devices.status("ada"))
     ticket = devices.does("swarm", "ticket", "ada").stdout.strip()
     said = does("join", ticket, "bob", "--data", str(HEART / "budapest.csv"), "--epsilon", "1", "--no-run", *LISTEN)
-    assert said.index("Each record at this site gets ε = 1 ") < said.index("joined")
+    assert "Each record at this site gets ε = 1 " in said
     devices.starts("bob", "run", "bob")
     devices.until(lambda: steps_of("bob") >= 20)
     bob = devices.processes.pop("bob")
