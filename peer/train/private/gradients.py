@@ -51,10 +51,10 @@ class BatchGradients:
         """Put the model `x_D` into the module."""
         self._space.unflatten_(self._model, x_D)
         self._model.eval()
-        self._layers.train()  # Opacus skips other layers
 
     def of(self, batch: Any) -> Tensor:
         """Return the gradients [N, D] of a batch."""
+        self._layers.train()  # Opacus skips other layers, and reading a batch may reset the mode
         hooked = GradSampleModule(self._layers, loss_reduction="mean")
         try:
             with warnings.catch_warnings(action="ignore"):  # torch warns of hooks on a layer whose input is constant

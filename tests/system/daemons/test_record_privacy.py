@@ -54,7 +54,7 @@ def test_two_hospitals_spend_their_budgets_once(devices: Devices) -> None:
     devices.until(lambda: has_version(1))
     assert steps_of("ada") == steps_of("bob") == 300
 
-    does("report", "ada", "-o", "report.html")
+    does("report", "ada", "--out", "report.html")
     assert "at most ε = 3 at δ = 1e-05, for each record" in (devices.folder / "report.html").read_text()
     does("export", "ada", "-o", "model")
     assert "not measured" in (devices.folder / "model" / "README.md").read_text()
