@@ -39,7 +39,7 @@ class StepSizes(NamedTuple):
     lr: float
 
 
-OF_LAST_LAYER = StepSizes(1024, 1.0, 20.0)
+OF_LAST_LAYER = StepSizes(1024, 1.0, 10.0)
 OF_OWN_MODEL = StepSizes(256, 1.0, 1.0)
 
 
