@@ -45,6 +45,7 @@ TORCH_ALLOWED = (
     "peer.train.hardware",
     "peer.train.local_task",
     "peer.train.models",
+    "peer.train.private",
     "peer.train.oracles",
     "peer.train.script",
     "peer.train.stored",

@@ -190,7 +190,7 @@ ADDED = {
         "evaluate_local_every",
     ),
     "peers": ("goodbyes",),
-    "privacy": ("noise", "clip", "delta"),
+    "privacy": ("noise", "clip", "delta", "epsilon", "unit", "steps"),
     "rounds": ("patience", "rest_max_s", "max_wait_s"),
 }
 """Settings added after the first release, by table. At their defaults they do not change a scenario's hash."""
