@@ -191,7 +191,7 @@ ADDED = {
     ),
     "peers": ("goodbyes",),
     "privacy": ("noise", "clip", "delta", "epsilon", "unit", "steps"),
-    "rounds": ("patience", "rest_max_s", "max_wait_s"),
+    "rounds": ("patience", "rest_max_s", "max_wait_s", "versions", "version_patience"),
 }
 """Settings added after the first release, by table. At their defaults they do not change a scenario's hash."""
 
