@@ -17,7 +17,7 @@ from torch import tensor
 from peer.cli.main import EXIT_CONFIG
 from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
-from peer.config.swarm_file import MethodSettings, PrivacySettings, canonical
+from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings, canonical
 from peer.config.template import change_setting
 from peer.core.versions.log import Contributor, LogEntry, SignedEvaluation, Version
 from peer.results.metrics import ACCURACY
@@ -48,6 +48,10 @@ def data(path):
 LINEAR = CLASSIFIER.replace("nn.BatchNorm1d(2, affine=False), ", "")
 REGRESSION = LINEAR.replace("Linear(2, 2)", "Linear(2, 1)").replace("(inputs[:, 0] > 0).long()", "inputs[:, :1]")
 FOLDER, STATE = Path("north"), Path("north/state")
+SECRET = {
+    "protocol": ComponentSpec("rounds", {"group": True, "secret": True}),
+    "rounds": RoundSettings(total=5, start_members=3),
+}
 HOSTILE = "<img src=x>"
 
 
@@ -173,9 +177,13 @@ def test_the_report_of_amounts_has_residuals_and_an_interval(says: Says) -> None
 
 @pytest.mark.parametrize(
     ("options", "reason"),
-    [({"rows": 60}, "No site could measure it"), ({"privacy": PrivacySettings(noise=1.0, clip=1.0)}, "ε = ")],
+    [
+        ({"rows": 60}, "No site could measure it"),
+        ({"privacy": PrivacySettings(noise=1.0, clip=1.0)}, "ε = "),
+        (SECRET, "the merge was secret"),
+    ],
 )
-def test_no_figure_leaves_a_site_with_few_rows_or_under_noise(says: Says, options: dict, reason: str) -> None:
+def test_no_figure_leaves_a_site_with_few_rows_noise_or_a_secret_merge(says: Says, options: dict, reason: str) -> None:
     version = site_of(**options).add_version()
     (figures,) = SavedVersions.of(peer_file_in(FOLDER)).figures(version).values()
     assert (figures.held_out, figures.gain) == (None, None)
