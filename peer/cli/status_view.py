@@ -40,6 +40,7 @@ from peer.status.device import (
     version_line,
 )
 from peer.status.members import PeerRow
+from peer.status.versions import RESTING
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -188,6 +189,8 @@ def weight_text(due: float, got: float) -> str:
 def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
     if not status.neighbours:
         others = status.num_members - 1
+        if others > 0 and status.waiting_for == RESTING:
+            return f"none during the rest; other members online: {others}"
         if others > 0:
             return f"none; other members online: {others}"
         return escape_unprintable(f"none; no other member is connected: {why_alone(status.reach)}")
