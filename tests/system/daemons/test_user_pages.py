@@ -195,8 +195,9 @@ def write_own_files(folder: Path) -> None:
             writer.writerows(rows)
 
     (folder / "examples").symlink_to(ROOT / "examples")
-    for name, site in {"north.csv": "cleveland", "south.csv": "budapest", "new.csv": "test"}.items():
+    for name, site in {"north.csv": "cleveland", "south.csv": "budapest"}.items():
         write(name, patients(site))
+    write("new.csv", [{"case": str(number), **row} for number, row in enumerate(patients("test"))])
     sites = ("cleveland", "budapest", "zurich")
     write("patients.csv", [{"hospital": site, **row} for site in sites for row in patients(site)])
     west = patients("long-beach")
