@@ -74,6 +74,8 @@ class CoefMixer(Mixer):
     Slots that are not ok get a_j = 0, and their values are never used, so they may be NaN. Entries missing in `cov`
     count as equal to the local ones, so their weight stays with x.
     Cost: one pass over B·K·W entries, or two if `needs` is not empty. Memory for one piece, not for K models.
+    If the rule does not weigh its values by `w_MB`, it must also report its weights to `ctx.on_weights`, as the median
+    does.
     """
 
     needs: frozenset[Need] = frozenset()

@@ -54,6 +54,7 @@ from netsim.results.run_folder import (
     RunWriter,
     SoftwareVersions,
 )
+from netsim.results.run_order import note_order
 from netsim.scenario.reading import recorded, scenario_hash
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.cohorts.base import Cohort
@@ -474,6 +475,7 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
             finally:
                 if folder.exists():
                     print_line(console, f"{task.title}: {folder} ({run.reason})")
+        note_order(out, task.sweep)
         if run.kept:
             print_line(console, run.kept)
         died += run.died

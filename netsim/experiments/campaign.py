@@ -29,6 +29,7 @@ import msgspec
 
 from netsim.experiments.workers import import_simulator
 from netsim.results.run_folder import PART, TOTALS, Files, note_settings, packed, unpack
+from netsim.results.run_order import HASH_DIGITS, note_order
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import ADVICE, read_scenario, scenario_hash, with_settings
 from netsim.scenario.scenario_file import Scenario
@@ -71,7 +72,6 @@ def load_scenario(source: str, seeds: Sequence[int] = ()) -> Scenario:
     return msgspec.structs.replace(scenario, seeds=tuple(dict.fromkeys(seeds))) if seeds else scenario
 
 
-HASH_DIGITS = 12
 POLL_S = 0.25
 MAX_BYTES = 160
 """Limit for the scenario's name within a folder name. File systems allow 255 bytes in all."""
@@ -92,6 +92,8 @@ class RunSpec(msgspec.Struct, frozen=True):
     """The command that repeats it."""
     same: tuple[str, ...] = ()
     """Other requested settings that give the same run, each formatted like `overrides`."""
+    sweep: tuple[str, ...] = ()
+    """The hashes of all scenarios that were requested with it, in their order."""
 
     @property
     def overrides(self) -> str:
@@ -128,19 +130,22 @@ def run_specs(
     Raises `ConfigError` for a scenario that cannot be run.
     """
     tasks: dict[str, RunSpec] = {}
+    hashes = []
     for values in itertools.product(*grid.values()):
         settings = dict(zip(grid, values, strict=True))
         changed = with_settings(scenario, settings) if settings else scenario
         check_scenario(changed, source)
         options = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in settings.items())
-        named = f"{file_name(changed.name)}-{scenario_hash(changed)[:HASH_DIGITS]}"
+        hashes.append(scenario_hash(changed)[:HASH_DIGITS])
+        named = f"{file_name(changed.name)}-{hashes[-1]}"
         for seed in changed.seeds:
             replay = f"murmuration sim {shlex.quote(source)} --seed {seed}{options}"
             task = RunSpec(changed, seed, f"{named}-s{seed}", source, settings, replay)
             first = tasks.setdefault(task.folder, task)
             if task.overrides not in (first.overrides, *first.same):
                 tasks[task.folder] = msgspec.structs.replace(first, same=(*first.same, task.overrides))
-    return list(tasks.values())[shard.number - 1 :: shard.of]
+    sweep = tuple(hashes)
+    return [msgspec.structs.replace(task, sweep=sweep) for task in list(tasks.values())[shard.number - 1 :: shard.of]]
 
 
 def file_name(name: str) -> str:
@@ -246,6 +251,7 @@ def run_campaign(
         if is_new:
             with contextlib.suppress(OSError):  # it is not empty
                 out.rmdir()
+    note_order(out, itertools.chain(*dict.fromkeys(task.sweep for task in tasks)))
     return [results[place] for place in range(len(tasks))]
 
 

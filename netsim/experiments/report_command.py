@@ -18,6 +18,7 @@ from peer.cli.swarm.versions import write_version_report
 from peer.cli.terminal import PEER_FILE
 from peer.errors import need
 from peer.imports import long_lived_objects
+from peer.quoting import escape_unprintable
 
 
 @click.command()
@@ -50,7 +51,8 @@ from peer.imports import long_lived_objects
     "--name",
     "names",
     multiple=True,
-    help="Name of a curve, in the order of the report; repeat it for each of them. Further names are those of panels.",
+    help="Name of a curve, in the order of the sweep; repeat it for each. Numbers and grids are sorted instead. "
+    "Further names are those of panels.",
 )
 @click.option(
     "--paper",
@@ -108,10 +110,13 @@ def report(
         if animation is not None:
             write_animation(read_runs(runs)[0], animation)
         pictures = write_report(runs, out, png_folder=png_folder, group_by=group_by, names=names, panels=panels)
+        pools = pools_of(read_runs(runs), group_by, panels) if names or paper_folder is not None else []
         if paper_folder is not None:
-            paper = write_paper(named(pools_of(read_runs(runs), group_by, panels), names), paper_folder, look)
+            paper = write_paper(named(pools, names), paper_folder, look)
         if event_folder is not None:
             write_event_files(read_runs(runs), event_folder)
+    for pool, renamed in zip(pools, named(pools, names), strict=True) if names else ():
+        click.echo(escape_unprintable(f"{renamed.label}: {pool.label}"), err=True)
     print_line(console, f"Report: {out}")
     if pictures:
         print_line(console, f"Plots:  {png_folder} ({len(pictures)} files)")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from itertools import repeat
@@ -26,6 +25,7 @@ from netsim.experiments.campaign import (
     run_campaign,
     run_specs,
 )
+from netsim.experiments.cores import usable_cores
 from netsim.experiments.report.curves import (
     MeanEstimate,
     Pool,
@@ -84,7 +84,7 @@ def run_with_progress(
     Raises `ConfigError` if all failures are faults of the scenario, and `RunFailedError` for other failures.
     """
     num_missing = sum(not (out / task.folder).exists() for task in tasks)
-    workers = min(workers or os.cpu_count() or 1, max(1, num_missing))
+    workers = min(workers or max(1, usable_cores() // threads), max(1, num_missing))
     if not dask and (why := why_none()):  # this compiles the C code once, before the workers start
         console.print(f"Simulations are slower here than they could be: {why}", highlight=False, soft_wrap=True)
     pool = _executor(workers, dask, is_command=is_command)
@@ -269,7 +269,12 @@ def common_options(command: Any) -> Any:
     threads = "Threads that train within one run; results do not depend on it."
     options = [
         click.option("--out", default="runs", show_default=True, type=folder, help="Output folder."),
-        click.option("--workers", default=0, type=click.IntRange(0, 4096), help="Processes; 0: one per core."),
+        click.option(
+            "--workers",
+            default=0,
+            type=click.IntRange(0, 4096),
+            help="Processes; 0: as many as the allowed cores can run.",
+        ),
         click.option("--threads", default=1, show_default=True, type=click.IntRange(1, 256), help=threads),
         click.option("--dask", default="", metavar="ADDRESS", help="Run on a Dask cluster; `local` starts one here."),
         click.option("--shard", default="1/1", metavar="I/N", help="Do only part I of N: for array jobs."),

@@ -146,8 +146,8 @@ class NetSettings(Section, frozen=True, kw_only=True):
     metrics: Annotated[
         str,
         setting(
-            'Address that serves only the metrics, such as "0.0.0.0:9465". Anyone who can reach it can read them. '
-            "Empty: off.",
+            'Address that serves only `/metrics` and `/readyz`, such as "0.0.0.0:9465". Anyone who can reach it can '
+            "read them. Empty: off.",
             max_length=64,
         ),
     ] = ""

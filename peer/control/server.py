@@ -3,7 +3,7 @@
     address                     serves                                      access
     control.socket (unix)       status, metrics, health, `owner_routes`     the owner, by file mode
     control.http (loopback)     status, metrics, health                     all users of this machine
-    net.metrics                 metrics                                     any host that can reach it
+    net.metrics                 metrics, readiness                          any host that can reach it
     a free loopback port        the status page (`Page`) and its actions    a browser with a token
 
 Only the unix socket and the page can change anything. Web pages cannot read the loopback ports, even with DNS
@@ -17,6 +17,7 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 
@@ -41,6 +42,7 @@ from peer.control.routing import LoopbackOnly, Routes
 from peer.control.sockets import listening_loopback_socket, listening_tcp_socket, listening_unix_socket
 from peer.status.device import Status
 from peer.status.prometheus import DaemonMetrics
+from peer.status.readiness import why_not_ready
 
 READ_TIMEOUT_S = 10  # for a request on a TCP port
 
@@ -74,11 +76,16 @@ async def serve_control(
     async def get_health(_request: Request) -> Response:
         return PlainTextResponse(f"{status().state}\n")
 
+    async def get_readiness(_request: Request) -> Response:
+        if cause := why_not_ready(status()):
+            return PlainTextResponse(f"not ready: {cause}\n", HTTPStatus.SERVICE_UNAVAILABLE)
+        return PlainTextResponse("ready\n")
+
     async def get_metrics(_request: Request) -> Response:
         return Response(metrics.render(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
-    metrics_route = Route("/metrics", get_metrics)
-    public.extend([metrics_route, Route("/healthz", get_health)])
+    for_monitors = [Route("/metrics", get_metrics), Route("/readyz", get_readiness)]
+    public.extend([*for_monitors, Route("/healthz", get_health)])
     with contextlib.ExitStack() as sockets:
         unix_socket = sockets.enter_context(listening_unix_socket(settings.socket))
         tcp_socket = sockets.enter_context(listening_loopback_socket(settings.http)) if settings.http else None
@@ -91,7 +98,7 @@ async def serve_control(
                 await nursery.start(http_server(LoopbackOnly(Starlette(routes=public)), tcp_socket, READ_TIMEOUT_S))
             if metrics_at:
                 listener = sockets.enter_context(listening_tcp_socket(parse_address(metrics_at), "net.metrics"))
-                await nursery.start(http_server(Starlette(routes=[metrics_route]), listener, READ_TIMEOUT_S))
+                await nursery.start(http_server(Starlette(routes=for_monitors), listener, READ_TIMEOUT_S))
             task_status.started(address)
 
 

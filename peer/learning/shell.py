@@ -72,7 +72,7 @@ async def wait_for_learners(node: Node, sites: Sites, number: int, progress: Lea
         await sites.changed(LOOK_S)
 
 
-async def wait_for_members(node: Node, number: int, started_at: float, progress: LearningProgress) -> None:
+async def wait_before_merge(node: Node, number: int, started_at: float, progress: LearningProgress) -> None:
     """Wait until `node` knows `number` members with a trainer, itself included, but at most `MEETING_S` from the start.
 
     A daemon that has just started knows no members yet, and would otherwise merge alone.

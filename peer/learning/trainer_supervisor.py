@@ -22,7 +22,7 @@ from peer.core.rounds.snapshots import RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.results.metrics import EvaluationResult
-from peer.status.device import CORRECTION, State
+from peer.status.device import CORRECTION, DISK, State
 from peer.train.client import requests
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest
 from peer.train.out_of_memory import reports_shortage
@@ -167,7 +167,7 @@ class TrainerSupervisor:
             except TrainerError:
                 continue  # already logged; the next try opens a new trainer
             except StoreError as error:
-                self.wait_state(f"the disk: {error}")
+                self.wait_state(f"{DISK}{error}")
                 self.progress.save_error = str(error)
                 log.warning("snapshot_not_saved", error=str(error))
                 await trio.sleep(DISK_RETRY.delay(failures, self._rng))

@@ -36,6 +36,11 @@ State = Literal["starting", "training", "gathering", "mixing", "waiting", "done"
 CORRECTION = "a correction of this device's data: "
 """The prefix of `waiting_for` if the trainer cannot use the data. The rest describes the fault."""
 
+DISK = "the disk: "
+"""The prefix of `waiting_for` if a file cannot be written."""
+
+KEY_IN_USE = "its key, which is in use"
+
 PAUSED = "the end of the pause "
 """The prefix of `waiting_for` if the user has paused this device."""
 

@@ -430,6 +430,18 @@ def test_launchd_gets_the_same_command(service_device: Path, monkeypatch: pytest
     assert manager.folder in manager.content.decode()
 
 
+@pytest.mark.parametrize(("code", "seen"), [(0, 0), (1, 1), (2, 0)])
+@pytest.mark.parametrize(
+    "ending", ["exit {}", "trap 'sleep 0.1; exit {}' TERM; kill $PPID; while :; do sleep 0.01; done"]
+)
+def test_launchd_restarts_after_failures_but_not_after_exit_code_2(service_device, monkeypatch, ending, code, seen):
+    monkeypatch.setattr(sys, "platform", "darwin")
+    job = plistlib.loads(_service_for(service_device).content)
+    assert (job["KeepAlive"], job["ProcessType"]) == ({"SuccessfulExit": False}, "Interactive")
+    shell = job["ProgramArguments"][: job["ProgramArguments"].index(sys.executable)]
+    assert subprocess.run([*shell, "sh", "-c", ending.format(code)], check=False).returncode == seen
+
+
 def test_launchd_loads_a_changed_service_anew(
     service_device: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -451,6 +463,6 @@ esac
     for python in ("/old/python", "/new/python"):
         monkeypatch.setattr(sys, "executable", python)
         assert exit_code_of(["service", "install", str(service_device)]) == 0
-        assert plistlib.loads(loaded.read_bytes())["ProgramArguments"][0] == python
+        assert python in plistlib.loads(loaded.read_bytes())["ProgramArguments"]
     assert exit_code_of(["service", "remove", str(service_device)]) == 0
     assert not loaded.exists()

@@ -19,7 +19,7 @@ from peer.control.client import NoAnswerError, http_get, process_at
 from peer.control.server import ControlAddress, serve_control
 from peer.control.sockets import MAX_SOCKET_PATH_BYTES, listening_loopback_socket, listening_unix_socket
 from peer.errors import ConfigError
-from peer.status.device import Status
+from peer.status.device import CORRECTION, DISK, KEY_IN_USE, PAUSED, SavedStatus, SharedStatus, Status, TrainerStatus
 from peer.status.prometheus import DaemonMetrics
 from tests.control.a_status import a_status
 
@@ -76,7 +76,34 @@ async def test_a_prometheus_elsewhere_gets_the_metrics_and_nothing_else(tmp_path
     with trio.fail_after(GUARD_S):
         await nursery.start(partial(serve_control, metrics_at=address), settings, a_status, metrics)
         assert b"murmuration_rounds_total 7.0" in await raw(address, get("/metrics", "Host: device-7:9465"))
+        assert (await raw(address, get("/readyz", "Host: 10.1.2.3:9465"))).startswith(b"HTTP/1.1 200")
         assert (await raw(address, get("/status", "Host: device-7:9465"))).startswith(b"HTTP/1.1 404")
+
+
+@pytest.mark.parametrize(
+    ("changes", "answer"),
+    [
+        ({}, "ready"),
+        ({"state": "done"}, "ready"),
+        ({"state": "relay"}, "ready"),
+        ({"state": "waiting", "waiting_for": "members: 1 of 4"}, "ready"),
+        ({"state": "starting", "waiting_for": PAUSED, "held_back": True}, "ready"),
+        ({"state": "starting"}, "it is starting"),
+        ({"state": "relay", "waiting_for": "consent to task.py"}, "its owner has not agreed to the swarm's code"),
+        ({"state": "waiting", "waiting_for": f"{CORRECTION}line 3: 'Smith'"}, "its data is unusable"),
+        ({"state": "waiting", "waiting_for": f"{DISK}full"}, "it cannot write to its disk"),
+        ({"saved": SavedStatus(error="full")}, "it cannot write to its disk"),
+        ({"state": "waiting", "waiting_for": KEY_IN_USE}, "its key is in use on another device"),
+        ({"trainer": TrainerStatus(failures=2)}, "its trainer fails"),
+        ({"shared": SharedStatus(refused_by={"banned": 2}), "num_links": 0}, "the members reject it"),
+    ],
+)
+async def test_readiness_fails_if_the_device_cannot_work(tmp_path: Path, nursery, changes, answer) -> None:
+    settings = ControlSettings(socket=tmp_path / "control.sock", http="127.0.0.1:0")
+    address = await nursery.start(serve_control, settings, partial(a_status, **changes), DaemonMetrics())
+    got = await raw(address.http, get("/readyz", "Host: localhost"))
+    assert got.startswith(b"HTTP/1.1 200" if answer == "ready" else b"HTTP/1.1 503")
+    assert got.endswith(f"{answer}\n".encode())
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "LOCALHOST:1234", "127.0.0.1:80", "[::1]", "[::1]:80"])

@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from peer.identity import Identity
-from peer.learning.shell import MEETING_S, wait_for_learners, wait_for_members
+from peer.learning.shell import MEETING_S, wait_before_merge, wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import LearningProgress
 
@@ -83,9 +83,9 @@ async def test_the_last_exchange_waits_for_the_members_that_a_new_daemon_has_not
             node.view_changed.set()
             node.view_changed = trio.Event()
 
-        await wait_for_members(node, 2, 0.0, LearningProgress())
+        await wait_before_merge(node, 2, 0.0, LearningProgress())
         assert trio.current_time() == 1.5
-    await wait_for_members(node, 3, 0.0, LearningProgress())  # the third has gone for good
+    await wait_before_merge(node, 3, 0.0, LearningProgress())  # the third has gone for good
     assert trio.current_time() == MEETING_S
-    await wait_for_members(node, 3, 0.0, LearningProgress())
+    await wait_before_merge(node, 3, 0.0, LearningProgress())
     assert trio.current_time() == MEETING_S

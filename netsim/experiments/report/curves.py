@@ -11,6 +11,7 @@ Shapes: I instants, R runs, G points of a grid.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
@@ -22,6 +23,7 @@ import numpy.typing as npt
 from netsim.experiments.report import factors
 from netsim.experiments.report.factors import UNSET
 from netsim.results.run_folder import Run, TotalsRow
+from netsim.results.run_order import is_by_hash, requested_places
 from peer.config.toml_text import toml_key, toml_value
 from peer.errors import ConfigError
 from peer.trackers import CurveRow, RunName, TensorBoard
@@ -214,6 +216,16 @@ def _leaves(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 LABEL_LENGTH = 72
 
 
+def has_one_model(run: Run) -> bool:
+    """Return whether all peers share one model, as under MoDeST."""
+    return bool(run.record.scenario.get("protocol", {}).get("name") == "modest")
+
+
+def is_undefined(run: Run, field: str) -> bool:
+    """Return whether a field of the totals has no meaning for this run: one model has no worst peer."""
+    return field == "accuracy_min" and has_one_model(run)
+
+
 class Pool(NamedTuple):
     """Runs that are averaged into one curve. `settings` distinguishes them from the other pools, by key path.
 
@@ -226,10 +238,11 @@ class Pool(NamedTuple):
     curve: str = ""
     panel: str = ""
     rank: tuple[int, int] = (0, 0)  # the places of its curve and its panel
+    is_ordered: bool = True  # False: the order in which the scenarios were requested is unknown
 
     def final(self, name: str) -> MeanEstimate:
         """Return the last value of a field of the totals, over the runs."""
-        return estimate([getattr(run.totals[-1], name) for run in self.runs])
+        return estimate([None if is_undefined(run, name) else getattr(run.totals[-1], name) for run in self.runs])
 
     def time_to(self, threshold: float) -> MeanEstimate:
         """Return when the mean accuracy reached a threshold, over the runs that reached it."""
@@ -241,8 +254,9 @@ class Pool(NamedTuple):
 def pools_of(runs: Sequence[Run], group_by: str = "", panels: str = "") -> list[Pool]:
     """Pool the runs with the same scenario and world, or the runs with the same value at the key path `group_by`.
 
-    Pools are in the order of their first runs, or sorted if they differ in one numeric key. `panels` is explained at
-    `factors.split`. Raises `ConfigError` for a key that no scenario has.
+    Pools that differ in one numeric key are sorted by it. Others keep the order of their first runs, unless that is the
+    order of their hashes: then they get the order of their sweep. `panels` is explained at `factors.split`. Raises
+    `ConfigError` for a key that no scenario has.
     """
     settings = {id(run): flat(_scenario_with_world(run)) for run in runs}
     if group_by and not any(group_by in table for table in settings.values()):
@@ -256,10 +270,16 @@ def pools_of(runs: Sequence[Run], group_by: str = "", panels: str = "") -> list[
     members = list(pooled.values())
     firsts = [settings[id(one[0])] for one in members]
     paths = [group_by] if group_by else differing([_scenario_with_world(one[0]) for one in members])
+    is_ordered = True
     if len(paths) == 1 and all(_is_number(first.get(paths[0])) for first in firsts):
         members.sort(key=lambda one: float(settings[id(one[0])][paths[0]]))
+    elif is_by_hash(runs):
+        places = requested_places([one[0] for one in members])
+        is_ordered = places is not None
+        keys: Sequence[Any] = places or [factors.by_value(toml_value(dict(sorted(first.items())))) for first in firsts]
+        members = [members[place] for place in sorted(range(len(members)), key=keys.__getitem__)]
     tables = [{path: _value_at(settings[id(one[0])], path) for path in paths} for one in members]
-    return _labelled(members, tables, panels)
+    return [pool._replace(is_ordered=is_ordered) for pool in _labelled(members, tables, panels)]
 
 
 def _value_at(settings: dict[str, Any], path: str) -> Any:
@@ -270,23 +290,41 @@ def _value_at(settings: dict[str, Any], path: str) -> Any:
 def named(pools: Sequence[Pool], names: Sequence[str]) -> list[Pool]:
     """Apply `names`: one for each pool, or one for each curve of the legend, and then perhaps one for each panel.
 
-    Pools with a name each share one panel. Raises `ConfigError` for another number of names.
+    Pools with a name each share one panel. Raises `ConfigError` for another number of names, or if they may
+    be in another order than the curves.
     """
     if not names:
         return list(pools)
     if len(names) == len(pools):
+        if len(pools) > 1 and not pools[0].is_ordered:
+            raise ConfigError(
+                "--name: the order of these runs was not recorded, so a name could label the wrong curve; repeat their "
+                "`sweep`, which skips finished runs and records the order"
+            )
+        _check_order([pool.label for pool in pools], names)
         return [Pool(name, pool.runs, pool.settings) for pool, name in zip(pools, names, strict=True)]
     curves, panels = curves_and_panels(pools)
     if not pools[0].panel or len(names) not in (len(curves), len(curves) + len(panels)):
         then = f"; and then, if you like, the panels: {'; '.join(panels)}" * bool(pools[0].panel)
         listed = "; ".join(curves)
         raise ConfigError(f"{len(names)} names for {len(curves)} curves: name each, in this order: {listed}{then}")
+    _check_order(curves, names)
     new = [*names, *panels][: len(curves) + len(panels)]
     pairs = [(new[pool.rank[0]], new[len(curves) + pool.rank[1]]) for pool in pools]
     return [
         pool._replace(label=f"{curve}, {panel}", curve=curve, panel=panel)
         for pool, (curve, panel) in zip(pools, pairs, strict=True)
     ]
+
+
+def _check_order(labels: Sequence[str], names: Sequence[str]) -> None:
+    """Raise `ConfigError` if a name is the setting of another curve than the one that it would label."""
+    words = [set(re.split(r", | = ", label.casefold())) for label in labels]
+    for label, own, name in zip(labels, words, names, strict=False):
+        if name.casefold() not in own and any(name.casefold() in other for other in words):
+            raise ConfigError(
+                f"--name {name!r} would label {label!r}; name the curves in this order: {'; '.join(labels)}"
+            )
 
 
 def curves_and_panels(pools: Sequence[Pool]) -> tuple[list[str], list[str]]:

@@ -16,6 +16,7 @@ from netsim.experiments.report.curves import (
     Pool,
     as_toml,
     column,
+    has_one_model,
     named,
     pools_of,
     shown_value,
@@ -234,7 +235,9 @@ def conclusion(pools: Sequence[Pool]) -> str:
 def _outcome(pool: Pool) -> str:
     """Describe the end of one scenario. A single run is compared with the last measurement before its first event."""
     run, *others = pool.runs
-    end = f"{ratio(pool.final('accuracy_mean').mean)} (worst peer: {ratio(pool.final('accuracy_min').mean)})"
+    end = ratio(pool.final("accuracy_mean").mean)
+    if not has_one_model(run):
+        end += f" (worst peer: {ratio(pool.final('accuracy_min').mean)})"
     if others:
         return f"Over {len(pool.runs)} runs, mean accuracy ends at {end}."
     last, event = run.totals[-1], min(run.record.events, key=lambda event: event.at_s, default=None)
@@ -251,7 +254,7 @@ def _glance(run: Run) -> list[tuple[str, str]]:
     first, last, is_virtual = run.totals[0], run.totals[-1], run.record.live is None
     return [
         (ratio(last.accuracy_mean), f"mean accuracy at the end (from {ratio(first.accuracy_mean)})"),
-        (ratio(last.accuracy_min), "accuracy of the worst peer"),
+        *([] if has_one_model(run) else [(ratio(last.accuracy_min), "accuracy of the worst peer")]),
         (f"{last.num_alive} of {len(run.record.peers)}", "peers online at the end"),
         (str(last.largest_component), f"of them in the largest of {_count(last.num_components, 'component')}"),
         (bytes_(last.bytes_sent), f"sent in {seconds(run.record.outcome.at_s)}{' of virtual time' * is_virtual}"),

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from netsim.experiments.report.curves import MeanEstimate, Pool, Vector, estimate
+from netsim.experiments.report.curves import MeanEstimate, Pool, Vector, estimate, is_undefined
 from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import PlotStyle, pdf, svg, using_style
@@ -85,7 +85,9 @@ def _differences(first: Pool, second: Pool, measure: str) -> list[float]:
     for pool in (first, second):
         of_seed: dict[int, float | None] = {}
         for run in pool.runs:
-            of_seed.setdefault(run.record.seed, getattr(run.totals[-1], measure))
+            of_seed.setdefault(
+                run.record.seed, None if is_undefined(run, measure) else getattr(run.totals[-1], measure)
+            )
         values.append({seed: value for seed, value in of_seed.items() if value is not None})
     return [values[1][seed] - values[0][seed] for seed in sorted(values[0].keys() & values[1].keys())]
 

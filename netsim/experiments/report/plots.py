@@ -15,6 +15,8 @@ from netsim.experiments.report.curves import (
     column,
     common_grid,
     curves_and_panels,
+    has_one_model,
+    is_undefined,
     mean_with_confidence,
     numeric_axis,
     stepped,
@@ -124,7 +126,7 @@ def _makers(pools: Sequence[Pool]) -> Iterator[tuple[str, Callable[[str], Plot |
 
 
 def _of_totals(field: str, run: Run) -> Vector:
-    return column(run.totals, field)
+    return np.full(len(run.totals), np.nan) if is_undefined(run, field) else column(run.totals, field)
 
 
 def _of_metric(series: dict[Any, Series | None], run: Run) -> Vector:
@@ -200,6 +202,8 @@ def _curves(
         low, high = mean - half, mean + half
         if is_logarithmic:
             low, mean, high = 10**low, 10**mean, 10**high
+        elif is_count:
+            low, high = np.clip([low, high], 0, max(len(run.record.peers) for run in pool.runs))
         means.append(mean)
         drawn: dict[str, Any] = {"color": colour, "drawstyle": "steps-post" if is_count else "default"}
         dashes = DASHES[place % len(DASHES)]
@@ -332,7 +336,7 @@ def _finals(pools: Sequence[Pool], name: str) -> Plot | None:
 
 def _final_peers(pools: Sequence[Pool], name: str) -> Plot | None:
     """Plot the distribution of the final accuracy over the peers of all runs of each pool."""
-    if not any(pool.final("accuracy_mean").num_runs for pool in pools):
+    if not any(pool.final("accuracy_mean").num_runs and not has_one_model(pool.runs[0]) for pool in pools):
         return None
 
     def draw(pool: Pool, axes: Axes, place: float, colour: str, lying: bool) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from netsim.experiments.report.curves import Bands, Vector, bands_over_peers
+from netsim.experiments.report.curves import Bands, Vector, bands_over_peers, has_one_model
 from netsim.experiments.report.graph_plots import graph_plots, graph_strip
 from netsim.experiments.report.measured import RunArrays, Series, events_along, metric_series
 from netsim.experiments.report.style import (
@@ -49,8 +49,7 @@ def run_plots(run: Run) -> list[Plot]:
         _accuracy_over_time,
         _accuracy_by_group,
         _accuracy_over_bytes,
-        _accuracy_of_peers,
-        _final_histogram,
+        *([] if has_one_model(run) else [_accuracy_of_peers, _final_histogram]),
         _consensus_over_time,
         _loss_over_time,
         _traffic_over_time,

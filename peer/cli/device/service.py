@@ -60,6 +60,15 @@ until launchctl bootstrap "$0" "$2" 2>/dev/null; do
 done"""
 """Loads a launchd service after the old daemon has ended. It retries, because launchd fails for some seconds then."""
 
+_NO_RESTART_AFTER_2 = """\
+trap 'was_stopped=1' TERM
+"$@" & daemon=$!
+[ -n "$was_stopped" ] || { wait "$daemon"; code=$?; }
+if [ -n "$was_stopped" ]; then trap '' TERM; kill -TERM "$daemon"; wait "$daemon"; code=$?; fi
+[ "$code" = 2 ] || exit "$code"
+"""
+"""Runs the daemon, and turns its exit code 2 into 0: launchd restarts after any other code, but a person must act."""
+
 
 class SystemService(NamedTuple):
     """A device's service under systemd or launchd: its file, and the commands that control it."""
@@ -233,10 +242,11 @@ def _launchd(name: str, folder: Path, command: Sequence[str], working: Path) -> 
     file = place / f"{name}.plist"
     content = {
         "Label": name,
-        "ProgramArguments": list(command),
+        "ProgramArguments": ["/bin/sh", "-c", _NO_RESTART_AFTER_2, name, *command],
         "WorkingDirectory": str(working),
         "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False},
+        "ProcessType": "Interactive",  # launchd throttles the processor and the disk of all other kinds
         "ExitTimeOut": 900,
         "StandardErrorPath": str(log),
         **({"UserName": folder.owner()} if is_root else {}),

@@ -4,11 +4,11 @@ A snapshot is the model file of one round. Each device counts its rounds separat
 
     TRAINING ──publish──▶ GATHERING ──quorum or deadline──▶ MIXING ──mixed──▶ TRAINING (next round) ... DONE
 
-    author  ──Offer──▶  receiver      repeated until acknowledged (`snapshots.Offers`)
-            ◀──Want───                or `OfferAck`, if the receiver does not request it at once (`feeds.SnapshotFeeds`)
-            ──Model──▶                checked by the caller, then stored in the `snapshots.SnapshotInbox`
+    author  ─────Offer────▶  receiver   repeated until acknowledged (`snapshots.Offers`)
+            ◀─FileRequest──             or `OfferAck`, if the receiver does not want it at once (`feeds.SnapshotFeeds`)
+            ──FileHeader──▶             and the file, which the caller checks and `snapshots.SnapshotInbox` stores
 
-The core does no I/O. Its caller, the daemon or the simulator, drives it through the methods of `messages.Core`.
+The core does no I/O. Its caller, the daemon or the simulator, drives it through the methods of `interface.Core`.
 
 *Graph.* The device fetches from its `neighbours` and offers to its `receivers`. The two sets differ only in a directed
 graph. A sender does not wait for its receivers there, so it keeps `kept_snapshots` rounds available. If the graph
@@ -19,7 +19,7 @@ when a quorum of the linked neighbours is fresh, or at the deadline. Snapshots u
 (delivery LATEST). The weight of a missing snapshot goes to the local model. Special cases:
 
 - A device without a linked neighbour waits for the deadline, so that it does not run ahead while isolated.
-- A device that is *alone* (`pacing.IsolationDetector`) does not wait, except to save rounds for later members
+- A device that is *alone* (`early_stopping.IsolationDetector`) does not wait, except to save rounds for later members
   (`may_skip_deadline`).
 - A device does not wait if it has links but this round's graph gives it no sender.
 - A device with nothing to mix at the deadline waits for the first running download. Otherwise a large model on a slow

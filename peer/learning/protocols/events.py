@@ -244,7 +244,7 @@ E = TypeVar("E", bound=EventShell)
 
 
 class EventLearning(ABC, Generic[E]):
-    """Runs rounds of local steps; implements `Learning`. `time` measures the duration of a round."""
+    """Runs rounds of local steps; implements `LearningLoop`. `time` measures the duration of a round."""
 
     def __init__(
         self,

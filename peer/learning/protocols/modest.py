@@ -204,7 +204,7 @@ class ModestExchange(CoreShell[ModestCore]):
 
 
 class ModestLearning:
-    """Trains and averages as the core requests; implements `Learning`.
+    """Trains and averages as the core requests; implements `LearningLoop`.
 
     `describe(trained, round)` fills in the root block of a local model. A new swarm starts with `start_members`
     trainers. `has_more_rounds`: rounds were added after the last one. Without `sites`, sizes are ignored.

@@ -45,7 +45,7 @@ from peer.learning.protocols.merge import AgreedModels, MergeShell
 from peer.learning.protocols.round_exchange import RoundExchange, RoundPartners, StreamExchange
 from peer.learning.protocols.script_end import ScriptEnd
 from peer.learning.protocols.transfers import ModelTransfers
-from peer.learning.shell import wait_for_learners, wait_for_members
+from peer.learning.shell import wait_before_merge, wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import IsAdmitted, StartingSnapshot
@@ -284,7 +284,7 @@ class RoundLearning:
             exchange.publish_final(self._hooks.sign_snapshot(final, core.round, len(core.neighbours)))
         if self._hooks.make_merge is None or has_mean:
             return
-        await wait_for_members(self._node, self._options.start_members, started_at, self.progress)
+        await wait_before_merge(self._node, self._options.start_members, started_at, self.progress)
         exchange.merge = self._hooks.make_merge(self.supervisor, opened, partial(self._freeze, round=core.round))
         await nursery.start(exchange.merge.run)
         self.supervisor.wait_state("all others, for the last exchange")

@@ -499,7 +499,7 @@ class TrainerOpened(msgspec.Struct, frozen=True):
     round: int
     steps: int  # local steps so far, including those before a restart
     device: str
-    resumed: bool
+    resumed: bool  # the model is not the initial one: it is from a checkpoint, or from another member
     accuracy: float
     is_whole: bool = True  # a snapshot contains the whole model, so a new member can start from one
     initial: bytes = b""  # SHA-256 of the initial public copy, if the swarm sends differences

@@ -28,6 +28,7 @@ INPUT, OUTPUT = "input", "output"  # a model that takes a dictionary keeps the n
 SIZES = (2, 5, 1)  # the samples in the batch that torch follows, then in the batches that check the result
 TOLERANCE = 1e-3  # relative to the largest output
 MAX_BYTES = 1536 * 1024**2  # ONNX keeps larger weights in a second file
+OPSET = 20  # fixed, so that a new torch does not raise the version that a runtime needs
 INSTEAD = "use --as safetensors"
 
 Batch = dict[str, Tensor]
@@ -83,6 +84,7 @@ def write_onnx(model: nn.Module, batches: Sequence[Batch], classes: Sequence[str
                 input_names=list(batches[0]),
                 output_names=[OUTPUT],
                 dynamic_shapes=([_free_sizes([batch[name] for batch in batches]) for name in batches[0]],),
+                opset_version=OPSET,
                 dynamo=True,
                 verbose=False,
             )

@@ -12,17 +12,16 @@ import mmap
 import os
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import psutil
 from numpy.typing import NDArray
 
+from peer.cgroups import read_limits
 from peer.errors import ConfigError
 
 TABLE_SHARE = 1 / 8  # of the memory; joining the pieces needs as much again
-CGROUPS, OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 Parts = Sequence[NDArray[Any] | None]
 """Arrays with one entry for each row."""
@@ -35,13 +34,8 @@ def memory_bytes() -> int:
 
 def _cgroup_limits() -> Iterator[int]:
     """Yield the memory limits of this process's control groups and their parents, in versions 1 and 2."""
-    for line in OWN_CGROUPS.read_text().splitlines() if OWN_CGROUPS.exists() else ():
-        _, controllers, name = line.split(":", 2)
-        group = Path(name.lstrip("/"))
-        files = {"": ("memory.max", "memory.high"), "memory": ("memory.limit_in_bytes",)}.get(controllers, ())
-        for folder, file in itertools.product([group, *group.parents], files):
-            with contextlib.suppress(OSError, ValueError):  # no such group in a container, or "max"
-                yield int((CGROUPS / controllers / folder / file).read_text())
+    for controller, file in (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes")):
+        yield from (int(text) for (text,) in read_limits(controller, file) if text.isdecimal())  # not "max"
 
 
 def joined(chunks: Iterable[Parts]) -> list[NDArray[Any] | None]:
