@@ -102,23 +102,24 @@ lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions t
 pretrained: setup ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
 	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images
 
-slow: setup-all  ## The papers' experiments (minutes); writes what they measured to docs/claims.md
+slow: setup-all  ## The papers' experiments (hours); writes what they measured to runs/claims.md
 	$(BIN)/pip install --quiet --constraint constraints.txt --group slow
 	$(BIN)/pip install --quiet --no-deps dp-accounting==0.6.0 absl-py dm-tree wrapt  # it would downgrade attrs
-	$(BIN)/pytest -m slow tests/acceptance --figures docs/claims.md
+	$(BIN)/pytest -m slow tests/acceptance --figures runs/claims.md
 	$(BIN)/pytest -m slow tests --ignore tests/acceptance
 
-methods: setup   ## Every method, simulated and with real daemons (three hours; root); writes docs/methods.md and docs/claims.md
-	$(BIN)/python -m netsim.emulation.methods --recipes --write docs/methods.md
-	$(BIN)/python -m netsim.emulation.methods --write docs/claims.md
+methods: setup   ## Every method, simulated and with real daemons (three hours; root); writes runs/recipes.md and runs/methods.md
+	$(BIN)/python -m netsim.emulation.methods --recipes --write runs/recipes.md
+	$(BIN)/python -m netsim.emulation.methods --write runs/methods.md
 
 soak: setup      ## Thousands of random worlds against the invariants (an hour)
 	$(BIN)/python -m tests.netsim.soak 1000
 	$(BIN)/python -m tests.node.worlds 2000
 	$(BIN)/python -m tests.node.version_worlds 300
 
-experiments: setup ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes docs/experiments/
+experiments: setup ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes runs/experiments/ and the manual's plots
 	$(BIN)/python -m netsim.experiments.findings $(if $(MNIST),--mnist $(MNIST)) $(if $(CIFAR),--cifar $(CIFAR))
+	for plot in docs/images/experiments/*.png; do cp runs/images/experiments/$${plot##*/} $$plot; done
 
 bench: setup     ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.daemon

@@ -13,9 +13,13 @@ def markers(command: str) -> tuple[str, str]:
 
 
 def write_part(page: Path, command: str, part: str) -> None:
-    """Replace the part of a page between the markers of `command`. Raises `ConfigError` if they are missing."""
+    """Replace the part of a page between the markers of `command`. Raises `ConfigError` if they are missing.
+
+    A page that does not exist is created.
+    """
     begin, end = markers(command)
-    before, _, after = _cut(page, begin, end)
+    page.parent.mkdir(parents=True, exist_ok=True)
+    before, _, after = _cut(page, begin, end) if page.exists() else ("", "", "\n")
     page.write_text(f"{before}{begin}\n{part.strip()}\n{end}{after}", encoding="utf-8")
 
 

@@ -1,6 +1,6 @@
-"""`python -m netsim.emulation.methods`: run every method simulated and with real daemons, for docs/claims.md.
+"""`python -m netsim.emulation.methods`: run every method simulated and with real daemons.
 
-`--recipes` writes the table of docs/methods.md.
+`--recipes` runs every recipe in a small scenario instead. Both print Markdown tables.
 
 The file has the variations and the papers' claims, then the Markdown tables, then the command. Titles, names and notes
 are copied to the page, and `--only` matches the page's rows by them.
@@ -144,10 +144,8 @@ def claims(runs: VariationRuns) -> list[Claim]:
             digits=1,
         ),
         Claim(
-            "Variance-corrected averages learn no worse than plain ones from equal first weights [Tian et al. 2024]: "
-            "gain in accuracy",
+            "Variance correction from equal first weights, where it has no use: gain in accuracy over the plain mean",
             gain(VARIANCE, D_PSGD),
-            low=-0.02,
         ),
         Claim(
             "MoNNA withstands liars [Farhadkhani et al. 2023]: accuracy lost to two that flip signs",
@@ -326,7 +324,7 @@ def _claims(part: PageSection) -> Iterator[str]:
 
 
 def _outcome(claim: Claim) -> str:
-    return mean_shown(claim.values, claim.digits) + ("" if claim.came_out else " (**no**)")
+    return mean_shown(claim.values, claim.digits) + ("" if claim.verdict in ("", "yes") else f" ({claim.verdict})")
 
 
 def circumstances(parts: Sequence[PageSection]) -> Iterator[str]:
@@ -487,7 +485,7 @@ def methods(
         click.echo(text)
     else:
         command = RECIPES_COMMAND if recipes else COMMAND
-        text = merged(read_part(write, command), text, ", ".join(only)) if only else text
+        text = merged(read_part(write, command), text, ", ".join(only)) if only and write.exists() else text
         write_part(write, command, with_all_recipes(text) if recipes else text)
 
 

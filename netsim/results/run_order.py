@@ -22,11 +22,14 @@ FOLDER_NAME = re.compile(rf"(?P<name>.+)-(?P<hash>[0-9a-f]{{{HASH_DIGITS}}})-s\d
 
 def note_order(out: Path, hashes: Iterable[str]) -> None:
     """Record that these scenarios were requested in this order. Other scenarios keep their places."""
+    if not out.is_dir():
+        return
     requested = dict.fromkeys(hashes)
-    before = _recorded(out)
+    others = [one for one in _hashes_in(out) if one not in requested]
+    before = _recorded(out) or (others if len(others) == 1 else [])  # a single scenario has no file
     in_turn = iter(requested)
     after = [next(in_turn) if one in requested else one for one in dict.fromkeys([*before, *requested])]
-    if after != before and out.is_dir():
+    if after != before and len(after) > 1:
         with contextlib.suppress(StoreError, OSError):  # finished runs may be in a folder that is read-only
             atomic_write(out / ORDER, "".join(f"{one}\n" for one in after).encode())
 
@@ -59,6 +62,6 @@ def _recorded(out: Path) -> list[str]:
         return []
 
 
-def _hashes_in(out: Path, name: str) -> list[str]:
+def _hashes_in(out: Path, name: str = "") -> list[str]:
     found = (FOLDER_NAME.fullmatch(path.name) for path in out.iterdir() if path.suffix != ".part")
-    return sorted({one["hash"] for one in found if one and one["name"] == name})
+    return sorted({one["hash"] for one in found if one and name in ("", one["name"])})

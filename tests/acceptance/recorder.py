@@ -1,7 +1,12 @@
-"""The figures of experiments, and their tables in docs/claims.md, which are the same on every run."""
+"""The figures of experiments, and their tables, which are the same on every run.
+
+*Expected* is the result of an independent simulation, written from the papers' formulas, and no figure from a paper.
+*Accepted* is the range in which a test passes. A row without a range is a measurement. ″ repeats a row's setting.
+"""
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -49,11 +54,21 @@ class Figures:
         expected: float | str = "",
         seeds: Iterable[int] = (0,),
         source: str = "",
+        not_reproduced: str = "",
     ) -> None:
-        """Record a figure; the test fails at its end if any lies outside of low..high."""
+        """Record a figure; the test fails at its end if any lies outside of low..high.
+
+        `not_reproduced` is the cause of a known miss, which docs/experiments.md lists. The test then fails if the
+        figure is inside the range, so that the list stays true.
+        """
+        assert (low, high) != (0, 1), f"{claim}: every share is between 0 and 1; leave the range out"
         measured = float(measured)
-        self._record(claim, measured, (low, high), expected, seeds, source)
-        if not low <= measured <= high:
+        title = f"{claim} (**not reproduced**; {not_reproduced})" if not_reproduced else claim
+        self._record(title, measured, (low, high), expected, seeds, source)
+        if not_reproduced:
+            if low <= measured <= high or math.isnan(measured):
+                self.failures.append(f"{claim}: {measured:.4g} is no longer the known miss of {_range(low, high)}")
+        elif not low <= measured <= high:
             self.failures.append(f"{claim}: {measured:.4g}, accepted {_range(low, high)}, expected {_short(expected)}")
 
     def check_each(
@@ -101,6 +116,8 @@ def write(page: Path, rows: Iterable[Row]) -> None:
 
 def sections(page: Path) -> dict[str, str]:
     """Return the text of each experiment on the page."""
+    if not page.exists():
+        return {}
     parts = re.split(r"^### (.+)$", read_part(page, COMMAND), flags=re.MULTILINE)
     return dict(zip(parts[1::2], map(str.strip, parts[2::2]), strict=True))
 

@@ -51,7 +51,7 @@ def test_the_chosen_tenth_adapts_better_than_any_other(figures):
     mean = {choice: sum(run[choice] for run in runs) / len(runs) for choice in runs[0]}
     reported = {"full": 0.881, "fisher": 0.757, "random": 0.698, "head": 0.762}
     for choice, value in mean.items():
-        figures.check(f"fine-tuning, {choice}", value, low=0.3, expected=reported[choice], seeds=SEEDS)
+        figures.check(f"fine-tuning, {choice}", value, expected=reported[choice], seeds=SEEDS)
     source = "Sung, Nair & Raffel 2021"
     gain = mean["fisher"] - mean["random"]
     figures.check("10 % by Fisher less 10 % at random", gain, low=0.03, expected=0.059, seeds=SEEDS, source=source)

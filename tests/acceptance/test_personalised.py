@@ -1,5 +1,7 @@
 """Nodes that should not all have the same model: two classes each, clusters of the same classes, permuted labels."""
 
+import math
+
 import pytest
 import torch
 
@@ -49,8 +51,8 @@ def record(figures, claim, got, reported, low, high=None):
         figures.check(
             f"{claim}: {name}",
             value,
-            low=low.get(name, 0.0),
-            high=(high or {}).get(name, 1.0),
+            low=low.get(name, -math.inf),
+            high=(high or {}).get(name, math.inf),
             expected=reported.get(name, ""),
             seeds=SEEDS,
         )

@@ -2,15 +2,12 @@
 
 from pathlib import Path
 
-from netsim.page_parts import markers
-from tests.acceptance.recorder import COMMAND, Figures, sections, write
+import pytest
 
-PAGE = Path(__file__).parents[2] / "docs" / "claims.md"
+from tests.acceptance.recorder import Figures, sections, write
 
 
 def written(page: Path, *experiments: Figures) -> dict[str, str]:
-    if not page.exists():
-        page.write_text("\n".join(markers(COMMAND)), encoding="utf-8")
     write(page, [row for figures in experiments for row in figures.rows])
     return sections(page)
 
@@ -67,7 +64,12 @@ def test_sections_are_sorted_and_stay_while_their_test_exists(tmp_path):
     assert second == {"audits": first["audits"].replace("0.000", "3.000"), "privacy": first["privacy"]}
 
 
-def test_the_committed_page_has_every_experiment():
-    files = Path(__file__).parent.glob("test_*.py")
-    experiments = {path.stem.removeprefix("test_") for path in files if "figures.check" in path.read_text("utf-8")}
-    assert experiments - {"recorder", "harness"} == set(sections(PAGE)), "run `make slow`"
+@pytest.mark.parametrize(("measured", "fails"), [(0.7, False), (0.5, True), (float("nan"), True)])
+def test_a_known_miss_keeps_its_range_and_must_still_miss(measured, fails):
+    figures = Figures("epidemic")
+    figures.check("gain", measured, low=0.4, high=0.6, not_reproduced="another setting")
+    assert bool(figures.failures) == fails
+    assert (figures.rows[0].claim, figures.rows[0].accepted) == (
+        "gain (**not reproduced**; another setting)",
+        "0.4 … 0.6",
+    )

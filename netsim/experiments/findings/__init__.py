@@ -1,6 +1,6 @@
 """Experiments that validate the simulator by reproducing known results.
 
-    variation = bundled scenario + settings + seeds  ─▶ run folders ─▶ columns, claims ─▶ docs/experiments/NAME.md
+    variation = bundled scenario + settings + seeds  ─▶ run folders ─▶ columns, claims ─▶ runs/experiments/NAME.md
 
 `experiment.py` is the framework, `__main__.py` lists and runs the experiments, and the other files define them. The
 findings in docs/experiments.md are written by hand, so compare them with the tables after each new measurement.

@@ -11,6 +11,7 @@ from rich.console import Console
 from netsim.experiments.findings.disasters import DISASTER, MATCHED, PARTITION, disaster_on_mnist, thousand_peers
 from netsim.experiments.findings.experiment import Experiment, write
 from netsim.experiments.findings.graphs_and_peers import BYZANTINE, STRAGGLERS, TOPOLOGIES
+from netsim.experiments.findings.named_methods import DADAO, DFEDSAM, SINGLE_MERGE, VARIANCE
 from netsim.experiments.findings.sampling import EPIDEMIC, MODEST_CRASH, epidemic_on_cifar, traffic_experiment
 from netsim.experiments.running import run_with_progress
 from peer.errors import ConfigError, MurmurationError
@@ -19,6 +20,10 @@ from peer.errors import ConfigError, MurmurationError
 def experiments(*, mnist: str = "", cifar: str = "") -> tuple[Experiment, ...]:
     """Return all experiments. `mnist` and `cifar` are the paths of these data sets, or empty."""
     return (
+        DFEDSAM,
+        VARIANCE,
+        DADAO,
+        SINGLE_MERGE,
         DISASTER,
         MATCHED,
         disaster_on_mnist(mnist),
@@ -44,7 +49,7 @@ def experiments(*, mnist: str = "", cifar: str = "") -> tuple[Experiment, ...]:
 @click.option(
     "--docs",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Folder for the tables and plots. Default: docs, or OUT with --quick.",
+    help="Folder for the tables and plots. Default: OUT.",
 )
 def findings(
     out: Path, workers: int, only: tuple[str, ...], quick: bool, mnist: str, cifar: str, docs: Path | None
@@ -57,7 +62,7 @@ def findings(
             continue
         tasks = {task.folder: task for task in experiment.tasks(quick=quick)}
         run_with_progress(list(tasks.values()), out, workers=workers, threads=1, dask="", console=Console())
-        path = write(experiment, experiment.read(out, quick=quick), docs or (out if quick else Path("docs")))
+        path = write(experiment, experiment.read(out, quick=quick), docs or out)
         console.print(f"Page: {path}")
 
 

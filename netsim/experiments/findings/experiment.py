@@ -110,6 +110,14 @@ class Claim(NamedTuple):
             return None
         return bool(self.low <= self.measured.mean <= self.high)
 
+    @property
+    def verdict(self) -> str:
+        """The table's word: yes if the whole confidence interval is in the band, uncertain if only the mean is."""
+        if not self.came_out:
+            return "" if self.came_out is None else "**no**"
+        mean, half_width, _ = self.measured
+        return "uncertain" if mean - half_width < self.low or mean + half_width > self.high else "yes"
+
 
 class VariationRuns(Mapping[str, list[Run]]):
     """The runs of an experiment by the name of their variation, in the order of the seeds."""
@@ -325,24 +333,25 @@ def scatter(
 
 IMAGES = Path("images/experiments")
 TABLES = Path("experiments")
-"""The folders of the plots and of the experiments' pages, in the folder of the manual."""
+"""The folders of the plots and of the experiments' pages."""
 
 
 def page(experiment: Experiment, runs: VariationRuns) -> str:
     """Return the page of one experiment: its setup, results, claims and commands."""
     claims = experiment.claims(runs)
-    judged = [claim.came_out for claim in claims if claim.came_out is not None]
+    verdicts = [claim.verdict for claim in claims]
     lines = [
         f"<!-- Made by `python -m netsim.experiments.findings --only {experiment.name}`: change the code. -->",
         f"# {experiment.title}",
         "",
         experiment.setup,
         "",
-        "[Experiments](../experiments.md) has the finding, and explains the tables.",
+        "docs/experiments.md has the finding, and explains the tables.",
         "",
         *_rows(experiment, runs),
         "",
-        f"Claims reproduced: {sum(judged)} of {len(judged)}.",
+        f"Claims: {verdicts.count('yes')} reproduced, {verdicts.count('uncertain')} uncertain, "
+        f"{verdicts.count('**no**')} not reproduced.",
         "",
         *_claims(claims),
     ]
@@ -397,8 +406,7 @@ def _claims(claims: Sequence[Claim]) -> Iterator[str]:
     yield "|---|---|---|---|---|"
     for claim in claims:
         measured = mean_shown(claim.values, claim.digits)
-        outcome = {True: "yes", False: "**no**", None: ""}[claim.came_out]
-        yield f"| {claim.what} | {claim.expected} | {band(claim)} | {measured} | {outcome} |"
+        yield f"| {claim.what} | {claim.expected} | {band(claim)} | {measured} | {claim.verdict} |"
 
 
 def band(claim: Claim) -> str:

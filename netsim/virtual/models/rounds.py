@@ -163,7 +163,7 @@ class RoundEffects:
 
 
 class PlannedRounds(DeferredModels):
-    """`Learning` in batches. `cohort` trains and evaluates rows, and `method` mixes them."""
+    """`RoundModels` in batches. `cohort` trains and evaluates rows, and `method` mixes them."""
 
     def __init__(
         self,
@@ -242,7 +242,7 @@ class PlannedRounds(DeferredModels):
         codec = public.codec(self._round_ctx([0], [0], [0]))
         return packet_layout(codec.layout(self._message.width)).size_bytes
 
-    # `Learning` -----------------------------------------------------------------------------------------------------
+    # `RoundModels` --------------------------------------------------------------------------------------------------
 
     def num_steps(self, peer: int, round: int = 0) -> int:
         return self._site_of(peer).shortened(self._whole_steps(peer, round))[0]

@@ -88,7 +88,7 @@ class ModelRows:
 
 
 class Evaluation(ABC):
-    """The measurements of `Learning`, for any class that can return models."""
+    """The measurements of `RoundModels`, for any class that can return models."""
 
     _cohort: Cohort
     probe: Reports | None = None
@@ -192,7 +192,7 @@ class DeferredModels(Evaluation):
         self._loss = np.full(len(names), np.nan)
         self.space_hash = cohort.space.space_hash
 
-    # `Learning` -----------------------------------------------------------------------------------------------------
+    # `RoundModels` --------------------------------------------------------------------------------------------------
 
     def num_steps(self, peer: int, round: int = 0) -> int:  # noqa: ARG002  a subclass may use it
         return 0 if self._has_lost_data[peer] else self._cohort.num_steps(peer, self._site_of(peer))

@@ -375,7 +375,7 @@ def _layers(cohort: StackedCohort) -> list[NativeLayer] | None:
 
 
 class NativeModels(Evaluation):
-    """`Learning` and `PlanRunner` for a cohort and a method that pass `why_not_native`."""
+    """`RoundModels` and `PlanRunner` for a cohort and a method that pass `why_not_native`."""
 
     def __init__(
         self,
@@ -432,7 +432,7 @@ class NativeModels(Evaluation):
         self._count = self._most_slots = self._last_round = 0
         self._num_held = 0  # rows in use, if the exchange assigns them
 
-    # `Learning` -----------------------------------------------------------------------------------------------------
+    # `RoundModels` --------------------------------------------------------------------------------------------------
 
     def num_steps(self, peer: int, round: int = 0) -> int:  # noqa: ARG002  all are alike
         return self._num_steps[peer]

@@ -10,9 +10,7 @@ import pytest
 from aggregation.recipes import RECIPES
 from netsim.emulation.methods import (
     CALM,
-    COMMAND,
     HIT,
-    RECIPES_COMMAND,
     PageSection,
     merged,
     next_run,
@@ -26,12 +24,9 @@ from netsim.emulation.run import tasks_for
 from netsim.experiments.findings.experiment import Variation, VariationRuns
 from netsim.experiments.report.curves import estimate
 from netsim.namespaces.spaces import why_not
-from netsim.page_parts import markers
 from netsim.results.run_folder import EventRecord, Run, read_run
 from peer.config.toml_text import toml_value
 from tests.netsim.experiments.synthetic import write_synthetic
-
-DOCS = Path(__file__).parents[3] / "docs"
 
 
 @pytest.mark.parametrize(
@@ -109,17 +104,6 @@ def test_the_page_has_each_recipe_and_says_which_were_unlike_the_simulation(tmp_
 def test_one_more_run_is_further_from_the_mean_than_the_mean_is_unsure() -> None:
     """For 1 .. 5: s = 1.581, t = 2.776, and t · s · √(1 + 1/5) = 4.808."""
     assert next_run(estimate([1.0, 2.0, 3.0, 4.0, 5.0])) == pytest.approx((3 - 4.808, 3 + 4.808), abs=1e-3)
-
-
-@pytest.mark.parametrize(("command", "page"), [(COMMAND, "claims.md"), (RECIPES_COMMAND, "methods.md")])
-def test_tables_have_their_place(command: str, page: str) -> None:
-    assert [(DOCS / page).read_text(encoding="utf-8").count(marker) for marker in markers(command)] == [1, 1]
-
-
-def test_the_committed_page_has_every_recipe() -> None:
-    text = (DOCS / "methods.md").read_text(encoding="utf-8")
-    missing = [name for name in RECIPES if f"\n| `{name}` | " not in text]
-    assert not missing, f"run `{RECIPES_COMMAND} --only NAME --live-seeds 0 --write docs/methods.md`"
 
 
 def test_recipes_keep_their_figures_and_get_their_current_summaries() -> None:

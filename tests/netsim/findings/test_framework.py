@@ -96,6 +96,11 @@ def test_a_claim_comes_out_when_the_mean_is_in_the_band(low: float, high: float,
     assert Claim("what", [0.25, 0.75, None], low=low, high=high).came_out is came_out
 
 
+@pytest.mark.parametrize(("values", "verdict"), [([0.09, 0.1, 0.11], "yes"), ([-0.1, 0.1, 0.3], "uncertain")])
+def test_a_claim_is_reproduced_only_if_its_whole_interval_is_in_the_band(values, verdict) -> None:
+    assert Claim("gain", values, low=0.0).verdict == verdict
+
+
 def test_a_claim_without_any_figure_does_not_come_out() -> None:
     assert Claim("what", [None, None], low=0.0).came_out is False
 
@@ -152,7 +157,7 @@ def test_the_page_says_what_did_not_come_out_and_why() -> None:
     assert "| not fine | 0.5 | 0.400 … 0.600 | 0.900 (1 of 2) | **no** |" in text
     assert "*not fine*: Because." in text
     assert "murmuration sim demo --set rounds.total=3" in text
-    assert "Claims reproduced: 1 of 2." in text
+    assert "Claims: 1 reproduced, 0 uncertain, 1 not reproduced." in text
 
 
 def test_an_experiment_writes_only_its_own_page_and_plot(tmp_path: Path) -> None:
