@@ -13,7 +13,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Installations share .venv, and the tests use all cores by themselves.
 .NOTPARALLEL:
 .PHONY: help setup setup-all kubo demo sim test test-all test-system lint lint-async types unit quick lowest pretrained slow \
-	methods soak experiments bench docs clean
+	methods soak experiments bench reference docs clean
 
 help:            ## Show the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
@@ -133,9 +133,11 @@ bench: setup     ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.simulation
 	$(BIN)/python -m benchmarks.swarm_state --peers 200 --sample 20 --hours 48 --spreading-s 60
 
-docs: setup      ## Write the generated pages, and the pictures of the README and the manual (minutes; the screenshot needs Chromium)
+reference: setup ## Write the generated pages of the manual
 	$(BIN)/python -m peer.reference docs
 	$(BIN)/python -m netsim.reference docs
+
+docs: reference  ## Also draw the pictures of the README and the manual (minutes; the screenshot needs Chromium)
 	$(BIN)/python -m docs.pictures
 
 clean:           ## Remove what the targets above made

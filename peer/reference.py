@@ -105,8 +105,7 @@ def pieces_page() -> str:
         "",
         "## recipe",
         "",
-        "A recipe is a published method that is built from these components. [Methods](methods.md#all-recipes) lists",
-        "all recipes with their results.",
+        "A recipe is a published method that is built from these components. `murmuration methods recipes` lists them.",
         "",
     ]
     for registry in KINDS:

@@ -74,8 +74,6 @@ class CoefMixer(Mixer):
     Slots that are not ok get a_j = 0, and their values are never used, so they may be NaN. Entries missing in `cov`
     count as equal to the local ones, so their weight stays with x.
     Cost: one pass over B·K·W entries, or two if `needs` is not empty. Memory for one piece, not for K models.
-    If the rule does not weigh its values by `w_MB`, it must also report its weights to `ctx.on_weights`, as the median
-    does.
     """
 
     needs: frozenset[Need] = frozenset()
@@ -118,6 +116,8 @@ class CoordMixer(Mixer):
     """A rule that treats each coordinate separately and knows which ones arrived: median, trimmed mean, votes.
 
     A subclass implements `coord` for one piece of the width. So it needs memory for K+1 pieces, not for K models.
+    By default, `coord` gets the differences to the local model (`of_differences`). A rule that does not weigh them by
+    `w_MB` must also report its weights to `ctx.on_weights`, as the median does.
     """
 
     of_differences: ClassVar[bool] = True

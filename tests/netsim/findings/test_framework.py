@@ -40,6 +40,7 @@ from netsim.scenario.reading import scenario_hash, with_settings
 from peer.errors import ConfigError
 from tests.netsim.findings.made_up import row, run
 
+DOCS = Path(__file__).parents[3] / "docs"
 PATH = "/somewhere/on/this/machine"
 ALL = experiments(mnist=PATH, cifar=PATH)
 
@@ -231,18 +232,16 @@ def test_options_of_the_command_on_the_page_exist() -> None:
 
 
 @pytest.mark.parametrize("experiment", ALL, ids=lambda experiment: experiment.name)
-def test_the_committed_pages_are_of_these_experiments(experiment: Experiment) -> None:
-    docs = Path(__file__).parents[3] / "docs"
-    tables, picture = TABLES / f"{experiment.name}.md", IMAGES / f"{experiment.name}.png"
-    text = (docs / tables).read_text(encoding="utf-8")
-    assert f"# {experiment.title}\n\n{experiment.setup}\n" in text
-    for variation in experiment.variations:
-        assert f"\n# {variation.name}\n{variation.command}\n" in text
-    overview = (docs / "experiments.md").read_text(encoding="utf-8")
-    assert f"]({tables.as_posix()})" in overview
-    if experiment.picture is not None:
-        assert f"]({picture.as_posix()})" in overview
-        assert (docs / picture).stat().st_size < 100_000
+def test_the_manual_names_each_experiment(experiment: Experiment) -> None:
+    assert f"`{experiment.name}`" in (DOCS / "experiments.md").read_text(encoding="utf-8")
+
+
+def test_each_plot_of_the_manual_is_made_by_an_experiment() -> None:
+    drawn = {experiment.name for experiment in ALL if experiment.picture is not None}
+    for picture in (DOCS / IMAGES).iterdir():
+        assert picture.stem in drawn
+        assert f"]({(IMAGES / picture.name).as_posix()})" in (DOCS / "experiments.md").read_text(encoding="utf-8")
+        assert picture.stat().st_size < 100_000
 
 
 def test_a_scenario_is_not_changed_by_what_is_set_in_a_copy_of_it() -> None:
