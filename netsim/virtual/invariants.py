@@ -10,7 +10,8 @@ from peer.core.rounds.snapshots import RoundReady
 from peer.errors import MurmurationError
 
 SLACK_S = 1e-6
-MAX_IMBALANCE = 1e-5  # relative; states are float32
+MAX_JUMP = 1e-5  # of the conserved sum's relative drift, between two checks
+MAX_IMBALANCE = 1e-3  # in all: the rounding errors of float32 add up over thousands of exchanges
 
 
 class InvariantError(MurmurationError):
@@ -30,6 +31,7 @@ class InvariantChecker:
 
     def __init__(self, run: str, queue: EventQueue, names: Sequence[str], *, in_step: bool = False) -> None:
         self._run = run
+        self._off = 0.0  # the drift at the last check
         self._queue = queue
         self._names = names
         self._admitted: list[dict[int, list[Version]]] = [{} for _ in names]  # per peer: author -> newest admitted
@@ -75,7 +77,8 @@ class InvariantChecker:
 
     def balance(self, off: float) -> None:
         """Check the relative drift of the conserved sum."""
-        if not off <= MAX_IMBALANCE:
+        jump, self._off = abs(off - self._off), off
+        if not (jump <= MAX_JUMP and off <= MAX_IMBALANCE):
             self._fail(None, f"the sum over all peers is off by {off:.2g} of itself: an exchange was half done")
 
     def _fail(self, peer: int | None, what: str) -> None:

@@ -76,13 +76,13 @@ VARIANCE = Experiment(
 
 # Source: [Nabli & Oyallon 2023, DADAO: Decoupled Accelerated Decentralized Asynchronous Optimization].
 
-COMPLETE, RING = "complete graph", "ring"
+COMPLETE, SPARSE = "complete graph", "four neighbours"
 LONG = {"rounds.total": 200, "measure.every_rounds": 20}
 
 
 def _dadao_claims(runs: VariationRuns) -> list[Claim]:
-    gap = runs.differences(RING, COMPLETE)
-    return [Claim("accuracy after as many gradients, ring - complete graph", gap, "0 (the paper)", -0.02, 0.02)]
+    gap = runs.differences(SPARSE, COMPLETE)
+    return [Claim("accuracy after as many gradients, sparse - complete graph", gap, "0 (the paper)", -0.02, 0.02)]
 
 
 DADAO = Experiment(
@@ -91,7 +91,7 @@ DADAO = Experiment(
     setup="16 peers learn digits with a linear model and a ridge of 0.1. A round is one gradient of each peer.",
     variations=(
         Variation(COMPLETE, "dadao", LONG),
-        Variation(RING, "dadao", {**LONG, "topology.family": {"name": "ring"}}),
+        Variation(SPARSE, "dadao", {**LONG, "topology.family": {"name": "regular", "degree": 4}}),
     ),
     columns=(*COLUMNS, MetricColumn("MB sent", lambda run: run.totals[-1].bytes_sent / 1e6, 0)),
     claims=_dadao_claims,

@@ -50,7 +50,7 @@ def test_one_round_of_two_peers_as_a_transcript() -> None:
     net.deliver()
     assert net.kinds() == ["b>a FileRequest"], "which says that the offer was seen, too"
     net.deliver()
-    assert net.kinds() == ["a>b Model"]
+    assert net.kinds() == ["a>b FileHeader"]
     net.deliver()
     assert net["b"].admitted == [("a", 1)]
     assert net["a"].core.phase is Phase.GATHERING

@@ -61,9 +61,8 @@ def test_a_large_batch_is_cut(work, gpu, tmp_path, monkeypatch):
 @pytest.mark.parametrize("gpu", ["cuda"])
 def test_a_lack_of_memory_names_remedies(models, gpu, tmp_path, monkeypatch):
     limit_memory(monkeypatch, int(models * WIDE_BYTES))
-    trainer = Trainer(team(tmp_path, WIDE, device=gpu, step=ComponentSpec("adam")))
     with pytest.raises(torch.OutOfMemoryError) as caught:
-        (trainer.open(), trainer.train(0))
+        Trainer(team(tmp_path, WIDE, device=gpu, step=ComponentSpec("adam"))).train(0)
     assert mentions(describe_error(caught.value), "GPU is out of memory … train.device … smaller")
 
 

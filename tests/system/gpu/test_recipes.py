@@ -47,7 +47,7 @@ def test_a_recipe(recipe, gpu, monkeypatch):
         return trainers[config.node]
 
     monkeypatch.setattr("peer.train.trainer.slices.time", SimpleNamespace(monotonic=lambda: 0.0))  # one slice a round
-    monkeypatch.setattr("peer.train.trainer.kinds.new_trainer", remembered)
+    monkeypatch.setattr("tests.doubles.inline_executor.new_trainer", remembered)
     for device in ("cpu", gpu):
         monkeypatch.setattr(worlds, "TrainSettings", partial(TrainSettings, device=device))
         with structlog.testing.capture_logs() as events:

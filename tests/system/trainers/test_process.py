@@ -202,7 +202,7 @@ async def test_who_is_busy_may_be_silent_for_long_but_not_for_ever(
     await executor.open()
     seconds = itertools.count()
     monkeypatch.setattr(
-        "peer.train.client.liveness.usage_of", lambda pid: ResourceUsage(4.0 * next(seconds), moved_bytes=0)
+        "peer.train.client.process.usage_of", lambda pid: ResourceUsage(4.0 * next(seconds), moved_bytes=0)
     )
     for least_s in (3000, 30_000):  # its successor gets more time: the step may have been an honest one
         async with trio.open_nursery() as nursery:
@@ -322,7 +322,7 @@ async def test_closing_waits_as_long_as_there_is_work_and_says_so(
 ) -> None:
     seconds = itertools.count()
     monkeypatch.setattr(
-        "peer.train.client.liveness.usage_of", lambda pid: work or ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
+        "peer.train.client.process.usage_of", lambda pid: work or ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
     )
     gate = tmp_path / "gate"
     config = msgspec.structs.replace(rogue(tmp_path / "state", f"wait for {gate}", after=0), local_steps=1)
@@ -349,7 +349,7 @@ async def test_closing_waits_for_the_end_of_a_long_step(
     """As long as steps were known to take; then it saves what was there."""
     seconds = itertools.count()
     monkeypatch.setattr(
-        "peer.train.client.liveness.usage_of", lambda pid: ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
+        "peer.train.client.process.usage_of", lambda pid: ResourceUsage(1000.0 * next(seconds), moved_bytes=0)
     )
     gate = tmp_path / "gate"
     task = rogue(tmp_path / "state", f"wait for {gate}", after=0)
