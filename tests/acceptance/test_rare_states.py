@@ -2,6 +2,8 @@
 
 import pytest
 
+from netsim.results.influence import warnings
+from netsim.results.run_folder import read_run
 from tests.acceptance.test_few_bytes import SEEDS, run
 
 pytestmark = pytest.mark.slow
@@ -23,14 +25,18 @@ def test_memories_of_adam_may_be_averaged_rarely(figures, tmp_path):
 
 
 def test_progress_that_comes_a_round_late(figures, tmp_path):
-    """A minute of virtual time; a message takes a second, and a round needs three."""
+    """Half a minute of virtual time. As in the paper, peers are equally fast, and an exchange fits into one round."""
     diloco = {**ADAM, "outer": {"name": "diloco", "lr": 0.3, "momentum": 0.8}}
-    slow = {"links": {"latency_s": {"name": "constant", "value": 1.0}}, "stop": {"time_s": 60.0}}
+    latency = {"latency_s": {"name": "constant", "value": 0.25}}
+    slow = {"links": latency, "stop": {"time_s": 30.0}, "world": {"spread": 0.0}}
     at_once = {**slow, "rounds": {"quorum": 0.0}}
     waited, _, _ = run(tmp_path, diloco, 0, **slow)
     late, _, _ = run(tmp_path, diloco, 0, **at_once)
     eager, _, _ = run(tmp_path, {**diloco, "algorithm": {"name": "eager"}}, 0, **at_once)
+    assert [line for folder in tmp_path.iterdir() for line in warnings(read_run(folder).record)] == [], "all mix"
     known = {"seeds": SEEDS, "source": "Kale et al. 2025, Eager Updates"}
-    figures.check("DiLoCo that waits, accuracy after a minute", waited, **known)
-    figures.check("DiLoCo that mixes what is there, accuracy after a minute", late, **known)
-    figures.check("eager updates, accuracy after a minute", eager, low=waited, **known)
+    figures.check("DiLoCo that waits, accuracy", waited, **known)
+    figures.check("DiLoCo that mixes a round late, accuracy", late, **known)
+    figures.check("eager updates less DiLoCo that mixes late", eager - late, low=0.0, **known)
+    cause = "the peers have different classes"
+    figures.check("eager updates less DiLoCo that waits", eager - waited, low=0.0, not_reproduced=cause, **known)

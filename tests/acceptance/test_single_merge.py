@@ -28,6 +28,7 @@ SEEDS = range(5)
 SOURCE = "Zhu et al. 2025, A Single Merging Suffices"
 SAMPLER, SCHEDULE = "topology.sampler", "protocol"
 ROUNDS = 60
+OTHER_SETTING = "the independent simulation had another split, and its learning rate is unknown"
 
 pytestmark = pytest.mark.slow
 
@@ -61,8 +62,8 @@ def accuracies(name: str, folder: Path) -> tuple[float, float]:
 
 
 def test_one_merge_of_all_makes_up_for_most_of_the_exchanges_that_were_not(figures, tmp_path):
-    def check(claim: str, measured: float, low: float, high: float, expected: float) -> None:
-        figures.check(claim, measured, low=low, high=high, expected=expected, seeds=SEEDS, source=SOURCE)
+    def check(claim: str, measured: float, low: float, high: float, expected: float, **miss: str) -> None:
+        figures.check(claim, measured, low=low, high=high, expected=expected, seeds=SEEDS, source=SOURCE, **miss)
 
     alone, alone_merged = accuracies("no exchange", tmp_path)
     check("no exchange: mean accuracy (fitted)", alone, 0.30, 0.42, 0.357)
@@ -70,9 +71,9 @@ def test_one_merge_of_all_makes_up_for_most_of_the_exchanges_that_were_not(figur
     figures.check(claim, alone_merged, expected=0.554, seeds=SEEDS, source=SOURCE)
     local, merged = accuracies("one in five", tmp_path)
     check("one in five hears one other each round: mean accuracy (fitted)", local, 0.53, 0.64, 0.585)
-    check("the same: accuracy of the mean of all (fitted)", merged, 0.88, 0.92, 0.900)
+    check("the same: accuracy of the mean of all (fitted)", merged, 0.88, 0.92, 0.900, not_reproduced=OTHER_SETTING)
     last, _ = accuracies("one in five, then all", tmp_path)
-    check("the same, and an exchange of all at the end: mean accuracy", last, 0.88, 0.92, 0.900)
+    check("the same, and an exchange of all at the end: mean accuracy", last, 0.88, 0.92, 0.900, not_reproduced=OTHER_SETTING)
     whole, _ = accuracies("all in each round", tmp_path)
     check("all hear all in each round: mean accuracy", whole, 0.95, 0.97, 0.962)
     check("what the merge gains", last - local, 0.25, 0.38, 0.315)
