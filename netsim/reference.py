@@ -21,7 +21,7 @@ from netsim.results.run_folder import PEERS_COLUMN_DOCS, TOTALS_COLUMN_DOCS
 from netsim.scenario.scenario_file import Scenario
 from peer.config.declarations import declared_settings
 from peer.config.swarm_file import SwarmFile
-from peer.reference import CONVENTIONS, HEAD, file_tables, parameter_list, summary, table_head, table_row, write_pages
+from peer.reference import CONVENTIONS, HEAD, citation, file_tables, parameter_list, table_head, table_row, write_pages
 from topology.disruption import registry as targets
 from topology.registry import Registry
 
@@ -75,7 +75,12 @@ def _kind_text(registry: Registry[Any]) -> Iterable[str]:
     for entry in entries:
         names = ", ".join(f"`{p.name}`" for p in entry.parameters if p in common.values())
         cited = msgspec.structs.replace(entry, source=entry.source[max(0, entry.source.find("[")) :])
-        yield from (f"#### {entry.name}", "", summary(cited) + (f" It takes {names}." if names else ""), "")
+        yield from (
+            f"#### {entry.name}",
+            "",
+            entry.summary + citation(cited) + (f" It takes {names}." if names else ""),
+            "",
+        )
         if registry is churns:  # the formula of a trace is its file format
             yield from ("```", *entry.formula, "```", "")
         own = [p for p in entry.parameters if p not in common.values()]

@@ -100,8 +100,9 @@ def pieces_page() -> str:
         HEAD,
         "# Components",
         "",
-        "A method consists of components. `murmuration methods NAME` shows the formula, the parameters and the full",
-        "source of one. Other packages [add components](../CONTRIBUTING.md) by the entry points of each kind.",
+        "A method consists of components. `murmuration methods KIND` describes each of a kind in one line, and",
+        "`murmuration methods NAME` shows the formula, the parameters and the source of one.",
+        "Other packages [add components](../CONTRIBUTING.md) by the entry points of each kind.",
         "",
         "## recipe",
         "",
@@ -115,15 +116,15 @@ def pieces_page() -> str:
 
 
 def _piece_line(entry: CatalogueEntry) -> str:
-    return f"- `{entry.name}`: {summary(entry)}{' Library only.' if entry.library_only else ''}"
+    return f"- `{entry.name}`{citation(entry)}{', only in the library' if entry.library_only else ''}"
 
 
-def summary(entry: CatalogueEntry) -> str:
-    """Return the summary of a component, and the short citation of its first source."""
+def citation(entry: CatalogueEntry) -> str:
+    """Return a component's first source as " (Author et al. 2020)", or ""."""
     if paper := re.match(r"\[([^\]]+?) (\d{4})\b", entry.source):
         first, more_authors, _ = paper[1].partition(",")
-        return f"{entry.summary} ({first}{' et al.' if more_authors else ''} {paper[2]})"
-    return entry.summary
+        return f" ({first}{' et al.' if more_authors else ''} {paper[2]})"
+    return ""
 
 
 def parameter_list(parameters: Collection[Parameter]) -> Iterable[str]:

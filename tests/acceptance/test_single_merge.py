@@ -73,7 +73,14 @@ def test_one_merge_of_all_makes_up_for_most_of_the_exchanges_that_were_not(figur
     check("one in five hears one other each round: mean accuracy (fitted)", local, 0.53, 0.64, 0.585)
     check("the same: accuracy of the mean of all (fitted)", merged, 0.88, 0.92, 0.900, not_reproduced=OTHER_SETTING)
     last, _ = accuracies("one in five, then all", tmp_path)
-    check("the same, and an exchange of all at the end: mean accuracy", last, 0.88, 0.92, 0.900, not_reproduced=OTHER_SETTING)
+    check(
+        "the same, and an exchange of all at the end: mean accuracy",
+        last,
+        0.88,
+        0.92,
+        0.900,
+        not_reproduced=OTHER_SETTING,
+    )
     whole, _ = accuracies("all in each round", tmp_path)
     check("all hear all in each round: mean accuracy", whole, 0.95, 0.97, 0.962)
     check("what the merge gains", last - local, 0.25, 0.38, 0.315)

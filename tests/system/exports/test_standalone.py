@@ -160,6 +160,7 @@ def test_a_table_model_answers_with_onnxruntime_alone(says: Says, tmp_path: Path
     found = by_readme(RUNTIME, out, f"predict({str(HEART / 'test.csv')!r})")
     assert found == close_to(predicted(says, folder, HEART / "test.csv"))
     assert str(ROOT).encode() not in (out / "model.onnx").read_bytes()
+    assert b"\x42\x04\x0a\x00\x10\x14" in (out / "model.onnx").read_bytes(), "the field opset_import has version 20"
 
 
 @pytest.mark.parametrize("form", ["safetensors", pytest.param("onnx", marks=slow)])
