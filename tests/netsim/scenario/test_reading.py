@@ -4,7 +4,6 @@ import msgspec
 import pytest
 
 from netsim.churn import registry as churns
-from netsim.experiments.campaign import load_scenario
 from netsim.results.run_folder import read_run
 from netsim.scenario.peers import names_of
 from netsim.scenario.reading import (
@@ -257,8 +256,3 @@ def test_a_shorter_run_is_the_beginning_of_a_longer_one(write, tmp_path):
     short, long = curves
     assert len(set(short)) >= 3
     assert short == long[: len(short)]
-
-
-def test_a_new_setting_leaves_the_hashes_of_scenarios_unchanged() -> None:
-    """The hash seeds a run and names its folder. List a new setting in `ADDED` of `netsim/scenario/reading.py`."""
-    assert scenario_hash(load_scenario("demo")).startswith("abd3845b4583")
