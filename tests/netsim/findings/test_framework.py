@@ -214,7 +214,7 @@ def test_quick_takes_two_seeds() -> None:
 
 
 def test_an_experiment_that_nobody_knows() -> None:
-    with pytest.raises(ConfigError, match=r"--only 'disatser'.*known: disaster,"):
+    with pytest.raises(ConfigError, match=r"--only 'disatser'.*known: dfedsam-mgs,"):
         findings.main(["--only", "disatser"], standalone_mode=False)
 
 
