@@ -264,7 +264,7 @@ class PairExchange(CoreShell[PairCore]):
 
         Raises as `TrainerChanges.ask` does.
         """
-        if key not in self._open:
+        if key not in self._open or not self._transfers.holds(theirs):
             return False
         answer = await self._changes.ask(ComputeChange(name_of(key), self._transfers.path(theirs)))
         if answer.path is None:

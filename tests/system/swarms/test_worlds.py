@@ -42,6 +42,8 @@ def test_a_missing_fsync_is_found_and_the_failure_names_its_seed(monkeypatch, ca
     assert "python -m tests.node.worlds --seed 0" in printed
 
 
-@pytest.mark.parametrize("seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, *range(3, 9)))])
+@pytest.mark.parametrize(
+    "seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, *range(3, 9), 130))]
+)
 def test_versions_agree_and_none_is_lost(seed):
     worlds.play_seed(seed, version_worlds.WITH_VERSIONS)
