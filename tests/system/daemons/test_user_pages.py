@@ -117,7 +117,8 @@ class Reader:
                 (here / file).write_text(self._does(*command))
             case _:
                 expanded = [found for word in words for found in _expanded(word, here)]
-                self._does(*expanded, *_shortcuts(words))
+                end = expanded.index("--") if "--" in expanded else len(expanded)  # later words are a script's
+                self._does(*expanded[:end], *_shortcuts(words), *expanded[end:])
 
     def _does(self, *words: str) -> str:
         done = self.devices.does(*words, given="\n" * 20)  # Enter accepts each proposal
