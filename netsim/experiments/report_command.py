@@ -91,12 +91,12 @@ def report(
     version: int | None,
     opens: bool,
 ) -> None:
-    """Create an HTML report of RUN...: folders that `sim`, `sweep` or `emulate` wrote, or folders of such folders.
-
-    One run is shown in detail. Several are compared: the seeds of a scenario are one curve with a confidence band. The
-    page needs no network and no other file.
+    """Create an HTML report of a device's model, or of simulations. The page needs no network and no other file.
 
     For the folder of a device, the page describes a version of its swarm's model. The daemon need not be running.
+
+    Other folders are those that `sim`, `sweep` or `emulate` wrote, or folders of such folders. One run is shown in
+    detail. Several are compared: the seeds of a scenario are one curve with a confidence band.
     """
     if any((run / PEER_FILE).is_file() for run in runs):
         _report_version(runs, version, out, opens=opens)

@@ -90,7 +90,9 @@ class VersionPage:
         if (epsilon := self._epsilon()) is not None:
             entries.append((f"{epsilon:.3g}", "ε, the largest of all sites"))
         made = f"The members agreed on it on {_time(row.made_s)}, because {REASONS[self._version.reason]}."
-        notes = _paragraph(made, self._lineage(), self._left_out())
+        target = self._swarm.task.params.get("target")
+        predicts = f"It predicts the column “{target}”." if isinstance(target, str) else ""
+        notes = _paragraph(predicts, made, self._lineage(), self._left_out())
         return f'<p class="conclusion">{conclusion}</p>{notes}{tiles(entries)}'
 
     def _lineage(self) -> str:
@@ -134,7 +136,11 @@ class VersionPage:
         if overall is not None and (ranked := overall.ranked) is not None:
             constant = format_metric(ACCURACY, ranked.constant_accuracy)
             notes.append(f"The classes are unequal, so always answering the common one has the accuracy {constant}.")
+            notes.append(
+                "The likeliest class is seldom the rare one, so choose a threshold on its probability instead."
+            )
             notes.append("The AUC of all sites comes from groups of rows, so it is slightly too low.")
+            notes.append("A site has no AUC here if too few of its tested rows have the rare class.")
         common = pooled([SiteFigures(common=one.common) for one in self._figures.values()])
         if self._row.is_held_out and common is not None:
             interval = f" ({_interval(common)})" if common.interval else ""
@@ -270,8 +276,10 @@ def _gain_cells(gain: GainStatus) -> list[str]:
     alone = gain.alternative or "its last model before it first mixed"
     return [
         metric,
-        format_metric(metric, gain.together),
-        format_metric(metric, gain.alone),
+        *(
+            format_metric(metric, value) if metric == ACCURACY else f"{value:.3f}"
+            for value in (gain.together, gain.alone)
+        ),
         change,
         f"{gain.rows:,}",
         alone,
@@ -284,7 +292,7 @@ def _interval(figures: SetFigures) -> str:
     if interval is None:
         return UNKNOWN
     if figures.metric == ACCURACY:
-        return f"{100 * interval.low:.0f} to {100 * interval.high:.0f} %"
+        return f"{100 * interval.low:.0f} to {100 * interval.high:.0f}\N{NO-BREAK SPACE}%"
     return f"{interval.low:.3g} to {interval.high:.3g}"
 
 

@@ -162,7 +162,8 @@ class GainStatus(msgspec.Struct, frozen=True, kw_only=True):
         """With an `alternative`: what was compared, and what follows from it."""
         basis = f"on {self.rows:,} rows of {self.data}. Alone is {self.alternative} on this site's rows."
         if abs(self.together - self.alone) <= self.margin:
-            return f"{basis} These rows show no clear difference."
+            margin = format_metric(self.metric, self.margin)
+            return f"{basis} These rows show no clear difference: up to {margin} may be chance. More rows would tell."
         return basis if self.together > self.alone else f"{basis} This site does better alone, so far."
 
 

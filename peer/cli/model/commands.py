@@ -320,6 +320,16 @@ def evaluated(device: ModelSource, data: str | None, folder: Path) -> tuple[Stor
     return stored, found
 
 
+def _ranking_line(result: EvaluationResult) -> list[str]:
+    """Return the line with AUC and its interval. With two classes, the exact AUC replaces that of the histograms."""
+    ranked = result.ranked
+    if ranked is None:
+        return []
+    if result.auc is not None and len(result.classes) == 2:
+        ranked = msgspec.structs.replace(ranked, auc=msgspec.structs.replace(ranked.auc, value=result.auc))
+    return [str(ranked)]
+
+
 def _class_cells(row: ClassRow) -> tuple[str, ...]:
     shares = (UNKNOWN if share is None else f"{share:.3f}" for share in (row.precision, row.recall, row.f1))
     return row.name, str(row.samples), *shares
@@ -347,11 +357,14 @@ def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool)
     with running_user_code():
         stored, found = evaluated(device, data, folder)
     show_origin(stored)
+    own = device.peer.data.path
+    if data is not None and own is not None and Path(data).resolve() == own.resolve():
+        click.echo(f"warning The model has trained on most of {data}. Without DATA, held-out rows are used.", err=True)
     for one in found:
         if as_json:
             echo_json(one)
             continue
-        lines = [one.in_words(), *([] if one.ranked is None else [str(one.ranked)])]
+        lines = [one.in_words(), *_ranking_line(one)]
         for line in reversed(lines) if sys.stdout.isatty() else lines:  # programs read the first line
             click.echo(escape_unprintable(line))
         if one.classes:
