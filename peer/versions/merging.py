@@ -159,7 +159,8 @@ class VersionMerge:
                 if best.keys() == newest.keys():
                     models.append(await self._merged_model(best, shares, name, round))
         finally:
-            await self._files.release(MERGED_MODEL)
+            with trio.CancelScope(shield=True):  # only the local store is involved
+                await self._files.release(MERGED_MODEL)
         hashes = {stored.digest: await self._files.sha256(stored.digest) for stored in models}
         await self._board.publish({CANDIDATES: Candidates(survey.log.epoch, tuple(hashes))})
         self._merged = MergeResult(hashes, members, round)

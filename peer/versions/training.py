@@ -54,7 +54,10 @@ async def repeat(
             failures += 1
             continue
         failures = 0
-        await (trio.lowlevel.checkpoint() if has_more else pause())
+        if has_more:
+            await trio.lowlevel.checkpoint()
+        else:
+            await pause()
 
 
 def patience_of(swarm: SwarmFile) -> int:

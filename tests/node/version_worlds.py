@@ -159,7 +159,7 @@ def _problem(devices: list[VersionedDevice], everyone: list[VersionedDevice]) ->
 
 async def _until_over(devices: list[VersionedDevice], everyone: list[VersionedDevice]) -> None:
     deadline = trio.current_time() + worlds.PATIENCE_S
-    while (problem := _problem(devices, everyone)) and trio.current_time() < deadline:
+    while (problem := _problem(devices, everyone)) and trio.current_time() < deadline:  # noqa: ASYNC110  # no event
         await trio.sleep(2.0)
     assert not problem, problem
 

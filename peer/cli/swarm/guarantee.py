@@ -11,7 +11,6 @@ from peer.config.swarm_file import MAX_EPSILON, MIN_EPSILON, SwarmFile
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
 from peer.quoting import escape_unprintable
-from peer.store.privacy_ledger import close_ledger, open_ledger
 from topology.registry import ComponentSpec
 
 FROM_DATA = (
@@ -78,6 +77,8 @@ def settle_budget(peer: PeerFile, swarm: SwarmFile, *, is_copy: bool = False) ->
     """Open the privacy ledger of a new device. A copy of a device gets no budget."""
     if not swarm.privacy.epsilon:
         return
+    from peer.store.privacy_ledger import close_ledger, open_ledger  # here: it imports structlog, which is slow
+
     if is_copy:
         close_ledger(peer.store.folder)
         click.echo(

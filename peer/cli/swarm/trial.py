@@ -118,7 +118,7 @@ def _tried(
             max_bytes=2**60,
             privacy=swarm.privacy if swarm.privacy.epsilon else PrivacySettings(),
         )
-        trial = run_trial(config, fits_batches=fits_batches)
+        trial = run_trial(config, fits_batches=fits_batches, temporary=Path(folder))
     for reason in trial.skipped_gpus:
         click.echo(f"note    training uses {trial.device}, because {reason}", err=True)
     return trial

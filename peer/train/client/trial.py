@@ -14,6 +14,7 @@ import select
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import msgspec
 
@@ -36,6 +37,7 @@ class TrialRequest(msgspec.Struct, frozen=True):
 
     config: TrainConfig
     fits_batches: bool
+    temporary: Path
 
 
 class Trial(msgspec.Struct, frozen=True):
@@ -88,16 +90,18 @@ def dismiss(prewarmed: PrewarmedTrainer) -> None:
         prewarmed.child.wait(EXIT_S)
 
 
-def run_trial(config: TrainConfig, *, fits_batches: bool = False) -> Trial:
+def run_trial(config: TrainConfig, *, fits_batches: bool = False, temporary: Path | None = None) -> Trial:
     """Try a task in a child process that writes to `config.folder`. Raises `ConfigError` if the task fails.
 
     If `fits_batches`, the number of samples determines the batch size, unless the team's DataLoader sets it.
+    If this process is killed, the child removes `temporary`, which is `config.folder` by default.
     """
+    request = TrialRequest(config, fits_batches, temporary or config.folder)
     config.folder.mkdir(parents=True, exist_ok=True)
     with contextlib.nullcontext() if _prepared else prewarm_trial(config.train.threads):
         prewarmed = _prepared.pop()
         try:
-            prewarmed.end_input(bytes(protocol.encode_result(TrialRequest(config, fits_batches))))
+            prewarmed.end_input(bytes(protocol.encode_result(request)))
             report = _answer(prewarmed)
         except BaseException:
             prewarmed.end()  # before the caller removes the folder

@@ -10,6 +10,7 @@ Shapes: N samples, D exchanged parameters, V words.
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -219,10 +220,10 @@ class _NetworkParts(nn.Module):
         super().__init__()
         self.blend = blend
         self.columns = ColumnEncoder(blend.num_numbers, blend.sizes).eval()
-        self.columns.norm = blend.columns.norm
+        self.columns.norm = copy.deepcopy(blend.columns.norm)  # `functional_call` does not restore a shared layer
 
     def forward(self, inputs: Tensor) -> Tensor:
-        blend, norm, count = self.blend, self.columns.norm, self.blend.num_numbers
+        blend, norm, count = self.blend, self.blend.columns.norm, self.blend.num_numbers
         numbers, *chosen = torch.split(inputs, [2 * count, *(size + 1 for size in blend.sizes)], dim=1)
         values = numbers[:, :count]
         if norm is not None:

@@ -245,7 +245,7 @@ def _start_prewarmed(channel: DaemonChannel, terminal: int, temporary: list[Path
     _import_torch()
     if given := sys.stdin.buffer.read():
         request: TrialRequest = protocol.decode_result(msgspec.Raw(given), TrialRequest)
-        temporary.append(request.config.folder)
+        temporary.append(request.temporary)
         pipe = os.dup(1)
         _print_to(terminal)
         report = _tried(request)

@@ -119,6 +119,21 @@ def test_the_table_model_of_new_swarms_is_audited_although_numbers_are_missing(s
     assert real == rebuilt
 
 
+def test_the_network_of_a_table_is_audited(says, monkeypatch):
+    monkeypatch.setattr("peer.train.stored.audit.MIN_ITERATIONS", 1)
+    monkeypatch.setattr("peer.train.stored.audit.MAX_ITERATIONS", 2)
+    Path("ill.csv").write_text("age,sex,ill\n" + "".join(f"{20 + i},m,{i % 2}\n" for i in range(200)))
+    params = {"target": "ill", "classes": ["0", "1"], "numbers": ["age"], "categories": {"sex": ["f", "m"]}}
+    task = ComponentSpec(
+        "table", params | {"with_linear": True, "embeds": True, "quantiles": {"age": [20.0, 120.0, 219.0]}}
+    )
+    make_device(Path("clinic"), task, data=Path("ill.csv").absolute(), method=ONE_SAMPLE)
+    (real,) = (
+        line.split() for line in says("audit", "clinic", "--seconds", "60").splitlines() if line.startswith("row ")
+    )
+    assert real[2] == "m"
+
+
 def test_images_behind_a_convolution_are_searched_for(says, monkeypatch):
     monkeypatch.setattr("peer.train.stored.audit.MIN_ITERATIONS", 1)
     monkeypatch.setattr("peer.train.stored.audit.MAX_ITERATIONS", 5)

@@ -88,7 +88,7 @@ def test_settings_that_are_named_exist() -> None:
     for name, table in files:
         if table.section is not None:
             tables.setdefault(name, {}).update(declared_settings(table.section))
-    named = re.findall(r"`([a-z]+)\.([a-z_]+)`", PAGE)
+    named = re.findall(r"`([a-z]+)\.(?!toml`)([a-z_]+)`", PAGE)
     assert len(named) > 5
     assert not [f"{table}.{key}" for table, key in named if key not in tables.get(table, {})]
 
