@@ -36,7 +36,9 @@ class InlineExecutor:
                 self._trainer_config = self._config
                 return await self._run(lambda: trainer.reconfigure(self._config))
             await self.aclose()
-        opening = new_trainer(self._config, on_notice=lambda event, detail: log.warning(event, detail=detail))
+        opening = await self._run(
+            lambda: new_trainer(self._config, on_notice=lambda event, detail: log.warning(event, detail=detail))
+        )
         opened = await self._run(opening.open)
         self._trainer, self._trainer_config = opening, self._config
         return opened

@@ -319,7 +319,7 @@ def named(pools: Sequence[Pool], names: Sequence[str]) -> list[Pool]:
 
 def _check_order(labels: Sequence[str], names: Sequence[str]) -> None:
     """Raise `ConfigError` if a name is the setting of another curve than the one that it would label."""
-    words = [set(re.split(r", | = ", label.casefold())) for label in labels]
+    words = [{word for word in re.split(r", | = ", label.casefold()) if word[:1].isalpha()} for label in labels]
     for label, own, name in zip(labels, words, names, strict=False):
         if name.casefold() not in own and any(name.casefold() in other for other in words):
             raise ConfigError(

@@ -143,7 +143,7 @@ def move(ctx: click.Context, folder: Path, new: Path | None, trust: str, no_run:
     from peer.store.pause import PauseFile
 
     peer = peer_file_in(folder)
-    if read_swarm_file(peer.swarm.file).privacy.epsilon:
+    if peer.swarm.file.exists() and read_swarm_file(peer.swarm.file).privacy.epsilon:
         raise ConfigError("a new swarm would add to the ε of your records; if you accept that, join it with a ticket")
     pid = 0 if no_run else process_at(peer.control.socket, status_of(peer).pid)
     word = SUCCESSOR.send(peer).ticket

@@ -318,7 +318,7 @@ def join(
             own = _own_data(read_swarm_file(folder / SWARM_FILE), folder, data, present.data.path, columns)
     else:
         _check_files(folder, swarm)
-        _make_settings(folder, ticket, welcome, swarm, listen, trains=not no_train, name=name)
+        _make_settings(folder, ticket, welcome, swarm, listen, trains=not no_train, name=name, is_copy=new_key)
         _keep_files(folder, swarm, files)
         _settle_demand(folder, epsilon)  # before the folder is complete, so that it never trains with a larger ε
         if is_new:
@@ -484,8 +484,9 @@ def _make_settings(
     *,
     trains: bool,
     name: str,
+    is_copy: bool,
 ) -> None:
-    """Write `peer.toml` and the membership card."""
+    """Write `peer.toml` and the membership card. A copied folder keeps its settings."""
     from peer.admission.keyring import card_of, write_card
 
     named = [
@@ -502,7 +503,7 @@ def _make_settings(
         store=store_for(swarm),
     )
     make_file(folder / PEER_FILE, peer_toml(settings))
-    if not (folder / SWARM_FILE).exists() and not peer_file_in(folder).swarm.bootstrap:
+    if not is_copy and not (folder / SWARM_FILE).exists() and not peer_file_in(folder).swarm.bootstrap:
         _complete_settings(folder, settings)
     if welcome.door_key:
         card = peer_file_in(folder).swarm.card

@@ -52,7 +52,7 @@ from tests.admission.house import FOUNDER, person, swarm_file
 GUARD_S = 60  # only reached when something hangs
 SWARM = swarm_file()
 ID = swarm_id(SWARM)
-DOOR_KEY = b"discovery key of the birds, 32 bytes."
+DOOR_KEY = b"k" * 32
 MODEL = b"what the birds have learned" * 100
 FRIEND = person("friend")
 

@@ -214,7 +214,7 @@ def test_a_run_that_fails_says_how_to_repeat_it_and_the_others_go_on(scenario, o
     assert said.endswith(f"; to repeat it: murmuration sim {scenario} --seed 1 --set links.loss=0.1")
     assert "\n" not in said
     assert not results[2].failure.is_refusal
-    assert sorted(path.name for path in out.iterdir()) == sorted(tasks[place].folder for place in (1, 3))
+    assert sorted(path.name for path in out.glob("[!.]*")) == sorted(tasks[place].folder for place in (1, 3))
     assert issubclass(InvariantError, Exception)
 
 

@@ -39,6 +39,7 @@ from netsim.experiments.report.style import (
 from netsim.experiments.report_command import report
 from netsim.results.run_folder import EventRecord, Run, RunPeer, RunWriter, read_run
 from peer.errors import ConfigError, StoreError
+from peer.report.html import STYLE
 from tests.netsim.experiments.synthetic import TIMING, scenario, write_synthetic
 from tests.wording import mentions
 
@@ -134,9 +135,9 @@ def test_a_conclusion_ranks_settings_and_admits_overlap(folder: Path) -> None:
 
 
 def test_every_colour_of_the_page_has_a_dark_variant() -> None:
-    light, dark = (set(re.findall(r"(--\w+):", root)) for root in re.findall(r":root \{.*", page_module.STYLE))
-    assert light == dark == set(re.findall(r"var\((--\w+)\)", page_module.STYLE))
-    assert "#" not in re.sub(r":root \{.*", "", page_module.STYLE)
+    light, dark = (set(re.findall(r"(--\w+):", root)) for root in re.findall(r":root \{.*", STYLE))
+    assert light == dark == set(re.findall(r"var\((--\w+)\)", STYLE))
+    assert "#" not in re.sub(r":root \{.*", "", STYLE)
 
 
 def test_the_page_opens_with_the_plot_and_the_graph_and_ends_with_the_hash(
@@ -395,15 +396,19 @@ def test_a_page_that_cannot_be_written_is_one_line(
         write_report([folder], tmp_path / "file" / "page.html")
 
 
-def test_the_command_hands_over_what_it_was_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_hands_over_what_it_was_given(
+    tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     calls: list[Any] = []
     monkeypatch.setattr(
         "netsim.experiments.report_command.write_report", lambda *args, **more: calls.append((args, more)) or [tmp_path]
     )
+    monkeypatch.setattr("netsim.experiments.report_command.read_runs", lambda _: [read_run(folder)])
     ran = CliRunner().invoke(
         report, ["a", "b", "--out", "x.html", "--png", "dir", "--group-by", "links.loss", "--name", "c"]
     )
     assert ran.exit_code == 0, ran.output
+    assert "c: " in ran.stderr
     options = {"png_folder": Path("dir"), "group_by": "links.loss", "names": ("c",), "panels": ""}
     assert calls == [(((Path("a"), Path("b")), Path("x.html")), options)]
     assert "Report: x.html" in ran.output
