@@ -155,7 +155,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         ("data", _data(status.data)),
         (AUC, _ranked(status)),
         (status.metric, _newest_quality(status)),
-        ("all members", "; ".join(filter(None, describe_common_metric(status)))),
+        ("all members", "; ".join(filter(None, describe_common_metric(status, leads_with_auc=sys.stdout.isatty())))),
         ("neighbours", _neighbour_names(status, swarm)),
         ("in the model", _weights(status, swarm)),
         ("privacy", _privacy(status.privacy)),
