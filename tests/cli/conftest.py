@@ -42,7 +42,7 @@ def clinic(says: Says, monkeypatch: pytest.MonkeyPatch) -> Says:
     return says
 
 
-def tried_here(config: TrainConfig, *, fits_batches: bool = False) -> Trial:
+def tried_here(config: TrainConfig, *, fits_batches: bool = False, temporary: Path | None = None) -> Trial:
     from peer.train.trainer.trial_worker import TrialTrainer
 
     try:

@@ -484,7 +484,7 @@ def _make_settings(
     *,
     trains: bool,
     name: str,
-    is_copy: bool,
+    is_copy: bool = False,
 ) -> None:
     """Write `peer.toml` and the membership card. A copied folder keeps its settings."""
     from peer.admission.keyring import card_of, write_card
