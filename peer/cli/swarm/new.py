@@ -278,16 +278,7 @@ def new(
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
     for limit in limits_of(swarm.recipe, swarm.task):
         click.echo(f"note    {limit}")
-    is_yes_or_no = sorted(map(str.casefold, chosen.classes)) in (["no", "yes"], ["false", "true"])
-    if (
-        yes
-        and chosen.classes
-        and not is_yes_or_no
-        and not is_settled
-        and not added
-        and "classes" not in given
-        and not is_brief()
-    ):
+    if yes and chosen.classes and not is_settled and not added and "classes" not in given and not is_brief():
         _warn_of_other_classes(folder, chosen.classes)
     click.echo("\nNext, in another terminal:" if runs else "\nNext:")
     if not runs:
