@@ -56,7 +56,7 @@ class Browser:
     def open(
         self, url: str, *, width: int, height: int = 1000, scheme: str = "light", downloads: Path | None = None
     ) -> None:
-        """Show `url` in a new tab, with no cookies and nothing else of the tabs before."""
+        """Show `url` in a new tab, with no cookies or other state of earlier tabs, and wait until it has loaded."""
         self._session = ""
         context = self.call("Target.createBrowserContext")["browserContextId"]
         if downloads is not None:
@@ -69,7 +69,8 @@ class Browser:
             "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 600
         )
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
-        self.call("Page.navigate", url=url)
+        self.call("Page.navigate", url=url)  # answers when the response begins, before the document has a body
+        self.wait_for("document.readyState === 'complete'")
 
     def evaluate(self, script: str) -> Any:
         """Return the value of an expression; of a promise, when it is there."""
