@@ -38,13 +38,18 @@ def merge(steps):
 
 
 def test_streaming_learns_with_a_fraction_of_the_bytes(figures, tmp_path):
-    """24 rounds of 10 steps; fragments are a quarter of the model, and all are exchanged once more at the end."""
+    """24 rounds of 10 steps; fragments are a quarter of the model, and all are exchanged once more at the end.
+
+    Each fragment travels every 40 steps, so the paper's claim of equal quality is about DiLoCo with 40 steps a round.
+    """
     nesterov = {"lr": 0.7, "momentum": 0.9}
     plain = {"step": ADAM, "local_steps": 10}
     fragments = {"codec": {"name": "fragments", "count": 4}, "mixer": {"name": "coverage-mean"}}
     streaming = {**plain, **fragments, "algorithm": {"name": "streaming-diloco", **nesterov}}
     average, whole, _ = run(tmp_path, plain, 24, protocol=merge(1))
-    diloco, same, _ = run(tmp_path, {**plain, "outer": {"name": "diloco", **nesterov}}, 24, protocol=merge(1))
+    outer = {**plain, "outer": {"name": "diloco", **nesterov}}
+    diloco, same, _ = run(tmp_path, outer, 24, protocol=merge(1))
+    as_rare, _, _ = run(tmp_path, {**outer, "local_steps": 40}, 6, protocol=merge(1))
     parts, _, _ = run(tmp_path, {**plain, **fragments}, 24, protocol=merge(4))
     streamed, few, _ = run(tmp_path, streaming, 24, protocol=merge(4))
     source = "Douillard et al. 2025, Streaming DiLoCo"
@@ -58,18 +63,21 @@ def test_streaming_learns_with_a_fraction_of_the_bytes(figures, tmp_path):
     check("plain averaging of a quarter in turn, accuracy", parts)
     check("Streaming DiLoCo, accuracy", streamed)
     check("Streaming DiLoCo, bytes by DiLoCo's", few / whole, high=0.35)
+    check("Streaming DiLoCo less DiLoCo with 40 steps a round, accuracy", streamed - as_rare, low=-0.01)
     check("Streaming DiLoCo less plain averaging, accuracy", streamed - average, low=0.05)
 
 
 def test_rounds_that_grow_save_bytes(figures, tmp_path):
-    """About as many local steps, and the same learning rates at the beginning and at the end."""
+    """Both runs have about 660 local steps. Their learning rates fall by the same factor, and have the same sum."""
     growing = {"local_steps": 4, "step": {"name": "sgd", "lr": 0.1, "decay": 0.97}, "step_count": {"name": "qsr"}}
-    fixed = {"local_steps": 4, "step": {"name": "sgd", "lr": 0.1, "decay": 0.97 ** (40 / 165)}}
+    fixed = {"local_steps": 4, "step": {"name": "sgd", "lr": 0.0804, "decay": 0.97 ** (40 / 165)}}
     grown, few, _ = run(tmp_path, growing, 40)
     usual, many, _ = run(tmp_path, fixed, 165)
     known = {"seeds": SEEDS, "source": "Gu et al. 2024, A Quadratic Synchronization Rule"}
     figures.check("QSR, accuracy", grown, **known)
     figures.check("4 local steps in each round, accuracy", usual, **known)
+    cause = "the paper trains large networks to convergence, and these peers have different classes"
+    figures.check("QSR less 4 local steps in each round", grown - usual, low=0, not_reproduced=cause, **known)
     figures.check("QSR, bytes by those of 4 local steps in each round", few / many, high=0.3, **known)
 
 
