@@ -171,6 +171,7 @@ class PairExchange(CoreShell[PairCore]):
         }
         self._num_over = TIDY_AFTER  # files may remain from before a restart
         self._fetching: set[tuple[PeerId, type[Message]]] = set()
+        self._delivering: list[bytes] = []  # fetched vectors whose message the core is handling
         self._num_logged = 0
         self._news = trio.Event()
 
@@ -264,7 +265,7 @@ class PairExchange(CoreShell[PairCore]):
 
         Raises as `TrainerChanges.ask` does.
         """
-        if key not in self._open or not self._transfers.holds(theirs):
+        if key not in self._open:
             return False
         answer = await self._changes.ask(ComputeChange(name_of(key), self._transfers.path(theirs)))
         if answer.path is None:
@@ -278,6 +279,7 @@ class PairExchange(CoreShell[PairCore]):
             message.vectors, sender, is_wanted=lambda: self.core.wants(message, sender)
         )
         self._fetching.discard((sender, type(message)))
+        self._delivering.append(message.vectors)  # a Propose may end an older exchange that has the same vectors
         if isinstance(message, Accept):
             await self._take_accept(message, sender, is_here=is_here)
         elif is_here:
@@ -285,6 +287,7 @@ class PairExchange(CoreShell[PairCore]):
         else:
             self.core.decline(message, sender)
         self._node.flush()
+        self._delivering.remove(message.vectors)
         self._release([message.vectors])
 
     async def _take_accept(self, accept: Accept, sender: PeerId, *, is_here: bool) -> None:
@@ -314,7 +317,7 @@ class PairExchange(CoreShell[PairCore]):
         self._wake()
 
     def _release(self, vectors: Sequence[bytes]) -> None:
-        in_use = {digest for held in self._open.values() for digest in held}
+        in_use = set(self._delivering).union(*self._open.values())
         for digest in set(vectors) - in_use:  # equal models have the same digest
             self._transfers.release(digest)
 
