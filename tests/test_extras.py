@@ -77,7 +77,8 @@ def test_every_package_of_an_extra_is_known() -> None:
     assert {name for name in named if name != PROJECT["name"]} == set(errors.PACKAGES.values())
     installed = importlib.metadata.packages_distributions()
     for module, package in errors.PACKAGES.items():
-        assert package in map(str.lower, installed.get(module, [package]))
+        providers = installed.get(module, [package])
+        assert package in [name.lower().removesuffix("-skinny") for name in providers]  # `make slow` has mlflow-skinny
 
 
 def test_the_command_is_for_the_python_that_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
