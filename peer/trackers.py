@@ -14,7 +14,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from peer.atomic import atomic_write
 from peer.errors import need
@@ -163,7 +163,8 @@ class WeightsAndBiases(Tracker):
             ),
         )
         self._run.define_metric("*", step_metric=ROUND)
-        self.last_round = int(self._run.summary.get(ROUND, -1))
+        summary: Any = self._run.summary  # wandb has no types for its methods
+        self.last_round = int(summary.get(ROUND, -1))
         self.where = (
             self._run.url or f"offline; upload with `wandb sync {shlex.quote(str(Path(self._run.dir).parent))}`"
         )
