@@ -20,7 +20,6 @@ import contextlib
 import gzip
 import hashlib
 import json
-import math
 import os
 import re
 import shutil
@@ -56,9 +55,9 @@ Rows = npt.NDArray[np.int64]
 
 
 class Result(NamedTuple):
-    """One run. `rounds` is infinite if it has not reached `TARGET`."""
+    """One run. `rounds` is None if it has not reached `TARGET`."""
 
-    rounds: float
+    rounds: int | None
     cpu_s: float
     accuracies: list[float]
 
@@ -153,7 +152,7 @@ class Processes:
         by_site = [[line[field] for line in round_lines(log)] for log in logs]
         accuracies = [statistics.fmean(of_round) for of_round in zip(*by_site, strict=True)]
         reached = (number for number, accuracy in enumerate(accuracies, 1) if accuracy >= TARGET)
-        return Result(next(reached, math.inf), cpu_s, accuracies)
+        return Result(next(reached, None), cpu_s, accuracies)
 
 
 @contextlib.contextmanager
@@ -216,6 +215,12 @@ def _start_site(run: Processes, name: str, split: Path) -> Path:
     return run.start(name, *MURMURATION, "run", name)
 
 
+def mean_rounds(results: Sequence[Result]) -> float | None:
+    """Return the mean number of rounds to `TARGET`, or None if a run has not reached it."""
+    rounds = [one.rounds for one in results if one.rounds is not None]
+    return statistics.fmean(rounds) if len(rounds) == len(results) else None
+
+
 def main() -> None:
     """Print a line for each run, and one JSON line with the means."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -235,13 +240,12 @@ def main() -> None:
                 ours.append(with_murmuration(Path(data, name), seed, given.rounds))
                 for who, result in (("Flower", theirs[-1]), ("Murmuration", ours[-1])):
                     curve = " ".join(f"{100 * accuracy:.1f}" for accuracy in result.accuracies)
-                    print(
-                        f"{name:<9} {seed} {who:<11} {result.rounds} rounds, {result.cpu_s:.2f} s each: {curve}",
-                        flush=True,
-                    )
+                    print(f"{name:<9} {seed} {who:<11} {result.cpu_s:.2f} s a round: {curve}", flush=True)
             figures[name] = {
-                "rounds": statistics.fmean(one.rounds for one in ours),
-                "rounds_of_flower": statistics.fmean(one.rounds for one in theirs),
+                "rounds": mean_rounds(ours),
+                "rounds_of_flower": mean_rounds(theirs),
+                "accuracy": statistics.fmean(one.accuracies[-1] for one in ours),
+                "accuracy_of_flower": statistics.fmean(one.accuracies[-1] for one in theirs),
                 "cpu_per_flower": sum(one.cpu_s for one in ours) / sum(one.cpu_s for one in theirs),
             }
     print(json.dumps(figures))

@@ -1,19 +1,21 @@
 """Whether each recipe, as `swarm new` fits it, helps the four hospitals of `examples/heart`.
 
-    python -m benchmarks.hospitals [--seed 1] [RECIPE ...]
+    python -m benchmarks.hospitals [--seed 1] [--swap SITE] [RECIPE ...]
 
 Cleveland creates the swarm, and the simulator plays its settings. A recipe passes if the mean accuracy of the sites on
 test.csv is above that of the sites alone. If `swarm new` rejects a recipe, the option that it names must pass instead.
-The exit code is 1 if a recipe fails.
+The exit code is 1 if a recipe fails. With `--swap`, one site has its two classes swapped when the sites train together.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import csv
 import io
 import json
 import re
+import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -24,6 +26,7 @@ import msgspec
 import numpy as np
 
 from aggregation.recipes import RECIPES
+from benchmarks.wrong_labels import with_wrong_labels
 from netsim.experiments.running import results_in
 from netsim.scenario.scenario_file import (
     MeasureSettings,
@@ -68,7 +71,7 @@ def rounds_of(swarm: SwarmFile) -> int:
     return ONE_STEP_ROUNDS if steps == 1 else max(MIN_ROUNDS, min(MAX_ROUNDS, MAX_STEPS // max(steps, 1)))
 
 
-def accuracies(swarm: SwarmFile, files: str, count: int, seed: int, folder: Path) -> list[float]:
+def accuracies(swarm: SwarmFile, files: Path, count: int, seed: int, folder: Path) -> list[float]:
     """Simulate `count` sites with the `files`, and return the final accuracy of each that has a model."""
     total = rounds_of(swarm)
     how: Literal["groups", "iid"] = "groups" if count > 1 else "iid"  # each file is a group
@@ -77,7 +80,7 @@ def accuracies(swarm: SwarmFile, files: str, count: int, seed: int, folder: Path
         task=swarm.task,
         protocol=swarm.protocol,
         peers=PeerSettings(count=count),
-        data=SplitSettings(path=str(HEART / files), test=str(HEART / "test.csv"), how=how),
+        data=SplitSettings(path=str(files), test=str(HEART / "test.csv"), how=how),
         topology=TopologySettings(family=swarm.topology, sampler=swarm.sampler),
         method=swarm.method,
         rounds=msgspec.structs.replace(swarm.rounds, total=total, patience=0),
@@ -92,10 +95,17 @@ def accuracies(swarm: SwarmFile, files: str, count: int, seed: int, folder: Path
 def alone(seed: int, folder: Path) -> float:
     """Return the mean accuracy of the sites if each trains alone, with the default method."""
     swarm = created([], folder / "device")
-    return float(np.mean([accuracies(swarm, f"{site}.csv", 1, seed, folder / site) for site in SITES]))
+    return float(np.mean([accuracies(swarm, HEART / f"{site}.csv", 1, seed, folder / site) for site in SITES]))
 
 
-def together(recipe: str, seed: int, folder: Path) -> tuple[list[float], list[str]]:
+def swap_classes(table: Path) -> None:
+    """Swap the two classes in the last column of the file."""
+    header, *rows = csv.reader(table.read_text().splitlines())
+    with table.open("w", newline="") as file:
+        csv.writer(file).writerows([header, *with_wrong_labels(rows, [rows])])
+
+
+def together(recipe: str, seed: int, folder: Path, tables: Path = HEART) -> tuple[list[float], list[str]]:
     """Return the accuracies of the sites, and the remedy that was followed if the recipe was rejected."""
     options, remedy = ["--method", recipe], []
     try:
@@ -103,21 +113,25 @@ def together(recipe: str, seed: int, folder: Path) -> tuple[list[float], list[st
     except ConfigError as error:
         remedy = remedy_in(str(error))
         swarm = created([*options, *remedy], folder / "device")
-    return accuracies(swarm, "[bclz]*.csv", len(SITES), seed, folder / "run"), remedy
+    return accuracies(swarm, tables / "[bclz]*.csv", len(SITES), seed, folder / "run"), remedy
 
 
 def main() -> None:
     """Parse the command line, measure, print a line for each recipe."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.hospitals", description=__doc__.split("\n", 1)[0])
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--swap", choices=SITES, help="the site with wrong labels")
     parser.add_argument("recipes", nargs="*", default=sorted(RECIPES), help="default: all")
     options = parser.parse_args()
     means = {}
     with tempfile.TemporaryDirectory() as folder:
+        tables = shutil.copytree(HEART, Path(folder, "tables"))
+        if options.swap:
+            swap_classes(tables / f"{options.swap}.csv")
         baseline = alone(options.seed, Path(folder, "alone"))
         print(f"{'alone':<20} mean {baseline:.1%}", flush=True)
         for recipe in options.recipes:
-            found, remedy = together(recipe, options.seed, Path(folder, recipe))
+            found, remedy = together(recipe, options.seed, Path(folder, recipe), tables)
             means[recipe] = float(np.mean(found))
             rejected = f"  rejected; with {' '.join(remedy)}" if remedy else ""
             print(f"{recipe:<20} mean {means[recipe]:.1%}, worst {min(found):.1%}{rejected}", flush=True)
