@@ -55,7 +55,7 @@ class LocalBaselines:
             models[BOOSTING] = _boosting(train, num_numbers, num_classes)
         with warnings.catch_warnings(action="ignore"), threadpool_limits(1):
             answers = {name: _answers(model, train, test.inputs, num_classes) for name, model in models.items()}
-        terms = {name: self._terms(found) for name, found in answers.items()}
+        terms = {name: terms_of(self.metric, found, test.targets) for name, found in answers.items()}
         self.best = max(terms, key=lambda name: terms[name].mean())
         self._best_terms = terms[self.best]
 
@@ -66,7 +66,7 @@ class LocalBaselines:
 
     def gain(self, answers: Array, data: str) -> GainStatus | None:
         """Compare with the swarm's `answers`: probabilities [N, C] or amounts [N]. None if the rows cannot tell."""
-        terms_N = self._terms(answers)
+        terms_N = terms_of(self.metric, answers, self._targets)
         if not np.isfinite(terms_N + self._best_terms).all():
             return None
         return GainStatus(
@@ -77,20 +77,42 @@ class LocalBaselines:
             alternative=self.best,
             metric=self.metric,
             data=data,
-            margin=Z_95 * float(np.std(terms_N - self._best_terms)) / len(terms_N) ** 0.5,
+            margin=margin_of(self.metric, terms_N - self._best_terms, self._targets),
         )
 
-    def _terms(self, answers: Array) -> Array:
-        """Return a term for each row, [N]. Their mean is the metric, and has about the same variance."""
-        targets_N = self._targets
-        if self.metric == R2:
-            with np.errstate(all="ignore"):
-                return np.asarray(1 - np.square(answers - targets_N.astype(np.float64)) / np.var(targets_N))
-        if self.metric == ACCURACY:
-            return np.asarray(answers.argmax(axis=1) == targets_N, dtype=np.float64)
-        counts_C = np.bincount(targets_N)
-        rare = np.setdiff1d(np.flatnonzero(counts_C), counts_C.argmax())
-        return np.asarray(np.mean([_auc_terms(answers[:, one], targets_N == one) for one in rare], axis=0))
+
+def terms_of(metric: str, answers: Array, targets_N: Array) -> Array:
+    """Return a term for each row, [N]. Their mean is the metric, and has about the same variance."""
+    if metric == R2:
+        with np.errstate(all="ignore"):
+            return np.asarray(1 - np.square(answers - targets_N.astype(np.float64)) / np.var(targets_N))
+    if metric == ACCURACY:
+        return np.asarray(answers.argmax(axis=1) == targets_N, dtype=np.float64)
+    terms = [_auc_terms(answers[:, one], targets_N == one) for one in _rare_classes(targets_N)]
+    return np.asarray(np.mean(terms, axis=0))
+
+
+def margin_of(metric: str, differences_N: Array, targets_N: Array) -> float:
+    """Return the 95 % margin of the mean difference between two models' terms.
+
+    A few rows often show too little spread, or none. So each model is taken to win one further row, as in the interval
+    of Bonett and Price (2012). For AUC, that row is of the rarest class, and passes half of the other rows.
+    """
+    num_rows = len(differences_N)
+    if metric == ACCURACY:
+        differences_N = np.append(differences_N, [1.0, -1.0])
+    elif metric == AUC:
+        sizes = np.bincount(targets_N)[_rare_classes(targets_N)]
+        win = 0.5 * num_rows / sizes.min() / len(sizes)
+        differences_N = np.append(differences_N, [win, -win])
+    error_of_sum = np.std(differences_N) * np.sqrt(len(differences_N))
+    return Z_95 * float(error_of_sum) / num_rows
+
+
+def _rare_classes(labels_N: Array) -> Array:
+    """Return the classes that occur, except the most common one."""
+    counts_C = np.bincount(labels_N)
+    return np.setdiff1d(np.flatnonzero(counts_C), counts_C.argmax())
 
 
 def _metric_for(labels_N: Array) -> str:

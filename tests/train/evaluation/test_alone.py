@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from sklearn import metrics
 
-from peer.train.evaluation.alone import BOOSTING, LINEAR, LocalBaselines, TableArrays
+from peer.train.evaluation.alone import BOOSTING, LINEAR, LocalBaselines, TableArrays, margin_of, terms_of
 
 
 def table(rows, seed, target):
@@ -46,3 +46,21 @@ def test_a_site_with_one_class_always_answers_it():
     assert (alone.metric, alone.value) == ("accuracy", 0.33)
     assert "no clear difference" in alone.gain(np.eye(3)[np.zeros(100, dtype=int)], "").basis
     assert alone.gain(np.eye(3)[test.targets], "").basis.endswith("on this site's rows.")
+
+
+@pytest.mark.parametrize(("rows", "rare", "metric"), [(10, 5, "accuracy"), (30, 1, "AUC"), (100, 3, "AUC")])
+def test_equally_good_models_rarely_differ_clearly(rows, rare, metric):
+    labels = (np.arange(rows) < rare).astype(np.int64)
+    rng = np.random.default_rng(0)
+
+    def terms():
+        chances = 1 / (1 + np.exp(0.5 - labels - rng.normal(size=rows)))
+        return terms_of(metric, np.column_stack([1 - chances, chances]), labels)
+
+    differences = [terms() - terms() for _ in range(1000)]
+    assert np.mean([abs(one.mean()) > margin_of(metric, one, labels) for one in differences]) <= 0.05
+
+
+def test_the_same_answers_on_few_rows_leave_a_wide_margin():
+    # Bonett and Price's interval for 16 pairs that all agree: 1.96 * sqrt(2 / 18 / 18), scaled by 18 / 16
+    assert margin_of("accuracy", np.zeros(16), np.arange(16) % 2) == pytest.approx(0.173, abs=0.001)
