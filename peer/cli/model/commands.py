@@ -589,7 +589,8 @@ def _of_all_members(device: ModelSource, stored: StoredModel) -> Iterator[Evalua
         row = SavedVersions.of(device.peer).row(stored.version)
         if row.is_held_out and len(row.sites) > 1 and row.rows:
             data = f"the held-out data of {sum(site.value is not None for site in row.sites)} members"
-            yield EvaluationResult(data=data, samples=row.rows, metric=row.metric, value=row.value)
+            auc = None if row.auc is None else row.auc.value
+            yield EvaluationResult(data=data, samples=row.rows, metric=row.metric, value=row.value, auc=auc)
         return
     if device.cid or device.snapshot:
         return

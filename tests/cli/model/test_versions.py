@@ -62,7 +62,7 @@ class Site:
     trainer: Trainer
     round: int = 1
 
-    def add_version(self) -> Version:
+    def add_version(self, members: tuple[str, ...] = ("A",)) -> Version:
         """Save the trainer's model as a version, as a daemon does. Then train for another round."""
         peer = peer_file_in(FOLDER)
         written = self.trainer.write_model(None)
@@ -79,12 +79,11 @@ class Site:
             made_s=1_800_000_000,
             reason="finish",
             is_earlier=False,
-            contributors=(Contributor("A", HOSTILE, 100, 1.0, True),),
+            contributors=tuple(Contributor(one, HOSTILE, 100, 1 / len(members), True) for one in members),
             settings=canonical(read_swarm_file(peer.swarm.file)),
         )
-        entry = LogEntry(
-            log.head, ("A",), version, evaluations=(SignedEvaluation("A", stored.digest, figures=figures),)
-        )
+        evaluations = tuple(SignedEvaluation(one, stored.digest, figures=figures) for one in members)
+        entry = LogEntry(log.head, members, version, evaluations=evaluations)
         change_ledger(entries=(*read_ledger(STATE).entries, (stored.digest, msgspec.msgpack.encode(entry))))
         self.trainer.train(self.round)
         self.trainer.mix(self.round, self.round + 1, 0, [])
@@ -143,6 +142,14 @@ def test_the_export_of_a_version_does_not_depend_on_later_training(says: Says) -
     before = exported(says)
     site.add_version()
     assert {exported(says, "--version", "1") for _ in range(8)} == {before}
+
+
+def test_the_readme_of_an_export_has_the_auc_of_all_members_for_unequal_classes(says: Says) -> None:
+    site_of(LINEAR.replace("> 0)", "> 1)"), rows=4000).add_version(members=("A", "B"))
+    (listed,) = json.loads(says("models", "north", "--json"))["versions"]
+    says("export", "north", "-o", "model")
+    (line,) = (line for line in Path("model/README.md").read_text().splitlines() if "of 2 members" in line)
+    assert line.endswith(f"AUC {listed['auc']['value']:.4g}")
 
 
 def test_a_damaged_version_is_never_used(says: Says) -> None:
