@@ -52,6 +52,7 @@ def test_models_go_past_the_relay_until_the_direct_path_is_cut() -> None:
     with running("restricted", "double", hidden=HIDDEN) as pair:
         network = pair.network
         pair.wait_for_path("direct", GUARD_S)
+        pair.exchange(1, GUARD_S)  # transfers that began on the relay end there
         network.forget_flows()
         pair.exchange(2, GUARD_S)
         relayed = network.bytes_between("a", RELAY) + network.bytes_between("b", RELAY)
