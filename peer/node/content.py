@@ -343,8 +343,8 @@ class SwarmContent:
 
     async def solo_model(self) -> StoredObject | None:
         """Return the snapshot from `keep_solo_model`, also after a restart. Raises `StoreError`."""
-        objects: list[StoredObject] = await self._offload(self._store.objects)
-        return next((stored for stored in objects if TRAINED_ALONE in stored.pins), None)
+        objects: list[StoredObject] = await self._offload(self._store.objects, TRAINED_ALONE)
+        return next(iter(objects), None)
 
     async def model(self, cid: str, size_bytes: int) -> Path:
         """Return the file of a member's model, and download it if necessary. Raises `NetError` or `StoreError`."""

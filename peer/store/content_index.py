@@ -295,9 +295,11 @@ class ContentIndex(Database):
         rows = self._rows(f"SELECT {_OBJECT_COLUMNS} FROM object WHERE digest = ?", (digest,))  # noqa: S608
         return ObjectRow(*rows[0]) if rows else None
 
-    def objects(self) -> list[ObjectRow]:
-        """Return all objects, the oldest first."""
-        return [ObjectRow(*row) for row in self._rows(f"SELECT {_OBJECT_COLUMNS} FROM object ORDER BY id")]  # noqa: S608
+    def objects(self, pin: str | None = None) -> list[ObjectRow]:
+        """Return all objects, or those with this pin, the oldest first."""
+        pinned = "? IS NULL OR digest IN (SELECT digest FROM pin WHERE reason = ?)"
+        query = f"SELECT {_OBJECT_COLUMNS} FROM object WHERE {pinned} ORDER BY id"  # noqa: S608
+        return [ObjectRow(*row) for row in self._rows(query, (pin, pin))]
 
     def ranks(self) -> list[tuple[bytes, int, float, int]]:
         """Return `(digest, size_bytes, used_s, uses)` of the unpinned objects that are not in place."""

@@ -313,11 +313,11 @@ class ContentObjects:
         with self._lock:
             return self._index.owned_bytes()
 
-    def objects(self) -> list[StoredObject]:
-        """Return all objects, the oldest first."""
+    def objects(self, pin: str | None = None) -> list[StoredObject]:
+        """Return all objects, or those with this pin, the oldest first. Each one is decoded, so a pin saves time."""
         with self._lock:
             self._flush_uses()
-            return [self._stored(row) for row in self._index.objects() if self._is_there(row)]
+            return [self._stored(row) for row in self._index.objects(pin) if self._is_there(row)]
 
     def lost(self) -> list[bytes]:
         """Return the digests of files that a user has pinned and that are damaged or missing."""

@@ -86,7 +86,8 @@ class VersionFiles:
         raise NetError(f"{root_cid(wanted.digest)} could not be fetched: {cause}")
 
     async def pinned(self, pin: str) -> list[StoredObject]:
-        return [stored for stored in await self._offload(self._store.objects) if pin in stored.pins]
+        objects: list[StoredObject] = await self._offload(self._store.objects, pin)
+        return objects
 
     async def release(self, pin: str, *, keep: Collection[bytes] = ()) -> None:
         """Remove a pin from all files except `keep`. Delete those that have no other pin."""

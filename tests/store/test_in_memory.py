@@ -66,6 +66,17 @@ def test_what_is_pinned_later_comes_to_the_disk(tmp_path: Path, memory: Path) ->
         store.remove(digest)
 
 
+def test_objects_with_a_pin_are_listed_from_memory_and_disk(tmp_path: Path, memory: Path) -> None:
+    with contextlib.closing(new_store(tmp_path, memory)) as store:
+        on_disk, in_memory, other = (receive_volatile(store, content(seed)) for seed in (1, 2, 3))
+        store.pin(on_disk, "best")
+        store.pin(in_memory, "best", durable=False)
+        store.pin(other, "best of all")
+        assert {stored.digest for stored in store.objects("best")} == {on_disk, in_memory}
+        assert store.objects("unused") == []
+        assert len(store.objects()) == 3
+
+
 class WatchedDisk(Disk):
     """Lets somebody look whenever something waits for the disk."""
 
