@@ -155,15 +155,19 @@ def _with_reliable_auc(found: EvaluationResult) -> EvaluationResult:
     return msgspec.structs.replace(found, auc=None) if is_chance else found
 
 
+THRESHOLD = """
+`label` is the likeliest class, which is seldom a rare one.
+To find more cases of a rare class, compare its probability with a threshold of your choice.
+"""
 TABLE_USAGE = """## Predict
 
 `{program}` needs only {package} (`pip install {package}`).
 It prints a line for each row, with {answer}.
 
 ```sh
-python {program} new.csv > answers.csv
+python {program} new.csv > answers.csv    # --id COLUMN copies a column, such as a case number, to each answer
 ```
-
+{threshold}
 In Python, it takes a file, a data frame, or rows as dictionaries:
 
 ```python
@@ -212,6 +216,7 @@ def _table_usage(task: TableTask, form: str) -> list[str]:
         program=PROGRAM,
         package="onnxruntime" if form == ONNX else "torch",
         answer=f"the predicted {target}" + (" (`label`) and its probability (`share`)" if config.classes else ""),
+        threshold=THRESHOLD if config.classes else "",
         row="\n".join(
             f"    {_code(own.own(name).name)}: {_code(cell)}," for name, cell in cells.items() if own.own(name).name
         ),

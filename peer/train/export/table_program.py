@@ -20,9 +20,9 @@ from peer.config.column_map import ColumnMap
 from peer.errors import ConfigError
 from peer.results.exports import FILES, ONNX
 from peer.results.metrics import short
-from peer.results.tables import by_column, share_column, write_table
+from peer.results.tables import Cells, by_column, share_column, write_table
 from peer.train.export.bundle import bundle
-from peer.train.readers.plain import Inputs, encoded_rows
+from peer.train.readers.plain import Inputs, encoded_rows, row_ids
 from peer.train.tasks.table.model import table_model
 from peer.train.tasks.table.network import NetworkBlend
 
@@ -153,11 +153,13 @@ def main() -> None:
         description="Apply the model to each row of a table, and print the answers as CSV."
     )
     parser.add_argument("data", nargs="?", help="a CSV, JSON or Parquet file, or a folder; default: standard input")
-    data = parser.parse_args().data
-    if data is None and sys.stdin.isatty():
+    parser.add_argument("--id", metavar="COLUMN", help="copy this column of the table to the end of each answer")
+    given = parser.parse_args()
+    if given.data is None and sys.stdin.isatty():
         parser.error("name a file, or send one to standard input")
     try:
-        write_table([by_column(_predict_piped() if data is None else predict(data))], sys.stdout)
+        answers = _piped_answers(given.id) if given.data is None else _answers_to(given.data, given.id)
+        write_table([answers], sys.stdout)
         sys.stdout.flush()
     except BrokenPipeError:  # the reader of the output has closed it
         os._exit(1)
@@ -167,8 +169,21 @@ def main() -> None:
         parser.exit(2, f"{parser.prog}: {error}\n")
 
 
-def _predict_piped() -> list[dict[str, str | float]]:
+def _answers_to(path: str | Path, id_column: str | None) -> Cells:
+    answers = predict(path)
+    cells = by_column(answers)
+    if id_column is None or not answers:
+        return cells
+    if id_column in cells:
+        raise ConfigError(f"--id {id_column}: the answers have a column of this name; rename it in the table")
+    ids = row_ids(path, id_column, Inputs(**INPUTS), ColumnMap(COLUMNS, VALUES))
+    if len(ids) != len(answers):
+        raise ConfigError(f"--id {id_column}: the table has {len(ids)} ids, but {len(answers)} rows with inputs")
+    return {**cells, id_column: ids}
+
+
+def _piped_answers(id_column: str | None) -> Cells:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "input")
         file.write_bytes(sys.stdin.buffer.read())
-        return predict(file)
+        return _answers_to(file, id_column)

@@ -91,7 +91,10 @@ def write_file(ready: PreparedExport, path: Path, classes: Sequence[str]) -> Non
         raise TrainerError(f"{odd[0]} of the model's state is not a tensor; use --as state-dict")
     if sparse := [name for name, entry in ready.model.state_dict().items() if entry.layout != torch.strided]:
         raise TrainerError(f"{sparse[0]} is a sparse tensor, which safetensors cannot store; use --as state-dict")
+    path.touch()
+    usual_mode = path.stat().st_mode
     safetensors.torch.save_model(ready.model, str(path), metadata={"format": "pt", EXPORT_MARK: "1"})
+    path.chmod(usual_mode)  # safetensors ignores the umask, and lets only the owner read
     _sort_metadata(path)
 
 
@@ -141,6 +144,8 @@ def _save_pretrained(model: Any, folder: Path) -> None:
             )  # "auto" would query the hub; see `prepare_export`
     else:
         model.save_pretrained(folder)
+    for weights in folder.rglob("*.safetensors"):
+        weights.chmod(folder.stat().st_mode & 0o666)  # as in `write_file`
 
 
 def _name_classes(model: Any, classes: tuple[str, ...]) -> None:

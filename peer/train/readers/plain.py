@@ -78,16 +78,39 @@ def encoded_rows(data: Any, inputs: Inputs, own: ColumnMap) -> list[list[float]]
 
     `data` is a path, a data frame, or a list of rows as dictionaries. Raises `ConfigError` for an invalid cell.
     """
-    columns = [
-        own.own(name, inputs.missing.get(name, ())) for name in (*inputs.numbers, *inputs.dates, *inputs.categories)
-    ]
+    columns = _own_columns(inputs, own)
+    return [row for table in _tables(data, columns, inputs) for row in _encoded(table, columns, inputs)]
+
+
+def row_ids(data: Any, name: str, inputs: Inputs, own: ColumnMap) -> list[str]:
+    """Return the column `name` as text, with one cell for each of the `encoded_rows`. Raises `ConfigError`."""
+    ids: list[str] = []
+    for table in _tables(data, [*_own_columns(inputs, own), OwnColumn(name)], inputs):
+        (place,) = column_indices([name], table.names, table.file)
+        ids += map(_id_text, table.columns[place])
+    return ids
+
+
+def _id_text(cell: Any) -> str:
+    if isinstance(cell, float) and cell.is_integer():  # SPSS and spreadsheets store all numbers as floats
+        return str(int(cell))
+    return "" if cell is None else str(cell)
+
+
+def _own_columns(inputs: Inputs, own: ColumnMap) -> list[OwnColumn]:
+    names = (*inputs.numbers, *inputs.dates, *inputs.categories)
+    return [own.own(name, inputs.missing.get(name, ())) for name in names]
+
+
+def _tables(data: Any, columns: Sequence[OwnColumn], inputs: Inputs) -> list[CellTable]:
+    """Return the tables in `data` that have rows."""
     wanted = [column.name for column in columns if column.name]
     if isinstance(data, str | os.PathLike):
         amounts = [column.name for column in columns[: len(inputs.numbers)]]
         tables = [_table_in(file, str(data), wanted, amounts) for file in table_files(str(data))]
     else:
         tables = [_table_of(data)]
-    return [row for table in tables if any(table.columns) for row in _encoded(table, columns, inputs)]
+    return [table for table in tables if any(table.columns)]
 
 
 def _table_in(file: Path, path: str, wanted: Sequence[str], amounts: Sequence[str]) -> CellTable:

@@ -125,8 +125,9 @@ def test_a_linear_model_takes_its_constant_scales_along(target: str, says: Says,
 def test_a_table_model_answers_with_torch_alone(says: Says, tmp_path: Path) -> None:
     folder, out = hospital(tmp_path), tmp_path / "out"
     says("export", folder, "-o", out)
-    done = run_with(TORCH, out, "predict.py", HEART / "test.csv")
-    assert done.stdout == says("predict", folder, HEART / "test.csv"), done.stderr
+    done = run_with(TORCH, out, "predict.py", HEART / "test.csv", "--id", "age")
+    assert done.stdout == says("predict", folder, HEART / "test.csv", "--id", "age"), done.stderr
+    assert len({file.stat().st_mode for file in out.iterdir()}) == 1, "whoever reads the program can read the weights"
     assert {row["label"] for row in csv.DictReader(io.StringIO(done.stdout))} == {"no", "yes"}
     assert (
         "| 6 | chest\\_pain | asymptomatic, atypical, non-anginal, typical, any other |"
@@ -232,6 +233,7 @@ def test_a_text_classifier_names_its_classes(
 ) -> None:
     folder, expected = desk(says, tmp_path, part)
     says("export", folder, "-o", tmp_path / "out", *options)
+    assert len({file.stat().st_mode for file in (tmp_path / "out").rglob("*") if file.is_file()}) == 1
     found = by_readme((*TRANSFORMERS, *more), tmp_path / "out", f"classify({TEXTS!r})")
     assert [{"label": one["label"], "share": one["score"]} for one in found] == close_to(expected)
 

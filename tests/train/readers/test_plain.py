@@ -16,7 +16,7 @@ from pyarrow import parquet
 
 from peer.config.column_map import SAME, ColumnMap
 from peer.errors import ConfigError
-from peer.train.readers.plain import Inputs, encoded_rows
+from peer.train.readers.plain import Inputs, encoded_rows, row_ids
 from peer.train.tasks.table.rows import TableRows
 from peer.train.tasks.table.task import TableTask
 
@@ -61,6 +61,22 @@ def by_the_export(data: object, own: ColumnMap = SAME) -> list[str] | str:
         return list(map(str, np.array(encoded_rows(data, INPUTS, own), dtype=np.float32).tolist()))
     except ConfigError as error:
         return str(error)
+
+
+def test_ids_stay_as_written_and_belong_to_their_rows(tmp_path: Path) -> None:
+    text = (
+        "case,size,price,seen,town\n007,1,2,2024-01-31,Köln\n,3,4,2024-01-31,1\ncase,size,price,seen,town\nb 2,,,,\n\n"
+    )
+    (tmp_path / "new.csv").write_text(text, encoding="utf-8")
+    assert row_ids(tmp_path / "new.csv", "Case", INPUTS, SAME) == ["007", "", "b 2"]
+    assert len(encoded_rows(tmp_path / "new.csv", INPUTS, SAME)) == 3
+    with pytest.raises(ConfigError, match="has no column 'number'"):
+        row_ids(tmp_path / "new.csv", "number", INPUTS, SAME)
+
+    cells = {"size": [1.0, 2.5], "price": [1, 2], "seen": ["2024-01-31"] * 2, "town": ["1"] * 2, "case": [17.0, None]}
+    parquet.write_table(pyarrow.table(cells), tmp_path / "new.parquet")
+    assert row_ids(tmp_path / "new.parquet", "case", INPUTS, SAME) == ["17", ""]
+    assert row_ids(tmp_path / "new.parquet", "size", INPUTS, SAME) == ["1", "2.5"]
 
 
 def test_cells_as_people_write_them(tmp_path: Path) -> None:
