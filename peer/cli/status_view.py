@@ -155,7 +155,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         ("data", _data(status.data)),
         (AUC, _ranked(status)),
         (status.metric, _newest_quality(status)),
-        ("all members", "; ".join(filter(None, describe_common_metric(status, leads_with_auc=sys.stdout.isatty())))),
+        ("all members", _short_common(status)),
         ("neighbours", _neighbour_names(status, swarm)),
         ("in the model", _weights(status, swarm)),
         ("privacy", _privacy(status.privacy)),
@@ -165,6 +165,13 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
     for problem in problems:
         rows += [("attention", f"{problem.topic}: {problem.says}"), ("", problem.do)]
     return [(label, for_device(value, folder)) for label, value in rows]
+
+
+def _short_common(status: Status) -> str:
+    figure, progress = describe_common_metric(status, leads_with_auc=sys.stdout.isatty())
+    has_version = status.version is not None and status.version.current is not None
+    model = "measured during training, not on the version" if has_version and status.common else ""
+    return "; ".join(filter(None, (figure, model, progress)))
 
 
 def _names(swarm: SwarmView | None) -> dict[str, str]:

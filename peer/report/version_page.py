@@ -140,7 +140,8 @@ class VersionPage:
                 "The likeliest class is seldom the rare one, so choose a threshold on its probability instead."
             )
             notes.append("The AUC of all sites comes from groups of rows, so it is slightly too low.")
-            notes.append("A site has no AUC here if too few of its tested rows have the rare class.")
+            notes.append("A site has no AUC in this table if too few of its tested rows have the rare class.")
+            notes.append("The AUC in its gain comes from the same few rows, so it is very uncertain.")
         common = pooled([SiteFigures(common=one.common) for one in self._figures.values()])
         if self._row.is_held_out and common is not None:
             interval = f" ({_interval(common)})" if common.interval else ""

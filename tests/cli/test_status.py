@@ -31,6 +31,7 @@ from peer.status.device import (
     TrainerStatus,
 )
 from peer.status.members import PeerList, PeerRow
+from peer.status.versions import VersionRow, VersionStatus
 from peer.status.view import View, view_of
 from peer.version import AGENT
 from tests.control.a_status import PEER, a_status
@@ -222,6 +223,15 @@ def test_how_all_members_get_on() -> None:
     assert "93 %; no progress for 260 rounds" in shown(a_status(common=flat))
     off = shown(a_status(why_not_common="the merge is secret (protocol.secret)"))
     assert "held-out results stay on each device, because the merge is secret" in off
+
+
+def test_the_figure_of_all_members_is_told_from_that_of_the_version() -> None:
+    common = CommonStatus(value=0.912, members=3, rows=1254)
+    first = VersionRow(number=1, hash="ab" * 32, cid="", round=5, made_s=0, reason="finish", members=3)
+    before = in_short(a_status(common=common, version=VersionStatus(state="training")))
+    after = in_short(a_status(common=common, version=VersionStatus(state="ready", current=first)))
+    assert "not on the version" not in " ".join(before)
+    assert "93 %; measured during training, not on the version" in " ".join(after)
 
 
 def test_what_people_see() -> None:

@@ -320,6 +320,12 @@ def evaluated(device: ModelSource, data: str | None, folder: Path) -> tuple[Stor
     return stored, found
 
 
+RARE_CLASSES = (
+    "Recall counts the likeliest class, which is seldom a rare one.\n"
+    "To find more of its cases, choose a threshold on its probability in the answers of `murmuration predict`."
+)
+
+
 def _ranking_line(result: EvaluationResult) -> list[str]:
     """Return the line with AUC and its interval. With two classes, the exact AUC replaces that of the histograms."""
     ranked = result.ranked
@@ -370,6 +376,8 @@ def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool)
         if one.classes:
             numbers = ("samples", "precision", "recall", "F1")
             print_wide(plain_table(("class", *numbers), map(_class_cells, one.classes), right=numbers))
+    if not as_json and sys.stderr.isatty() and any(one.ranked for one in found):
+        click.echo(RARE_CLASSES, err=True)
 
 
 @click.command()

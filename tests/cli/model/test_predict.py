@@ -163,6 +163,24 @@ def test_how_good_it_is_class_by_class(device: tuple[Path, Trainer], says: Says,
     assert "precision" in shown
 
 
+@pytest.mark.parametrize(
+    ("common", "is_terminal", "advises"), [(50, True, True), (50, False, False), (10, True, False)]
+)
+def test_a_person_is_advised_of_a_threshold_for_rare_classes(
+    device: tuple[Path, Trainer],
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    common: int,
+    is_terminal: bool,
+    advises: bool,
+) -> None:
+    (tmp_path / "test.csv").write_text("a,b,kind\n" + "1,0,0\n" * common + "0,1,1\n" * 10)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    assert exit_code_of(["evaluate", str(device[0]), str(tmp_path / "test.csv")]) == 0
+    assert ("threshold" in capsys.readouterr().err) == advises
+
+
 def test_without_a_file_the_usual_sets_are_named(device: tuple[Path, Trainer], says: Says, tmp_path: Path) -> None:
     assert "held out here (" in says("evaluate", device[0])
     trained(make_device(tmp_path / "digits", ComponentSpec("digits-mlp", {"hidden": 4})))
