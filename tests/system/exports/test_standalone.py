@@ -125,8 +125,9 @@ def test_a_linear_model_takes_its_constant_scales_along(target: str, says: Says,
 def test_a_table_model_answers_with_torch_alone(says: Says, tmp_path: Path) -> None:
     folder, out = hospital(tmp_path), tmp_path / "out"
     says("export", folder, "-o", out)
-    done = run_with(TORCH, out, "predict.py", HEART / "test.csv", "--id", "age")
-    assert done.stdout == says("predict", folder, HEART / "test.csv", "--id", "age"), done.stderr
+    for options in ((), ("--id", "age")):
+        done = run_with(TORCH, out, "predict.py", HEART / "test.csv", *options)
+        assert done.stdout == says("predict", folder, HEART / "test.csv", *options), done.stderr
     assert len({file.stat().st_mode for file in out.iterdir()}) == 1, "whoever reads the program can read the weights"
     assert {row["label"] for row in csv.DictReader(io.StringIO(done.stdout))} == {"no", "yes"}
     assert (
