@@ -14,7 +14,7 @@ import trio
 
 from peer.admission.register import JOINED, NAME
 from peer.admission.service import AdmissionService
-from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.core.messages import PeerId, PublicKey
 from peer.core.versions.log import SignedEvaluation, VersionLog, stamp_of
 from peer.core.versions.paxos import Vote
@@ -32,7 +32,12 @@ PAUSE_S = 0.05  # between two surveys, so that a burst of changes stays cheap
 
 
 def settings_stamp(swarm: SwarmFile) -> bytes:
-    """Return a stamp of the settings that affect training."""
+    """Return a stamp of the settings that affect training. It is the same for `4.0` and `4`."""
+    return _spelled_stamp(read_canonical(canonical(swarm)))
+
+
+def _spelled_stamp(swarm: SwarmFile) -> bytes:
+    """Return the stamp that version 0.4.0 has written into the log."""
     return stamp_of(msgspec.json.encode([swarm.method, swarm.rounds, swarm.topology], order="sorted"))
 
 
