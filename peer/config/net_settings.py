@@ -115,7 +115,7 @@ class NetSettings(Section, frozen=True, kw_only=True):
         str,
         setting(
             "HTTP proxy for WebSocket addresses that cannot be reached directly: http://HOST:PORT, with USER:PASSWORD@ "
-            "before HOST if it needs them. Empty: the variable HTTPS_PROXY."
+            "before HOST if it needs them. Empty: the variable HTTPS_PROXY, or else ALL_PROXY."
         ),
     ] = ""
     no_proxy: Annotated[

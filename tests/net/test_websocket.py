@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 import trio
+from websockets.client import ClientProtocol
+from websockets.frames import CloseCode
+from websockets.uri import parse_uri
 
 from peer.core.routing.proxy import ProxyConfig
 from peer.errors import ConfigError, NetError
@@ -94,3 +97,19 @@ async def test_a_given_certificate_is_used_and_renewed(nursery, tmp_path: Path):
         await stream.do_handshake()
         assert ssl.DER_cert_to_PEM_cert(stream.getpeercert(binary_form=True)) in path.read_text()
         await trio.aclose_forcefully(stream)
+
+
+async def test_member_that_stops_sends_a_close_frame():
+    client = ClientProtocol(parse_uri("ws://localhost"))
+    client.send_request(client.connect())
+    async with trio.open_nursery() as running:
+        member = await start(running, 1, "/ip4/127.0.0.1/tcp/0/ws")
+        stream = await trio.open_tcp_stream("127.0.0.1", port_of(member))
+        await stream.send_all(b"".join(client.data_to_send()))
+        client.receive_data(await stream.receive_some())
+        await trio.testing.wait_all_tasks_blocked()
+        running.cancel_scope.cancel()
+    async with stream:
+        async for data in stream:
+            client.receive_data(data)
+    assert client.close_rcvd.code == CloseCode.NORMAL_CLOSURE

@@ -100,7 +100,7 @@ def install(script: tuple[str, ...], folder: Path, only_prints: bool) -> None:
     This uses systemd, or launchd on macOS. As root, it installs a system service that runs as the owner of DIR.
     Otherwise it installs a user service.
 
-    A service does not inherit HTTPS_PROXY and NO_PROXY, so they are saved in peer.toml, also with --print.
+    A service does not inherit HTTPS_PROXY, ALL_PROXY and NO_PROXY, so they are saved in peer.toml, also with --print.
 
     `murmuration service install DIR -- python train.py` trains with a script, which runs in the current folder.
     """
@@ -147,7 +147,7 @@ def _keep_proxy(folder: Path) -> None:
     proxy = net.proxy_config
     if not proxy.name:
         if proxy.url:
-            click.echo("HTTPS_PROXY does not name an HTTP proxy, so the service does not use it.", err=True)
+            click.echo("HTTPS_PROXY or ALL_PROXY does not name an HTTP proxy, so the service ignores it.", err=True)
         return
     path = folder / PEER_FILE
     before = path.stat()

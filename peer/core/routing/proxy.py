@@ -79,8 +79,9 @@ class ProxyConfig:
 
     @classmethod
     def from_environment(cls, variables: Mapping[str, str]) -> ProxyConfig:
-        """Read `HTTPS_PROXY` and `NO_PROXY`. As in curl, the names in lower case have priority."""
-        url = variables.get("https_proxy") or variables.get("HTTPS_PROXY", "")
+        """Read `HTTPS_PROXY`, or else `ALL_PROXY`, and `NO_PROXY`. As in curl, names in lower case have priority."""
+        urls = map(variables.get, ("https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"))
+        url = next(filter(None, urls), "")
         no_proxy = variables.get("no_proxy") or variables.get("NO_PROXY", "")
         return cls(url.strip(), no_proxy)
 
@@ -133,7 +134,7 @@ EXPLANATIONS: dict[DialCause, tuple[str, str]] = {
         "NO_PROXY or net.no_proxy excludes {target} from the proxy, and it does not answer directly ({detail}).",
         "Remove the host from that list, or check that the member is running.",
     ),
-    "bad_proxy": ("HTTPS_PROXY is unusable: {detail}.", "Correct it, or set net.proxy in peer.toml."),
+    "bad_proxy": ("HTTPS_PROXY or ALL_PROXY is unusable: {detail}.", "Correct it, or set net.proxy in peer.toml."),
     "proxy_offline": (
         "The proxy {proxy} does not answer ({detail}).",
         f"Check that {_SETTING} has the right host and port.",

@@ -5,6 +5,7 @@ Binary messages form one stream of bytes, so their boundaries have no meaning.
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import logging
 import ssl
@@ -18,7 +19,7 @@ from libp2p.connection_types import ConnectionType
 from libp2p.io.exceptions import ConnectionClosedError
 from multiaddr import Multiaddr
 from websockets.client import ClientProtocol
-from websockets.frames import Frame, Opcode
+from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import Request, Response
 from websockets.protocol import Protocol, State
 from websockets.server import ServerProtocol
@@ -30,6 +31,7 @@ from peer.net.websocket.tls import ByteStream, PlainStream, TlsStream
 
 MAX_SENT_BYTES = 256 * 1024  # of one message; the remote decrypts one while we encrypt the next
 MAX_RECEIVED_BYTES = 1024 * 1024  # of one message; other implementations send one Noise record of 64 KiB
+CLOSE_S = 0.2  # for the Close frame, if the remote does not read
 
 logging.getLogger("websockets").setLevel(logging.CRITICAL)  # it logs every stranger's mistake
 
@@ -122,6 +124,11 @@ class WebSocketConnection(IRawConnection):
                 await self._stream.write(pieces)
 
     async def close(self) -> None:
+        """Send a Close frame, unless a write is under way, and close the socket without waiting for the answer."""
+        if self._protocol.state is State.OPEN and not self._writing.locked():
+            self._protocol.send_close(CloseCode.NORMAL_CLOSURE)
+            with trio.move_on_after(CLOSE_S, shield=True), contextlib.suppress(ConnectionClosedError):
+                await self._flush()
         await self._tcp.close()
 
     def get_remote_address(self) -> tuple[str, int] | None:

@@ -49,3 +49,9 @@ def test_websocket_addresses() -> None:
     assert named == WebSocketAddress("10.0.0.1", 443, True, "a.org", "/x%0D%0Ay")
     assert websocket_of("/dns4/a.org\r\nHost: b/tcp/443/tls/ws") is None
     assert endpoint_of("/ip4/10.0.0.1/tcp/443/tls/ws") is None, "it is neither punched nor dialed back"
+
+
+@pytest.mark.parametrize("name", ["ALL_PROXY", "all_proxy"])
+def test_all_proxy_counts_unless_https_proxy_is_set(name):
+    assert ProxyConfig.from_environment({name: "all:1", "HTTPS_PROXY": ""}).name == "all:1"
+    assert ProxyConfig.from_environment({name: "all:1", "HTTPS_PROXY": "https:2"}).name == "https:2"
