@@ -8,6 +8,7 @@ They are listed in `to_give` and set with `adapted`.
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -51,10 +52,24 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self.composition, **parts)
 
 
+ALIASES = {"variance correction": "vc-average"}
+
+
+def recipe_name(typed: str) -> str:
+    """Return the name that files have for a recipe as papers spell it, such as "MoNNA". Others stay as they are."""
+    names = {name: name for name in RECIPES} | ALIASES
+    by_letters = {_letters(spelling): name for spelling, name in names.items()}
+    return by_letters.get(_letters(typed), typed)
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name.casefold())
+
+
 def recipe(name: str) -> Recipe:
     """Return the recipe `name`. Raises `UnknownComponentError` with the nearest spelling."""
     if name not in RECIPES:
-        close = difflib.get_close_matches(name, RECIPES, n=1, cutoff=0.5)
+        close = difflib.get_close_matches(name.lower(), RECIPES, n=1, cutoff=0.5)
         hint = f"; did you mean {close[0]!r}?" if close else ""
         raise UnknownComponentError(f"unknown recipe {name!r}{hint} (known: {', '.join(sorted(RECIPES))})")
     return RECIPES[name]

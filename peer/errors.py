@@ -25,7 +25,7 @@ import importlib.util
 import shlex
 import shutil
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 
@@ -157,15 +157,39 @@ PACKAGES = {
 """The optional packages of pyproject.toml: import name -> name for pip."""
 
 
+COMPANIONS = {"torch": ("sklearn",), "transformers": ("peft", "PIL", "pyarrow")}
+"""The other modules of a module's extra. Advice names them too, so that one installation is enough."""
+
+TASK_MODULES = {
+    "digits-mlp": ("sklearn",),
+    "table": ("sklearn", "pyarrow"),
+    "text": ("transformers",),
+    "language": ("transformers",),
+    "images": ("transformers", "PIL"),
+}
+"""The modules besides torch without which a built-in task cannot train."""
+
+
+def need_to_train(task: str, *, with_noise: bool = False) -> None:
+    """Raise `ConfigError` with one install command for all packages that the task's trainer lacks."""
+    accounting = ["opacus"] if with_noise else []
+    need("torch", *TASK_MODULES.get(task, ()), *accounting)
+
+
 def need(*modules: str) -> None:
     """Raise `ConfigError` with an install command if one of these modules is missing. Imports nothing."""
-    if missing := [name for name in dict.fromkeys(modules) if importlib.util.find_spec(name) is None]:
+    if missing := _missing(modules):
         raise ConfigError(not_installed(missing))
 
 
-def not_installed(modules: Iterable[str]) -> str:
+def _missing(modules: Iterable[str]) -> list[str]:
+    return [name for name in modules if importlib.util.find_spec(name) is None]
+
+
+def not_installed(modules: Sequence[str]) -> str:
     """Return the message for missing modules. It names packages, not extras, so it suits any kind of installation."""
-    packages = [PACKAGES.get(name, name) for name in modules]
+    companions = _missing(other for name in modules for other in COMPANIONS.get(name, ()))
+    packages = [PACKAGES.get(name, name) for name in dict.fromkeys([*modules, *companions])]
     return f"{_listed(packages)} not installed here; run: {pip_install(packages)}"
 
 

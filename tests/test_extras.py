@@ -35,6 +35,9 @@ def hide(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     [
         ("demo", ["torch", "sklearn", "matplotlib"], "torch scikit-learn matplotlib"),
         ("demo", ["sklearn"], "scikit-learn"),
+        ("swarm new a --data a.csv -y", ["torch", "sklearn", "pyarrow"], "torch scikit-learn pyarrow"),
+        ("swarm new a --data a.csv --epsilon 3 -y", ["sklearn", "opacus"], "scikit-learn opacus"),
+        ("swarm new a --data a.csv --task text -y", ["transformers", "peft", "PIL"], "transformers peft pillow"),
         ("sim demo", ["torch", "sklearn", "pyarrow", "matplotlib"], "torch pyarrow scikit-learn matplotlib"),
         ("sim demo", ["pyarrow"], "pyarrow"),
         ("sim demo --no-report --dask local", ["matplotlib", "distributed"], "distributed"),

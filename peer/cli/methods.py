@@ -11,6 +11,7 @@ import msgspec
 
 from aggregation.catalogue import KINDS as METHOD_KINDS
 from aggregation.catalogue import RECIPE, CatalogueEntry, entries, entry_of, recipe_entries
+from aggregation.recipes import recipe_name
 from peer.config.protocols import protocols
 from peer.errors import ConfigError
 from peer.train.task import tasks
@@ -34,6 +35,8 @@ def methods(what: str | None, as_json: bool) -> None:
     WHAT is a kind of component (mixer) or the name of one (linear), which is then shown in full. Components from other
     installed packages are listed too.
     """
+    if what and not any(what in registry.names() for registry in KINDS):
+        what = recipe_name(what)
     chosen = _chosen(what)
     found = [entry for entry in chosen if not isinstance(entry, BrokenComponentError)]
     broken = [entry for entry in chosen if isinstance(entry, BrokenComponentError)]

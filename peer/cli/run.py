@@ -39,7 +39,7 @@ from peer.cli.tickets import invitation_lines, may_make_tickets, warning_about
 from peer.control.calls import PAUSE, TICKET, PauseRequest, TicketMade
 from peer.control.client import NoDaemonError
 from peer.core.admission.ticket import read_ticket
-from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need
+from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need_to_train
 from peer.imports import long_lived_objects
 from peer.quoting import escape_unprintable
 from peer.status.device import Status
@@ -98,7 +98,7 @@ def _run_device(
     peer = peer_file_in(folder)
     swarm = read_swarm_file(peer.swarm.file)
     if peer.train.enabled and not script:
-        need("torch")
+        need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
     check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
     check_site_privacy(peer, swarm)
     check_attacker(peer.attack, folder / PEER_FILE)

@@ -23,7 +23,7 @@ _HINTS = {
 }
 _MAX_LINE = 500
 
-_BROUGHT_BY = {"huggingface_hub": "transformers"}
+_BROUGHT_BY = {"huggingface_hub": "transformers", "scipy": "sklearn", "threadpoolctl": "sklearn"}
 _PACKAGES = ("aggregation", "murmuration", "netsim", "peer", "topology")
 _NOT_OF_TEAM = (
     *(f"{Path(__file__).parents[2] / name}/" for name in _PACKAGES),

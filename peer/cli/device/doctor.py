@@ -25,7 +25,7 @@ from peer.config.swarm_file import swarm_id
 from peer.control.client import NoAnswerError, NoDaemonError
 from peer.core.routing.addresses import Endpoint, endpoint_of, is_websocket, websocket_of
 from peer.core.routing.proxy import DialObstacle
-from peer.errors import ConfigError, MurmurationError, StoreError, need
+from peer.errors import ConfigError, MurmurationError, StoreError, need_to_train
 from peer.identity import peer_id_of, public_key_in
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.planning.checks import check_attacker, check_components
@@ -155,7 +155,7 @@ def _check(peer: PeerFile, folder: Path) -> None:
 
     swarm = read_swarm_file(peer.swarm.file)
     if peer.train.enabled and not needs_script(peer, swarm):
-        need("torch")
+        need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
     check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
     check_site_privacy(peer, swarm)
     check_attacker(peer.attack, folder / PEER_FILE)

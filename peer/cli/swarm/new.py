@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from aggregation.algorithms import registry as algorithms
+from aggregation.recipes import recipe_name
 from peer.cli.brief import answered, is_brief, note_made, one_line_for_files
 from peer.cli.daemon_process import run_here, with_script
 from peer.cli.init import (
@@ -56,7 +57,7 @@ from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
 from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
 from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.core.admission.messages import MAX_SWARM_FILE_BYTES
-from peer.errors import ConfigError
+from peer.errors import ConfigError, need_to_train
 from peer.identity import Identity
 from peer.planning.checks import check_components, min_members
 from peer.planning.fitting import draft_settings, fit_settings, with_classes_of, with_method
@@ -70,6 +71,7 @@ from topology.registry import ComponentSpec
 
 DEFAULT_METHOD = "d-psgd"
 TEMPLATES = ["table", "images", "text", "language"]
+COMPLETE_CLASSES = ({"yes", "no"}, {"y", "n"}, {"true", "false"}, {"t", "f"}, {"0", "1"})  # no site has a third one
 ADMISSIONS = {
     "invite": "devices with a ticket from you",
     "allow-list": "only devices that you name",
@@ -210,11 +212,14 @@ def new(
         raise ConfigError(f"{folder / SWARM_FILE}: exists already; name another folder for a new swarm{start_it}")
     name = name or _asked("Name of the swarm", folder.resolve().name[:64] or "swarm", yes)
     given, origin = parameters(param), next(iter(origins), None)
+    method = method and recipe_name(method)
     if data and not no_train:
         prepare_trial()
     if origin is None:
         question = f"Task (table suits a CSV file): a Python file, or {_names()}"
         task = task or _asked(question, "table" if data else "digits-mlp", yes)
+        if data and not no_train:
+            need_to_train(task, with_noise=bool(epsilon))
         suits = _suited_parameters(task, method)
         if epsilon and task == "table":
             given = {**LINEAR_TABLE, **given}
@@ -222,6 +227,7 @@ def new(
         chosen = chosen if start is None else starting_from(chosen, start)
         if method is None:
             method = _asked("Method (if unsure, press Enter; see `murmuration methods recipes`)", DEFAULT_METHOD, yes)
+            method = recipe_name(method)
             params = {**_suited_parameters(task, method), **chosen.piece.params}
             chosen = chosen._replace(piece=ComponentSpec(chosen.piece.name, params))
         chosen = _fit_for(method, chosen, given)
@@ -339,6 +345,8 @@ def _show_privacy(swarm: SwarmFile, max_epsilon: float) -> None:
 
 
 def _warn_of_other_classes(folder: Path, classes: list[str]) -> None:
+    if {name.casefold() for name in classes} in COMPLETE_CLASSES:
+        return
     successor = relative_path(folder.resolve().parent / f"{folder.resolve().name}-2")
     click.echo(
         f"warning The swarm has only the {len(classes)} classes in your data. To add others:\n"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 import tempfile
 from pathlib import Path
@@ -161,26 +160,28 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
 
 
 def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
-    """Return the bytes of the models that a device sends and receives in a month, if it never waits for others."""
+    """Return the bytes of the models that a device sends and receives. Only a swarm without end trains for a month."""
     if swarm.protocol.name != "rounds":  # in other protocols, chance decides how often a device exchanges
         return []
     rounds = swarm.rounds
     round_s = max(rounds.interval_s, steps_in(swarm, trial) * trial.step_s)
 
-    def monthly(every_s: float) -> str:
-        count = min(MONTH_S / every_s, rounds.total or math.inf)
+    def in_rounds(count: float) -> str:
         return bytes_(round(2 * trial.bytes_in(swarm.method.gossip_steps * count)))
 
     each = "" if swarm.sampler == ONE_NEIGHBOUR else " for each neighbour"
-    busy = f"  traffic     about {monthly(round_s)} a month{each}, sent and received"
-    if not rounds.patience or rounds.total or rounds.rest_max_s <= round_s:
-        return [busy]
-    short_run = monthly(MONTH_S / SHORT_RUN)
-    at_rest = monthly(rounds.rest_max_s)
-    if is_brief():  # a month at full speed would need a model that improves for a month
-        return [f"  traffic     {short_run} in {SHORT_RUN} rounds{each}; at rest {at_rest} a month"]
-    resting = f"              {at_rest} a month once the model stops improving"
-    return [busy, resting, f"              {short_run} if you stop after {SHORT_RUN} rounds"]
+    if rounds.total:
+        return [f"  traffic     about {in_rounds(rounds.total)} in all {rounds.total} rounds{each}, sent and received"]
+    if not rounds.patience or rounds.rest_max_s <= round_s:
+        return [f"  traffic     about {in_rounds(MONTH_S / round_s)} a month{each}, sent and received"]
+    short_run = f"{in_rounds(SHORT_RUN)} in {SHORT_RUN} rounds{each}"
+    at_rest = in_rounds(MONTH_S / rounds.rest_max_s)
+    if is_brief():
+        return [f"  traffic     {short_run}; at rest {at_rest} a month"]
+    return [
+        f"  traffic     about {short_run}, sent and received",
+        f"              {at_rest} a month once the model stops improving",
+    ]
 
 
 def _time(value_s: float) -> str:

@@ -392,12 +392,15 @@ def test_a_founder_adds_a_class_and_keeps_the_model(clinic: Says) -> None:
 def test_the_warning_of_other_classes_has_a_command_that_works(
     clinic: Says, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    Path("ill.csv").write_text("age,ill\n" + "40,yes\n50,no\n" * 20)
+    Path("ill.csv").write_text("age,ill\n" + "40,Yes\n50,No\n" * 20)
+    assert exit_code_of(["swarm", "new", "complete", "--data", "ill.csv", "-y", *LISTEN]) == 0
+    assert "The swarm has only" not in capsys.readouterr().err
+    Path("ill.csv").write_text("age,ill\n" + "40,flu\n50,cold\n" * 20)
     assert exit_code_of(["swarm", "new", "my ward", "--data", "ill.csv", "-y", *LISTEN]) == 0
     warning = capsys.readouterr().err.partition("only the 2 classes in your data")[2]
     assert exit_code_of([*shlex.split(warning.splitlines()[1])[1:], *LISTEN]) == 0
     assert "The swarm has only" not in capsys.readouterr().err
-    assert read_swarm_file(Path("my ward-2/swarm.toml")).task.params["classes"] == ["no", "yes", "CLASS"]
+    assert read_swarm_file(Path("my ward-2/swarm.toml")).task.params["classes"] == ["cold", "flu", "CLASS"]
 
 
 def test_a_founder_with_one_class_names_the_others(clinic: Says) -> None:
@@ -425,14 +428,16 @@ def test_a_terminal_gets_a_short_screen_without_alarms(
     assert not any(word in screen for word in ("GB", "warning", "unlisted"))
 
 
-def test_the_traffic_of_a_month() -> None:
+def test_traffic_is_that_of_a_month_only_if_training_never_ends() -> None:
     trial = msgspec.structs.replace(TRIAL, model_bytes=1000, step_s=1e-6)
     swarm = msgspec.structs.replace(SWARM, rounds=RoundSettings(interval_s=2.0, patience=200))
-    *monthly, short_run = _traffic(swarm, trial)
-    assert [line.split("a month")[0].split()[-2:] for line in monthly] == [["2.6", "GB"], ["8.6", "MB"]]
-    assert short_run.strip() == "200.0 kB if you stop after 100 rounds"
+    training, resting = _traffic(swarm, trial)
+    assert "200.0 kB in 100 rounds" in training
+    assert "8.6 MB a month" in resting
+    (endless,) = _traffic(msgspec.structs.replace(swarm, rounds=RoundSettings(interval_s=2.0)), trial)
+    assert "2.6 GB a month" in endless
     (line,) = _traffic(msgspec.structs.replace(swarm, rounds=RoundSettings(total=10)), trial)
-    assert "20.0 kB a month" in line
+    assert "20.0 kB in all 10 rounds" in line
 
 
 STREAM = """
