@@ -46,7 +46,8 @@ _LIBC = ctypes.CDLL(None)
 
 def die_with_parent() -> None:
     """Have the kernel kill this process when its parent ends for any reason. Only on Linux."""
-    _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if sys.platform == "linux":
+        _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 class Killable(Protocol):
@@ -151,7 +152,7 @@ class LocalDaemon:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                preexec_fn=die_with_parent if sys.platform == "linux" else None,
+                preexec_fn=die_with_parent,
             )
         self.num_starts += 1
 

@@ -7,6 +7,7 @@ import inspect
 import logging
 import os
 import signal
+import socket
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -35,7 +36,7 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and os.access(MEMORY, os.W_OK)
         os.environ["TMPDIR"] = tempfile.tempdir = str(MEMORY)
 
 # No test may send anything to this machine's proxy.
-for variable in ("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"):
+for variable in ("HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy", "NO_PROXY", "no_proxy"):
     os.environ.pop(variable, None)
 
 # Who is started in the background by a shell ignores Ctrl-C, and so would every program that tests start and interrupt.
@@ -90,11 +91,21 @@ def pytest_runtest_teardown(item: pytest.Item) -> None:
     logging.captureWarnings(False)
 
 
+def has_ipv6() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Spinning threads of torch make a busy machine ten times slower. Tests without torch do not import it here.
 
     A daemon within the tests configures how events are logged: the next test is not to write where that one did.
     """
+    if item.get_closest_marker("ipv6") and not has_ipv6():
+        pytest.skip("this machine lacks the address ::1")
     structlog.reset_defaults()
     if public_dht := sys.modules.get("peer.net.public.dht"):
         public_dht.well_known_nodes = tuple  # no test may dial a public node

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import faulthandler
 import gc
 import os
@@ -12,6 +13,8 @@ import traceback
 import warnings
 from collections.abc import Callable
 from typing import NoReturn
+
+MAX_DESCRIPTORS = 4096
 
 
 def become(program: Callable[[], int], *, keeps: int = 2) -> NoReturn:
@@ -51,6 +54,16 @@ def _release_inherited_files(keeps: int) -> None:
     Their numbers stay taken, because inherited objects and native libraries may still close them.
     """
     null = os.open(os.devnull, os.O_RDWR)
-    for fd in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
+    for fd in _open_descriptors():
         if fd > 2 and fd not in (keeps, null):
             os.dup2(null, fd, inheritable=False)
+
+
+def _open_descriptors() -> list[int]:
+    """Try each number, because /dev/fd needs /proc on Linux."""
+    found = []
+    for fd in range(MAX_DESCRIPTORS):
+        with contextlib.suppress(OSError):
+            os.fstat(fd)
+            found.append(fd)
+    return found

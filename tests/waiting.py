@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
+import psutil
 import trio
 
 GUARD_S = 60  # only reached when something hangs
@@ -22,6 +22,6 @@ async def until(condition: Callable[[], object], *, within_s: float = GUARD_S, e
 def is_alive(pid: int) -> bool:
     """Say whether a process runs. One that has ended and that nobody has asked for its exit status does not."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return False

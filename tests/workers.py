@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from _pytest.runner import runtestprotocol
 
+from netsim.experiments.cores import usable_cores
 from netsim.local_swarm import die_with_parent
 
 FORK = get_context("fork")
@@ -41,7 +42,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
     """Start the processes, and report here what they say."""
     config = session.config
-    num_workers = config.option.workers or min(8, 2 * (os.cpu_count() or 1))
+    num_workers = config.option.workers or min(8, 2 * usable_cores())
     if num_workers == 1 or config.option.collectonly or session.testsfailed:
         return None
     config._tmp_path_factory.getbasetemp()  # one folder for all; pytest removes it at the end

@@ -308,7 +308,7 @@ def _alone(daemons: Sequence[LocalDaemon], settings: Path, log: Path) -> Iterato
             stdout=file,
             stderr=file,
             start_new_session=True,
-            preexec_fn=die_with_parent if sys.platform == "linux" else None,
+            preexec_fn=die_with_parent,
         )
         try:
             yield process

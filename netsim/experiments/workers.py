@@ -70,7 +70,7 @@ def local_workers(count: int, *, is_command: bool = True) -> Iterator[Executor]:
         pool = _Processes(
             max_workers=count,
             mp_context=multiprocessing.get_context("fork" if forks else "spawn"),
-            initializer=die_with_parent if sys.platform == "linux" else None,
+            initializer=die_with_parent,
         )
         try:
             if forks:

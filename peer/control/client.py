@@ -9,6 +9,7 @@ import struct
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
+from peer.control.socket_paths import short_path
 from peer.errors import MurmurationError
 
 TIMEOUT_S = 5.0  # for a GET
@@ -38,7 +39,8 @@ class _UnixConnection(http.client.HTTPConnection):
     def connect(self) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._path))
+        with short_path(self._path) as name:
+            self.sock.connect(name)
 
 
 def http_get(unix_socket: Path, path: str) -> bytes:
@@ -74,7 +76,8 @@ def process_at(unix_socket: Path, pid: int) -> int:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(TIMEOUT_S)
         try:
-            probe.connect(str(unix_socket))
+            with short_path(unix_socket) as name:
+                probe.connect(name)
             if not hasattr(socket, "SO_PEERCRED"):  # macOS, where containers are other machines
                 return pid
             listener, *_ = _CREDENTIALS.unpack(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import socket
 import stat
 from collections.abc import Iterator
@@ -12,10 +11,10 @@ from pathlib import Path
 
 from peer.atomic import plain_reason
 from peer.config.addresses import parse_loopback
+from peer.control.socket_paths import short_path
 from peer.errors import ConfigError, UnavailableError
 from peer.store.ownership import only_one_daemon
 
-MAX_SOCKET_PATH_BYTES = 107  # sun_path of Linux, without the closing zero
 BACKLOG = 16
 
 
@@ -24,14 +23,8 @@ def listening_unix_socket(path: Path) -> Iterator[socket.socket]:
     """Listen on a unix socket with mode 0600, and remove it afterwards.
 
     A killed daemon leaves its socket file behind. So a lock file beside it shows whether a daemon runs, and the holder
-    of the lock may replace the old socket. Raises `ConfigError` if the path is in use, too long or not writable.
+    of the lock may replace the old socket. Raises `ConfigError` if the path is in use or not writable.
     """
-    length = len(os.fsencode(path))
-    if length > MAX_SOCKET_PATH_BYTES:
-        raise ConfigError(
-            f"control.socket: {path} has {length} bytes, a unix socket's path at most {MAX_SOCKET_PATH_BYTES}; "
-            'write a shorter one, e.g. socket = "/run/user/1000/murmuration.sock"'
-        )
     with only_one_daemon(path.with_name(path.name + ".lock"), "control.socket"), _bound(path) as listener:
         try:
             yield listener
@@ -44,7 +37,8 @@ def _bound(path: Path) -> Iterator[socket.socket]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         try:
             _remove_stale(path)
-            listener.bind(str(path))
+            with short_path(path) as name:
+                listener.bind(name)
             path.chmod(0o600)  # before `listen`, so that the umask never lets another user connect
             listener.listen(BACKLOG)
         except OSError as error:

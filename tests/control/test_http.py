@@ -17,7 +17,8 @@ from peer.config.addresses import parse_loopback
 from peer.config.peer_file import ControlSettings
 from peer.control.client import NoAnswerError, http_get, process_at
 from peer.control.server import ControlAddress, serve_control
-from peer.control.sockets import MAX_SOCKET_PATH_BYTES, listening_loopback_socket, listening_unix_socket
+from peer.control.socket_paths import short_path
+from peer.control.sockets import listening_loopback_socket, listening_unix_socket
 from peer.errors import ConfigError
 from peer.status.device import CORRECTION, DISK, KEY_IN_USE, PAUSED, SavedStatus, SharedStatus, Status, TrainerStatus
 from peer.status.prometheus import DaemonMetrics
@@ -150,11 +151,8 @@ async def test_a_port_in_use_is_a_config_error_and_frees_the_socket(tmp_path: Pa
     assert not (tmp_path / "s").exists()
 
 
+@pytest.mark.ipv6
 async def test_ipv6_loopback(tmp_path: Path, nursery: trio.Nursery) -> None:
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
-        pytest.skip("this machine has no IPv6 loopback")
     settings = ControlSettings(socket=tmp_path / "s", http="[::1]:0")
     address = await nursery.start(serve_control, settings, a_status, DaemonMetrics())
     assert address.http.startswith("[::1]:")
@@ -164,7 +162,8 @@ async def test_ipv6_loopback(tmp_path: Path, nursery: trio.Nursery) -> None:
 def answering(path: Path, answer: bytes) -> Callable[[], None]:
     """Listen at `path`; the returned function answers one client with these bytes."""
     listener = socket.socket(socket.AF_UNIX)
-    listener.bind(str(path))
+    with short_path(path) as name:
+        listener.bind(name)
     listener.listen()
 
     def answer_one() -> None:
@@ -194,17 +193,17 @@ async def test_the_client_says_what_is_wrong_with_an_answer(
 
 def test_the_client_does_not_wait_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peer.control.client.TIMEOUT_S", 0.05)
-    with socket.socket(socket.AF_UNIX) as mute:
-        mute.bind(str(tmp_path / "s"))
+    with socket.socket(socket.AF_UNIX) as mute, short_path(tmp_path / "s") as name:
+        mute.bind(name)
         mute.listen()
         with pytest.raises(NoAnswerError, match=r"did not answer within 0\.05 s"):
             http_get(tmp_path / "s", "/status")
 
 
 def connects(path: Path) -> bool:
-    with socket.socket(socket.AF_UNIX) as client:
+    with socket.socket(socket.AF_UNIX) as client, short_path(path) as name:
         try:
-            client.connect(str(path))
+            client.connect(name)
         except OSError:
             return False
         return True
@@ -222,6 +221,7 @@ def test_only_the_owner_may_connect_and_nothing_stays(tmp_path: Path) -> None:
     assert not path.exists()
 
 
+@pytest.mark.skipif(not hasattr(socket, "SO_PEERCRED"), reason="only Linux has pid namespaces")
 def test_a_process_that_only_has_the_daemons_number_is_not_taken_for_it(tmp_path: Path) -> None:
     """In a container, the daemon is process 1 or so: on the host, that is another one."""
     with listening_unix_socket(tmp_path / "control.sock"):
@@ -234,8 +234,8 @@ def test_a_process_that_only_has_the_daemons_number_is_not_taken_for_it(tmp_path
 
 def test_the_socket_of_a_dead_daemon_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / "control.sock"
-    with socket.socket(socket.AF_UNIX) as dead:
-        dead.bind(str(path))
+    with socket.socket(socket.AF_UNIX) as dead, short_path(path) as name:
+        dead.bind(name)
     assert path.is_socket()
     with listening_unix_socket(path):
         assert connects(path)
@@ -260,14 +260,23 @@ def test_what_is_no_socket_is_not_removed(tmp_path: Path) -> None:
     assert path.read_text() == "data"
 
 
-def test_a_path_that_the_kernel_would_cut_is_refused(tmp_path: Path) -> None:
-    longest = tmp_path / ("x" * (MAX_SOCKET_PATH_BYTES - len(os.fsencode(tmp_path)) - 1))
-    with listening_unix_socket(longest):
-        assert connects(longest)
-    path = longest.with_name(longest.name + "x")
-    with pytest.raises(ConfigError) as caught, listening_unix_socket(path):
+async def test_daemon_in_a_deep_folder_answers(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deep = tmp_path / ("ä" * 100)
+    deep.mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(deep))
+    path = deep / "control.sock"
+    await nursery.start(serve_control, ControlSettings(socket=path), a_status, DaemonMetrics())
+    assert await trio.to_thread.run_sync(http_get, path, "/healthz") == b"gathering\n"
+    assert process_at(path, os.getpid()) == os.getpid()
+    assert sorted(file.name for file in deep.iterdir()) == ["control.sock", "control.sock.lock"]
+
+
+def test_file_name_that_the_kernel_would_cut_is_rejected(tmp_path: Path) -> None:
+    path = tmp_path / ("x" * 108)
+    with pytest.raises(ConfigError, match=r"^control\.socket: .*too long"), listening_unix_socket(path):
         pass
-    assert str(caught.value).startswith(f"control.socket: {path} has 108 bytes, a unix socket's path at most 107; ")
 
 
 def test_a_folder_without_rights_is_a_config_error(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import socket
 from contextlib import closing
 
 import pytest
@@ -18,14 +17,7 @@ from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.store.content import ContentStore
 from tests.waiting import until
 
-
-@pytest.fixture(autouse=True)
-def _needs_ipv6():
-    try:
-        with socket.socket(socket.AF_INET6) as probe:
-            probe.bind(("::1", 0))
-    except OSError as error:
-        pytest.skip(f"no IPv6 here: {error}")
+pytestmark = pytest.mark.ipv6
 
 
 class Member:

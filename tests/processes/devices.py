@@ -83,6 +83,6 @@ class Devices:
     def kill(self) -> None:
         """End all processes, and those that they have started."""
         for process in self.processes.values():
-            with suppress(ProcessLookupError):
+            with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()

@@ -15,10 +15,7 @@ import signal
 import socket
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Self
-
-if TYPE_CHECKING:
-    import psutil
+from typing import Self
 
 WORKER = ("-P", "-u", "-m", "peer.train.trainer.worker")
 """Arguments of Python. With -P, a torch.py in the working directory is not imported. -u turns off buffering."""
@@ -51,6 +48,18 @@ def is_worth_starting() -> bool:
     return "torch" not in sys.modules
 
 
+class InheritedChild:
+    """A process that this one has started before an exec."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+
+    def wait(self) -> int:
+        """Wait for its end, and return its exit code. Call this only once."""
+        _, status = os.waitpid(self.pid, 0)
+        return os.waitstatus_to_exitcode(status)
+
+
 class PrewarmedTrainer:
     """A running spare. As a context manager, it ends the process at the exit, unless a daemon has taken it.
 
@@ -58,7 +67,7 @@ class PrewarmedTrainer:
     """
 
     def __init__(
-        self, child: subprocess.Popen[bytes] | psutil.Process, connection: socket.socket, output: int, threads: int
+        self, child: subprocess.Popen[bytes] | InheritedChild, connection: socket.socket, output: int, threads: int
     ) -> None:
         self.child, self.connection, self.output, self.threads = child, connection, output, threads
         self.is_ours = True  # False once it has ended, or a daemon has taken it
@@ -93,12 +102,10 @@ class PrewarmedTrainer:
         """Return the spare that this process had before an exec, or None."""
         if not (described := os.environ.pop(VARIABLE, "")):
             return None
-        import psutil
-
         pid, connection, output, threads = map(int, described.split())
         for descriptor in (connection, output):
             os.set_inheritable(descriptor, False)
-        return cls(psutil.Process(pid), socket.socket(fileno=connection), output, threads)
+        return cls(InheritedChild(pid), socket.socket(fileno=connection), output, threads)
 
     def for_exec(self) -> dict[str, str]:
         """Keep the connection open across an exec, and return the environment that `inherited` needs."""

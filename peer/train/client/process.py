@@ -194,7 +194,7 @@ class WorkerProcess:
         with trio.CancelScope(shield=True):
             if self.returncode is None:
                 family = process_tree(self.pid)
-                with contextlib.suppress(ProcessLookupError):
+                with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left
                     os.killpg(self.pid, signal.SIGKILL)  # it leads a session, so the group has no other processes
                 for process in family:  # some have a separate session, such as torchrun's workers
                     with contextlib.suppress(psutil.Error):

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-import psutil
 import torch
 from torch import Tensor, nn
 
@@ -24,6 +23,7 @@ from peer.train.evaluation.scores import Scores
 from peer.train.failures import describe_error
 from peer.train.local_task import Answers, LocalTask, accuracy_of, has_labels, size_of, sums_of
 from peer.train.out_of_memory import is_out_of_memory
+from peer.train.readers.spill import memory_bytes
 
 DEFAULT_METRICS = {"loss": "exp(-loss)", "r2": "R²"}  # their names, by the kind of sums
 
@@ -246,7 +246,7 @@ def samples_at_once(task: LocalTask, model: nn.Module, batch: Any) -> int:
             raise
     finally:
         hook.remove()
-    most = min(MAX_BYTES, psutil.virtual_memory().total * MEMORY_SHARE)
+    most = min(MAX_BYTES, memory_bytes() * MEMORY_SHARE)
     return int(max(1, min(MAX_SAMPLES, most * size_of(batch) / max(1, sum(taken)))))
 
 

@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
-import psutil
 from numpy.typing import NDArray
 
 from peer.cgroups import read_limits
@@ -29,7 +28,8 @@ Parts = Sequence[NDArray[Any] | None]
 
 def memory_bytes() -> int:
     """Return the size of the device's memory, or the lower limit of this process's container or service."""
-    return min([int(psutil.virtual_memory().total), *_cgroup_limits()])
+    installed_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min([installed_bytes, *_cgroup_limits()])
 
 
 def _cgroup_limits() -> Iterator[int]:

@@ -10,6 +10,7 @@ imports it at once. It has a second argument: the descriptor for the output of a
 from __future__ import annotations
 
 import atexit
+import contextlib
 import gc
 import importlib
 import os
@@ -156,7 +157,8 @@ def _wait_and_end(fd: int, temporary: Sequence[Path]) -> None:
     for folder in temporary:
         shutil.rmtree(folder, ignore_errors=True)
     if os.getpgrp() == os.getpid():
-        os.killpg(os.getpid(), signal.SIGKILL)
+        with contextlib.suppress(PermissionError):
+            os.killpg(os.getpid(), signal.SIGKILL)
     os._exit(1)
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import psutil
 import torch
 import transformers
 from numpy.typing import NDArray
@@ -25,6 +24,7 @@ from transformers.utils.hub import cached_file
 from peer.errors import TrainerError
 from peer.train.local_task import FEATURES, LABELS
 from peer.train.readers.hub import prefer_cache
+from peer.train.readers.spill import memory_bytes
 from peer.train.tasks.pretrained import frozen_base
 
 CAUSAL = "AutoModelForCausalLM"
@@ -176,7 +176,7 @@ class FeatureSet(Dataset[Any]):
     ) -> None:
         self._samples, self._collate, self._model_of = samples, collate, model_of
         self._kept: dict[int, dict[str, Tensor]] = {}
-        self._room = int(psutil.virtual_memory().total * KEPT_SHARE)
+        self._room = int(memory_bytes() * KEPT_SHARE)
 
     @property
     def names(self) -> list[str]:

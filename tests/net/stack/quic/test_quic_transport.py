@@ -117,6 +117,7 @@ async def test_an_address_of_somebody_else_is_a_config_error():
         await transport(1, "/ip4/192.0.2.1/udp/4001/quic-v1").run()
 
 
+@pytest.mark.ipv6
 async def test_ip6(nursery):
     with trio.fail_after(GUARD_S):
         one, other = await run(nursery, 1, "/ip6/::1/udp/0/quic-v1"), await run(nursery, 2, "/ip6/::1/udp/0/quic-v1")
