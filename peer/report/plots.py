@@ -6,11 +6,12 @@ import math
 from collections.abc import Mapping, Sequence
 
 from peer.report.charts import ALL, LOCAL, XY, SvgChart, span
-from peer.results.histograms import wilson_interval
+from peer.results.histograms import MIN_CLASS_ROWS, wilson_interval
 from peer.status.history import Point
 from peer.status.site_figures import MIN_ROWS, AnswerGroup, SetFigures
 from peer.versions.ledger import MemberEvent
 
+MIN_GROUPS = 4
 MAX_DOTS = 12
 MAX_LANES = 16
 MIN_ROUNDS = 5  # of the axis, so that its ticks are whole numbers
@@ -19,14 +20,18 @@ DIAGONAL = [(0.0, 0.0), (1.0, 1.0)]
 
 
 def answer_plots(figures: SetFigures) -> list[str]:
-    """Return the ROC and calibration curves of a classifier, or the residuals of a model of amounts."""
+    """Return the ROC and calibration curves of a classifier, or the residuals of amounts. Few rows give none."""
     groups = sorted(figures.groups, key=lambda group: group.answers / group.count)
-    if not groups:
+    if len(groups) < MIN_GROUPS:
         return []
     if not figures.num_classes:
         return [_residuals(joined(groups))]
+    positives = sum(group.targets for group in groups)
+    negatives = sum(group.count for group in groups) - positives
+    if min(positives, negatives) < MIN_CLASS_ROWS:
+        return []
     classes = " Each row counts once for each class." if figures.num_classes > 2 else ""
-    return [*_roc(groups, classes), _calibration(joined(groups), classes)]
+    return [_roc(groups, classes), _calibration(joined(groups), classes)]
 
 
 def joined(groups: Sequence[AnswerGroup]) -> list[AnswerGroup]:
@@ -54,8 +59,6 @@ def roc_points(groups: Sequence[AnswerGroup]) -> list[XY]:
     """Return the rates of false and true positives as the threshold falls. `groups` are sorted by their answers."""
     positives = sum(group.targets for group in groups)
     negatives = sum(group.count for group in groups) - positives
-    if positives <= 0 or negatives <= 0:
-        return []
     points = [(0.0, 0.0)]
     for group in reversed(groups):
         false_rate, true_rate = points[-1]
@@ -63,18 +66,15 @@ def roc_points(groups: Sequence[AnswerGroup]) -> list[XY]:
     return points
 
 
-def _roc(groups: Sequence[AnswerGroup], classes: str) -> list[str]:
-    points = roc_points(groups)
-    if not points:
-        return []
+def _roc(groups: Sequence[AnswerGroup], classes: str) -> str:
     chart = SvgChart(UNIT, UNIT, "false positive rate", "true positive rate")
     chart.line(DIAGONAL, LOCAL, width=1, is_dashed=True)
-    chart.line(points, ALL)
+    chart.line(roc_points(groups), ALL)
     caption = (
         f"ROC curve, from {len(groups)} groups of at least {MIN_ROWS} rows. Guessing gives the dashed line. "
         f"Groups cut the corners, so the curve of single rows usually lies above this one.{classes}"
     )
-    return [chart.figure(caption)]
+    return chart.figure(caption)
 
 
 def _calibration(groups: Sequence[AnswerGroup], classes: str) -> str:

@@ -20,6 +20,7 @@ import msgspec
 NUM_BINS, BIN_WIDTH = 240, 0.1  # in log odds, around 0
 MAX_CLASSES = 10
 UNEQUAL = 0.7  # classes are unequal if the commonest one has this share of the rows
+MIN_CLASS_ROWS = 10  # of a class; the AUC or ROC curve of fewer is mostly chance
 Z_95 = 1.96
 
 Counts = Annotated[tuple[Annotated[int, msgspec.Meta(ge=0, le=2**32)], ...], msgspec.Meta(max_length=NUM_BINS)]
@@ -84,19 +85,22 @@ class _Counts(NamedTuple):
 
 
 def ranking_metrics(sites: Iterable[tuple[Histograms, float]]) -> RankingMetrics | None:
-    """Return the figures of the sites' histograms, each times its factor. None unless the classes are unequal."""
-    classes = _summed(list(sites))
-    if len(classes) == 1:
-        classes.append(_Counts(classes[0].outside[::-1], classes[0].inside[::-1]))
-    classes.sort(key=lambda counts: -sum(counts.inside))
-    sizes = [sum(counts.inside) for counts in classes]
-    rare = [counts for counts in classes[1:] if any(counts.inside) and any(counts.outside)]
+    """Return the figures of the sites' histograms, each times its factor.
+
+    None unless the classes are unequal. A class with fewer than `MIN_CLASS_ROWS` rows is not ranked.
+    """
+    sites = list(sites)
+    rows = [sum(counts.inside) for counts in _summed([(histograms, 1.0) for histograms, _ in sites])]
+    classes = sorted(zip(_summed(sites), rows, strict=True), key=lambda pair: -sum(pair[0].inside))
+    sizes = [sum(counts.inside) for counts, _ in classes]
+    large = [counts for counts, num_rows in classes[1:] if num_rows >= MIN_CLASS_ROWS]
+    rare = [counts for counts in large if any(counts.inside) and any(counts.outside)]
     if not rare or sizes[0] < UNEQUAL * sum(sizes):
         return None
     return RankingMetrics(
         auc=_mean([_auc(counts) for counts in rare]),
         average_precision=_mean([_average_precision(counts) for counts in rare]),
-        by_chance=sum(sizes[1:]) / sum(sizes) / len(rare),
+        by_chance=fmean(sum(counts.inside) for counts in rare) / sum(sizes),
         constant_accuracy=sizes[0] / sum(sizes),
     )
 
@@ -109,6 +113,8 @@ def _summed(sites: Sequence[tuple[Histograms, float]]) -> list[_Counts]:
             for place, (inside, outside) in enumerate(zip(one.inside, one.outside, strict=True), one.first):
                 counts.inside[place] += factor * inside
                 counts.outside[place] += factor * outside
+    if num_classes == 1:
+        classes.append(_Counts(classes[0].outside[::-1], classes[0].inside[::-1]))
     return classes
 
 

@@ -61,11 +61,12 @@ def test_equal_classes_one_class_or_many_have_no_figures(shares):
 
 
 def test_scores_that_are_infinite_or_nan():
-    labels = torch.tensor([0, 0, 0, 1])
-    sure = torch.tensor([[900.0, 0.0]] * 3 + [[0.0, 900.0]])
+    labels = torch.tensor([0] * 30 + [1] * 10)
+    sure = torch.tensor([[900.0, 0.0]] * 30 + [[0.0, 900.0]] * 10)
     perfect = ranking_metrics([(scores_of(sure, labels).histograms, 1.0)]).auc
     assert perfect.value == 1.0
-    assert perfect.low < 0.5, "one row proves little"
+    assert perfect.low < 0.75, "ten rows prove little"
+    assert ranking_metrics([(scores_of(sure[:-1], labels[:-1]).histograms, 5.0)]) is None, "nine, whatever their weight"
     assert scores_of(sure * torch.nan, labels).histograms == ()
 
 

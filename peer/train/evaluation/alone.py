@@ -17,7 +17,8 @@ from scipy.stats import rankdata  # type: ignore[import-untyped]  # it has no st
 from sklearn import compose, ensemble, impute, linear_model, pipeline, preprocessing
 from threadpoolctl import threadpool_limits
 
-from peer.results.histograms import MAX_CLASSES, UNEQUAL, Z_95
+from peer.results.gain import Gain
+from peer.results.histograms import MAX_CLASSES, MIN_CLASS_ROWS, UNEQUAL, Z_95, IntervalEstimate, wilson_interval
 from peer.results.metrics import ACCURACY, AUC, R2
 from peer.status.device import GainStatus
 from peer.train.tasks.table.statistics import summary_of
@@ -64,21 +65,51 @@ class LocalBaselines:
         """The metric of the best model."""
         return float(self._best_terms.mean())
 
-    def gain(self, answers: Array, data: str) -> GainStatus | None:
+    def compare(self, answers: Array) -> Gain | None:
         """Compare with the swarm's `answers`: probabilities [N, C] or amounts [N]. None if the rows cannot tell."""
         terms_N = terms_of(self.metric, answers, self._targets)
         if not np.isfinite(terms_N + self._best_terms).all():
             return None
-        return GainStatus(
-            together=float(terms_N.mean()),
-            alone=self.value,
-            members=1,
+        differences_N = terms_N - self._best_terms
+        difference = float(differences_N.mean())
+        margin = margin_of(self.metric, differences_N, self._targets)
+        return Gain(
+            metric=self.metric,
             rows=len(terms_N),
+            together=estimate_of(self.metric, terms_N, self._targets),
+            alone=estimate_of(self.metric, self._best_terms, self._targets),
+            difference=IntervalEstimate(difference, difference - margin, difference + margin),
+            alternative=self.best,
+        )
+
+    def gain(self, answers: Array, data: str) -> GainStatus | None:
+        """Return the comparison as the status has it. `data` names the rows."""
+        gain = self.compare(answers)
+        if gain is None:
+            return None
+        return GainStatus(
+            together=gain.together.value,
+            alone=gain.alone.value,
+            members=1,
+            rows=gain.rows,
             alternative=self.best,
             metric=self.metric,
             data=data,
-            margin=margin_of(self.metric, terms_N - self._best_terms, self._targets),
+            margin=gain.difference.high - gain.difference.value,
         )
+
+
+def estimate_of(metric: str, terms_N: Array, targets_N: Array) -> IntervalEstimate:
+    """Return the metric of one model's terms, with its 95 % interval."""
+    value = float(terms_N.mean())
+    if metric == ACCURACY:
+        return IntervalEstimate(value, *wilson_interval(value, len(terms_N)))
+    deviations_N = terms_N - value
+    if metric == R2:  # the variance of the targets comes from the same rows
+        deviations_N += (1 - value) * (np.square(targets_N - targets_N.mean()) / np.var(targets_N) - 1)
+    margin = margin_of(metric, deviations_N, targets_N)
+    lowest = 0.0 if metric == AUC else -np.inf
+    return IntervalEstimate(value, max(lowest, value - margin), min(1.0, value + margin))
 
 
 def terms_of(metric: str, answers: Array, targets_N: Array) -> Array:
@@ -110,15 +141,15 @@ def margin_of(metric: str, differences_N: Array, targets_N: Array) -> float:
 
 
 def _rare_classes(labels_N: Array) -> Array:
-    """Return the classes that occur, except the most common one."""
+    """Return the classes that have enough rows for an AUC, except the most common one."""
     counts_C = np.bincount(labels_N)
-    return np.setdiff1d(np.flatnonzero(counts_C), counts_C.argmax())
+    return np.setdiff1d(np.flatnonzero(counts_C >= MIN_CLASS_ROWS), counts_C.argmax())
 
 
 def _metric_for(labels_N: Array) -> str:
     counts_C = np.bincount(labels_N)
-    is_unequal = UNEQUAL * len(labels_N) <= counts_C.max() < len(labels_N) and len(counts_C) <= MAX_CLASSES
-    return AUC if is_unequal else ACCURACY
+    is_unequal = UNEQUAL * len(labels_N) <= counts_C.max() and len(counts_C) <= MAX_CLASSES
+    return AUC if is_unequal and len(_rare_classes(labels_N)) else ACCURACY
 
 
 def _auc_terms(scores_N: Array, is_inside_N: Array) -> Array:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from peer.status.device import GainStatus
-from peer.train.evaluation.alone import MAX_CELLS, MAX_TESTED, LocalBaselines, TableArrays
+from peer.train.evaluation.alone import MAX_CELLS, MAX_TESTED, Array, LocalBaselines, TableArrays
+from peer.train.local_task import Answers, LocalTask
 from peer.train.oracles.local import LocalOracle
 from peer.train.tasks.table.task import TableTask
 
@@ -18,11 +19,7 @@ class TableGain:
     """Trains the alternatives on the rows of `oracle`. `tested` are batches of the test set with the name `data`."""
 
     def __init__(self, oracle: LocalOracle, data: str, tested: list[Any]) -> None:
-        assert isinstance(oracle.task, TableTask)
-        config = oracle.task.config
-        num_numbers = len(config.numbers) + len(config.dates)
-        train = oracle.training_batches(MAX_CELLS // (num_numbers + len(config.categories)))
-        self.alternatives = LocalBaselines(_table(train), _table(tested), num_numbers, len(config.classes))
+        self.alternatives = baselines_for(oracle.task, oracle.training_batches, tested)
         self._oracle, self._data, self._tested = oracle, data, tested
 
     @classmethod
@@ -34,8 +31,24 @@ class TableGain:
     def gain(self, x: Tensor) -> GainStatus | None:
         """Compare the model `x` [D] with the best alternative."""
         task = self._oracle.task
-        scores = torch.cat([scores.cpu() for scores, _ in self._oracle.at(x, task.answers, self._tested)]).double()
-        return self.alternatives.gain((scores.softmax(1) if task.classes else scores).numpy(), self._data)
+        return self.alternatives.gain(as_array(task, self._oracle.at(x, task.answers, self._tested)), self._data)
+
+
+def baselines_for(
+    task: LocalTask, training_batches: Callable[[int], Iterable[Any]], tested: list[Any]
+) -> LocalBaselines:
+    """Train the alternatives of a table. `training_batches` gives up to a number of the site's rows."""
+    assert isinstance(task, TableTask)
+    config = task.config
+    num_numbers = len(config.numbers) + len(config.dates)
+    train = training_batches(MAX_CELLS // (num_numbers + len(config.categories)))
+    return LocalBaselines(_table(train), _table(tested), num_numbers, len(config.classes))
+
+
+def as_array(task: LocalTask, batches: Iterable[Answers]) -> Array:
+    """Return a model's answers as probabilities [N, C] or amounts [N]."""
+    scores = torch.cat([scores.cpu() for scores, _ in batches]).double()
+    return (scores.softmax(1) if task.classes else scores).numpy()
 
 
 def _table(batches: Iterable[Any]) -> TableArrays:

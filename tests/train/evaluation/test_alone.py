@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from sklearn import metrics
 
-from peer.train.evaluation.alone import BOOSTING, LINEAR, LocalBaselines, TableArrays, margin_of, terms_of
+from peer.train.evaluation.alone import BOOSTING, LINEAR, LocalBaselines, TableArrays, estimate_of, margin_of, terms_of
 
 
 def table(rows, seed, target):
@@ -48,7 +48,7 @@ def test_a_site_with_one_class_always_answers_it():
     assert alone.gain(np.eye(3)[test.targets], "").basis.endswith("on this site's rows.")
 
 
-@pytest.mark.parametrize(("rows", "rare", "metric"), [(10, 5, "accuracy"), (30, 1, "AUC"), (100, 3, "AUC")])
+@pytest.mark.parametrize(("rows", "rare", "metric"), [(10, 5, "accuracy"), (34, 10, "AUC"), (300, 10, "AUC")])
 def test_equally_good_models_rarely_differ_clearly(rows, rare, metric):
     labels = (np.arange(rows) < rare).astype(np.int64)
     rng = np.random.default_rng(0)
@@ -64,3 +64,28 @@ def test_equally_good_models_rarely_differ_clearly(rows, rare, metric):
 def test_the_same_answers_on_few_rows_leave_a_wide_margin():
     # Bonett and Price's interval for 16 pairs that all agree: 1.96 * sqrt(2 / 18 / 18), scaled by 18 / 16
     assert margin_of("accuracy", np.zeros(16), np.arange(16) % 2) == pytest.approx(0.173, abs=0.001)
+
+
+@pytest.mark.parametrize(("rows", "rare", "metric"), [(30, 1, "accuracy"), (100, 9, "accuracy"), (100, 10, "AUC")])
+def test_gain_is_an_auc_only_with_ten_rows_of_the_rare_class(rows, rare, metric):
+    tested = table(rows, 2, lambda x, _: (np.arange(len(x)) < rare).astype(np.int64))
+    assert LocalBaselines(tested, tested, 3, 2).metric == metric
+
+
+@pytest.mark.parametrize(("metric", "truth"), [("accuracy", 0.6915), ("AUC", 0.7602), ("R²", 0.75)])
+def test_intervals_cover_the_true_value_95_times_in_100(metric, truth):
+    """The classes are normal, and one deviation apart. So accuracy is Φ(1/2), and AUC is Φ(1/√2)."""
+    rng = np.random.default_rng(0)
+
+    def covers():
+        noise = rng.normal(size=250)
+        if metric == "R²":
+            targets = rng.normal(size=250)
+            answers = targets + noise / 2
+        else:
+            targets = (np.arange(250) < 50).astype(np.int64)
+            answers = np.column_stack([np.full(250, 0.5), targets + noise])
+        found = estimate_of(metric, terms_of(metric, answers, targets), targets)
+        return found.low <= truth <= found.high
+
+    assert 0.93 <= np.mean([covers() for _ in range(1000)]) <= 0.98
