@@ -52,6 +52,7 @@ class VersionPage:
         self._row = saved.row(version)
         self._figures = saved.figures(version)
         self._overall = pooled(list(self._figures.values()))
+        self._common = pooled([SiteFigures(common=one.common) for one in self._figures.values()])
         self._swarm = read_canonical(version.settings)
         self._genesis = genesis
         self._own_id = own_id
@@ -141,8 +142,7 @@ class VersionPage:
             )
             notes.append("The AUC of all sites comes from groups of rows, so it is slightly too low.")
             notes.append("A site has no AUC in this table if too few of its tested rows have the rare class.")
-            notes.append("The AUC in its gain comes from the same few rows, so it is very uncertain.")
-        common = pooled([SiteFigures(common=one.common) for one in self._figures.values()])
+        common = self._common
         if self._row.is_held_out and common is not None:
             interval = f" ({_interval(common)})" if common.interval else ""
             value = format_metric(common.metric, common.value)
@@ -176,6 +176,8 @@ class VersionPage:
         rows = ([escape(cell) for cell in (name, *_gain_cells(gain))] for name, gain in sorted(gains.items()))
         tested = " or ".join(sorted({gain.data.replace(" here", " at the site") for gain in gains.values()}))
         note = f"Each site compares this version with a model from its own rows alone, on {tested}."
+        if any(gain.alternative and abs(gain.together - gain.alone) <= gain.margin for gain in gains.values()):
+            note += " Few rows show only a large gain. “murmuration evaluate DIR FILE” compares on a larger test file."
         return f"<h2>Gain of each site</h2>{table(head, rows, range(2, 6))}{_paragraph(note)}"
 
     def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
@@ -189,9 +191,19 @@ class VersionPage:
         shown_points = [
             point for point in points if first_round <= point.round <= version.round and self._may_show_curve()
         ]
-        plots = answer_plots(self._overall) if self._overall else []
+        plots, note = self._answer_plots()
         plots.append(learning_curve(shown_points, self._row.metric if shown_points else "", marks, lanes))
-        return f'<h2>Curves</h2><div class="plots">{"".join(plots)}</div>{self._events(events)}'
+        return f'<h2>Curves</h2>{note}<div class="plots">{"".join(plots)}</div>{self._events(events)}'
+
+    def _answer_plots(self) -> tuple[list[str], str]:
+        """Return the plots of the model's answers, and a paragraph if the tested rows are too few for them."""
+        if self._overall and (plots := answer_plots(self._overall)):
+            return plots, ""
+        if self._common and (plots := answer_plots(self._common)):
+            return plots, _paragraph("The sites hold out few rows, so these answers are those to the common test set.")
+        if any(site.main and site.main.groups for site in self._figures.values()):
+            return [], _paragraph("Plots of the model's answers need more tested rows at each site, and of each class.")
+        return [], ""
 
     def _may_show_curve(self) -> bool:
         """Return whether this device's metric in each round may be published."""

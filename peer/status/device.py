@@ -163,7 +163,8 @@ class GainStatus(msgspec.Struct, frozen=True, kw_only=True):
         basis = f"on {self.rows:,} rows of {self.data}. Alone is {self.alternative} on this site's rows."
         if abs(self.together - self.alone) <= self.margin:
             margin = format_metric(self.metric, self.margin)
-            return f"{basis} These rows show no clear difference: up to {margin} may be chance. More rows would tell."
+            advice = "The command evaluate compares on a larger test file."
+            return f"{basis} These rows show no clear difference: up to {margin} may be chance. {advice}"
         return basis if self.together > self.alone else f"{basis} This site does better alone, so far."
 
 

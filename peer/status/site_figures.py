@@ -28,6 +28,8 @@ from peer.status.device import GainStatus, PrivacyStatus
 
 MIN_ROWS = 10
 MAX_GROUPS = 20
+MIN_SITE_GROUPS = 3  # fewer hardly show how the model orders the rows of a site
+MIN_RESOLVED = 0.8  # the share of all rows that must be at sites with that many groups
 MIN_RANKED_GROUPS = 10  # fewer would understate the AUC clearly
 
 
@@ -132,8 +134,16 @@ def pooled(sites: Sequence[SiteFigures]) -> SetFigures | None:
         sums=sums,
         error=_pooled_error(parts),
         num_classes=first.num_classes,
-        groups=tuple(group for part in parts for group in part.groups if group.is_possible),
+        groups=_pooled_groups(parts),
     )
+
+
+def _pooled_groups(parts: Sequence[SetFigures]) -> tuple[AnswerGroup, ...]:
+    """Return the groups of all sites. Small sites alone give none, because a curve would only show how they differ."""
+    resolved_rows = sum(part.rows for part in parts if len(part.groups) >= MIN_SITE_GROUPS)
+    if resolved_rows < MIN_RESOLVED * sum(part.rows for part in parts):
+        return ()
+    return tuple(group for part in parts for group in part.groups if group.is_possible)
 
 
 def _form(figures: SetFigures) -> object:

@@ -25,6 +25,7 @@ import msgspec
 from peer.atomic import atomic_path, is_taken
 from peer.cli.formatting import UNKNOWN, plain_table, print_wide, progress_display
 from peer.cli.model.content import checked_cid, content_of, progress_bar
+from peer.cli.model.gain import show_gain, with_gain
 from peer.cli.status_view import status_of
 from peer.cli.terminal import command_for, echo_json, folder_argument, peer_file_in
 from peer.config.components import SCRIPT_TASK, why_metrics_hidden
@@ -307,16 +308,21 @@ def show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
         click.echo("this is the local model, because the secret merge of all models has not ended here", err=True)
 
 
-def evaluated(device: ModelSource, data: str | None, folder: Path) -> tuple[StoredModel, list[EvaluationResult]]:
+def evaluated(
+    device: ModelSource, data: str | None, folder: Path, *, with_alone: bool = False
+) -> tuple[StoredModel, list[EvaluationResult]]:
     """Return the model, and its results on `data` or else on the usual sets. This runs the team's code."""
     from peer.train.stored.model import evaluate_set
 
     stored = device.load_fitted().moved_to(device.peer.train.device)
-    sets = device.usual_sets(stored) if data is None else [(data, stored.task.data(data))]
+    sets = list(device.usual_sets(stored)) if data is None else [(data, stored.task.data(data))]
     with counter("measured on", is_shown=sys.stderr.isatty()) as count:
         found = [evaluate_set(stored, samples, name, device.batch_size, on_batch=count) for name, samples in sets]
     if not found:
         raise ConfigError(f"{folder}: there is no common test set and no held-out data; name a file to measure on")
+    if with_alone and data is not None:
+        ((_, samples),) = sets
+        found = [with_gain(found[0], samples, stored, device.peer, device.swarm)]
     return stored, found
 
 
@@ -353,15 +359,18 @@ def write_json(batches: Iterable[Cells], out: TextIO) -> None:
 @data_argument
 @model_options
 @click.option("--json", "as_json", is_flag=True, help="One JSON line for each data set.")
-def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool) -> None:
+@click.option("--no-alone", is_flag=True, help="Do not train a model on this site's table alone for comparison.")
+def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool, no_alone: bool) -> None:
     """Measure the model of the device in DIR (default: here) on DATA, in total and for each class.
 
     DATA has the same format as this device's training data. Without DATA, the model is measured on the common test set
     and on this device's held-out data. The daemon need not be running.
+
+    With a table as DATA, the command also shows the gain over the best model from this site's rows alone.
     """
     device = device_in(folder, *choice)
     with running_user_code():
-        stored, found = evaluated(device, data, folder)
+        stored, found = evaluated(device, data, folder, with_alone=not no_alone)
     own = device.peer.data.path
     if data is not None and own is not None and Path(data).resolve() == own.resolve():
         click.echo(f"warning The model has trained on most of {data}. Without DATA, held-out rows are used.", err=True)
@@ -376,6 +385,7 @@ def evaluate(folder: Path, data: str | None, choice: ModelChoice, as_json: bool)
         if one.classes:
             numbers = ("samples", "precision", "recall", "F1")
             print_wide(plain_table(("class", *numbers), map(_class_cells, one.classes), right=numbers))
+        show_gain(one)
     if not as_json and sys.stderr.isatty() and any(one.ranked for one in found):
         click.echo(RARE_CLASSES, err=True)
 

@@ -190,7 +190,7 @@ class GradientOracle(ABC):
         """Return the number of training samples of each class, or nothing if the labels are unknown."""
         return {}
 
-    def tested_answers(self, x: Tensor) -> list[Answers]:  # noqa: ARG002  the interface
+    def tested_answers(self, x: Tensor, *, on_common: bool = False) -> list[Answers]:  # noqa: ARG002  the interface
         """Return the outputs for the held-out set, or else for the common test set. Nothing if they are unknown."""
         return []
 
@@ -267,7 +267,7 @@ class ModelOracle(GradientOracle):
         return {} if targets.ndim != 1 or targets.is_floating_point() else dict(Counter(targets.long().tolist()))
 
     @torch.no_grad()
-    def tested_answers(self, x: Tensor) -> list[Answers]:
+    def tested_answers(self, x: Tensor, *, on_common: bool = False) -> list[Answers]:  # noqa: ARG002  its only set
         assert self._test is not None, "only without a trainer"
         self._space.unflatten_(self._model, x)
         self._model.eval()

@@ -380,11 +380,11 @@ class LocalOracle(GradientOracle):
         return self._common if self._sets.held_out is None or self._config.hides_data else self._sets.held_out
 
     @torch.no_grad()
-    def tested_answers(self, x: Tensor) -> list[Answers]:
+    def tested_answers(self, x: Tensor, *, on_common: bool = False) -> list[Answers]:
         self._load_for_eval(x)
         self._fit_statistics()
         found = []
-        for batch in self._some(self._tested, self._config.data.measured):
+        for batch in self._some(self._common if on_common else self._tested, self._config.data.measured):
             targets = targets_of(batch)
             has_one_target = targets is not None and targets.numel() == size_of(batch)
             if not has_one_target or not self.task.gives_answers(self._model, batch):

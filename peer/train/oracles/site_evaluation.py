@@ -38,6 +38,10 @@ def site_figures(oracle: GradientOracle, x_D: Tensor, *, is_hidden: bool, is_bri
         held_out = _with_details(held_out, own.auc, oracle, x_D)
     if own is None and measured.common is not None and common is not None and not is_brief:
         common = _with_details(common, measured.common.auc, oracle, x_D)
+    elif common is not None and not is_brief:  # small sites have too few held-out rows for curves
+        with contextlib.suppress(*UNFIT):
+            num_classes, groups = answer_groups(oracle.tested_answers(x_D, on_common=True))
+            common = msgspec.structs.replace(common, num_classes=num_classes, groups=groups)
     software = {"Murmuration": VERSION, "Python": platform.python_version(), "PyTorch": str(torch.__version__)}
     return SiteFigures(held_out, common, software=software)
 
@@ -76,15 +80,15 @@ def _with_details(figures: SetFigures, auc: float | None, oracle: GradientOracle
     with contextlib.suppress(*UNFIT):  # only the team's loss may know how to call the model
         answers = oracle.tested_answers(x_D)
         num_classes, groups = answer_groups(answers)
-        auc = auc if num_classes and _num_in_rare_classes(answers) >= MIN_ROWS else None  # else it describes few rows
+        auc = auc if num_classes and _num_in_rarest_class(answers) >= MIN_ROWS else None  # else it describes few rows
         figures = msgspec.structs.replace(figures, auc=auc, num_classes=num_classes, groups=groups)
     return figures
 
 
-def _num_in_rare_classes(batches: Sequence[Answers]) -> int:
+def _num_in_rarest_class(batches: Sequence[Answers]) -> int:
     labels_N = torch.cat([labels.cpu() for _, labels in batches if labels is not None])
     sizes_C = labels_N[labels_N >= 0].bincount()
-    return int(sizes_C.sum() - sizes_C.max())
+    return int(sizes_C[sizes_C > 0].min())
 
 
 def standard_error(parts: Sequence[Sums]) -> float | None:
