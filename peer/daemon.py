@@ -45,8 +45,8 @@ from starlette.routing import Route
 
 from peer.admission.settings import check_unchanged, save_file_copy
 from peer.atomic import free_files
+from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
-from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.control.handlers import (
     admission_routes,
@@ -578,24 +578,24 @@ class Daemon:
         status, public, learning = self.reporting.status(), self.content.newest_public, self.current.learning
         if learning is None:
             return MemberReport()
-        held_out, mixed = learning.progress.own_accuracy, learning.progress.mixed
-        is_comparable = status.has_common_test and not is_secret(self.current.swarm.protocol)
-        is_hidden, common = bool(self.current.common.why_off), self.current.common
-        held_out = None if is_hidden else held_out
-        return MemberReport(
-            status.round,
-            status.accuracy_mixed if is_comparable else None,
-            None if is_hidden else status.loss,
-            status.trainer.device,
-            (public.cid, OfferedModel(public.root.round, public.root.size_bytes)) if public is not None else None,
-            mixed.standings if mixed is not None else {},
-            None if held_out is None else held_out.sums,
-            self._alone.own,
-            self._alone.measured,
-            self.reporting.is_apart,
-            None if held_out is None else held_out.log_loss,
-            held_out.histograms if held_out is not None and common.shares_histograms else (),
+        policy = Disclosure.for_swarm(self.current.swarm)
+        held_out = policy.shareable(learning.progress.own_accuracy)
+        mixed = learning.progress.mixed
+        report = MemberReport(
+            round=status.round,
+            accuracy=status.accuracy_mixed if status.has_common_test else None,
+            loss=status.loss,
+            device=status.trainer.device,
+            snapshot=None if public is None else (public.cid, OfferedModel(public.root.round, public.root.size_bytes)),
+            standings=mixed.standings if mixed is not None else {},
+            held_out=None if held_out is None else held_out.sums,
+            alone=self._alone.own,
+            alone_here=self._alone.measured,
+            is_apart=self.reporting.is_apart,
+            log_loss=None if held_out is None else held_out.log_loss,
+            histograms=held_out.histograms if held_out is not None and self.current.common.shares_histograms else (),
         )
+        return policy.redact(report)
 
 
 def owner_routes(daemon: Daemon) -> list[Route]:

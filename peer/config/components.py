@@ -23,9 +23,11 @@ from aggregation.mixers.base import FullMixer
 from aggregation.store import fits_one_row, model_alone, public_copy_alone
 from aggregation.wrappers import Hat
 from aggregation.wrappers import registry as wrappers
+from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import MIN_EPSILON, MethodSettings, PrivacySettings, SwarmFile
+from peer.core.sources import Source
 from peer.errors import ConfigError
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec, Registry
@@ -289,7 +291,7 @@ def check_profiles(sampler: ComponentSpec, protocol: ComponentSpec, privacy: Pri
         return
     if protocol.name != "rounds":
         raise BadParameterError(f"'affinity' needs protocol 'rounds', not {protocol.name!r}; choose another sampler")
-    if privacy.is_on or is_secret(protocol):
+    if not Disclosure(privacy.is_on, is_secret(protocol)).allows(Source.MAIN_CLASSES):
         raise BadParameterError(
             "'affinity' publishes each device's main classes, but this swarm hides its data; choose another sampler"
         )

@@ -17,6 +17,8 @@ from typing import Annotated, NewType, TypeVar
 
 import msgspec
 
+from peer.core.sources import Source
+
 PeerId = NewType("PeerId", str)
 """A libp2p peer id in base58: the identity multihash of the peer's Ed25519 public key."""
 
@@ -43,20 +45,20 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     author's Ed25519 signature of `signed_part()`, or empty before signing.
     """
 
-    swarm: Digest  # SHA-256 of the canonical swarm file
-    space: Digest  # hash of the ParamSpace layout
-    author: PublicKey
-    seq: Count
-    round: Count  # counts exchanges, and a round of the method may have several (`gossip_steps`)
-    steps: Count  # local steps that the author has done in total
-    samples: Count  # size of the author's training set
-    degree: Count
-    size_bytes: Count
-    sha256: Digest  # of the safetensors file
-    channel: Word = "x"
-    codec: Word = "f32"
-    produced_ms: Count = 0  # author's Unix time, for display only
-    signature: Signature = b""
+    swarm: Annotated[Digest, Source.PUBLIC]  # SHA-256 of the canonical swarm file
+    space: Annotated[Digest, Source.PUBLIC]  # hash of the ParamSpace layout
+    author: Annotated[PublicKey, Source.PUBLIC]
+    seq: Annotated[Count, Source.PUBLIC]
+    round: Annotated[Count, Source.PUBLIC]  # counts exchanges; a method's round may have several (`gossip_steps`)
+    steps: Annotated[Count, Source.STEPS]  # local steps that the author has done in total
+    samples: Annotated[Count, Source.SIZE]  # of the author's training set; 0: the swarm hides it
+    degree: Annotated[Count, Source.PUBLIC]
+    size_bytes: Annotated[Count, Source.PUBLIC]
+    sha256: Annotated[Digest, Source.MODEL]  # of the safetensors file
+    channel: Annotated[Word, Source.PUBLIC] = "x"
+    codec: Annotated[Word, Source.PUBLIC] = "f32"
+    produced_ms: Annotated[Count, Source.PUBLIC] = 0  # author's Unix time, for display only
+    signature: Annotated[Signature, Source.PUBLIC] = b""
 
     def signed_part(self) -> bytes:
         return b"murmuration/manifest/1\0" + msgspec.msgpack.encode(msgspec.structs.replace(self, signature=b""))

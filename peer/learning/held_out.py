@@ -8,12 +8,13 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import trio
 
-from peer.config.components import why_metrics_hidden
+from peer.config.disclosure import Disclosure
 from peer.config.sites import counts_rows, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId
 from peer.core.rounds.early_stopping import PlateauDetector
+from peer.core.sources import Source
 from peer.quoting import short_id
 from peer.results.histograms import RankingMetrics, ranking_metrics
 from peer.results.metrics import Sums
@@ -61,7 +62,7 @@ class HeldOutMetric:
 
     def follow(self, swarm: SwarmFile) -> None:
         """Restart with these settings."""
-        self.why_off = why_metrics_hidden(swarm)  # why devices share no sums; "" if they do
+        self.disclosure = Disclosure.for_swarm(swarm)
         self.progress = PlateauDetector(swarm.rounds.patience)
         self._rule = site_rule(swarm, swarm.sampler)
 
@@ -92,8 +93,9 @@ class HeldOutMetric:
         self.num_apart = num_apart if num_apart >= MAX_APART * len(online) else 0
         own, *others = documents.values()
         longest = sorted(filter(None, map(solo_model_in, others)), key=lambda model: (-model.rounds, model.cid))
-        self.offered = [] if self.why_off else [*filter(None, [solo_model_in(own)]), *longest][:MAX_ALONE]
-        self.gain = None if self.why_off else gain_of(own, others)
+        has_gain = self.disclosure.allows(Source.SOLO_MODEL)
+        self.offered = [*filter(None, [solo_model_in(own)]), *longest][:MAX_ALONE] if has_gain else []
+        self.gain = gain_of(own, others) if has_gain else None
 
     def _weights(self, online: Documents) -> Weights | None:
         """Return the weight in the mix of each member that has published its size, or None if sizes are ignored."""

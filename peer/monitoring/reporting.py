@@ -290,7 +290,7 @@ class StatusReporter:
             sites_count=how_sites_count(self._swarm),
             weights=self.weights(),
             rounds_without_mix=self._rounds_without_mix,
-            why_not_common=self._common.why_off,
+            why_not_common=self._common.disclosure.why_hidden,
             loss=progress.trained.loss if progress.trained is not None else None,
             learning_rate=progress.trained.learning_rate if progress.trained is not None else None,
             data=progress.opened.data if progress.opened is not None else None,

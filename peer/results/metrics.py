@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from peer.results.histograms import Histograms, RankingMetrics, wilson_interval
+from peer.results.histograms import MIN_CLASS_ROWS, Histograms, RankingMetrics, wilson_interval
 
 ACCURACY = "accuracy"  # the default metric of classification tasks
 AUC, R2 = "AUC", "R²"
@@ -120,6 +120,18 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     log_loss: float | None = None  # of a classifier
     ranked: RankingMetrics | None = None  # None: the classes are about equally common, or there are none or many
     histograms: Histograms = ()  # determine `ranked`, and can be added to those of other devices
+    persons: int | None = None  # that hide each other in these figures; None: each sample counts as one
+
+    @property
+    def num_persons(self) -> int | None:
+        """The persons behind the figures. None for a script, which does not count its samples."""
+        return (self.samples or None) if self.persons is None else self.persons
+
+    def without_figures(self) -> EvaluationResult:
+        """Return only the description of the set and the name of the metric."""
+        return EvaluationResult(
+            data=self.data, samples=self.samples, metric=self.metric, value=None, persons=self.persons
+        )
 
     @property
     def progress(self) -> float | None:
@@ -130,7 +142,8 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
         """Return a line such as "accuracy 0.953 on the common test set (497 samples), likely 93 to 97 %"."""
         value = "unknown" if self.value is None else f"{self.value:.4g}"
         loss = "" if self.loss is None else f", loss {self.loss:.4g}"
-        auc = "" if self.auc is None else f", AUC {self.auc:.4g}"
+        has_small_class = any(0 < row.samples < MIN_CLASS_ROWS for row in self.classes)
+        auc = "" if self.auc is None or has_small_class else f", AUC {self.auc:.4g}"
         parts = "" if self.parts == 1 else f"; {self.metric} is the mean over {self.parts} parts of this large set"
         between = interval_suffix(self.metric, self.value, self.samples)
         return f"{self.metric} {value}{loss} on {self.data} ({self.samples} samples){between}{auc}{parts}"

@@ -20,12 +20,14 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Awaitable, Callable, Mapping
-from typing import NamedTuple
+from typing import Annotated
 
+import msgspec
 import trio
 
 from peer.core.messages import Digest, PeerId, PublicKey
 from peer.core.routing.kademlia_records import SwarmPointer, ranked_pointers
+from peer.core.sources import Source
 from peer.results.histograms import Histograms
 from peer.results.metrics import Sums
 from peer.state.documents import Changes
@@ -70,21 +72,21 @@ OTHER_METRICS = 8  # accuracy, loss, samples, apart, and the longest sums or sho
 NEWS_SPEEDUP = 16  # after news, the pause between two entries shrinks by this factor, and then doubles back
 
 
-class MemberReport(NamedTuple):
+class MemberReport(msgspec.Struct, frozen=True):
     """This device's current figures. None means unknown."""
 
-    round: int | None = None
-    accuracy: float | None = None  # 0..1
-    loss: float | None = None
-    device: str = ""  # the torch device: "cpu", "cuda:0"
-    snapshot: tuple[str, OfferedModel] | None = None  # CID and description of a public model
-    standings: Mapping[PeerId, float] = {}  # 0..1: this device's scores for its recent neighbours
-    held_out: Sums | None = None  # of the mixed model on this device's held-out rows
-    alone: SoloModel | None = None  # of this device
-    alone_here: Mapping[SoloModel, Sums] = {}  # of members' models on the same rows as `held_out`
-    is_apart: bool = False  # see `APART`
-    log_loss: float | None = None  # on the same rows as `held_out`
-    histograms: Histograms = ()  # of the same rows
+    round: Annotated[int | None, Source.PUBLIC] = None
+    accuracy: Annotated[float | None, Source.LOCAL_MODEL] = None  # 0..1
+    loss: Annotated[float | None, Source.TRAINING_ERROR] = None
+    device: Annotated[str, Source.PUBLIC] = ""  # the torch device: "cpu", "cuda:0"
+    snapshot: Annotated[tuple[str, OfferedModel] | None, Source.MODEL] = None  # a public model, with its CID
+    standings: Annotated[Mapping[PeerId, float], Source.LOCAL_MODEL] = {}  # 0..1: scores for recent neighbours
+    held_out: Annotated[Sums | None, Source.HELD_OUT_SCORE] = None  # of the mixed model
+    alone: Annotated[SoloModel | None, Source.SOLO_MODEL] = None  # of this device
+    alone_here: Annotated[Mapping[SoloModel, Sums], Source.HELD_OUT_SCORE] = {}  # of members' models, on those rows
+    is_apart: Annotated[bool, Source.PUBLIC] = False  # see `APART`
+    log_loss: Annotated[float | None, Source.HELD_OUT] = None  # on the same rows as `held_out`
+    histograms: Annotated[Histograms, Source.HELD_OUT_HISTOGRAMS] = ()  # of the same rows
 
 
 async def publish_report(

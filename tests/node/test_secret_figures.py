@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from peer.config.swarm_file import PrivacySettings
 from peer.daemon import Daemon
 from tests.control.a_status import a_status
 from topology.registry import ComponentSpec
@@ -21,8 +22,7 @@ def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told:
         content=SimpleNamespace(newest_public=None),
         current=SimpleNamespace(
             learning=SimpleNamespace(progress=progress),
-            swarm=SimpleNamespace(protocol=protocol),
-            common=SimpleNamespace(why_off="secret" if is_secret else ""),
+            swarm=SimpleNamespace(protocol=protocol, privacy=PrivacySettings()),
         ),
     )
     facts = Daemon._report(daemon)  # type: ignore[arg-type]  # all that it reads

@@ -13,7 +13,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from peer.config.components import why_metrics_hidden
+from peer.config.disclosure import Disclosure
 from peer.config.swarm_file import MethodSettings, PrivacySettings, example_swarm
 from peer.learning.held_out import HeldOutMetric, _jump
 from peer.monitoring.reporting import peer_rows
@@ -156,12 +156,12 @@ async def test_the_gain_compares_both_models_on_the_same_rows(tmp_path: Path, au
         metric = HeldOutMetric(example_swarm(), devices["a"].state, devices["a"].membership)
         metric.look(1)
         assert (metric.offered, metric.gain) == ([model], None), "local rows alone would hide the gain"
-        report["b"] = report["b"]._replace(alone_here={model: right(11, 30)})
+        report["b"] = msgspec.structs.replace(report["b"], alone_here={model: right(11, 30)})
         news.release()
         await trio.sleep(10)
         metric.look(2)
         assert metric.gain == GainStatus(together=42 / 50, alone=30 / 50, rounds_alone=12, members=2, rows=50)
-        report["a"] = report["a"]._replace(held_out=None)  # as under [privacy]
+        report["a"] = msgspec.structs.replace(report["a"], held_out=None)  # as under [privacy]
         await trio.sleep(2 * MIN_PAUSE_S)
         assert not [key for _, key in devices["a"].state.own_entries if key.startswith("alone")]
         swarm.nursery.cancel_scope.cancel()
@@ -169,11 +169,11 @@ async def test_the_gain_compares_both_models_on_the_same_rows(tmp_path: Path, au
 
 def test_noise_and_a_secret_merge_keep_held_out_results_on_the_device() -> None:
     swarm = example_swarm()
-    assert why_metrics_hidden(swarm) == ""
+    assert Disclosure.for_swarm(swarm).why_hidden == ""
     noisy = msgspec.structs.replace(swarm, privacy=PrivacySettings(noise=1.0))
     secret = msgspec.structs.replace(swarm, protocol=ComponentSpec("rounds", {"group": True, "secret": True}))
-    assert "[privacy]" in why_metrics_hidden(noisy)
-    assert "protocol.secret" in why_metrics_hidden(secret)
+    assert "[privacy]" in Disclosure.for_swarm(noisy).why_hidden
+    assert "protocol.secret" in Disclosure.for_swarm(secret).why_hidden
 
 
 def test_members_that_come_or_go_are_no_progress() -> None:

@@ -14,7 +14,7 @@ import msgspec
 
 from peer.cli.model.commands import ModelSource, running_user_code
 from peer.config.column_map import category_key, code_of, key, numbered
-from peer.config.components import why_metrics_hidden
+from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.reading import settings_of
 from peer.config.swarm_file import SwarmFile, swarm_id, whole_numbers_as_int
@@ -337,7 +337,8 @@ def successor_task(
     for other in devices:
         if swarm_id(other.swarm) != swarm_id(old.swarm):
             raise ConfigError(f"--from: {other.peer.swarm.file.parent} is a device of another swarm than the first")
-    if keeps_optimizer and (why := "the model gets new classes" if added else why_metrics_hidden(old.swarm)):
+    why = "the model gets new classes" if added else Disclosure.for_swarm(old.swarm).why_hidden
+    if keeps_optimizer and why:
         raise ConfigError(f"--keep-optimizer: leave it out, because {why}")
     before, place = old.swarm.task, old.peer.swarm.file.parent
     files = {file.parameter: str(file.path_in(place)) for file in task_files(before)}

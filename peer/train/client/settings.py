@@ -7,9 +7,11 @@ from typing import Annotated, Final
 
 import msgspec
 
+from peer.config.disclosure import Disclosure
 from peer.config.peer_file import AttackerSettings, DataSettings, TrainSettings
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.core.messages import Digest
+from peer.core.sources import Source
 from topology.registry import ComponentSpec
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
@@ -67,14 +69,19 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     max_members: Positive = 1000  # also the largest valid push-sum weight, because each member starts with 1
     privacy: PrivacySettings = PrivacySettings()
     hides_data: bool = False  # only the model itself may depend on local data
+    has_secret_merge: bool = False
     secret: bytes = b""  # seeds the privacy noise; an attacker with this value can remove the noise
     attacker: AttackerSettings = AttackerSettings()
     plugins: tuple[Path, ...] = ()  # Python files that register further components; they run first
 
     @property
+    def disclosure(self) -> Disclosure:
+        return Disclosure(self.privacy.is_on, self.has_secret_merge or (self.hides_data and not self.privacy.is_on))
+
+    @property
     def may_keep_best(self) -> bool:
         """Whether local steps and mixing take turns, and held-out losses may leave the device."""
-        return self.protocol == "rounds" and not (self.overlap or self.hides_data or self.privacy.is_on)
+        return self.protocol == "rounds" and not self.overlap and self.disclosure.allows(Source.HELD_OUT)
 
 
 def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:
