@@ -5,9 +5,9 @@ The daily totals of traffic and processor time are counted here too.
 
 from __future__ import annotations
 
-import structlog
-
 HISTORY_FILE = "history.jsonl"
 TICKET_BOOK_FILE = "tickets.json"
 
-log = structlog.get_logger()
+# In the folder of snapshots: the persons behind earlier figures (`peer.train.oracles.releases`).
+HELD_OUT_RELEASES = "released-held-out"
+TRAINING_RELEASES = "released-training"

@@ -273,8 +273,14 @@ class LocalTask(ABC):
     def fit(self, model: nn.Module, batches: Iterable[Any]) -> None:  # noqa: B027  optional
         """Fit buffers of the mixed model to held-out samples. This runs before the local steps of each round."""
 
-    def statistics(self, model: nn.Module, batches: Iterable[Any], num_samples: int) -> LocalStatistics | None:  # noqa: ARG002
-        """Return the statistics of the training set, if the model uses any. `batches` has some of its samples."""
+    def statistics(
+        self, model: nn.Module, batches: Iterable[Any], num_samples: int, persons: Any = None
+    ) -> LocalStatistics | None:
+        """Return the statistics of the training set, if the model uses any.
+
+        `batches` has some of its samples. `persons` has a key for the person of each of those, or is None.
+        """
+        del model, batches, num_samples, persons
         return None
 
     def batch_size_for(self, usual: int, num_samples: int) -> int:  # noqa: ARG002  the interface

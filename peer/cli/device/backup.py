@@ -28,6 +28,7 @@ from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting, without_proxy_password
 from peer.errors import ConfigError
 from peer.identity import Identity, parse_key_file, seal, unseal, write_new
+from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
 from peer.train.team.task_files import task_files
 
 # The backup of a device: one file with everything that other members cannot restore.
@@ -65,7 +66,10 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
         "swarm.toml": peer.swarm.file,
         **{f"{TASK}{file.name}": file.path_in(place) for file in task_files(swarm.task)},
         **{f"{STATE}{name}": state / name for name in (ADDRESS_BOOK_FILE, TICKET_BOOK_FILE)},
-        f"{STATE}{SNAPSHOTS}/{COUNT_FILE}": state / SNAPSHOTS / COUNT_FILE,
+        **{
+            f"{STATE}{SNAPSHOTS}/{name}": state / SNAPSHOTS / name
+            for name in (COUNT_FILE, HELD_OUT_RELEASES, TRAINING_RELEASES)
+        },
     }
     if with_model:
         newest = next((one for one in committed(state / SNAPSHOTS) if one.header.kind == "checkpoint"), None)

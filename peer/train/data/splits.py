@@ -87,6 +87,8 @@ class LocalSets(NamedTuple):
     loader: DataLoader[Any] | None = None  # the team's, whose batch size and collate function apply
     unseen: Any | None = None  # local samples that are not trained on, for `LocalTask.fit`
     split: SavedSplit = SavedSplit()  # the trainer saves it
+    folder: Path | None = None  # the trainer's, with the history of `peer.train.oracles.releases`
+    unseen_keys: NDArray[np.uint64] | None = None  # as from `sample_keys`, if they are known
 
     @property
     def is_stream(self) -> bool:
@@ -121,6 +123,7 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
     if not len(samples):
         raise TrainerError(f"{settings.path}: no samples")
     own, mask = own_indices(task, samples, settings), held_out_mask(samples, share)
+    unseen_keys = None
     if (
         share
         and folder is not None
@@ -128,8 +131,9 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
         and (keys := sample_keys(samples)) is not None
     ):
         saved = saved.extended(keys, mask, share)
+        unseen_keys = keys[own[mask[own]]]
     train, unseen = split_held_out(samples, own, mask[own])
-    return LocalSets(train, unseen if held_out is None else held_out, loader, unseen, saved)
+    return LocalSets(train, unseen if held_out is None else held_out, loader, unseen, saved, folder, unseen_keys)
 
 
 def split_held_out(samples: Any, own: NDArray[np.int64], is_held_out: NDArray[np.bool_]) -> tuple[Any, Any | None]:
@@ -137,11 +141,11 @@ def split_held_out(samples: Any, own: NDArray[np.int64], is_held_out: NDArray[np
     if is_held_out.all():  # with very few samples, training has priority
         is_held_out = np.zeros_like(is_held_out)
     kept = own[~is_held_out]
-    unseen = _subset(samples, own[is_held_out]) if is_held_out.any() else None
-    return samples if len(kept) == len(samples) else _subset(samples, kept), unseen
+    unseen = subset_of(samples, own[is_held_out]) if is_held_out.any() else None
+    return samples if len(kept) == len(samples) else subset_of(samples, kept), unseen
 
 
-def _subset(samples: Any, numbers: NDArray[np.int64]) -> Subset[Any]:
+def subset_of(samples: Any, numbers: NDArray[np.int64]) -> Subset[Any]:
     """Return these samples. An array of the standard library needs a fifth of a list's memory, and gives plain ints."""
     return Subset(samples, array.array("q", numbers.astype(np.int64).tobytes()))
 
@@ -184,6 +188,11 @@ def sample_keys(samples: Any) -> NDArray[np.uint64] | None:
             if len(samples) > MAX_HASHED or len(samples) * bytes_of(samples[0]) > MAX_KEPT_BYTES:
                 return None
             hashes = hashes_of(_content(_with_fixed_seed(samples, place)) for place in range(len(samples)))
+    return distinct_keys(hashes)
+
+
+def distinct_keys(hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """Return a key for each hash. Equal hashes are numbered."""
     order = hashes.argsort(kind="stable")
     repeats = np.empty(len(hashes), dtype=np.uint64)
     repeats[order] = np.arange(len(hashes)) - hashes[order].searchsorted(hashes[order])

@@ -43,8 +43,6 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     files: tuple[str, ...] = ()  # all files of the export; a later export replaces only these
 
 
-MIN_FOR_AUC = 10  # samples outside of the largest class
-
 STATISTICS = {
     "shared": "- batch normalisation uses running statistics of all members",
     "local": "- batch normalisation uses running statistics of one member's data, which the model reveals",
@@ -124,9 +122,7 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
     if provenance.version is not None:
         at = f", version {provenance.version}{at}"
     largest_first = sorted(provenance.measured, key=lambda found: -found.samples)
-    measured = [f"- {in_markdown(_with_reliable_auc(found).in_words())}" for found in largest_first] or [
-        "- not measured"
-    ]
+    measured = [f"- {in_markdown(_in_words(found))}" for found in largest_first] or ["- not measured"]
     origin = f"by the members of swarm {provenance.swarm_id[:16]}."
     if provenance.version is not None:
         origin += f" The version's hash is {provenance.version_hash}."
@@ -148,11 +144,10 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
     )
 
 
-def _with_reliable_auc(found: EvaluationResult) -> EvaluationResult:
-    """Drop an AUC that rests on a few samples. The file for programs keeps it."""
-    sizes = [row.samples for row in found.classes]
-    is_chance = bool(sizes) and sum(sizes) - max(sizes) < MIN_FOR_AUC
-    return msgspec.structs.replace(found, auc=None) if is_chance else found
+def _in_words(found: EvaluationResult) -> str:
+    if found == found.without_figures():
+        return f"figures on {found.data} are left out, because they could reveal its records"
+    return found.in_words()
 
 
 THRESHOLD = """

@@ -16,7 +16,7 @@ from peer.train.readers.changes import stamps_of, version_of
 from peer.train.stored.audit import _NetworkParts
 from peer.train.tasks.table.model import ColumnEncoder
 from peer.train.tasks.table.network import Calendar
-from peer.train.tasks.table.statistics import quantiles_of
+from peer.train.tasks.table.statistics import FilledCells, quantiles_of
 from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
@@ -84,12 +84,12 @@ def test_ranks_become_those_of_all_rows_although_the_founder_has_only_children(t
 
 def test_quantiles_name_no_extreme_and_no_exact_measurement() -> None:
     values = np.random.default_rng(0).lognormal(size=100)
-    quantiles = quantiles_of(np.append(values, [np.nan, 9999999]))
+    quantiles = quantiles_of(cells(np.append(values, [np.nan, 9999999])))
     assert 10 < len(quantiles) <= 20
     assert np.sort(values)[2] < quantiles[0] < quantiles[-1] < np.sort(values)[-2]
     assert not set(quantiles) & set(values)
-    assert quantiles_of(np.arange(1000) % 3 / 2) == [0, 0.5, 1]
-    assert quantiles_of(values[:14]) == []
+    assert quantiles_of(cells(np.arange(1000) % 3 / 2)) == [0, 0.5, 1]
+    assert quantiles_of(cells(values[:14])) == []
 
 
 def test_dates_give_month_weekday_and_hour() -> None:
@@ -98,6 +98,10 @@ def test_dates_give_month_weekday_and_hour() -> None:
     days = torch.tensor([[(time - start) / datetime.timedelta(1)] for time in times] + [[torch.nan]])
     expected = [[time.month - 1, (time.weekday() - start.weekday()) % 7, time.hour] for time in times]
     assert Calendar()(days).tolist() == [*expected, [-1, -1, -1]]
+
+
+def cells(values: np.ndarray) -> FilledCells:
+    return FilledCells(values, np.arange(len(values), dtype=np.uint64))
 
 
 def statistics(trainer: Trainer) -> tuple[float, float]:

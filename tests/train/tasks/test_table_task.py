@@ -109,6 +109,7 @@ def test_the_model_takes_what_is_missing_for_the_mean_and_has_a_column_for_other
     model = learned.model()
     columns = model[0]
     inputs, targets = learned.data(in_file(tmp_path, TABLE))[:]
+    columns.set_local(torch.tensor([[42.5, 1.5], [4.0, 1.0]]))
     learned.loss(model.train(), (inputs, targets)).backward()
     shown = columns.eval()(inputs)
     assert shown[:, 2:4].tolist() == [[0, 0], [1, 1], [0, 0]], "missing numbers"
@@ -121,7 +122,9 @@ def test_training_normalises_by_what_was_seen_before_not_by_the_batch_alone() ->
     """A device where all are old must not take them for average: others measure by the same mean."""
     columns = task().model()[0].train()
     young, old = (torch.tensor([[age, 0.0, 0.0], [age + 2, 0.0, 0.0]]) for age in (30.0, 70.0))
+    columns.set_local(torch.tensor([[31.0, 0.0], [2.0, 0.0]]))
     columns(young)
+    columns.set_local(torch.tensor([[71.0, 0.0], [2.0, 0.0]]))
     assert columns(old)[:, 0].mean() > 0.5
 
 

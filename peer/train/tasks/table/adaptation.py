@@ -8,39 +8,47 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
 from peer.train.tasks.table.model import ADAPTATION, ColumnEncoder
 from peer.train.tasks.table.network import NetworkBlend, Ranks
-from peer.train.tasks.table.statistics import masses_at, summary_of
+from peer.train.tasks.table.statistics import FilledCells, Persons, masses_at, rounded_moments
+
+
+def filled_columns(batches: Iterable[Any], num_numbers: int, persons_N: Persons | None) -> list[FilledCells]:
+    """Return the cells of the first `num_numbers` inputs. Without `persons_N`, each row is one person."""
+    parts = (batch[0][:, :num_numbers].cpu().numpy() for batch in batches)
+    values_NK = np.concatenate([np.empty((0, num_numbers), dtype=np.float32), *parts])
+    if persons_N is None:
+        persons_N = np.arange(len(values_NK), dtype=np.uint64)
+    return [FilledCells(values_N, persons_N) for values_N in values_NK.T]
 
 
 class ColumnStatistics:
-    """`LocalStatistics` of a site with `num_rows`, of which `batches` has some."""
+    """`LocalStatistics` of a site with `num_rows`. `batches` has some, and `persons_N` has their persons."""
 
-    def __init__(self, model: nn.Module, batches: Iterable[Any], num_rows: int) -> None:
+    def __init__(
+        self, model: nn.Module, batches: Iterable[Any], num_rows: int, persons_N: Persons | None = None
+    ) -> None:
         self._model, self._num_rows = model, num_rows
         layers = list(model.modules())
         self._columns = next(layer for layer in layers if isinstance(layer, ColumnEncoder))
         self._ranks = next((layer for layer in layers if isinstance(layer, Ranks)), None)
-        rows_NK = torch.cat([batch[0][:, : self._columns.missing.start] for batch in batches])
-        values_NK = rows_NK.cpu().numpy()
-        summary = summary_of(values_NK)
-        self._bounds = rows_NK.new_tensor(summary.low), rows_NK.new_tensor(summary.high)
-        self._mean = rows_NK.new_tensor(summary.mean)
-        self._variance = rows_NK.new_tensor(
-            summary.variance * summary.num_cells / len(rows_NK)
-        )  # as if filled by the mean
-        knots_KJ = None if self._ranks is None else self._ranks.knots.cpu().numpy()
-        self._masses = None if knots_KJ is None else rows_NK.new_tensor(masses_at(knots_KJ, values_NK))
+        columns = filled_columns(batches, self._columns.missing.start, persons_N)
+        self._moments_2K = torch.tensor([rounded_moments(cells) for cells in columns]).reshape(-1, 2).T
+        self._masses = None
+        if self._ranks is not None:
+            knots_KJ = self._ranks.knots
+            self._masses = knots_KJ.new_tensor(np.stack(list(map(masses_at, knots_KJ.cpu().numpy(), columns))))
 
     def before_steps(self) -> None:
-        self._columns.count_only(*self._bounds)
+        self._columns.set_local(self._moments_2K)
         if isinstance(self._model, NetworkBlend):
             self._model.num_rows = self._num_rows
 
     def after_steps(self) -> None:
-        self._columns.correct(self._mean, self._variance)
+        self._columns.correct()
         if self._ranks is not None and self._masses is not None:
             self._ranks.masses.lerp_(self._masses, ADAPTATION)

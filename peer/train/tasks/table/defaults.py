@@ -12,14 +12,20 @@ from peer.train.local_task import Ask, note
 from peer.train.tasks.table.config import ROUNDED, TableTaskConfig
 from peer.train.tasks.table.proposal import propose_columns
 from peer.train.tasks.table.rows import TableRows
-from peer.train.tasks.table.statistics import Floats, quantiles_of, rounded_scales, sampled, summary_of
+from peer.train.tasks.table.statistics import (
+    FilledCells,
+    quantiles_of,
+    rounded_scale,
+    sampled,
+    summary_of,
+)
 
 Params = Mapping[str, Any]
 
 MAX_EMBEDDED = 256  # columns; the network has about 2,000 parameters for each, and short rounds send them often
 MANY_NAMES, MANY_SPARES = 20, 64  # other sites probably have further names, such as their own districts
 HIDDEN = [128, 128]  # of the network
-COLUMNS = ("target", "classes", "numbers", "dates", "categories", "spares", "missing")
+COLUMNS = ("target", "classes", "numbers", "dates", "categories", "spares", "missing", "person")
 
 
 def proposed(path: str, ask: Ask, test: str) -> dict[str, Any]:
@@ -45,11 +51,12 @@ def completed(params: Params, path: str) -> Params:
     except msgspec.ValidationError:  # the check of the swarm file explains it
         return {name: value for name, value in params.items() if name != "scales"}
     names = (*config.numbers, *config.dates)
-    rows = sampled(TableRows(config, path, with_targets=not config.classes), len(names))
+    has_targets = bool(config.person) or not config.classes  # persons are read only with the targets
+    *inputs, targets = sampled(TableRows(config, path, with_targets=has_targets), len(names))
     if not lacks_quantiles:
-        return {**params, "scales": _announced(dict(zip(names, rounded_scales(rows[:, :-1]), strict=True)))}
-    quantiles = {name: quantiles_of(rows[:, place]) for place, name in enumerate(names)}
-    return {"hidden": HIDDEN, **params, "quantiles": quantiles, **_target_scale(params, rows[:, -1:])}
+        return {**params, "scales": _announced(dict(zip(names, map(rounded_scale, inputs), strict=True)))}
+    quantiles = dict(zip(names, map(quantiles_of, inputs), strict=True))
+    return {"hidden": HIDDEN, **params, "quantiles": quantiles, **_target_scale(params, targets)}
 
 
 def _needs_perceptron(params: Params) -> bool:
@@ -73,9 +80,9 @@ def _announced(scales: dict[str, list[float]]) -> dict[str, list[float]]:
     return scales
 
 
-def _target_scale(params: Params, targets_N1: Floats) -> Params:
+def _target_scale(params: Params, targets: FilledCells) -> Params:
     """Return the mean and the spread of an amount without its far cells, if those dominate the proposed spread."""
-    variance = float(summary_of(targets_N1).variance[0])
+    variance = float(summary_of(targets.values[:, None]).variance[0])
     if params.get("classes") or not 0 < 100 * variance < params.get("spread", 0) ** 2:
         return {}
-    return dict(zip(("mean", "spread"), rounded_scales(targets_N1)[0], strict=True))
+    return dict(zip(("mean", "spread"), rounded_scale(targets), strict=True))

@@ -6,6 +6,7 @@ Shapes: N rows, K columns, P parts of a model, C outputs, D exchanged parameters
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -16,8 +17,9 @@ from torch.nn import functional
 from torch.utils.data import Dataset
 
 from aggregation.param_space import ParamSpace
-from peer.train.data.splits import HASHED_AT_ONCE, mixed_bits
+from peer.train.data.splits import HASHED_AT_ONCE, distinct_keys, mixed_bits
 from peer.train.readers.spill import joined
+from peer.train.tasks.table.statistics import FilledCells, has_person
 
 if TYPE_CHECKING:
     from peer.train.tasks.table.rows import RowChunk
@@ -36,7 +38,8 @@ class ColumnEncoder(nn.Module):
 
     Numbers are normalised by running statistics, which are mixed with the rest of the model. Training also uses the
     running statistics. Otherwise a device with only old patients would treat them as average. A missing number (NaN)
-    becomes the mean, and sets an indicator feature.
+    becomes the mean, and sets an indicator feature. The statistics follow those of `set_local`, and never a batch,
+    because the means of known batches would give each row.
 
     Categories are one-hot encoded, with one extra feature for unknown ones. A missing category (negative code) sets no
     feature.
@@ -53,11 +56,11 @@ class ColumnEncoder(nn.Module):
         self.width = 2 * num_numbers + len(pairs)
         self.missing = slice(num_numbers, 2 * num_numbers)  # the features that indicate missing numbers
         self._is_fixed = False
-        self.register_buffer("_usual", torch.tensor([[-torch.inf], [torch.inf]]), persistent=False)
+        self.register_buffer("_local", torch.full((2, num_numbers), torch.nan), persistent=False)
 
     _places: Tensor
     _codes: Tensor
-    _usual: Tensor  # the lowest and the highest numbers that count in the running statistics, [2, K]
+    _local: Tensor  # the site's rounded means and variances, [2, K]; NaN where it shares none
 
     def fix(self, scales: Sequence[tuple[float, float]]) -> None:
         """Set the mean and the standard deviation of each number. Training no longer changes them."""
@@ -73,19 +76,23 @@ class ColumnEncoder(nn.Module):
             return chosen
         is_missing = numbers.isnan()
         if self.training and not self._is_fixed:
-            is_unusual = (numbers < self._usual[0]) | (numbers > self._usual[1])
-            self.norm(self._filled_by_batch(numbers, is_missing | is_unusual))  # updates the running statistics
+            self._average_in()
         mean, variance = self.norm.running_mean, self.norm.running_var
         assert mean is not None, "it is tracked"
         normal = functional.batch_norm(torch.where(is_missing, mean, numbers), mean, variance, eps=self.norm.eps)
         return torch.cat([normal.clamp(-FARTHEST, FARTHEST), is_missing.to(rows.dtype), chosen], dim=1)
 
-    def count_only(self, low_K: Tensor, high_K: Tensor) -> None:
-        """Leave numbers beyond these bounds out of the running statistics, because they are probably wrong cells."""
-        self._usual = torch.stack([low_K, high_K])
+    def set_local(self, moments_2K: Tensor) -> None:
+        """Set the means and the variances that this site contributes. NaN leaves a column to the other sites."""
+        self._local = moments_2K.to(self._local)
 
-    @torch.no_grad()
-    def correct(self, mean_K: Tensor, variance_K: Tensor) -> None:
+    def _average_in(self) -> None:
+        """Count the local statistics once more in the cumulative average."""
+        assert self.norm is not None, "there are numbers"
+        assert self.norm.num_batches_tracked is not None, "it is tracked"
+        self._approach(~self._local[0].isnan(), 1 / int(self.norm.num_batches_tracked.add_(1)))
+
+    def correct(self) -> None:
         """Move the running statistics towards the local ones where the variances are far apart.
 
         A cumulative average would never forget wrong cells or units. A variance that no site has now falls. If the
@@ -93,21 +100,19 @@ class ColumnEncoder(nn.Module):
         """
         if self.norm is None or self._is_fixed:
             return
-        assert self.norm.running_mean is not None, "it is tracked"
         assert self.norm.running_var is not None, "it is tracked"
+        variance_K = self._local[1]
         ratio_K = self.norm.running_var / variance_K
         assert self.norm.num_batches_tracked is not None, "it is tracked"
         is_settled = self.norm.num_batches_tracked > SETTLING_BATCHES
         is_off_K = is_settled & (variance_K > 0) & ((ratio_K > MAX_RATIO) | (ratio_K < MIN_RATIO))
-        for running_K, local_K in ((self.norm.running_mean, mean_K), (self.norm.running_var, variance_K)):
-            running_K.copy_(torch.where(is_off_K, running_K.lerp(local_K, ADAPTATION), running_K))
+        self._approach(is_off_K, ADAPTATION)
 
-    def _filled_by_batch(self, numbers: Tensor, is_missing: Tensor) -> Tensor:
-        """Replace missing numbers with the batch mean, so that they do not shift the running mean."""
+    def _approach(self, is_moved_K: Tensor, way: float) -> None:
         assert self.norm is not None, "there are numbers"
-        assert self.norm.running_mean is not None, "it is tracked"
-        present = torch.where(is_missing, 0.0, numbers).sum(dim=0) / (~is_missing).sum(dim=0)
-        return torch.where(is_missing, torch.where(is_missing.all(dim=0), self.norm.running_mean, present), numbers)
+        for running_K, local_K in zip((self.norm.running_mean, self.norm.running_var), self._local, strict=True):
+            assert running_K is not None, "it is tracked"
+            running_K.copy_(torch.where(is_moved_K, running_K.lerp(local_K, way), running_K))
 
 
 class ConstantColumnEncoder(ColumnEncoder):
@@ -287,14 +292,35 @@ class RowSet(Dataset[Any]):
 
     def hashes(self) -> NDArray[np.uint64]:
         """Return a hash of each row's person, or else of its content, [N]."""
+        found = self._content_hashes()
+        return found if self.persons is None else np.where(has_person(self.persons), self.persons, found)
+
+    @cached_property
+    def person_keys(self) -> NDArray[np.uint64]:
+        """A key for each row's person, [N], that changes with any row of that person."""
+        contents_N = self._content_hashes()
+        if self.persons is None:
+            return distinct_keys(contents_N)
+        keys, person_N = np.unique(self.persons, return_inverse=True)
+        np.add.at(keys, person_N, contents_N)
+        return np.where(has_person(self.persons), keys[person_N], distinct_keys(contents_N))
+
+    @cached_property
+    def is_extreme(self) -> NDArray[np.bool_]:
+        """Whether a row's target is an amount that is far from those of nearly all persons, [N]."""
+        targets_N = self._parts[-1]
+        if not targets_N.is_floating_point():
+            return np.zeros(len(self), dtype=np.bool_)
+        low, high = FilledCells(targets_N.numpy(), self.person_keys).usual()[[0, -1]].tolist()
+        return np.asarray((targets_N < low) | (targets_N > high))
+
+    def _content_hashes(self) -> NDArray[np.uint64]:
         found = np.zeros(len(self), dtype=np.uint64)
         for begin in range(0, len(self), HASHED_AT_ONCE):
             some = slice(begin, begin + HASHED_AT_ONCE)
             for part in self._parts:
                 for word in part[some].numpy().reshape(len(found[some]), -1).view(np.uint32).T:
                     found[some] = mixed_bits(found[some] ^ word)
-        if self.persons is not None and len(np.unique(self.persons)) > 1:
-            return np.where(self.persons > 0, self.persons, found)
         return found
 
     def __getitem__(self, place: Any) -> Any:
