@@ -8,10 +8,14 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from aggregation.recipes import RECIPES
 from peer.config.column_map import key
-from peer.config.swarm_file import PrivacySettings, SwarmFile
+from peer.config.components import ComponentChoice, check_conflicts
+from peer.config.recipes import PLAIN
+from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.errors import ConfigError
 from peer.planning.site_fits import with_every_site
+from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
 
 ROUNDS, LOCAL_STEPS = 60, 5
@@ -42,6 +46,38 @@ class StepSizes(NamedTuple):
 OF_LAST_LAYER = StepSizes(1024, 1.0, 10.0)
 OF_OWN_MODEL = StepSizes(256, 1.0, 1.0)
 
+KEPT_STEPS: Mapping[str, Mapping[str, float]] = {"momentum": {"beta": 0.9}, "sam": {"rho": 0.05}}
+"""Local steps that define a method, with their parameters. They are as long as those of SGD, which replaces others."""
+
+
+def check_recipe(name: str) -> None:
+    """Raise `ConfigError` if the method `name` cannot give each record a guarantee."""
+    if name not in RECIPES:  # the draft reports it
+        return
+    recipe = RECIPES[name]
+    method = MethodSettings(algorithm=recipe.composition.algorithm, mixer=recipe.composition.mixer)
+    reason = ""
+    if recipe.protocol is not None and (recipe.protocol.name != "rounds" or recipe.protocol.params.get("overlap")):
+        reason = "the noise is planned for rounds in which all sites train and then mix"
+    try:
+        check_conflicts("privacy", ComponentChoice(method))
+    except BadParameterError as error:
+        reason = str(error).partition(";")[0]
+    if reason:
+        raise ConfigError(f"--epsilon excludes --method {name}, because {reason}; leave out one of the two options")
+
+
+def change_to_recipe(swarm: SwarmFile) -> str:
+    """Return a line on how `with_guarantee` has changed the founder's method, or "" for the default one."""
+    if swarm.recipe in ("", PLAIN):
+        return ""
+    steps = {
+        "sam": "sharpness-aware steps a round, each with two noisy gradients on different records",
+        "momentum": "noisy steps with momentum a round",
+        "sgd": "noisy steps of plain SGD a round",
+    }
+    return f"With --epsilon, {swarm.recipe} mixes as usual, and takes {LOCAL_STEPS} {steps[swarm.method.step.name]}."
+
 
 def with_person(params: Mapping[str, Any], person: str) -> dict[str, Any]:
     """Return the parameters of a table whose column `person` identifies persons, and is no input.
@@ -61,9 +97,11 @@ def with_person(params: Mapping[str, Any], person: str) -> dict[str, Any]:
 def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> SwarmFile:
     """Return the settings for DP-SGD. The falling learning rate averages the noise of the last rounds."""
     sizes = _step_sizes(draft.task)
+    step = draft.method.step.name if draft.method.step.name in KEPT_STEPS else "sgd"
+    num_gradients = ROUNDS * LOCAL_STEPS * (2 if step == "sam" else 1)
     method = replace(
         draft.method,
-        step=ComponentSpec("sgd", {"lr": sizes.lr, "schedule": "linear"}),
+        step=ComponentSpec(step, {"lr": sizes.lr, "schedule": "linear", **KEPT_STEPS.get(step, {})}),
         step_count=None,
         local_steps=LOCAL_STEPS,
         batch_size=sizes.batch_size,
@@ -71,7 +109,7 @@ def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> Swa
         max_stretch=1.0,
     )
     privacy = PrivacySettings(
-        epsilon=epsilon, unit="person" if per_person else "record", steps=ROUNDS * LOCAL_STEPS, clip=sizes.clip
+        epsilon=epsilon, unit="person" if per_person else "record", steps=num_gradients, clip=sizes.clip
     )
     rounds = replace(draft.rounds, total=ROUNDS, patience=0, deadline_s=DEADLINE_S)
     return with_every_site(replace(draft, method=method, privacy=privacy, rounds=rounds), None)

@@ -81,11 +81,11 @@ class PrivacyBudget:
             self._ledger.write(folder)
         self.plan = None if self._ledger is None else self._ledger.plan
 
-    def pay(self, wanted: int) -> int:
+    def pay(self, wanted: int, *, begins_round: bool = True) -> int:
         """Write up to `wanted` steps into the ledger, and return their number."""
         steps = self._affordable(wanted)
         if steps and self._ledger is not None:
-            paid = replace(self._ledger, steps=self._ledger.steps + steps, rounds=self._ledger.rounds + 1)
+            paid = replace(self._ledger, steps=self._ledger.steps + steps, rounds=self._ledger.rounds + begins_round)
             paid.write(self._folder)
             self._ledger = paid
         return steps

@@ -85,7 +85,7 @@ class PrivateOracle(LocalOracle):
         """Return a noisy gradient [1, D] on a new sample. The loss is NaN, because it has no noise."""
         self._on_progress("training", h, self._num_steps)
         loss = x.new_full((1,), math.nan)
-        self._num_paid = self._num_paid or self.budget.pay(1)  # some local steps need two gradients
+        self._num_paid = self._num_paid or self.budget.pay(1, begins_round=False)  # some steps need two gradients
         plan = self.budget.plan
         if not self._num_paid or plan is None:
             return torch.zeros_like(x), loss
