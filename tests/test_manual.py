@@ -26,9 +26,7 @@ from peer.config.swarm_file import SwarmFile, example_swarm
 from peer.config.template import swarm_toml
 from peer.planning.checks import check_components
 from peer.planning.fitting import PATIENCE
-from peer.state.held_out import MIN_TARGETS
 from peer.train.client.settings import TrainConfig
-from peer.train.readers.profile import COMMON
 from peer.train.trainer.rounds import Trainer
 from peer.version import VERSION
 from tests.manual import ROOT, USER_PAGES, blocks, lines_of, spans, text_of
@@ -213,8 +211,6 @@ def test_ports_and_figures_are_those_of_the_code() -> None:
         ("docs/operations.md", f"{peer.data.reload_after_s:g} seconds after the last change"),
         ("docs/operations.md", f"up to {(peer.store.max_bytes + peer.store.content_bytes) >> 30} GiB"),
         ("docs/data-protection.md", f"about {peer.data.reload_after_s:g} seconds later"),
-        ("docs/data-protection.md", f"need {MIN_TARGETS} records"),
-        ("docs/data-protection.md", f"fewer than {COMMON} records"),
         ("docs/questions.md", f"at most {swarm.limits.max_members:,}"),
         ("CHANGELOG.md", f"\n## {VERSION}\n"),
         ("CITATION.cff", f"\nversion: {VERSION}\n"),

@@ -21,13 +21,12 @@ MAX_ROWS = 10.0
 MAX_LOSS = 20.0  # cap on a mean loss; guessing among all words of a language gives about 11
 MAX_VALUE = 10.0  # cap on a custom metric, as a multiple of the members' median; the cap is at least 1
 MAX_SPREAD = 100.0  # limit for the mean square of a member's targets, as a multiple of the members' median
-MIN_TARGETS = 10  # rows needed to share sums of targets, because the sums of two rows would reveal both targets
 DIGITS = 9
 
 
 def shared_sums(sums: Sums | None, round: int, own: Entries) -> Changes:
     """Return the changes that replace the sums in the document `own` with `sums`."""
-    terms = sums.terms if sums is not None and may_be_shared(sums) else ()
+    terms = sums.terms if sums is not None and are_finite(sums) else ()
     now = {f"{HELD_OUT}{sums.kind}/{place}": rounded_term(term) for place, term in enumerate(terms) if sums is not None}
     before = figures_under(own, HELD_OUT)
     changes: dict[tuple[str, str], str | None] = {("bench", key): None for key in before.keys() - now.keys()}
@@ -43,9 +42,9 @@ def figures_under(entries: Entries, prefix: str) -> dict[str, MetricValue]:
     return {key: read("bench", key, text) for key, text in found.items()}
 
 
-def may_be_shared(sums: Sums) -> bool:
-    """Return whether the sums are finite, and cover enough targets to hide each one."""
-    return all(map(math.isfinite, sums.terms)) and (sums.kind != "r2" or sums.terms[-1] >= MIN_TARGETS)
+def are_finite(sums: Sums) -> bool:
+    """Return whether the sums can be published. Those of a diverged model cannot."""
+    return all(map(math.isfinite, sums.terms))
 
 
 def common_metric(published: Collection[Sums], weights: Iterable[float] | None = None) -> CommonStatus | None:
@@ -163,7 +162,7 @@ def is_possible(sums: Sums) -> bool:
     if len(sums.terms) != NUM_TERMS[sums.kind]:
         return False
     first, *_, rows = sums.terms
-    if not all(map(math.isfinite, sums.terms)) or rows < 1:
+    if not are_finite(sums) or rows < 1:
         return False
     if sums.kind == "r2":
         _, targets, squares, _ = sums.terms

@@ -33,10 +33,9 @@ from peer.results.metrics import Sums
 from peer.state.documents import Changes
 from peer.state.held_out import (
     LOG_LOSS,
-    MIN_TARGETS,
     SoloModel,
+    are_finite,
     figures_under,
-    may_be_shared,
     rounded_term,
     shared_sums,
 )
@@ -170,9 +169,9 @@ def _current_report(state: SharedState, report: MemberReport) -> Changes:
 
 
 def _shared_scores(report: MemberReport, own: Entries) -> Changes:
-    """Return the changes of the held-out loss and the histograms. Those of a few rows stay on this device."""
+    """Return the changes of the held-out loss and the histograms."""
     changes: dict[tuple[str, str], str | None] = {key: None for key in own if key[0] == "scores" or key == LOG_LOSS}
-    if report.held_out is None or report.held_out.terms[-1] < MIN_TARGETS:
+    if report.held_out is None:
         return changes
     if report.log_loss is not None:
         changes[LOG_LOSS] = as_text(MetricValue(0, float(f"{report.log_loss:.5g}")))
@@ -182,11 +181,11 @@ def _shared_scores(report: MemberReport, own: Entries) -> Changes:
 def _solo_metrics(report: MemberReport) -> dict[str, MetricValue]:
     """Return the figures for `gain_of` by key. There are none if the mixed model's sums stay on this device."""
     mixed = report.held_out
-    if mixed is None or not may_be_shared(mixed):
+    if mixed is None or not are_finite(mixed):
         return {}
     figures = {} if report.alone is None else {ALONE + report.alone.cid: MetricValue(report.alone.rounds, 0.0)}
     for model, sums in report.alone_here.items():
-        if may_be_shared(sums) and (sums.kind, sums.terms[1:]) == (mixed.kind, mixed.terms[1:]):
+        if are_finite(sums) and (sums.kind, sums.terms[1:]) == (mixed.kind, mixed.terms[1:]):
             figures[ALONE_HERE + model.cid] = MetricValue(model.rounds, rounded_term(sums.terms[0]))
     return figures
 

@@ -22,7 +22,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
@@ -48,6 +48,13 @@ class Ask(Protocol):
 
     def __call__(self, question: str, proposed: str, parameter: str = "") -> str:
         """Return the answer, or the value that the founder has already given for the task's `parameter`."""
+
+
+@runtime_checkable
+class WithGiven(Protocol):
+    """An `Ask` with the founder's parameters that no question has used so far."""
+
+    left: dict[str, Any]
 
 
 StartFile = Annotated[

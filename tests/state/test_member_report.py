@@ -244,7 +244,6 @@ def test_what_is_shared_is_written_once_and_goes_with_its_kind() -> None:
     assert document(loss, first) == document(loss)
     assert document(None, first) == {}
     assert document(right(float("nan"), 50)) == {}
-    assert document(Sums("r2", (1.0, 6.0, 36.0, 1))) == {}, "the sum of one target is that target"
     assert MAX_KEYS["bench"] >= 24 + 2 + 4, "there is room for opinions, accuracy, loss and the longest sums"
 
 

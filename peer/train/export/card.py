@@ -40,6 +40,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     awaits_merge: bool = False  # ditto
     version: int | None = None
     version_hash: str = ""  # SHA-256 of the version's file in the store, hex
+    notes: tuple[str, ...] = ()  # that a reader must know about this model
     files: tuple[str, ...] = ()  # all files of the export; a later export replaces only these
 
 
@@ -124,7 +125,7 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
     largest_first = sorted(provenance.measured, key=lambda found: -found.samples)
     measured = [f"- {in_markdown(_in_words(found))}" for found in largest_first] or ["- not measured"]
     origin = f"by the members of swarm {provenance.swarm_id[:16]}."
-    if provenance.version is not None:
+    if provenance.version_hash:
         origin += f" The version's hash is {provenance.version_hash}."
     if provenance.awaits_merge:
         origin = f"on one device of swarm {provenance.swarm_id[:16]}, before the secret merge of all models had ended."
@@ -134,6 +135,7 @@ def _readme(provenance: Provenance, usage: list[str]) -> str:
             "",
             f"This model was trained with Murmuration {origin}",
             "",
+            *(f"- {in_markdown(note)}" for note in provenance.notes),
             *measured,
             *([STATISTICS[provenance.statistics]] if provenance.statistics else []),
             "- it can reveal some of the data that it was trained on",

@@ -25,7 +25,19 @@ Params = Mapping[str, Any]
 MAX_EMBEDDED = 256  # columns; the network has about 2,000 parameters for each, and short rounds send them often
 MANY_NAMES, MANY_SPARES = 20, 64  # other sites probably have further names, such as their own districts
 HIDDEN = [128, 128]  # of the network
-COLUMNS = ("target", "classes", "numbers", "dates", "categories", "spares", "missing", "person")
+COLUMNS = (
+    "target",
+    "classes",
+    "numbers",
+    "dates",
+    "categories",
+    "spares",
+    "missing",
+    "person",
+    "labels",
+    "units",
+    "time_zones",
+)
 
 
 def proposed(path: str, ask: Ask, test: str) -> dict[str, Any]:

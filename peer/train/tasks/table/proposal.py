@@ -9,12 +9,16 @@ from typing import Any
 
 from peer.config.column_map import category_key, code_of, key, numbered, on_one_line
 from peer.errors import ConfigError
-from peer.train.local_task import Ask, note
+from peer.train.local_task import Ask, WithGiven, note
 from peer.train.readers.files import MOSTLY
 from peer.train.readers.identifiers import MIN_ROWS
 from peer.train.readers.numbers import MISSING
 from peer.train.readers.profile import COMMON, FEW, ColumnProfile, counts_in, profiles
 from peer.train.tasks.prompts import TARGETS, ask_classes, ask_column, ask_names, listed, named, ordered
+from peer.train.tasks.table.persons import amounts_in, shared_names
+from peer.train.tasks.table.statistics import FilledCells
+
+Names = dict[str, list[str]]  # the categories of each column that members may see
 
 MAX_CATEGORIES = 254
 """The most named categories of a column. The others are hashed."""
@@ -50,10 +54,14 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
     if chosen.content == "nothing":
         raise ConfigError(f"{path}: column {target!r} {chosen.fault or 'is empty'}; choose another column to predict")
     others = [column for column in found if column.name != target]
+    person = _given_person(others, ask) or _person(others)
+    counted = next((one.name for one in others if one.name == person and one.has_ties and one.num_different > 1), "")
     what_it_is = _target(chosen, ask, counts_in(test, target))
+    if "spread" in what_it_is:
+        what_it_is |= _scale_without_extremes(amounts_in(path, counted, target))
     scale = ", ".join(f"{name} {value:g}" for name, value in what_it_is.items() if name != "classes")
     shown = [f"  {listed([target])}: {scale}"] if scale else []
-    inputs = _inputs(others, ask, shown)
+    inputs = _inputs(others, ask, shown, person, _category_names(path, others, counted))
     amounts = {*inputs.get("numbers", ()), *([] if "classes" in what_it_is else [target])}
     missing = {column.name: column.missing_words for column in found if column.name in amounts and column.missing_words}
     if marks := [name for name in _marks(chosen) if "classes" in what_it_is and name not in what_it_is["classes"]]:
@@ -161,21 +169,23 @@ def _target(column: ColumnProfile, ask: Ask, more: dict[str, int]) -> dict[str, 
     return {"classes": ask_classes_of(column, ask, more, _classes_in(column))}
 
 
-def _inputs(columns: list[ColumnProfile], ask: Ask, shown: Sequence[str]) -> dict[str, Any]:
+def _inputs(
+    columns: list[ColumnProfile], ask: Ask, shown: Sequence[str], person: str, listable: Names
+) -> dict[str, Any]:
     """Show the founder what members will see, with the lines `shown`, and return the confirmed input columns."""
     unfit = {column.name: why for column in columns if (why := _unfit(column))}
     usable = [column for column in columns if column.name not in unfit]
-    ids = [column.name for column in usable if column.identifies]
+    ids = [column.name for column in usable if column.identifies or column.name == person]
     remarks = [column.name for column in usable if column.name not in ids and _is_remarks(column)]
-    person, unwanted = _person(columns), {*ids, *remarks}
-    proposed = _by_type(column for column in usable if column.name not in unwanted)
+    unwanted = {*ids, *remarks}
+    proposed = _by_type((column for column in usable if column.name not in unwanted), listable)
     lines = [f"  {content}: {listed(proposed[content])}" for content in ("numbers", "dates") if content in proposed]
     lines += [*(_line(name, names) for name, names in proposed.get("categories", {}).items()), *shown]
     if ids:
         lines += [f"Ids, which the model does not use if you ignore them: {listed(ids)}"]
     if remarks:
         lines += ["Free text, which stays on this device if you ignore it:"]
-        lines += [_line(column.name, _named(column)) for column in usable if column.name in remarks]
+        lines += [_line(column.name, listable[column.name]) for column in usable if column.name in remarks]
     if unfit:
         lines += ["Not used:", *(f"  {listed([name])}: {why}" for name, why in unfit.items())]
     if person:
@@ -191,10 +201,10 @@ def _inputs(columns: list[ColumnProfile], ask: Ask, shown: Sequence[str]) -> dic
         if not _is_categorical(column):
             _require_clear(column)
     is_grouped = person and (person in gone or person in unfit)
-    return {**_by_type(kept), **({"person": person} if is_grouped else {})}
+    return {**_by_type(kept, listable), **({"person": person} if is_grouped else {})}
 
 
-def _by_type(columns: Iterable[ColumnProfile]) -> dict[str, Any]:
+def _by_type(columns: Iterable[ColumnProfile], listable: Names) -> dict[str, Any]:
     """Return the parameters that make `columns` the inputs."""
     found: dict[str, Any] = {"numbers": [], "dates": [], "categories": {}, "spares": 0}
     for column in columns:
@@ -202,7 +212,7 @@ def _by_type(columns: Iterable[ColumnProfile]) -> dict[str, Any]:
             found[column.content].append(column.name)
             continue
         counts = column.counts()
-        found["categories"][column.name] = names = _named(column)
+        found["categories"][column.name] = names = listable[column.name]
         is_covered = sum(counts[name] for name in names) >= MOSTLY * sum(counts.values())
         found["spares"] = max(found["spares"], SPARES if is_covered else MORE_SPARES)
     return {parameter: value for parameter, value in found.items() if value}
@@ -221,6 +231,11 @@ def _is_categorical(column: ColumnProfile) -> bool:
 
 def _is_remarks(column: ColumnProfile) -> bool:
     return column.content == "categories" and column.is_remarks
+
+
+def _given_person(columns: Iterable[ColumnProfile], ask: Ask) -> str:
+    given = str(ask.left.get("person", "")) if isinstance(ask, WithGiven) else ""
+    return next((column.name for column in columns if key(column.name) == key(given)), "")
 
 
 def _person(columns: Iterable[ColumnProfile]) -> str:
@@ -264,11 +279,25 @@ def _require_clear(column: ColumnProfile) -> None:
         raise ConfigError(column.question)
 
 
+def _category_names(path: str, columns: Iterable[ColumnProfile], person: str) -> Names:
+    names = {column.name: _named(column) for column in columns if _is_categorical(column)}
+    counted = {column: found for column, found in names.items() if found and column != person}
+    return names | shared_names(path, person, counted) if person and counted else names
+
+
 def _named(column: ColumnProfile) -> list[str]:
     """Return the most common categories, which get an input each."""
     counts = column.counts()
     common = sorted((name for name in counts if counts[name] >= COMMON), key=lambda name: (-counts[name], name))
     return ordered(common[:MAX_CATEGORIES])
+
+
+def _scale_without_extremes(amounts: FilledCells) -> dict[str, float]:
+    """Return another scale if a few persons would determine that of all, and otherwise nothing."""
+    usual = amounts.usual()
+    if len(usual) == len(amounts.values) or not usual.std():
+        return {}
+    return _scale(float(usual.mean()), float(usual.std()))
 
 
 def _scale(mean: float, spread: float) -> dict[str, float]:
