@@ -61,7 +61,7 @@ from peer.errors import ConfigError, need_to_train
 from peer.identity import Identity
 from peer.planning.checks import check_components, min_members
 from peer.planning.fitting import draft_settings, fit_settings, with_classes_of, with_method
-from peer.planning.private_fits import LINEAR_TABLE, with_guarantee, with_person
+from peer.planning.private_fits import LINEAR_TABLE, change_to_recipe, check_recipe, with_guarantee, with_person
 from peer.planning.recipe_fits import limits_of, needed_of_task
 from peer.planning.site_fits import with_choice
 from peer.train.task import tasks
@@ -222,7 +222,7 @@ def new(
             need_to_train(task, with_noise=bool(epsilon))
         suits = _suited_parameters(task, method)
         if epsilon and task == "table":
-            given = {**LINEAR_TABLE, **given}
+            given = {**LINEAR_TABLE, **given, **({"person": person} if person else {})}
         chosen = _chosen(task, data, test, given, added, suits, takes_default=yes, trains=not no_train)
         chosen = chosen if start is None else starting_from(chosen, start)
         if method is None:
@@ -230,7 +230,10 @@ def new(
             method = recipe_name(method)
             params = {**_suited_parameters(task, method), **chosen.piece.params}
             chosen = chosen._replace(piece=ComponentSpec(chosen.piece.name, params))
-        chosen = _fit_for(method, chosen, given)
+        if epsilon:  # it determines the model
+            check_recipe(method)
+        else:
+            chosen = _fit_for(method, chosen, given)
         if person and task == "table":
             chosen = chosen._replace(piece=ComponentSpec(task, with_person(chosen.piece.params, person)))
         follows = draft_settings(method, chosen.piece)
@@ -336,6 +339,8 @@ def _show_privacy(swarm: SwarmFile, max_epsilon: float) -> None:
     if not swarm.privacy.epsilon:
         return
     show_guarantee(swarm, max_epsilon)
+    if change := change_to_recipe(swarm):
+        click.echo(f"note    {change}")
     if swarm.privacy.unit == "record" and (person := swarm.task.params.get("person")):
         click.echo(f"warning {person!r} seems to identify persons. To protect them, create the swarm with --person.")
     rounds = swarm.rounds

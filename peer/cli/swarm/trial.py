@@ -16,6 +16,7 @@ from peer.cli.init import relative_path
 from peer.cli.swarm.chosen_task import ChosenTask
 from peer.config.peer_file import DEVICES, DataSettings, PeerFile, TrainSettings
 from peer.config.swarm_file import PrivacySettings, SwarmFile
+from peer.errors import need_to_train
 from peer.imports import long_lived_objects
 from peer.planning.fitting import ONE_NEIGHBOUR, fit_settings, may_fit_batches, only_embeds, steps_in, with_size_limit
 from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
@@ -81,6 +82,7 @@ def prepare_trial(threads: int = 1) -> PrewarmedTrainer | None:
 def try_here(swarm: SwarmFile, peer: PeerFile) -> None:
     """Try the swarm's task on the data of a device that has joined. Raises `ConfigError` with the cause."""
     assert peer.data.path is not None, "it was asked for"
+    need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
     train = TrainSettings(device=peer.train.device, precision=peer.train.precision, micro_batch=peer.train.micro_batch)
     trial = _tried(swarm, with_absolute_paths(swarm.task, peer.swarm.file.parent), peer.data, train)
     click.echo("\n".join(_facts(swarm, trial)))
