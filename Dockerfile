@@ -23,7 +23,7 @@ RUN --mount=type=bind,from=wheels,target=/wheels /opt/murmuration/bin/pip instal
 
 FROM needs-of-relay AS needs-of-trainer
 ARG TORCH=cpu
-ARG EXTRAS=train PACKAGES=
+ARG EXTRAS=tables PACKAGES=
 RUN --mount=type=bind,from=wheels,target=/wheels /opt/murmuration/bin/pip install -c constraints.txt \
     --extra-index-url "https://download.pytorch.org/whl/$TORCH" ".[$EXTRAS]" $PACKAGES
 

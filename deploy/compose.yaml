@@ -4,12 +4,13 @@
 #   docker compose exec --index 3 peer murmuration status
 #   docker compose --profile watch up --scale peer=8      # with Prometheus and Grafana, http://localhost:3000
 #   docker compose --profile gpu up --scale peer=7        # and one peer on an NVIDIA GPU
-#   docker compose down                                   # removes the containers; `up` continues
-#   docker compose down --volumes                         # also deletes keys and models
+#   docker compose stop                                   # `up` continues
+#   docker compose down --volumes                         # deletes containers, keys and models
 #
 # A founder without torch invites; every peer joins with its ticket, and trains on its own share of the data.
-# PEERS: into how many shares the data is split. NEW, JOIN: more options of `swarm new` and `join`. DEVICE: name of the
-# folder in which a service keeps its devices.
+# PEERS: into how many shares the data is split. NEW, JOIN: more options of `swarm new` and `join`. DEVICE: a name for
+# each service with other data. OWN_VOLUME: set it if the service mounts a named volume at /var/lib/murmuration.
+# Each peer has its key in a volume of its own. `down` detaches that volume for good, unless it has a name.
 
 x-device: &device
   init: true
@@ -53,19 +54,32 @@ services:
     <<: *device
     image: murmuration
     build: {context: ..}
-    environment:
+    environment: &settings
       DEVICE: device
       PEERS: ${PEERS:-8}
       JOIN:
-    volumes: ["ticket:/swarm"] # also keeps the devices of all peers
+    volumes: ["ticket:/swarm", /var/lib/murmuration]
     command:
       - |
         [ ! -e swarm.toml ] || [ -L swarm.toml ] || exec murmuration run # a device that 0.2.0 made here
         until [ -s /swarm/ticket ]; do sleep 1; done
-        # A container runs a device that no other container runs: at first any, later the same one again.
+        # A container takes a share that no other container has: at first any, later the same one again.
         share=$$(cat share 2> /dev/null || echo 0)
         until exec 9> /swarm/$$DEVICE-$$share.lock && flock -n 9; do share=$$((share + 1)); done
-        device=/swarm/$$DEVICE-$$share
+        device=$$PWD/device
+        old=/swarm/$$DEVICE-$$share # 0.3.0 and 0.4.0 kept all devices there
+        if [ -e $$old/is-ready ] && [ ! -e $$device/is-ready ]; then
+          if [ -n "$$OWN_VOLUME" ]; then
+            rm -rf moving $$device
+            cp -a $$old moving
+            sync -f moving
+            mv moving $$device
+          else # `down` would lose it here
+            echo "warning Other containers can read the key in $$old; docs/containers.md shows how to move it" >&2
+            device=$$old
+          fi
+        fi
+        if cmp -s $$old/identity.key device/identity.key; then rm -r $$old; fi
         if [ ! -e $$device/is-ready ]; then
           murmuration join - $$device --no-run --listen /ip4/0.0.0.0/tcp/4001 $$JOIN < /swarm/ticket
           sed -i "s/^#of = .*/of = $$PEERS/; s/^#index = .*/index = $$((share % PEERS))/" $$device/peer.toml
@@ -81,6 +95,8 @@ services:
   gpu-peer:
     <<: *peer
     profiles: [gpu]
+    environment: {<<: *settings, OWN_VOLUME: "yes"}
+    volumes: ["ticket:/swarm", "gpu-peer:/var/lib/murmuration"]
     networks: {swarm: {aliases: [peer]}} # so that Prometheus finds it
     image: murmuration:gpu
     build: {context: .., args: {TORCH: "${TORCH:-cu130}"}}
@@ -92,13 +108,13 @@ services:
 
   prometheus:
     profiles: [watch]
-    image: prom/prometheus
+    image: prom/prometheus:v3.5.0
     networks: [swarm, default]
     volumes: ["./prometheus.yaml:/etc/prometheus/prometheus.yml:ro"]
 
   grafana:
     profiles: [watch]
-    image: grafana/grafana
+    image: grafana/grafana:12.1.0
     depends_on: [prometheus]
     ports: ["127.0.0.1:3000:3000"]
     environment:
@@ -115,4 +131,5 @@ networks:
 
 volumes:
   founder:
+  gpu-peer:
   ticket:

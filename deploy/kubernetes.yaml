@@ -3,7 +3,8 @@
 #   kubectl create secret generic murmuration --from-literal ticket=TICKET
 #   kubectl apply -f kubernetes.yaml
 #
-# Replace the image by the one in your registry. JOIN has more options of `join`, such as `--data /data/patients.csv`.
+# Replace the image by the one in your registry. The default image reads CSV and Parquet; other data need its EXTRAS.
+# The claim `murmuration-data` must exist, and contain the file that JOIN names. JOIN has the options of `join`.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: murmuration}
@@ -33,7 +34,7 @@ spec:
               chmod -R go-rwx device # Kubernetes may have opened the key to the volume's group
               exec murmuration run device
           env:
-            - {name: JOIN, value: ""}
+            - {name: JOIN, value: --data /data/patients.csv}
             - name: TICKET
               valueFrom:
                 secretKeyRef: {name: murmuration, key: ticket, optional: true} # only the first start needs it
@@ -49,9 +50,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: device, mountPath: /var/lib/murmuration}
+            - {name: data, mountPath: /data, readOnly: true}
             - {name: tmp, mountPath: /tmp}
             - {name: shared-memory, mountPath: /dev/shm}
       volumes:
+        - {name: data, persistentVolumeClaim: {claimName: murmuration-data, readOnly: true}}
         - {name: tmp, emptyDir: {}}
         - {name: shared-memory, emptyDir: {medium: Memory}}
   volumeClaimTemplates:

@@ -22,7 +22,7 @@ SERVICES = yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["servi
 MURMURATION = """#!/bin/sh
 # Stands in for the program: `join - DIR` makes the files of a device, `run DIR` runs until its input ends.
 case $1 in
-join) mkdir "$3"; cp "$TEMPLATE" "$3/peer.toml"; touch "$3/swarm.toml" ;;
+join) mkdir "$3"; cp "$TEMPLATE" "$3/peer.toml"; touch "$3/swarm.toml"; echo "$3" > "$3/identity.key" ;;
 run) mkdir -p "${2:-.}/state"; touch "${2:-.}/control.sock"; echo "${2:-.}"; cat ;;
 esac
 """
@@ -42,7 +42,13 @@ class Containers:
         command = SERVICES["peer"]["command"][0].replace("$$", "$").replace("/swarm/", f"{folder}/swarm/")
         self.command = ["sh", "-ec", command]
 
-    def start(self, name: str) -> subprocess.Popen[str]:
+    def add_shared_device(self, name: str) -> None:
+        """Leave a device in the shared volume, as 0.4.0 did."""
+        (self.folder / "swarm" / name).mkdir()
+        for file in ("identity.key", "swarm.toml", "is-ready"):
+            (self.folder / "swarm" / name / file).write_text(name)
+
+    def start(self, name: str, **variables: str) -> subprocess.Popen[str]:
         """Start the container `name`, for the first time or again."""
         (self.folder / name).mkdir(exist_ok=True)
         environment = {
@@ -50,6 +56,7 @@ class Containers:
             "TEMPLATE": str(self.folder / "template.toml"),
             "DEVICE": "device",
             "PEERS": "8",
+            **variables,
         }
         return subprocess.Popen(
             self.command,
@@ -67,18 +74,42 @@ def device_of(container: subprocess.Popen[str]) -> str:
     return Path(container.stdout.readline().strip()).name
 
 
-def test_peers_of_the_compose_file_keep_their_devices_without_their_containers(tmp_path: Path) -> None:
+def test_peers_of_the_compose_file_keep_their_keys_out_of_the_shared_volume(tmp_path: Path) -> None:
     containers = Containers(tmp_path)
     with containers.start("a") as a:
-        assert device_of(a) == "device-0"
+        assert device_of(a) == "device"
         with containers.start("b") as b:
-            assert device_of(b) == "device-1"
+            assert device_of(b) == "device"
         settings = read_peer_file(tmp_path / "b" / "peer.toml")
         assert (settings.data.of, settings.data.index) == (8, 1)
         (found,) = yaml.safe_load((ROOT / "deploy" / "prometheus.yaml").read_text())["scrape_configs"][0][
             "dns_sd_configs"
         ]
         assert settings.net.metrics == f"0.0.0.0:{found['port']}"
+    assert sorted(tmp_path.glob("*/*/identity.key")) == [tmp_path / name / "device/identity.key" for name in "ab"]
+    with containers.start("b") as again:
+        assert device_of(again) == "device"
+    assert (tmp_path / "b" / "share").read_text() == "1\n"
+
+
+def test_shared_device_moves_into_a_named_volume(tmp_path: Path) -> None:
+    containers = Containers(tmp_path)
+    containers.add_shared_device("device-0")
+    for _ in range(2):
+        with containers.start("a", OWN_VOLUME="yes") as a:
+            assert device_of(a) == "device"
+        assert (tmp_path / "a" / "identity.key").read_text() == "device-0"
+        assert not (tmp_path / "swarm" / "device-0").exists()
+
+
+def test_shared_devices_still_open_without_their_containers(tmp_path: Path) -> None:
+    containers = Containers(tmp_path)
+    containers.add_shared_device("device-0")
+    containers.add_shared_device("device-1")
+    with containers.start("a") as a:
+        assert device_of(a) == "device-0"
+        with containers.start("b") as b:
+            assert device_of(b) == "device-1"
     with containers.start("b") as again:
         assert device_of(again) == "device-1", "though the other one is free"
         assert (tmp_path / "b" / "state").resolve() == tmp_path / "swarm" / "device-1" / "state"
@@ -119,3 +150,19 @@ def test_the_image_gets_all_that_is_installed() -> None:
     needed = {*wheel["packages"], *wheel["shared-data"], about["readme"], *about["license-files"]}
     ignored_but = re.findall(r"^!(.*)$", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
     assert needed <= set(ignored_but)
+
+
+def test_images_that_compose_downloads_have_exact_versions() -> None:
+    images = [service["image"] for service in SERVICES.values() if "build" not in service]
+    assert images
+    assert all(re.search(r":v?\d+\.\d+\.\d+$", image) for image in images)
+
+
+def test_pod_mounts_the_table_that_it_names_in_an_image_that_reads_tables() -> None:
+    pod = next(yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_text()))["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    (options,) = (variable["value"] for variable in container["env"] if variable["name"] == "JOIN")
+    table = Path(options.removeprefix("--data "))
+    (mount,) = (mount for mount in container["volumeMounts"] if table.is_relative_to(mount["mountPath"]))
+    assert mount["name"] in [volume["name"] for volume in pod["volumes"] if "persistentVolumeClaim" in volume]
+    assert "ARG EXTRAS=tables " in (ROOT / "Dockerfile").read_text()
