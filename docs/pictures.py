@@ -93,7 +93,15 @@ def page(folder: Path) -> None:
 
     founder, *others = HOSPITALS
     with contextlib.ExitStack() as daemons:
-        sets_up(founder, "swarm", "new", "--start-members", str(len(HOSPITALS)))
+        sets_up(
+            founder,
+            "swarm",
+            "new",
+            "--test",
+            str(ROOT / "examples/heart/test.csv"),
+            "--start-members",
+            str(len(HOSPITALS)),
+        )
         starts(founder)
         does("backup", founder, "backup")  # otherwise the page asks for one
         waits_for("members: 1 of")
@@ -104,6 +112,8 @@ def page(folder: Path) -> None:
             starts(name)
         waits_for(r'"version": ?{"state": ?"ready"')
         waits_for(r'"gain": ?{')
+        for name in HOSPITALS:  # prints the README's figures
+            does("evaluate", name, str(ROOT / "examples/heart/test.csv"))
         with running_browser(folder / "profile") as browser:
             for scheme in SCHEMES:
                 browser.open(re.search(r"http://\S+", does("open", founder, "--no-open"))[0], width=1200, scheme=scheme)

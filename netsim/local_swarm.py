@@ -214,6 +214,7 @@ class LocalSwarm:
     """`num_peers` daemons in `folder`, each with its share of the data; a context manager that ends them all.
 
     `data` is the data of each daemon, or one split from which each gets its share. `trains=False` makes relays.
+    The first daemon is the founder of a swarm with versions.
     """
 
     def __init__(
@@ -228,7 +229,6 @@ class LocalSwarm:
         log: LogSettings = LogSettings(format="json", rounds_every_s=0.0),  # noqa: B008  frozen; rounds are read there
         checkpoint_every_s: float = 0.0,  # models are looked at there
     ) -> None:
-        self.swarm = swarm
         self._names = names or [""] * num_peers
         self._trains = trains
         self._log = log
@@ -238,6 +238,12 @@ class LocalSwarm:
         self._data = data
         self._attacks: dict[int, AttackerSettings] = {}
         self.daemons = [self._make_daemon(folder / f"{index:02d}", index) for index in range(num_peers)]
+        if swarm.rounds.versions and not swarm.membership.founder:
+            membership = msgspec.structs.replace(swarm.membership, founder=self.daemons[0].peer_id)
+            swarm = msgspec.structs.replace(swarm, membership=membership)
+        self.swarm = swarm
+        for daemon in self.daemons:
+            (daemon.folder / "swarm.toml").write_text(swarm_toml(swarm))
 
     def __enter__(self) -> LocalSwarm:
         return self
@@ -297,7 +303,6 @@ class LocalSwarm:
     def _make_daemon(self, folder: Path, index: int) -> LocalDaemon:
         folder.mkdir(parents=True)
         identity = Identity.create(folder / "identity.key")
-        (folder / "swarm.toml").write_text(swarm_toml(self.swarm))
         self._write_settings(folder, index, ())
         return LocalDaemon(index, folder, identity.peer_id)
 

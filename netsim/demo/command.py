@@ -14,8 +14,10 @@ import click
 import msgspec
 from rich.console import Console
 
+from aggregation.recipes import recipe_name
 from netsim.demo.baselines import BaselineRequest, measure_baselines
 from netsim.demo.outage import Outage
+from netsim.demo.outcome import MissedTargetError
 from netsim.demo.results import POLL_S, Display, PeerResult, Results, curve, plot_curves, summary, write_results
 from netsim.local_swarm import (
     LocalDaemon,
@@ -28,7 +30,7 @@ from peer.config.peer_file import DataSettings, check_attack
 from peer.config.reading import settings_of
 from peer.config.recipes import IN_SWARM
 from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile
-from peer.errors import ConfigError, MurmurationError, need
+from peer.errors import ConfigError, need
 from peer.planning.checks import check_components
 from peer.quoting import short_id
 from peer.status.device import Status
@@ -269,10 +271,6 @@ def _peer_result(daemon: LocalDaemon, status: Status, alone: float) -> PeerResul
     )
 
 
-class MissedTargetError(MurmurationError):
-    """The demo ran, but missed its accuracy target."""
-
-
 def _existing(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> Path | None:
     """Check a path, which may name a sheet."""
     if path is not None and not split_part(path)[0].exists():
@@ -336,7 +334,8 @@ def demo(
 
       murmuration demo --data patients.csv --by hospital
 
-    --by file splits a folder of tables by file. --by folder splits images in SITE/CLASS/IMAGE by site.
+    --by file splits a folder of tables by file. --by folder splits images in SITE/CLASS/IMAGE by site. The demo ends
+    with a version and its report. The exit code is 0 if the model is clearly better than a constant answer.
 
     Without --data, eight daemons each get a private share of scikit-learn's digits. The exit code is 0 if every honest
     peer is within 2 points of the model trained on all data in one place.
@@ -344,12 +343,12 @@ def demo(
     With --attack, the default method is MoNNA, which withstands attacks if the devices have similar data. Add --method
     d-psgd to see plain averaging under attack.
     """
+    method = recipe_name(method)
     usual_rounds = 200 if method == "dadao" else 50  # a round of DADAO is one short step
     if data is not None:
         for path in filter(None, (data, test)):
             if path.resolve().is_relative_to(out.resolve()):
                 raise ConfigError(f"{path} is in {out}, which the demo empties; choose another folder with --out")
-        need("torch")
         from netsim.demo.samples import MAX_SITES, DataOptions
         from netsim.demo.user_data import run_on_data
 

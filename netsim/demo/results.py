@@ -69,6 +69,10 @@ class Display:
             self._next_line_s = self.elapsed_s + PLAIN_LINE_S
             self._console.print(line, highlight=False)
 
+    def finish(self, table: Table) -> None:
+        """Set the table that stays on a terminal."""
+        self._live.update(table)
+
 
 def live_table(rows: Sequence[tuple[str, Status | None, str]], *, elapsed_s: float, note: str) -> Table:
     """Return the live table. A row is (peer id, status or None, text to show if there is no status)."""

@@ -13,7 +13,7 @@ import numpy as np
 
 from peer.cli.swarm.chosen_task import parameters
 from peer.config.column_map import category_key, key
-from peer.errors import ConfigError, need
+from peer.errors import ConfigError, need_to_train
 from peer.quoting import escape_unprintable
 from peer.train.data.partition import Indices
 from peer.train.readers.class_folders import assign_splits, below_common_parent
@@ -91,7 +91,7 @@ def _require_some(parts: Sequence[object], options: DataOptions) -> None:
 
 
 def _read_images(options: DataOptions) -> UserSamples:
-    need("PIL", "transformers")
+    need_to_train("images")
     images = [one for one in assign_splits(image_files(str(options.data)).sound) if one.part != "test"]
     files = [one.file for one in images if not options.is_tested(one.file.path)]
     _require_some(files, options)
@@ -122,7 +122,7 @@ def _read_images(options: DataOptions) -> UserSamples:
 
 
 def _read_rows(options: DataOptions) -> UserSamples:
-    need("pyarrow")
+    need_to_train(options.task or "table")
     import pyarrow
     from pyarrow import csv, parquet
 

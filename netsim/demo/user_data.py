@@ -1,17 +1,19 @@
 """The demo on the user's data: splits it over local daemons, and compares them with devices that train alone.
 
     read ─▶ `swarm new -y` on all samples ─▶ hold out a test set, split the rest ─▶ daemons, and trainers alone
+         ─▶ the version, its figure on the test set, and its report
 
 A child process (`python -m netsim.demo.user_data FOLDER ...`) trains each device's model alone, because that
 imports torch. For a table, that is the better of scikit-learn's boosting and linear model. For other data, it is the
 default method after the same number of rounds. Both sides have the same test set. If its classes are unequal, they are
-compared by AUC.
+compared by AUC at the end. The daemons have it as their common test set, so it does not decide on the version.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import hashlib
 import json
 import re
 import shlex
@@ -33,6 +35,7 @@ from rich.table import Table
 from rich.text import Text
 
 from netsim.demo.outage import Outage
+from netsim.demo.outcome import MissedTargetError, await_version, has_learned, main_figure, measure_model
 from netsim.demo.results import POLL_S, Display
 from netsim.demo.samples import MIN_SAMPLES, DataOptions, Share, divide, given_test, read_samples
 from netsim.local_swarm import (
@@ -48,6 +51,7 @@ from netsim.local_swarm import (
 from peer.atomic import atomic_write
 from peer.cli.init import quoted, relative_path
 from peer.cli.swarm.chosen_task import parameters
+from peer.cli.swarm.versions import write_version_report
 from peer.config.column_map import category_key, key
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_peer_file, read_swarm_file
@@ -57,6 +61,7 @@ from peer.errors import ConfigError
 from peer.quoting import escape_unprintable, without_controls
 from peer.results.metrics import ACCURACY, AUC, format_metric, uncertainty
 from peer.status.device import CORRECTION, Status
+from peer.status.versions import HASH_DIGITS, VersionRow
 from topology.registry import ComponentSpec
 
 MAX_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}
@@ -68,6 +73,7 @@ UNTIMED_ROUNDS = 5  # they load the model, and a pretrained one computes each sa
 DEADLINE_S = 3600.0  # devices on one busy machine wait for each other
 MAX_FAILURES = 3  # of a trainer in a row
 ALONE_FILE = "alone.toml"  # the settings of the devices that train alone
+REPORT_FILE = "report.html"
 LONGEST_LIST = 60  # characters of a list of names in a message or a command
 
 
@@ -84,8 +90,7 @@ def founder_settings(data: Path, task: str, options: DataOptions) -> SwarmFile:
             cause = cause.replace("--task language", "`swarm new --task language`")  # the demo needs labels
             raise ConfigError(f"{cause} ({data} is a copy of {options.data})" if str(data) in cause else cause)
         swarm: SwarmFile = read_swarm_file(Path(folder) / "swarm.toml")
-    rounds = replace(swarm.rounds, versions=False)  # they need a founder
-    return replace(swarm, seed=options.seed, rounds=rounds, membership=MembershipSettings())
+    return replace(swarm, seed=options.seed, membership=MembershipSettings())
 
 
 def _swarm_options(options: DataOptions) -> list[str]:
@@ -116,10 +121,11 @@ class DemoComparison(msgspec.Struct, frozen=True, kw_only=True):
     metric: str = ACCURACY
     attack: ComponentSpec | None = None
     attackers: tuple[DeviceResult, ...] = ()
+    version: VersionRow | None = None  # None: the demo ended early, or the method has no common model
 
 
 def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = False) -> None:
-    """Run the demo in the empty folder `options.out`. Raises `SwarmError` or `ConfigError`.
+    """Run the demo in the empty folder `options.out`. Raises `SwarmError`, `MissedTargetError` or `ConfigError`.
 
     With `may_extend`, a large table gets more rounds if they are short.
     """
@@ -163,7 +169,7 @@ def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = Fa
     )
     if options.method:
         say(_method_lines(start))
-    alone = replace(plain, rounds=replace(plain.rounds, total=options.rounds))
+    alone = replace(plain, rounds=replace(plain.rounds, total=options.rounds, versions=False))
     atomic_write(options.out / ALONE_FILE, swarm_toml(alone).encode())
     found, ending = _train(start, options.out, console, kill_one=options.kill_one)
     if found.rounds:
@@ -175,10 +181,19 @@ def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = Fa
         if found.rounds < options.rounds:
             say("The models may still improve. A larger --rounds extends the time limit.")
         say(f"Results: {options.out / 'results.json'}\n\n{verdict(found)}.\n{caveat(found)}")
+        if found.version is not None:
+            say(_version_lines(found.version, options.out))
         first = {category_key(labels[number]) for number in shares[0].numbers}
-        say(real_commands(found, options, first) + _activation())
+        if not isinstance(ending, MissedTargetError):
+            say(real_commands(found, options, first) + _activation())
     if ending is not None:
         raise ending
+
+
+def _version_lines(version: VersionRow, out: Path) -> str:
+    sites = sum(site.share > 0 for site in version.sites)
+    model = f"one model from {sites} of {len(version.sites)} devices, with the hash {version.hash[:HASH_DIGITS]}"
+    return f"Version {version.number} is ready: {model}.\nReport: {out / REPORT_FILE}\n"
 
 
 def _task_line(params: Mapping[str, Any], columns: Sequence[str]) -> str:
@@ -223,23 +238,22 @@ def _train(
     start: DemoComparison, out: Path, console: Console, *, kill_one: bool
 ) -> tuple[DemoComparison, BaseException | None]:
     """Run the daemons and the trainers alone. Return the last comparison, and the error or interrupt that ended it."""
-    test, total = Path(start.test).absolute(), start.swarm.rounds.total
-    devices, num_honest = start.devices + start.attackers, len(start.devices)
-    data = [DataSettings(path=Path(device.data).absolute(), test=test) for device in devices]
-    names = [device.name for device in devices]
+    total, num_honest = start.swarm.rounds.total, len(start.devices)
+    names = [device.name for device in start.devices + start.attackers]
     saving_s = 5.0 if kill_one else 60.0  # a killed daemon resumes from its checkpoint
-    swarm = LocalSwarm(out / "peers", start.swarm, len(data), data=data, names=names, checkpoint_every_s=saving_s)
+    swarm = _local_swarm(start, out / "peers", saving_s)
+    honest = swarm.daemons[:num_honest]
     outage = Outage(swarm.daemons[num_honest - 1], names[num_honest - 1], total)
     limit_s = max(MIN_LIMIT_S, ROUND_LIMIT_S * total) + kill_one * RESTART_LIMIT_S
     if start.attack is not None:
-        swarm.make_attacker(range(num_honest, len(devices)), start.attack)
+        swarm.make_attacker(range(num_honest, len(names)), start.attack)
     found, stop_s = start, float("inf")
     log, logs = out / "alone.log", [daemon.log_path for daemon in swarm.daemons]
-    trainers = _alone(swarm.daemons[:num_honest], out / ALONE_FILE, log)
+    trainers = _alone(honest, out / ALONE_FILE, Path(start.test), log)
     try:
         with ends_all_on_second_interrupt() as ended, swarm, trainers as alone, Display(console) as display:
             ended.append(swarm)
-            display.draw(comparison_table(found, "starting"), f"Starting {len(data)} daemons ...")
+            display.draw(comparison_table(found, "starting"), f"Starting {len(names)} daemons ...")
             swarm.start()
             while True:
                 statuses = [daemon.status() for daemon in swarm.daemons]
@@ -257,19 +271,63 @@ def _train(
                 table = comparison_table(found, f"{now}\n{outage.note}".strip(), states)
                 display.draw(table, f"{now}. {verdict(found)}" if found.rounds else now)
                 if found.rounds >= total and behind is None:
-                    return found, None
+                    break
                 if display.elapsed_s > stop_s:
                     if behind is not None:
                         raise SwarmError(f"{names[behind]} has not caught up after its kill; see {logs[behind]}")
-                    return found, None
+                    break
                 for daemon, name, status in zip(swarm.daemons, names, statuses, strict=True):
                     if not outage.is_down(daemon):
                         _raise_if_stuck(daemon, name, status)
                 if alone.poll():
                     raise SwarmError(f"training alone failed; see {log}")
                 time.sleep(POLL_S)
-    except (KeyboardInterrupt, SwarmError) as ending:
-        return found, ending
+            if start.swarm.rounds.versions:
+                display.draw(comparison_table(found, "agreeing on a version", states), "Agreeing on a version ...")
+                found = replace(found, version=await_version(honest, ends_early=found.rounds < total))
+            swarm.stop()
+            found, ending = _conclude(found, honest, log, out)
+            display.finish(comparison_table(found, outage.note))
+            return found, ending
+    except (KeyboardInterrupt, SwarmError) as error:
+        return found, error
+
+
+def _local_swarm(start: DemoComparison, folder: Path, saving_s: float) -> LocalSwarm:
+    """Write the devices. Each gets a copy of the test set, as with `swarm new --test`."""
+    test = Path(start.test)
+    if test.is_dir():
+        test = Path(shutil.make_archive(str(test), "zip", test))
+    common = {"test": test.name, "test_sha256": hashlib.sha256(test.read_bytes()).hexdigest()}
+    task = ComponentSpec(start.swarm.task.name, {**start.swarm.task.params, **common})
+    devices = start.devices + start.attackers
+    data = [DataSettings(path=Path(device.data).absolute()) for device in devices]
+    names = [device.name for device in devices]
+    settings = replace(start.swarm, task=task)
+    swarm = LocalSwarm(folder, settings, len(data), data=data, names=names, checkpoint_every_s=saving_s)
+    for daemon in swarm.daemons:
+        shutil.copy(test, daemon.folder)
+    return swarm
+
+
+def _conclude(
+    found: DemoComparison, honest: Sequence[LocalDaemon], alone_log: Path, out: Path
+) -> tuple[DemoComparison, MissedTargetError | None]:
+    """Write the report. Return the comparison of the final models, and an error unless they have learned."""
+    if found.version is None:
+        results = [measure_model(daemon) for daemon in honest]
+    else:
+        write_version_report(honest[0].folder, None, out / REPORT_FILE)
+        results = [measure_model(honest[0])] * len(honest)
+    metrics, together = zip(*map(main_figure, results), strict=True)
+    *_, alone = (line for line in round_lines(alone_log) if line["round"] < found.rounds)
+    found = _with_figures(found, metrics[0], together, alone)
+    if any(map(has_learned, results)):
+        return found, None
+    return found, MissedTargetError(
+        f"the model is not clearly better than a constant answer on {found.test_samples:,} test samples; "
+        "check the column to predict, or try more --rounds or more data"
+    )
 
 
 def _state(status: Status | None, is_killed: bool) -> Text:
@@ -298,12 +356,12 @@ def _raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> No
 
 
 @contextlib.contextmanager
-def _alone(daemons: Sequence[LocalDaemon], settings: Path, log: Path) -> Iterator[subprocess.Popen[bytes]]:
+def _alone(daemons: Sequence[LocalDaemon], settings: Path, test: Path, log: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Run the process that trains each device's model alone and writes the rounds to `log`."""
     folders = [str(daemon.folder.absolute()) for daemon in daemons]
     with tempfile.TemporaryDirectory(prefix="murmuration-alone-") as scratch, log.open("wb") as file:
         process = subprocess.Popen(  # noqa: S603  # our own command
-            [sys.executable, "-P", "-m", "netsim.demo.user_data", scratch, str(settings), *folders],
+            [sys.executable, "-P", "-m", "netsim.demo.user_data", scratch, str(settings), str(test), *folders],
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=file,
@@ -317,7 +375,7 @@ def _alone(daemons: Sequence[LocalDaemon], settings: Path, log: Path) -> Iterato
             process.wait()
 
 
-def train_alone(scratch: Path, settings: Path, folders: Sequence[Path]) -> None:
+def train_alone(scratch: Path, settings: Path, test: Path, folders: Sequence[Path]) -> None:
     """Train the devices in `folders` in turns, without mixing, and print a JSON line after each round."""
     from peer.identity import Identity
     from peer.learning.trainer_setup import train_config
@@ -327,13 +385,14 @@ def train_alone(scratch: Path, settings: Path, folders: Sequence[Path]) -> None:
     for folder in folders:
         peer = read_peer_file(folder / "peer.toml")
         config = train_config(peer, swarm, Identity.load(peer.identity.key))
-        trainers.append(Trainer(replace(config, folder=scratch / folder.name)))
+        trainers.append(Trainer(replace(config, folder=scratch / folder.name, data=replace(peer.data, test=test))))
         trainers[-1].open()
     if swarm.task.name == "table":
         gains = [trainer.compare_with_alone().found for trainer in trainers]
         values = [gain and gain.alone for gain in gains]
         kinds = [gain.alternative if gain else "" for gain in gains]
-        _print_round(round=0, next_round=swarm.rounds.total, alone=values, alternatives=kinds)
+        is_auc = any(gain and gain.metric == AUC for gain in gains)
+        _print_round(round=0, next_round=swarm.rounds.total, alone=values, alternatives=kinds, is_auc=is_auc)
         return
     for round in range(swarm.rounds.total):
         values = []
@@ -342,7 +401,7 @@ def train_alone(scratch: Path, settings: Path, folders: Sequence[Path]) -> None:
             ranked = None if trained.own_accuracy is None else trained.own_accuracy.ranked
             values.append(trained.accuracy if ranked is None else ranked.auc.value)
             trainer.mix(round, round + 1, 0, ())
-        _print_round(round=round, alone=values)
+        _print_round(round=round, alone=values, is_auc=ranked is not None)
 
 
 def _print_round(**fields: Any) -> None:
@@ -366,12 +425,21 @@ def compare(
     together = [line for line in mixed if line is not None]
     if alone is None or len(together) < len(mixed):
         return start
+    values = [line["accuracy_mixed"] for line in together]
+    return _with_figures(replace(start, rounds=rounds), together[0]["metric"], values, alone)
+
+
+def _with_figures(
+    found: DemoComparison, metric: str, together: Sequence[float | None], alone: Mapping[str, Any]
+) -> DemoComparison:
+    """Fill in each device's figures. Those of the log line `alone` count only if they have the same metric."""
+    is_comparable = alone.get("is_auc", False) == (metric == AUC)
     kinds = alone.get("alternatives", [""] * len(together))
     devices = tuple(
-        replace(device, alone=value, together=_finite(line.get("auc", line["accuracy_mixed"])), alternative=kind)
-        for device, value, kind, line in zip(start.devices, alone["alone"], kinds, together, strict=True)
+        replace(device, alone=own if is_comparable else None, together=_finite(value), alternative=kind)
+        for device, own, kind, value in zip(found.devices, alone["alone"], kinds, together, strict=True)
     )
-    return replace(start, devices=devices, rounds=rounds, metric=AUC if "auc" in together[0] else together[0]["metric"])
+    return replace(found, devices=devices, metric=metric)
 
 
 def _rounds_together(start: DemoComparison, daemon_logs: Sequence[Path]) -> list[list[dict[str, Any]]]:
@@ -411,8 +479,10 @@ def verdict(found: DemoComparison) -> str:
     """Return a line such as "Together 87 %, alone 54 to 71 %". Together is the mean of the devices."""
     together = [device.together for device in found.devices if device.together is not None]
     alone = [device.alone for device in found.devices if device.alone is not None]
-    if not together or not alone:
+    if not together:
         return f"The {found.metric} cannot be measured on this test set"
+    if not alone:
+        return f"Together {format_metric(found.metric, float(np.mean(together)))}"
     form, unit = ("{:.0%}", " %") if found.metric == ACCURACY else ("{:.2f}", "")
     mean, low, high = (form.format(value).rstrip("%") for value in (np.mean(together), min(alone), max(alone)))
     line = f"Together {mean}{unit}, alone {low if low == high else f'{low} to {high}'}{unit}"
@@ -442,9 +512,14 @@ def caveat(found: DemoComparison) -> str:
 
 
 def real_commands(found: DemoComparison, options: DataOptions, first_classes: set[str]) -> str:
-    """Return the commands for real devices. They name the classes if the first device has only `first_classes`."""
-    task, (first, second, *_) = found.swarm.task, found.devices + found.attackers
-    words = ["murmuration", "swarm", "new", "first", "--data", first.data, "-y"]
+    """Return the quick start's commands for this data. They name the classes that `first_classes` lacks."""
+    task = found.swarm.task
+    first, *others = (Path(device.data) for device in found.devices + found.attackers)
+    founder, *members = _folder_names([first, *others])
+    words = ["murmuration", "swarm", "new", founder, "--data", str(first)]
+    if options.test is not None and options.test.is_file():  # members get a copy, so never rows of the sites
+        words += ["--test", str(options.test)]
+    words += ["--start-members", str(1 + len(others)), "--run", "-y"]
     words += [*(["--task", task.name] if task.name != "table" else []), *_swarm_options(options)]
     new, classes = shlex.join(words), task.params.get("classes", ())
     if {category_key(name) for name in classes} - first_classes and "classes" not in parameters(options.params):
@@ -455,12 +530,23 @@ def real_commands(found: DemoComparison, options: DataOptions, first_classes: se
             file = options.out / "data" / "classes.json"
             file.write_text(listed)
             new += f' --param classes="$(cat {shlex.quote(str(file))})"'
-    return (
-        "To do the same on real devices, give each its data. On the first device:\n"
-        f"  {new} && murmuration run first\n"
-        "On each other device, with a TICKET from `murmuration invite first`:\n"
-        f"  murmuration join TICKET second --data {shlex.quote(second.data)}"
-    )
+    joins = zip(members, others, strict=True)
+    lines = [
+        "To do the same at real sites, start the first one, which prints a TICKET:",
+        f"  {new}",
+        "Each other site joins:",
+        *(f"  murmuration join TICKET {name} --data {quoted(data)} -y" for name, data in joins),
+        "Then, in another terminal:",
+        f"  murmuration status {founder}",
+        f"  murmuration evaluate {founder} {quoted(options.test or Path(found.test))}",
+    ]
+    return "\n".join(lines)
+
+
+def _folder_names(parts: Sequence[Path]) -> list[str]:
+    """Return a folder for each part of the data: "zurich" for "4-zurich.csv", unless two would be equal."""
+    names = [re.sub(r"^\d+-", "", part.stem) for part in parts]
+    return names if len(set(map(str.lower, names))) == len(names) else [part.stem for part in parts]
 
 
 def _activation() -> str:
@@ -472,4 +558,4 @@ def _activation() -> str:
 
 
 if __name__ == "__main__":
-    train_alone(Path(sys.argv[1]), Path(sys.argv[2]), [Path(name) for name in sys.argv[3:]])
+    train_alone(Path(sys.argv[1]), Path(sys.argv[2]), Path(sys.argv[3]), [Path(name) for name in sys.argv[4:]])

@@ -1,4 +1,4 @@
-"""The README's quick start: four real hospitals learn together, with no Python file and no common test set."""
+"""The README's quick start: four real hospitals learn together, with no Python file."""
 
 import re
 import shlex
@@ -57,10 +57,11 @@ def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices
                     finish(devices)
                 done = devices.does(*words)
                 assert done.returncode == 0, done.stderr
-                printed[command] = done.stdout
+                printed[command] = done.stdout + done.stderr * (command == "evaluate")
 
     assert "Version 1 is ready" in printed["status"]
-    assert (devices.folder / "report.html").exists()
+    assert re.search(r"together +8\d\.\d % \(.*\nalone +7\d\.\d % \(.*\ngain +\+", printed["evaluate"])
+    assert "ROC curve" in (devices.folder / "report.html").read_text()
     assert (devices.folder / "heart-model" / "README.md").exists()
     assert re.search(r"Together \d+ %, alone \d+ %, on \d+ rows .* Alone is ", printed["status"].splitlines()[-1])
     right = [line.rsplit(",", 1)[1] for line in (ROOT / "examples/heart/test.csv").read_text().splitlines()[1:]]

@@ -18,6 +18,7 @@ from rich.console import Console
 
 from netsim.demo import user_data
 from netsim.demo.outage import Outage
+from netsim.demo.outcome import has_learned
 from netsim.demo.samples import DataOptions, divide, given_test, read_samples
 from netsim.demo.user_data import (
     DemoComparison,
@@ -35,9 +36,10 @@ from peer.cli.main import exit_code_of
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
-from peer.results.metrics import interval
+from peer.results.metrics import ClassRow, EvaluationResult, interval
 from peer.train.readers.profile import profiles
 from tests.control.a_status import a_status
+from tests.processes.test_quick_start import NAMES, quick_start
 from topology.registry import ComponentSpec
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -190,7 +192,7 @@ def test_under_attack_devices_get_similar_data() -> None:
 
 def test_the_commands_for_real_devices_name_the_method(tmp_path: Path) -> None:
     options = DataOptions(Path(), tmp_path, method="dadao")
-    assert " --method dadao " in real_commands(comparison((0, 0), (0, 0)), options, {"no", "yes"})
+    assert " --method dadao\n" in real_commands(comparison((0, 0), (0, 0)), options, {"no", "yes"})
 
 
 @pytest.mark.processes
@@ -200,9 +202,14 @@ def test_devices_alone_use_the_settings_of_swarm_new_and_one_test_set(
     wine = EXAMPLES / "wine"
     swarm = founder_settings(wine / "test.csv", "table", DataOptions(wine, tmp_path, params=("hidden=[8]",)))
     assert (len(swarm.task.params["classes"]), list(swarm.task.params["hidden"])) == (3, [8])
-    data = [DataSettings(path=wine / f"{name}.csv", test=wine / "test.csv") for name in ("north", "test")]
+    data = [DataSettings(path=wine / f"{name}.csv") for name in ("north", "test")]
     local = LocalSwarm(tmp_path, replace(swarm, rounds=replace(swarm.rounds, total=5)), 2, data=data)
-    train_alone(tmp_path / "alone", local.daemons[0].folder / "swarm.toml", [daemon.folder for daemon in local.daemons])
+    train_alone(
+        tmp_path / "alone",
+        local.daemons[0].folder / "swarm.toml",
+        wine / "test.csv",
+        [daemon.folder for daemon in local.daemons],
+    )
     *_, last = map(json.loads, capsys.readouterr().out.splitlines())
     assert last["next_round"] == 5
     assert set(last["alternatives"]) <= {"gradient boosting", "a linear model"}
@@ -244,9 +251,9 @@ def test_the_verdict_is_in_whole_percent() -> None:
 def test_the_first_command_names_classes_that_the_first_device_lacks(tmp_path: Path) -> None:
     options, found = DataOptions(Path(), tmp_path), comparison((0, 0), (0, 0))
     assert "classes" not in real_commands(found, options, {"no", "yes"})
-    _, new, _, join = map(shlex.split, real_commands(found, options, {"no"}).splitlines())
+    _, new, _, join, *_ = map(shlex.split, real_commands(found, options, {"no"}).splitlines())
     assert {"my data/0.csv", 'classes=["no","yes"]'} < set(new)
-    assert join[-1] == "my data/1.csv"
+    assert join[-2] == "my data/1.csv"
     many = [f"class {number}" for number in range(77)]
     (tmp_path / "data").mkdir()
     text = real_commands(comparison((0, 0), (0, 0), task=ComponentSpec("text", {"classes": many})), options, set())
@@ -272,6 +279,7 @@ def test_a_slow_or_interrupted_run_ends_with_results(
 
     monkeypatch.setattr(user_data, "founder_settings", lambda *_: SwarmFile(name="demo", task=TASK))
     monkeypatch.setattr(user_data, "compare", compared)
+    monkeypatch.setattr(user_data, "_conclude", lambda found, *_: (found, None))
     monkeypatch.setattr(user_data, "round_lines", lambda _: ())
     monkeypatch.setattr(user_data, "_raise_if_stuck", lambda *_: None)
     monkeypatch.setattr("netsim.local_swarm.LocalSwarm.start", lambda _: "")
@@ -306,3 +314,23 @@ def test_wrong_options(
     assert exit_code_of(["demo", *arguments]) == 2
     assert message in capsys.readouterr().err
     assert table.exists()
+
+
+def test_printed_commands_are_those_of_the_quick_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(EXAMPLES.parent)
+    devices = tuple(DeviceResult(name, f"examples/heart/{name}.csv", 10) for name in NAMES)
+    options = DataOptions(Path("examples/heart"), tmp_path, test=Path("examples/heart/test.csv"))
+    lines = real_commands(replace(comparison(), devices=devices), options, {"no", "yes"}).splitlines()
+    printed = [shlex.split(line)[1:] for line in lines if line.startswith("  murmuration ")]
+    assert printed == quick_start()[:6]
+
+
+@pytest.mark.parametrize(
+    ("metric", "value", "is_learned"),
+    [("accuracy", 0.63, False), ("accuracy", 0.75, True), ("R²", 0.01, False), ("R²", 0.3, True), ("R²", None, False)],
+)
+def test_model_has_learned_if_it_clearly_beats_a_constant(metric: str, value: float, is_learned: bool) -> None:
+    classes = tuple(ClassRow(name="", samples=rows, precision=None, recall=None, f1=None) for rows in (60, 40))
+    assert (
+        has_learned(EvaluationResult(data="", samples=100, metric=metric, value=value, classes=classes)) == is_learned
+    )

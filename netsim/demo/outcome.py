@@ -1,0 +1,76 @@
+"""The end of the demo on the user's data: the version, its figure on the test set, and whether it has learned."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+
+from netsim.demo.results import POLL_S
+from netsim.local_swarm import LocalDaemon, SwarmError
+from peer.cli.model.commands import device_in, running_user_code
+from peer.cli.terminal import peer_file_in
+from peer.control.calls import FINISH
+from peer.errors import MurmurationError
+from peer.results.histograms import Z_95, wilson_interval
+from peer.results.metrics import ACCURACY, AUC, COMMON, EvaluationResult
+from peer.status.device import Status, version_line
+from peer.status.versions import VersionRow
+
+VERSION_LIMIT_S = 600.0
+
+
+class MissedTargetError(MurmurationError):
+    """The demo ran, but its model is not good enough."""
+
+
+def await_version(daemons: Sequence[LocalDaemon], *, ends_early: bool) -> VersionRow:
+    """Return the version once all `daemons` rest with it. The first one is the founder. Raises `SwarmError`."""
+    founder = daemons[0]
+    if ends_early:
+        FINISH.send(peer_file_in(founder.folder))
+    deadline = time.monotonic() + VERSION_LIMIT_S
+    while time.monotonic() < deadline and all(daemon.is_running for daemon in daemons):
+        first, *others = (_ready_version(daemon.status()) for daemon in daemons)
+        if first is not None and all(other and other.hash == first.hash for other in others):
+            return first
+        time.sleep(POLL_S)
+    status = founder.status()
+    cause = "" if status is None else f" {version_line(status)}"
+    raise SwarmError(f"the devices have not agreed on a version; their logs are in {founder.folder.parent}.{cause}")
+
+
+def _ready_version(status: Status | None) -> VersionRow | None:
+    version = None if status is None else status.version
+    return version.current if version is not None and version.state == "ready" else None
+
+
+def measure_model(daemon: LocalDaemon) -> EvaluationResult:
+    """Measure the model that the commands of a stopped device use, on the common test set. Imports torch."""
+    from peer.train.stored.model import evaluate_set
+
+    device = device_in(daemon.folder)
+    with running_user_code():
+        stored = device.load_fitted().moved_to(device.peer.train.device)
+        return evaluate_set(stored, stored.task.common_test(), COMMON, device.batch_size)
+
+
+def main_figure(result: EvaluationResult) -> tuple[str, float | None]:
+    """Return the name and the value of the metric for comparisons. For unequal classes, that is AUC."""
+    if result.ranked is None:
+        return result.metric, result.value
+    is_exact = len(result.classes) == 2
+    return AUC, result.auc if is_exact else result.ranked.auc.value
+
+
+def has_learned(result: EvaluationResult) -> bool:
+    """Return whether the model is better than a constant answer, beyond chance."""
+    if result.ranked is not None:
+        return result.ranked.auc.low > 0.5
+    if result.value is None or not math.isfinite(result.value):
+        return False
+    if result.metric != ACCURACY:
+        return result.value > Z_95**2 / result.samples  # R² of unrelated answers rarely exceeds this
+    constant = max((row.samples for row in result.classes), default=0) / result.samples
+    lowest, _ = wilson_interval(result.value, result.samples)
+    return lowest > constant
