@@ -65,7 +65,7 @@ STATE_FILES = frozenset(
         "state.sqlite-journal",
     ]
 )
-"""The files of a device in its state folder (`docs/operations.md`)."""
+"""The files of a device in its state folder (`docs/file-details.md`)."""
 
 
 @click.command()
