@@ -6,20 +6,23 @@ DEMO   ?=
 SIM    ?=
 INTEROP := tests/system/interop
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/pytest
-BUDGET := $(BIN)/python .ci/budget.py
+ALL_EXTRAS := demo,sim,optimal,hpc,formats,pretrained,quantized,onnx,datasets,privacy
+EXTRAS := $(ALL_EXTRAS)
+# `make test`: the cores, the network, settings, graphs, the methods, and one real swarm.
+FIRST_TESTS := tests/core tests/net tests/control tests/config tests/topology/test_graph.py tests/topology/test_matrices.py \
+	$(addprefix tests/aggregation/,algorithms mixers steps test_mixing.py test_recipes.py) tests/processes/test_quick_start.py
 # Tests and the demo start dozens of Python programs: each would compile all modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
 
 # Installations share .venv, and the tests use all cores by themselves.
 .NOTPARALLEL:
-.PHONY: help setup setup-all kubo demo sim test test-all test-system lint lint-async types unit quick lowest pretrained slow \
+.PHONY: help setup dev setup-all kubo demo sim test check test-all test-system lint lint-async types unit quick lowest pretrained slow \
 	methods soak experiments bench reference docs clean
 
 help:            ## Show the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
 
-# What `demo` and `sim` need. Python compiles each module when it is first imported; those of daemon and trainer here.
-$(VENV)/.demo: pyproject.toml constraints.txt deploy/install.py
+$(VENV)/.created: pyproject.toml constraints.txt deploy/install.py
 	@$(PYTHON) -c 'import sys; sys.exit("Murmuration needs Python 3.11 or newer; this is " + sys.version.split()[0]) if sys.version_info < (3, 11) else None'
 	@PYTHON=$(PYTHON) sh deploy/system-packages.sh setup
 	@echo "Creating $(VENV)"
@@ -27,30 +30,43 @@ $(VENV)/.demo: pyproject.toml constraints.txt deploy/install.py
 	@$(BIN)/pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
 	@# What an older revision installed, when the distribution was called `murmuration`: both have the command.
 	@! $(BIN)/pip show --quiet murmuration 2>/dev/null || $(BIN)/pip uninstall --quiet --yes murmuration
-	@echo "Installing torch, libp2p and the other packages (a few minutes)"
+	@touch $@
+
+# What `demo` and `sim` need. Python compiles each module when it is first imported; those of daemon and trainer here.
+$(VENV)/.demo: $(VENV)/.created
+	@echo "Installing torch, libp2p and the other packages: 1.4 GB on disk, or several GB more with CUDA"
 	@$(BIN)/python deploy/install.py demo,sim
 	@$(BIN)/python -c 'import peer.daemon, peer.train.trainer.rounds'
 	@touch $@
 
-$(VENV)/.installed: $(VENV)/.demo
-	@echo "Installing the optional packages and the tools for tests"
-	@$(BIN)/python deploy/install.py optimal,hpc,formats,pretrained,quantized,onnx,datasets,privacy --group dev
+$(VENV)/.test: $(VENV)/.demo
+	@echo "Installing pytest"
+	@$(BIN)/python deploy/install.py demo,sim --group test
+	@touch $@
+
+$(VENV)/.installed: $(VENV)/.test
+	@echo "Installing all extras and the tools for contributors"
+	@$(BIN)/python deploy/install.py $(ALL_EXTRAS) --group dev
 	@$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --constraint constraints.txt --group flower
 	@# libp2p brings trio-typing: stubs of the trio of 2022, which hide trio's own types from mypy.
 	@rm -rf $(VENV)/lib/python3*/site-packages/trio-stubs
 	@touch $@
+
+setup: $(VENV)/.created ## Install Murmuration with its extras into .venv (fewer: EXTRAS=tables)
+	@echo "Installing Murmuration: up to 2 GB on disk, or several GB more with CUDA"
+	@$(BIN)/python deploy/install.py '$(EXTRAS)'
 	@echo "Done. In each new terminal, type: . $(BIN)/activate"
 
-setup: $(VENV)/.installed  ## Create .venv with the optional packages and the tools for tests
+dev: $(VENV)/.installed ## Install all extras, and the tools for tests, lint and types
 
 # js-libp2p, which some tests talk to where Node.js is present.
 $(INTEROP)/node_modules/.package-lock.json: $(INTEROP)/package-lock.json
 	@if command -v npm >/dev/null; then cd $(INTEROP) && npm ci --silent --no-audit --no-fund; fi
 
-setup-all: setup $(INTEROP)/node_modules/.package-lock.json ## Also what test-all needs: js-libp2p, and as root the tools for NATs
+setup-all: dev $(INTEROP)/node_modules/.package-lock.json ## Also what test-all needs: js-libp2p, and as root the tools for NATs
 	@sh deploy/system-packages.sh test-all
 
-kubo: setup      ## Install kubo from conda-forge, for the tests of the public network (needs micromamba; they need root)
+kubo: dev        ## Install kubo from conda-forge, for the tests of the public network (needs micromamba; they need root)
 	test -x $(VENV)/kubo/bin/ipfs || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubo -c conda-forge kubo=0.40
 
 demo: $(VENV)/.demo ## Four hospitals learn together on this machine, and one survives a kill (options: DEMO="--method modest")
@@ -59,31 +75,33 @@ demo: $(VENV)/.demo ## Four hospitals learn together on this machine, and one su
 sim: $(VENV)/.demo ## A hundred simulated peers lose their hubs, with and without repair (options: SIM="--seed 2")
 	$(BIN)/murmuration sweep demo --over 'topology.upkeep=["repair", "static"]' $(SIM)
 
-test: setup      ## Lint, types and the short tests, with one real swarm; needs no root
-	@$(BUDGET) 'make test' 480 $(MAKE) --no-print-directory lint types unit
+test: $(VENV)/.test ## The main tests, with one real swarm; needs only the demo's packages and pytest
+	$(PYTEST) -q --workers 0 -m 'not slow and not extra' $(FIRST_TESTS)
 
-test-all: setup-all ## `test`, and the system tests: daemons under faults, NATs, browser, containers, exports
-	@$(BUDGET) 'make test-all' 1800 $(MAKE) --no-print-directory test lint-async test-system
+check: lint types test unit ## For contributors: lint, types and all short tests; needs no root
+
+test-all: check lint-async test-system ## `check`, and the system tests: daemons under faults, NATs, browser, containers, exports
 
 test-system: setup-all $(if $(KUBO),kubo) ## Only the system tests (KUBO=1 installs kubo first)
 	$(PYTEST) --workers 0 tests/system
 
-lint: setup      ## ruff
+lint: dev        ## ruff
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-lint-async: setup ## flake8-async, which is slow
+lint-async: dev ## flake8-async, which is slow
 	@# Only files with anything asynchronous, several at a time. Left out: rules that are off by default or about asyncio.
 	grep -rlE --include='*.py' '^ *(async |import trio|from trio)' peer netsim tests benchmarks \
 		| xargs -P 4 -n 32 $(BIN)/flake8-async --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
 
-types: setup     ## mypy strict
+types: dev       ## mypy strict
 	$(BIN)/mypy
 
-unit: setup      ## The short tests, several files at once
-	$(PYTEST) --workers 0 --ignore tests/system
+unit: dev        ## The short tests that `test` leaves out
+	$(PYTEST) --workers 0 --ignore tests/system $(addprefix --ignore ,$(FIRST_TESTS))
+	$(PYTEST) -m 'extra and not slow' $(FIRST_TESTS)
 
-quick: setup     ## Tests of what has changed since the branch main, for a minute at most
+quick: dev       ## Tests of what has changed since the branch main, for a minute at most
 	OMP_NUM_THREADS=1 $(BIN)/python -m tests.quick
 
 # An ordinary installation, with all packages that libp2p requires.
@@ -99,7 +117,7 @@ lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions t
 	$(VENV)-lowest/bin/python -m pytest -p no:cacheprovider tests/system/swarms/test_admission.py tests/cli/test_main.py \
 		tests/control/test_http.py tests/net/stack/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py
 
-pretrained: setup ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
+pretrained: dev ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
 	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images
 
 slow: setup-all  ## The papers' experiments (hours); writes what they measured to runs/claims.md
@@ -108,20 +126,20 @@ slow: setup-all  ## The papers' experiments (hours); writes what they measured t
 	$(BIN)/pytest -m slow tests/acceptance --figures runs/claims.md
 	$(BIN)/pytest -m slow tests --ignore tests/acceptance
 
-methods: setup   ## Every method, simulated and with real daemons (three hours; root); writes runs/recipes.md and runs/methods.md
+methods: dev     ## Every method, simulated and with real daemons (three hours; root); writes runs/recipes.md and runs/methods.md
 	$(BIN)/python -m netsim.emulation.methods --recipes --write runs/recipes.md
 	$(BIN)/python -m netsim.emulation.methods --write runs/methods.md
 
-soak: setup      ## Thousands of random worlds against the invariants (an hour)
+soak: dev        ## Thousands of random worlds against the invariants (an hour)
 	$(BIN)/python -m tests.netsim.soak 1000
 	$(BIN)/python -m tests.node.worlds 2000
 	$(BIN)/python -m tests.node.version_worlds 300
 
-experiments: setup ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes runs/experiments/ and the manual's plots
+experiments: dev ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes runs/experiments/ and the manual's plots
 	$(BIN)/python -m netsim.experiments.findings $(if $(MNIST),--mnist $(MNIST)) $(if $(CIFAR),--cifar $(CIFAR))
 	for plot in docs/images/experiments/*.png; do cp runs/images/experiments/$${plot##*/} $$plot; done
 
-bench: setup     ## Speed and memory: one table and one JSON line each
+bench: dev       ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.daemon
 	$(BIN)/python -m benchmarks.large
 	$(BIN)/python -m tests.gpu cuda $(BIN)/python -m benchmarks.gpu
@@ -133,7 +151,7 @@ bench: setup     ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.simulation
 	$(BIN)/python -m benchmarks.swarm_state --peers 200 --sample 20 --hours 48 --spreading-s 60
 
-reference: setup ## Write the generated pages of the manual
+reference: dev ## Write the generated pages of the manual
 	$(BIN)/python -m peer.reference docs
 	$(BIN)/python -m netsim.reference docs
 

@@ -91,9 +91,9 @@ def pytest_runtest_teardown(item: pytest.Item) -> None:
     logging.captureWarnings(False)
 
 
-def has_ipv6() -> bool:
+def has_address(host: str) -> bool:
     try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+        socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
     except OSError:
         return False
     return True
@@ -104,8 +104,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
     A daemon within the tests configures how events are logged: the next test is not to write where that one did.
     """
-    if item.get_closest_marker("ipv6") and not has_ipv6():
-        pytest.skip("this machine lacks the address ::1")
+    if (address := item.get_closest_marker("address")) and not has_address(*address.args):
+        pytest.skip(f"this machine lacks the address {address.args[0]}")
     structlog.reset_defaults()
     if public_dht := sys.modules.get("peer.net.public.dht"):
         public_dht.well_known_nodes = tuple  # no test may dial a public node

@@ -2,22 +2,89 @@
 
 from __future__ import annotations
 
+import os
 import re
-import runpy
 import shutil
 import subprocess
+import sys
+import threading
+import zipfile
+from collections.abc import Iterator
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 
 import pytest
 
+from deploy import install
 from tests.manual import ROOT, text_of
 
 
 def test_all_requirements_but_the_unused_ones_are_installed() -> None:
-    install = runpy.run_path(str(ROOT / "deploy" / "install.py"))
-    names = set(map(install["name_of"], install["requirements"](["demo"])))
+    names = set(map(install.name_of, install.requirements(["demo"])))
     assert {"click", "pandas", "pyarrow", "torch", "noiseprotocol"} <= names  # also of included extras, and of libp2p
     assert not names & {"coincurve", "fastecdsa", "libp2p", "murmuration-swarm", "transformers", "pytest"}
+
+
+@pytest.fixture
+def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A laptop with Linux and an unconfigured pip. The CPU index is this folder, served on loopback."""
+    for name in list(os.environ):
+        if name.startswith("PIP_") or name.upper() in ("TORCH_INDEX", "HTTP_PROXY"):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
+    monkeypatch.setenv("PIP_NO_CACHE_DIR", "1")
+    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(install, "has_gpu", lambda: False)
+    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        monkeypatch.setattr(install, "CPU_INDEX", f"http://127.0.0.1:{server.server_port}")
+        serving = threading.Thread(target=server.serve_forever, args=(0.01,))
+        serving.start()
+        yield tmp_path
+        server.shutdown()
+        serving.join()
+
+
+def test_laptop_gets_the_cpu_build_and_sees_its_size(index: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    version = re.search(r"^torch==(.*)", text_of("constraints.txt"), re.MULTILINE)[1] + "+cpu"
+    about = f"torch-{version}.dist-info"
+    (index / "torch").mkdir()
+    with zipfile.ZipFile(index / "torch" / f"torch-{version}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("torch/library", bytes(12_000_000))
+        wheel.writestr(f"{about}/METADATA", f"Metadata-Version: 2.1\nName: torch\nVersion: {version}\nRequires-Dist: x")
+        wheel.writestr(f"{about}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any")
+        wheel.writestr(f"{about}/RECORD", "")
+    install.install_torch("--target", str(index / "installed"))
+    assert (index / "installed" / about).is_dir()
+    assert re.search(r"torch: 0 of 12 MB.*torch: 12 of 12 MB", capsys.readouterr().out, re.DOTALL)
+
+
+def test_failing_index_is_asked_once(
+    index: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SimpleHTTPRequestHandler, "do_GET", lambda handler: handler.send_error(503))
+    install.install_torch("--target", str(index / "installed"))
+    printed = capsys.readouterr()
+    assert "usual source" in printed.out
+    assert printed.err.count("GET /torch/") == 1
+
+
+@pytest.mark.parametrize("source", ["PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS", "PIP_NO_INDEX"])
+def test_pip_with_own_sources_chooses_torch(index: Path, source: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(source, "1")
+    assert install.torch_index() == ""
+
+
+def test_gpu_keeps_the_usual_torch_unless_an_index_is_named(index: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(install, "has_gpu", lambda: True)
+    assert install.torch_index() == ""
+    monkeypatch.setenv("TORCH_INDEX", index.as_uri())
+    assert install.torch_index() == index.as_uri()
+
+
+def test_unknown_extra_is_named() -> None:
+    with pytest.raises(SystemExit, match=r"no extra 'table'; choose from .*tables"):
+        install.main("sim,table")
 
 
 def check_packages(purpose: str, user: int, folder: Path) -> subprocess.CompletedProcess[str]:

@@ -37,7 +37,8 @@ exit $code
 
 def why_not() -> str:
     """Return why this machine lacks the tools for containers, in one line, or "" if it has them."""
-    if sys.platform != "linux":
+    is_linux = sys.platform == "linux"
+    if not is_linux:
         return "containers can only be watched from Linux; --write makes files to run elsewhere"
     try:
         compose()

@@ -158,7 +158,8 @@ def leftovers(*, of_the_living: bool = False) -> list[Namespace]:
 @functools.cache
 def why_not() -> str:
     """Return why this machine cannot run a lab, in one line, or "" if it can."""
-    if sys.platform != "linux":
+    is_linux = sys.platform == "linux"
+    if not is_linux:
         return "network namespaces are Linux's"
     if os.geteuid() != 0:
         return "making network namespaces needs root"

@@ -70,7 +70,8 @@ log = structlog.get_logger()
 
 def is_clock_synced() -> bool:
     """Return whether the kernel reports a synchronized clock (NTP). Always false outside Linux."""
-    if sys.platform != "linux":
+    is_linux = sys.platform == "linux"
+    if not is_linux:
         return False
     adjtimex = getattr(ctypes.CDLL(None), "adjtimex", None)
     return adjtimex is not None and 0 <= adjtimex(ctypes.create_string_buffer(TIMEX_BYTES)) < TIME_ERROR

@@ -49,6 +49,7 @@ def test_what_noise_does_not_hide_is_refused(tables, complaint):
     check(**tables, privacy=PrivacySettings())
 
 
+@pytest.mark.extra
 def test_models_alone_can_be_hidden():
     for method in (
         MethodSettings(),

@@ -151,7 +151,7 @@ async def test_a_port_in_use_is_a_config_error_and_frees_the_socket(tmp_path: Pa
     assert not (tmp_path / "s").exists()
 
 
-@pytest.mark.ipv6
+@pytest.mark.address("::1")
 async def test_ipv6_loopback(tmp_path: Path, nursery: trio.Nursery) -> None:
     settings = ControlSettings(socket=tmp_path / "s", http="[::1]:0")
     address = await nursery.start(serve_control, settings, a_status, DaemonMetrics())

@@ -96,7 +96,6 @@ async def test_a_graph_in_parts_is_waited_out(autojump_clock: Any) -> None:
 async def test_edges_have_optimal_rates_as_long_as_those_can_be_found(
     autojump_clock: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pytest.importorskip("cvxpy")
     monkeypatch.setattr(pairs, "MAX_OPTIMAL", 8)
     lollipop = Graph.from_edges(
         [PeerId(f"p{place:02}") for place in range(6)],

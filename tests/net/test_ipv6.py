@@ -17,7 +17,7 @@ from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.store.content import ContentStore
 from tests.waiting import until
 
-pytestmark = pytest.mark.ipv6
+pytestmark = pytest.mark.address("::1")
 
 
 class Member:

@@ -220,6 +220,7 @@ async def test_an_address_of_another_home_that_is_our_own_here_is_not_dialed(nur
     assert not transport.faults
 
 
+@pytest.mark.address("127.0.0.2")
 async def test_the_same_port_at_another_address_is_dialed(nursery):
     transport, other = new_transport(1, "/ip4/127.0.0.1/tcp/0"), Libp2pTransport(bytes(31) + b"\x02", [])
     await nursery.start(transport.run)

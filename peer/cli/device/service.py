@@ -187,7 +187,8 @@ def _service_for(folder: Path, script: Sequence[str] = (), net: NetSettings | No
             raise ConfigError(f"{place!r}: a service cannot use this name; rename the folder")
     if odd := [word for word in script if without_controls(word) != word]:
         raise ConfigError(f"{excerpt(odd[0])}: a service cannot pass on the control characters in this argument")
-    if sys.platform == "darwin":
+    is_macos = sys.platform == "darwin"
+    if is_macos:
         return _launchd(name, folder, command, working)
     return _systemd(name, folder, command, working, net or NetSettings())
 

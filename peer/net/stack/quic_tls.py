@@ -192,7 +192,8 @@ class UdpSocket:
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             self._socket.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
         self._has_segments = False
-        if sys.platform != "linux":
+        is_linux = sys.platform == "linux"
+        if not is_linux:
             return
         level = socket.IPPROTO_IPV6 if is_ip6 else socket.IPPROTO_IP
         with suppress(OSError):
@@ -260,7 +261,7 @@ class UdpSocket:
     def failures(self) -> list[tuple[Address, int]]:
         """Return the destinations that datagrams did not reach, and the error number of each."""
         found: list[tuple[Address, int]] = []
-        if sys.platform != "linux":
+        if not hasattr(socket, "MSG_ERRQUEUE"):  # only Linux has it
             return found
         while len(found) < MAX_FAILURES:
             try:

@@ -152,9 +152,11 @@ def is_crossed(sock: trio.socket.SocketType) -> bool:
     A server answers our SYN with one segment, and a simultaneous open adds the remote's SYN. A repeated SYN-ACK looks
     the same, but only costs a second dial.
     """
+    if not hasattr(socket, "TCP_INFO"):
+        return False
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-    except (AttributeError, OSError):
+    except OSError:
         return False
     if len(info) < _TCP_INFO_BYTES:
         return False

@@ -29,7 +29,8 @@ def task(**params: Any) -> DatasetTask:
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder that `datasets.load_dataset` takes for a set of the hub, with the columns of flwrlabs/femnist."""
-    datasets = pytest.importorskip("datasets", reason="needs the extra `datasets`")
+    import datasets
+
     monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
     datasets.disable_progress_bars()
     pixels, labels = known_sets.images(40, size=28, colours=1)

@@ -135,8 +135,8 @@ async def test_nothing_is_dialed_from_a_port_that_is_closed_again(nursery):
         ("/ip4/0.0.0.0/tcp/0", "25.1.1.1", True),
         ("/ip4/0.0.0.0/tcp/0", "127.0.0.1", True),
         ("/ip4/0.0.0.0/tcp/0", "2a00::1", False),
-        pytest.param("/ip6/::1/tcp/0", "::1", True, marks=pytest.mark.ipv6),
-        pytest.param("/ip6/::1/tcp/0", "127.0.0.1", False, marks=pytest.mark.ipv6),
+        pytest.param("/ip6/::1/tcp/0", "::1", True, marks=pytest.mark.address("::1")),
+        pytest.param("/ip6/::1/tcp/0", "127.0.0.1", False, marks=pytest.mark.address("::1")),
     ],
 )
 async def test_the_source_fits_the_destination(nursery, listen, remote, is_used):

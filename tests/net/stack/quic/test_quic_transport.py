@@ -92,6 +92,7 @@ def test_unspecified_addresses_are_expanded():
 # Listening
 
 
+@pytest.mark.address("127.0.0.2")
 async def test_tcp_and_quic_share_a_port_number(nursery):
     with trio.fail_after(GUARD_S):
         first = await run(nursery, 1, "/ip4/127.0.0.1/tcp/0")
@@ -117,7 +118,7 @@ async def test_an_address_of_somebody_else_is_a_config_error():
         await transport(1, "/ip4/192.0.2.1/udp/4001/quic-v1").run()
 
 
-@pytest.mark.ipv6
+@pytest.mark.address("::1")
 async def test_ip6(nursery):
     with trio.fail_after(GUARD_S):
         one, other = await run(nursery, 1, "/ip6/::1/udp/0/quic-v1"), await run(nursery, 2, "/ip6/::1/udp/0/quic-v1")
@@ -131,6 +132,7 @@ async def test_names_are_resolved(nursery):
         assert await one.dial(f"/dns4/localhost/udp/{port_of(other)}/quic-v1") == other.peer_id
 
 
+@pytest.mark.address("127.0.0.2")
 async def test_answers_leave_from_the_address_that_was_asked(nursery):
     with trio.fail_after(GUARD_S):
         one, other = await run(nursery, 1), await run(nursery, 2, "/ip4/0.0.0.0/udp/0/quic-v1")
@@ -183,6 +185,7 @@ async def test_a_dial_to_nobody_fails_as_soon_as_the_network_says_so(nursery):
         assert await one.dial(other.addresses()[0]) == other.peer_id  # the socket has survived the ICMP message
 
 
+@pytest.mark.address("127.0.0.2")
 async def test_a_patient_dial_outlasts_refusals(nursery):
     """As when a hole is punched: the other side opens later."""
     with trio.fail_after(GUARD_S):
