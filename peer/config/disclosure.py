@@ -40,8 +40,9 @@ class Rule(NamedTuple):
 RULES: Mapping[Source, Rule] = {
     Source.MODEL: Rule(with_noise=True, with_secret_merge=True),
     Source.SOLO_MODEL: Rule(),
+    Source.VOTES: Rule(),
     Source.COLUMN_MOMENTS: Rule(MIN_GROUP, with_secret_merge=True),
-    Source.COLUMN_HISTOGRAMS: Rule(MIN_GROUP, with_secret_merge=True),
+    Source.COLUMN_HISTOGRAMS: Rule(3 * MIN_GROUP, with_secret_merge=True),
     Source.SIZE: Rule(),
     Source.STEPS: Rule(with_noise=True, with_secret_merge=True),
     Source.TRAINING_ERROR: Rule(MIN_GROUP),

@@ -16,6 +16,7 @@ class Source(enum.Enum):
 
     MODEL = "trained weights"
     SOLO_MODEL = "the model from before the first exchange"
+    VOTES = "votes for the best model and its parts"
     COLUMN_MOMENTS = "mean and variance of each numeric column"
     COLUMN_HISTOGRAMS = "histogram of each numeric column"
     SIZE = "number of records"
@@ -27,7 +28,7 @@ class Source(enum.Enum):
     LOCAL_MODEL = "scores of this site's model and its neighbours"
     MAIN_CLASSES = "most frequent classes"
     SCHEMA = "the founder's categories, quantiles and scales"
-    PUBLIC = "device name, addresses, software, rounds and votes"  # and all else that no record determines
+    PUBLIC = "device name, addresses, software and rounds"  # and all else that no record determines
 
 
 @functools.cache

@@ -16,6 +16,14 @@ class AttackResult(msgspec.Struct, frozen=True, kw_only=True):
     by_chance: float  # error of the same number of unrelated samples, matched in the same way
 
 
+class SharedFigure(msgspec.Struct, frozen=True, kw_only=True):
+    """One kind of figure. Each of its numbers describes at least `persons`, if those are counted."""
+
+    name: str
+    persons: int | None = None
+    why_withheld: str = ""  # "": the device shares it
+
+
 class AuditResult(msgspec.Struct, frozen=True, kw_only=True):
     """The best of all attacks on one message. For texts, `error` is the share of guessed words that are in the data."""
 

@@ -1,26 +1,30 @@
-"""The command `audit`: attacks the device's next message, and shows how much of its data can be reconstructed."""
+"""The command `audit`: lists what a device shares, and shows how much of its data an attack can reconstruct."""
 
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
+from aggregation.algorithms import registry as algorithms
 from peer.cli.formatting import plain_table, print_wide, progress_display
 from peer.cli.model.commands import ModelSource, device_in, running_user_code
 from peer.cli.terminal import echo_json, folder_argument
+from peer.config.components import SCRIPT_TASK
 from peer.errors import ConfigError, need
 from peer.identity import Identity
 from peer.quoting import escape_unprintable
-from peer.results.audits import AuditResult
+from peer.results.audits import AuditResult, SharedFigure
+from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
 from peer.train.client.settings import TrainConfig
 
 if TYPE_CHECKING:
@@ -138,46 +142,85 @@ def _side_by_side(real: Any, rebuilt: Any, low: float, high: float) -> Any:
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object; write a picture only with --output.")
 def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> None:
-    """Attack the next message of the device in DIR (default: here), and show which data can be reconstructed.
+    """List the figures that the device in DIR (default: here) shares, and attack its next message.
 
-    The command trains one round from the newest model on this device's data. It sends nothing and does not change the
+    The attack trains one round from the newest model on this device's data. It sends nothing and does not change the
     device. The daemon need not be running.
     """
     device = device_in(folder, None, None)
-    if device.swarm.privacy.epsilon:
-        raise ConfigError("this swarm's ε already bounds every such attack; `murmuration status` shows it")
-    with running_user_code(), progress(is_shown=sys.stderr.isatty()) as on_step:
-        from peer.train.stored.audit import MAX_SAMPLES, AuditedModel, DryRunTrainer
-        from peer.train.stored.audit import audit as attack
+    with running_user_code(), tempfile.TemporaryDirectory(prefix="murmuration-") as empty:
+        from peer.train.stored.shared_figures import shared_figures
 
-        with tempfile.TemporaryDirectory(prefix="murmuration-") as empty:
-            rehearsal = DryRunTrainer(_config(device, Path(empty)), on_progress=lambda stage, *_: on_step(stage, 0.0))
-            message = rehearsal.message()
-            samples = rehearsal.samples(message, MAX_SAMPLES)
-            subject = AuditedModel(*rehearsal.model(), is_private=device.swarm.privacy.is_on)
-            found, pairs = attack(subject, message, samples, seconds=seconds, on_step=on_step)
+        config = _config(device, Path(empty))
+        with contextlib.redirect_stderr(io.StringIO()):  # the attack prints the same notes on the data
+            figures = shared_figures(config, device.swarm)
+        if not as_json:
+            _show_figures(figures, device.swarm.task.params.get("person", ""))
+        why_not = _why_no_attack(config)
+        found, pairs = (None, None) if why_not else _attack(config, seconds)
     path = output or (None if as_json else folder / PICTURE)
-    written = path is not None and pairs is not None and found.kind == "image" and write_picture(path, pairs)
+    has_images = found is not None and found.kind == "image"
+    written = path is not None and pairs is not None and has_images and write_picture(path, pairs)
     if as_json:
-        echo_json(found)
+        echo_json({**(msgspec.to_builtins(found) or {}), "figures": figures, "why_no_attack": why_not})
+    elif found is None:
+        click.echo(f"No attack is tried, because {why_not}.")
     else:
         show(found, pairs, device.swarm.task.params, path if written else None)
+
+
+def _show_figures(figures: Sequence[SharedFigure], person: str) -> None:
+    rows = [(one.name, "-" if one.persons is None else f"{one.persons:,}") for one in figures if not one.why_withheld]
+    print_wide(plain_table(("this device shares", "fewest persons"), rows, right=("fewest persons",)))
+    if any(one.persons for one in figures):
+        unit = f"Rows with the same {person!r} count" if person else "Each record counts"
+        click.echo(f"{unit} as one person.")
+    for reason in dict.fromkeys(one.why_withheld for one in figures if one.why_withheld):
+        names = (one.name for one in figures if one.why_withheld == reason)
+        click.echo("\n  ".join([f"Not shared, because {reason}:", *names]))
+    click.echo()
+
+
+def _attack(config: TrainConfig, seconds: float) -> tuple[AuditResult, Reconstructions | None]:
+    from peer.train.stored.audit import MAX_SAMPLES, AuditedModel, DryRunTrainer
+    from peer.train.stored.audit import audit as attack
+
+    with progress(is_shown=sys.stderr.isatty()) as on_step:
+        rehearsal = DryRunTrainer(config, on_progress=lambda stage, *_: on_step(stage, 0.0))
+        message = rehearsal.message()
+        samples = rehearsal.samples(message, MAX_SAMPLES)
+        subject = AuditedModel(*rehearsal.model(), is_private=config.disclosure.has_noise)
+        return attack(subject, message, samples, seconds=seconds, on_step=on_step)
+
+
+def _why_no_attack(config: TrainConfig) -> str:
+    from peer.train.trainer.kinds import trainer_kind
+    from peer.train.trainer.rounds import Trainer
+
+    if config.privacy.epsilon:
+        return "this swarm's ε already bounds every such attack; `murmuration status` shows it"
+    if config.task.name == SCRIPT_TASK:
+        return "only the training script can read the data"
+    channels = algorithms.build(config.algorithm.name, config.algorithm.params).channels
+    has_model = any(channel.name == "x" for channel in channels)
+    if config.protocol != "rounds" or trainer_kind(config) is not Trainer or not has_model:
+        by = f"protocol {config.protocol!r}" if config.protocol != "rounds" else f"algorithm {config.algorithm.name!r}"
+        return f"it needs a model that is sent after a round, but {by} sends something else"
+    return ""
 
 
 def _config(device: ModelSource, empty: Path) -> TrainConfig:
     """Return the settings for a trainer that works in the folder `empty`, on a copy of the newest checkpoint."""
     from peer.learning.trainer_setup import train_config
     from peer.train.data.splits import SavedSplit
-    from peer.train.trainer.kinds import trainer_kind
-    from peer.train.trainer.rounds import Trainer
 
     stand_in = Identity(b"audit".ljust(32, b"\0"))  # the real key may need a passphrase, and makes no difference
     config = train_config(device.peer, device.swarm, stand_in)
-    if config.protocol != "rounds" or trainer_kind(config) is not Trainer:
-        by = f"protocol {config.protocol!r}" if config.protocol != "rounds" else f"algorithm {config.algorithm.name!r}"
-        raise ConfigError(f"an audit needs a model that is sent after a round, but {by} sends something else")
     _copy_newest(config.folder, empty)
     SavedSplit.read(config.folder).write(empty)
+    for name in (HELD_OUT_RELEASES, TRAINING_RELEASES):
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copyfile(config.folder / name, empty / name)
     return msgspec.structs.replace(
         config, folder=empty, train=msgspec.structs.replace(config.train, step_s=0.0), attacker=type(config.attacker)()
     )

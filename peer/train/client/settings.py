@@ -81,7 +81,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     @property
     def may_keep_best(self) -> bool:
         """Whether local steps and mixing take turns, and held-out losses may leave the device."""
-        return self.protocol == "rounds" and not self.overlap and self.disclosure.allows(Source.HELD_OUT)
+        return self.protocol == "rounds" and not self.overlap and self.disclosure.allows(Source.VOTES)
 
 
 def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:

@@ -103,7 +103,7 @@ class Releases:
         samples = self._sets.held_out
         if not is_indexable(samples):
             return Release(samples)
-        persons_N = self._persons_of(samples)
+        persons_N = self.persons_of(samples)
         usual_P = np.setdiff1d(persons_N, persons_N[_is_extreme(samples)])
         places = np.flatnonzero(np.isin(persons_N, self._recorded(HELD_OUT_RELEASES, usual_P)))
         if len(places) in (0, len(persons_N)):
@@ -116,7 +116,7 @@ class Releases:
         samples = self._sets.train
         if not isinstance(_whole(samples), RowSet):  # only tables have such statistics
             return Release(samples)
-        persons_N = self._persons_of(samples)
+        persons_N = self.persons_of(samples)
         chosen_P = self._recorded(TRAINING_RELEASES, np.unique(persons_N)[:MAX_SUMMARISED])
         places = _evenly_spaced(np.flatnonzero(np.isin(persons_N, chosen_P)), MAX_SUMMARISED)
         return Release(subset_of(samples, places), persons_N[places])
@@ -125,26 +125,30 @@ class Releases:
     def num_training_persons(self) -> int | None:
         """The persons that hide each other in the training error: 0 if an extreme one dominates. None for a stream."""
         samples = self._sets.train
-        if not isinstance(_whole(samples), RowSet):
-            return len(samples) if is_indexable(samples) else None
-        return 0 if _is_extreme(samples).any() else len(np.unique(self._persons_of(samples)))
+        return 0 if is_indexable(samples) and _is_extreme(samples).any() else self.num_persons_in(samples)
+
+    def num_persons_in(self, samples: Any) -> int | None:
+        """Return the number of persons in one of the sets, or None for a stream or a missing set."""
+        if isinstance(_whole(samples), RowSet):
+            return len(np.unique(self.persons_of(samples)))
+        return len(samples) if is_indexable(samples) else None
 
     def min_rows(self, num_persons: int) -> int:
         """Return the number of held-out rows that surely belong to at least `num_persons`."""
-        if self._rows_by_person is None:
+        if self.rows_by_person is None:
             return num_persons
-        return max(num_persons, int(self._rows_by_person[: num_persons - 1].sum()) + 1)
+        return max(num_persons, int(self.rows_by_person[: num_persons - 1].sum()) + 1)
 
     def counted(self, found: EvaluationResult | None) -> EvaluationResult | None:
         """Return an evaluation on `held_out` with its number of persons, and with several in each bin of scores."""
         if found is None:
             return None
-        persons = None if self._rows_by_person is None else len(self._rows_by_person)
+        persons = None if self.rows_by_person is None else len(self.rows_by_person)
         histograms = tuple(merged_bins(one, self.min_rows(MIN_GROUP)) for one in found.histograms)
         return msgspec.structs.replace(found, persons=persons, histograms=histograms)
 
     @cached_property
-    def _rows_by_person(self) -> NDArray[np.int64] | None:
+    def rows_by_person(self) -> NDArray[np.int64] | None:
         """The number of measured rows of each held-out person, the largest first."""
         persons_N = self.held_out.persons
         if persons_N is None:
@@ -152,7 +156,8 @@ class Releases:
         _, rows_P = np.unique(_evenly_spaced(persons_N, self._num_measured), return_counts=True)
         return np.sort(rows_P)[::-1]
 
-    def _persons_of(self, samples: Any) -> Keys:
+    def persons_of(self, samples: Any) -> Keys:
+        """Return a key for the person of each sample in one of the sets."""
         whole = _whole(samples)
         if isinstance(whole, RowSet):
             return whole.person_keys[_places(samples)]

@@ -65,8 +65,6 @@ class DryRunTrainer(Trainer):
         per_round = self._config.gossip_steps
         round = -(-self._state.round // per_round) * per_round
         self._state.begin(round)
-        if not self._message.has_model:
-            raise TrainerError(f"algorithm {self._config.algorithm.name!r} sends no models, so it cannot be audited")
         before, steps = self._x.cpu().clone(), self._state.steps
         trained = self.train(round)
         received = self._message.unpack(self._format.read([trained.path], before).models)["x"]

@@ -9,6 +9,7 @@ import pytest
 
 from peer.cli.model.audit import meaning
 from peer.config.swarm_file import MethodSettings, PrivacySettings
+from peer.core.sources import Source
 from peer.results.audits import AuditResult
 from tests.cli.trained_device import file_task, make_device, trained
 from tests.wording import mentions
@@ -157,7 +158,20 @@ def test_words_of_texts_are_named(says):
 
 def test_where_audits_do_not_carry_one_line_says_so(says):
     make_device(Path("copies"), DIGITS, method=MethodSettings(algorithm=ComponentSpec("choco")))
-    assert "algorithm 'choco' sends something else" in says("audit", "copies", code=2)
+    assert mentions(says("audit", "copies"), "algorithm 'choco' sends something else")
+
+
+@pytest.mark.parametrize(("num_persons", "has_sums"), [(30, False), (300, True)])
+def test_shared_figures_are_listed_with_persons_not_rows(says, num_persons, has_sums):
+    rows = (f"p{i // 6},{20 + i % 50},{i if i < 120 else ''},{i % 97}\n" for i in range(6 * num_persons))
+    Path("cost.csv").write_text("patient,age,marker,cost\n" + "".join(rows))
+    params = {"target": "cost", "numbers": ["age", "marker"], "person": "patient", "with_linear": True}
+    make_device(Path("clinic"), ComponentSpec("table", params), data=Path("cost.csv").absolute(), method=ONE_SAMPLE)
+    figures = {Source(one["name"]): one for one in audited(says, "clinic")["figures"]}
+    assert figures[Source.MODEL]["persons"] + figures[Source.VOTES]["persons"] == num_persons
+    assert 10 < figures[Source.COLUMN_MOMENTS]["persons"] <= 20, "only they have the marker"
+    assert bool(figures[Source.HELD_OUT]["why_withheld"]) != has_sums
+    assert not list(Path("clinic").rglob("released-*"))
 
 
 @pytest.mark.parametrize(

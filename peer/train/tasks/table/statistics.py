@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from peer.config.disclosure import MIN_GROUP, MIN_SUMMED
+from peer.config.disclosure import MIN_GROUP, MIN_SUMMED, RULES
+from peer.core.sources import Source
 
 if TYPE_CHECKING:
     from peer.train.tasks.table.rows import RowChunk
@@ -91,7 +92,7 @@ class FilledCells:
 
 def rounded_moments(cells: FilledCells) -> tuple[float, float]:
     """Return mean and variance, as if missing cells had the mean. Fewer persons give a coarser mean, or else NaN."""
-    if cells.num_persons < MIN_GROUP:
+    if cells.num_persons < RULES[Source.COLUMN_MOMENTS].min_persons:
         return math.nan, math.nan
     summary = summary_of(cells.clipped()[:, None])
     mean, variance = float(summary.mean[0]), float(summary.variance[0])
@@ -108,9 +109,9 @@ def masses_at(knots_J: NDArray[np.floating], cells: FilledCells) -> Floats:
     The inner cells form equal groups. Each group is spread evenly between the knots that are nearest to its two ends.
     """
     masses_J = np.zeros(len(knots_J))
-    num_groups = min(MAX_GROUPS, cells.num_persons // MIN_GROUP - 2)
-    if num_groups < 1:
+    if cells.num_persons < RULES[Source.COLUMN_HISTOGRAMS].min_persons:
         return masses_J
+    num_groups = min(MAX_GROUPS, cells.num_persons // MIN_GROUP - 2)
     ends = np.quantile(cells.inner(), np.linspace(0, 1, num_groups + 1), method="lower")
     places = np.interp(ends, knots_J, np.arange(len(knots_J))).round().astype(np.int64)
     for low, high in pairwise(places.tolist()):
