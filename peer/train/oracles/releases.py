@@ -14,6 +14,7 @@ Shapes: N samples, P persons, K known persons, B bins.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -30,7 +31,7 @@ from peer.results.metrics import EvaluationResult
 from peer.store.record import read_record, write_record
 from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
 from peer.train.data.loaders import even_picks
-from peer.train.data.splits import LocalSets, is_indexable, sample_keys, subset_of
+from peer.train.data.splits import LocalSets, is_indexable, mixed_bits, sample_keys, subset_of
 from peer.train.tasks.table.model import RowSet
 
 Keys = NDArray[np.uint64]
@@ -47,12 +48,10 @@ class ReleaseHistory(msgspec.Struct, frozen=True, array_like=True):
     def next_release(self, present_P: Keys) -> Keys:
         """Return those of the sorted persons `present_P` that figures may describe now. There may be none."""
         earlier = self._releases()
-        chosen_P = present_P
-        if earlier and any(_are_close(chosen_P, one) for one in earlier):
-            chosen_P = np.intersect1d(present_P, earlier[0], assume_unique=True)
-        while len(chosen_P) and any(_are_close(chosen_P, one) for one in earlier):
-            chosen_P = chosen_P[1:]  # keys are hashes, so no other member knows who leaves
-        return chosen_P if len(chosen_P) >= MIN_GROUP else chosen_P[:0]
+        for chosen_P in _candidates(present_P, earlier[:1]):
+            if len(chosen_P) >= MIN_GROUP and not any(_are_close(chosen_P, one) for one in earlier):
+                return chosen_P
+        return present_P[:0]
 
     def extended(self, release_P: Keys) -> ReleaseHistory:
         """Return the history with `release_P` as its newest entry."""
@@ -71,6 +70,15 @@ class ReleaseHistory(msgspec.Struct, frozen=True, array_like=True):
         known_K, marks_K = self._arrays()
         count = int(marks_K.max(initial=0)).bit_length()
         return [known_K[marks_K & np.uint64(1 << age) > 0] for age in range(count)]
+
+
+def _candidates(present_P: Keys, earlier: Sequence[Keys]) -> Iterator[Keys]:
+    """Yield all persons, then the `earlier` releases that are still present, then ever fewer persons."""
+    yield present_P
+    yield from (one for one in earlier if np.isin(one, present_P).all())
+    order_P = mixed_bits(present_P ^ present_P.sum()).argsort()  # no other member knows it, and it never repeats
+    for num_left_out in range(MIN_GROUP - 1, len(present_P)):
+        yield np.delete(present_P, order_P[:num_left_out])
 
 
 def _are_close(one: Keys, other: Keys) -> bool:

@@ -60,7 +60,7 @@ def train_together(configs: Sequence[TrainConfig]) -> list[Trainer]:
     trainers = [Trainer(config) for config in configs]
     authors = [Identity(number.to_bytes(32)).public_key for number in range(len(configs))]
     degree = len(configs) - 1
-    for round in range(configs[0].total_rounds):
+    for round in range(configs[0].total_rounds * configs[0].gossip_steps):
         slots = []
         for author, trainer in zip(authors, trainers, strict=True):
             sent = trainer.train(round)

@@ -34,8 +34,10 @@ MANY_PERSONS = 50  # the inner range of fewer understates how far values usually
 
 
 class Summary(NamedTuple):
-    """Statistics of each column, [K], without its far cells. NaN for an empty column."""
+    """Statistics of each column, [K], without the cells beyond `low` and `high`. NaN for an empty column."""
 
+    low: Floats
+    high: Floats
     mean: Floats
     variance: Floats
 
@@ -55,7 +57,7 @@ def summary_of(values_NK: NDArray[np.floating]) -> Summary:
     with np.errstate(invalid="ignore"):
         offset_K = shifted_NK.sum(axis=0) / count_K
         variance_K = np.maximum(np.square(shifted_NK).sum(axis=0) / count_K - offset_K**2, 0.0)
-    return Summary(first_K + offset_K, variance_K)
+    return Summary(low_K, high_K, first_K + offset_K, variance_K)
 
 
 class FilledCells:
