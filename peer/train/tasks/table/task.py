@@ -220,10 +220,12 @@ class TableTask(LocalTask):
         width = 64 * (len(config.numbers) + len(config.dates)) + sum(map(len, config.categories.values()))
         return max(32, min(2048, 2**23 // (1 + width + len(self.classes))))
 
-    def statistics(self, model: nn.Module, batches: Iterable[Any], num_samples: int) -> LocalStatistics:
+    def statistics(
+        self, model: nn.Module, batches: Iterable[Any], num_samples: int, persons: Any = None
+    ) -> LocalStatistics:
         from peer.train.tasks.table.adaptation import ColumnStatistics
 
-        return ColumnStatistics(model, batches, num_samples)
+        return ColumnStatistics(model, batches, num_samples, persons)
 
     @property
     def needs_unseen(self) -> bool:
