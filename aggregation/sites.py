@@ -42,6 +42,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     progress: float = 1.0  # the share of its local progress that the site keeps
     gradient: float = 1.0  # the factor of its gradients
     stretch: float = 1.0  # c: each of its steps may replace this many
+    smallness: float = 1.0  # n_mean / n_i, if that is above 1
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
         """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""
@@ -93,13 +94,14 @@ class SiteRule(NamedTuple):
         if self.way == "equal" or not sizes.typical:
             return Weighting(typical=sizes.typical)
         counted = min(rows, sizes.cap)
-        stretch = min(self.max_stretch, max(1.0, sizes.mean / counted)) if counted else 1.0
+        smallness = max(1.0, sizes.mean / counted) if counted else 1.0
+        stretch = min(self.max_stretch, smallness)
         if self.way == "gradient":
             return Weighting(typical=sizes.typical, gradient=counted / sizes.cap)
         if self.way == "mix" and is_complete:
-            return Weighting(typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch)
+            return Weighting(typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch, smallness=smallness)
         longer = round(sizes.typical * sizes.cap / sizes.mean)
-        return Weighting(typical=longer, progress=counted / sizes.cap, stretch=stretch)
+        return Weighting(typical=longer, progress=counted / sizes.cap, stretch=stretch, smallness=smallness)
 
     def mean_weights(self, rows: Iterable[int]) -> tuple[float, ...]:
         """Return the weights, with sum 1, of the models in a mean of all. Nothing means equal weights.

@@ -24,7 +24,7 @@ def progress_of(status: Status, members: int) -> tuple[float | None, str]:
         few = (
             f" has only {current.members} of {members} members" if current.members < members else " is the current one"
         )
-        return None, f"Version {current.number}{few}. Waiting for {RESTING}."
+        return None, f"{current.title}{few}. Waiting for {RESTING}."
     if status.waiting_for and status.waiting_for != RESTING:
         return None, f"Waiting for {status.waiting_for}."
     if status.state == "starting":

@@ -40,6 +40,8 @@ _TRAINING = {
     "averaged": "This device has averaged the models of a round.",
     "learning_done": "All rounds are done. `murmuration export` writes the model.",
     "version_agreed": "The members have agreed on a version. `murmuration report` describes it.",
+    "version_provisional": "The online members have made a provisional version, because they are no majority.",
+    "version_serves_badly": "The newest version has not learned this site's data well, so the swarm trains again.",
     "version_rolled_back": "A founder has taken the swarm back to an earlier version.",
     "version_loaded": "This device continues from the current version.",
     "version_step_failed": "A step towards a version has failed. " + _RETRIED,

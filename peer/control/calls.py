@@ -225,6 +225,12 @@ class PauseResult(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: str = ""
 
 
+class FinishRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether voters that are offline lose their votes."""
+
+    without_offline: bool = False
+
+
 class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The version to return to."""
 
@@ -268,7 +274,7 @@ SETTINGS = Call("GET", "/swarm/settings", Empty, SettingsView)
 CHANGE_SETTINGS = Call("POST", "/swarm/set", ChangeRequest, Changed)
 UNDO_SETTINGS = Call("POST", "/swarm/undo", Empty, Changed)
 
-FINISH = Call("POST", "/swarm/finish", Empty, VersionStatus)  # the answer is the state before the order
+FINISH = Call("POST", "/swarm/finish", FinishRequest, VersionStatus)  # answers the state before the order
 ROLLBACK = Call("POST", "/swarm/rollback", RollbackRequest, VersionStatus)
 
 MODELS = Call("GET", "/models", Empty, ModelList)

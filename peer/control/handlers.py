@@ -250,8 +250,8 @@ def version_routes(versions: VersionService) -> Routes:
     routes = Routes()
 
     @routes.handle(calls.FINISH)
-    async def finish(_: Empty) -> VersionStatus:
-        return await versions.finish()
+    async def finish(request: calls.FinishRequest) -> VersionStatus:
+        return await versions.finish(without_offline=request.without_offline)
 
     @routes.handle(calls.ROLLBACK)
     async def roll_back(request: calls.RollbackRequest) -> VersionStatus:

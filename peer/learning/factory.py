@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from aggregation.algorithms.pairwise import needs_exchanges
-from peer.config.components import codec_name, why_metrics_hidden
+from peer.config.components import SCRIPT_TASK, codec_name, why_metrics_hidden
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols
 from peer.config.sites import counts_rows, sample_size, site_rule
 from peer.config.swarm_file import SwarmFile
@@ -19,6 +19,7 @@ from peer.core.merge.group import GroupConfig
 from peer.core.messages import Manifest
 from peer.core.modest.protocol import ModestCore
 from peer.core.pairs.protocol import MAX_LIVES, PairCore
+from peer.core.progress import ProgressMonitor
 from peer.core.push_sum import PushSumCore, ShareBudget
 from peer.core.rounds.early_stopping import PlateauBackoff, PlateauDetector
 from peer.core.rounds.exchange import ExchangeCore
@@ -54,6 +55,13 @@ from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
 from topology.samplers import registry as samplers
 
 FIRST_UNIT_S = 1.0  # assumed duration of a round of local steps, until the first is measured
+
+
+def patience_of(swarm: SwarmFile) -> int:
+    """Return the rounds without progress that lead to a version, or 0 if something else ends the training."""
+    if not swarm.rounds.versions or swarm.rounds.total or swarm.task.name == SCRIPT_TASK:
+        return 0
+    return swarm.rounds.version_patience
 
 
 class LearningFactory:
@@ -146,6 +154,8 @@ class LearningFactory:
             describe=self._describe,
             start_members=swarm.rounds.start_members,
             has_more_rounds=has_more_rounds,
+            interval_s=swarm.rounds.interval_s,
+            monitor=ProgressMonitor(patience_of(swarm)),
             sites=self._sites,
             restart=self._restart,
             rng=self._rng,
@@ -222,6 +232,7 @@ class LearningFactory:
             rng=self._rng,
             sites=self._sites,
             meets_evenly=meets_evenly,
+            patience=patience_of(self._swarm),
         )
 
     def _transfers(self, supervisor: TrainerSupervisor, opened: TrainerOpened) -> ModelTransfers:
@@ -258,7 +269,7 @@ class LearningFactory:
             options,
             restart=self._restart,
             rng=self._rng,
-            plateau=None if config.secret else self._plateau(),
+            monitor=ProgressMonitor(patience_of(swarm), None if config.secret else self._plateau()),
             partners=self._partners(),
             sites=self._sites,
         )

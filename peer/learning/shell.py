@@ -24,6 +24,7 @@ import trio
 from peer.admission.settings import ROUND
 from peer.core.interface import Core, Linked
 from peer.core.messages import FileRequest, Message, PeerId
+from peer.core.progress import ProgressMonitor
 from peer.identity import public_key_of
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import LearningProgress, TrainerSupervisor
@@ -45,6 +46,7 @@ class LearningLoop(Protocol):
     supervisor: TrainerSupervisor
     progress: LearningProgress
     sites: Sites
+    monitor: ProgressMonitor
 
     @property
     def round(self) -> int:

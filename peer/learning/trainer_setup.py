@@ -25,7 +25,7 @@ SNAPSHOTS = "snapshots"
 MEAN_FILE = "secret-mean"
 """The file in the state directory that names the checkpoint with the mean of a secret merge."""
 
-SWARM_FIELDS = (*MethodSettings.__struct_fields__, "total_rounds", "norm_cap_factor", "max_members")
+SWARM_FIELDS = (*MethodSettings.__struct_fields__, "total_rounds", "norm_cap_factor", "max_members", "train")
 """Fields of `TrainConfig` that follow the swarm's settings when these change while it runs."""
 
 
@@ -33,7 +33,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
     """Return the settings of this device's trainer."""
     check_site_privacy(peer, swarm)
     train, hides_data = peer.train, bool(why_metrics_hidden(swarm))
-    if hides_data:
+    if hides_data or (swarm.rounds.versions and train.statistics == "auto"):  # a version is the same at all sites
         train = replace(train, statistics="shared")
     if swarm.privacy.is_on:  # a round that is repeated after another mix costs privacy again (`PrivateRounds`)
         train = replace(train, checkpoint_every_s=0.0)

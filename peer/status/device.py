@@ -242,7 +242,12 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 
 def resting_version(status: Status) -> VersionRow | None:
     """Return the current version if it is on this device and the swarm has nothing new to learn."""
-    return status.version.current if status.version is not None and status.version.state == "ready" else None
+    version = status.version
+    if version is None:
+        return None
+    if version.state == "waiting" and version.is_resting:
+        return version.provisional
+    return version.current if version.state == "ready" else None
 
 
 def version_line(status: Status) -> str:

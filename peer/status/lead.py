@@ -27,13 +27,14 @@ def lead_of(status: Status, title: str, activity: str) -> PageLead:
         figure, basis = _swarm_figure(status)
         line = version_line(status).replace("`", "")
         return PageLead(title=title, figure=figure, basis=basis, version=line, activity=activity)
-    members = f"{current.members} member{'s' * (current.members != 1)}"
+    assert status.version is not None
+    default = status.version.default_note.replace("`", "")
     rollback = " A founder has returned to it." if current.is_rollback else ""
     return PageLead(
-        title=f"Version {current.number} is ready",
+        title=f"{current.title} is ready",
         figure="" if current.value is None else _named(current.metric, current.value),
         basis=current.figure and f"{capitalised(current.figure)}.",
-        version=f"It is the model of {members}, with the hash {current.hash[:HASH_DIGITS]}.{rollback}",
+        version=f"It is the model of {current.attendance}, with the hash {current.hash[:HASH_DIGITS]}.{rollback}{default}",
         command="murmuration report DIR",
         activity=activity,
     )

@@ -30,6 +30,7 @@ MIN_ROWS = 10
 MAX_GROUPS = 20
 MIN_SITE_GROUPS = 3  # fewer hardly show how the model orders the rows of a site
 MIN_RESOLVED = 0.8  # the share of all rows that must be at sites with that many groups
+MIN_MEDIAN_SITES = 3
 MIN_RANKED_GROUPS = 10  # fewer would understate the AUC clearly
 
 
@@ -100,6 +101,7 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     steps: Count | None = None  # local steps that the site has done
     privacy: PrivacyStatus | None = None
     software: Annotated[dict[Word, Word], msgspec.Meta(max_length=8)] = {}
+    has_local_statistics: bool = False  # its operator has chosen local statistics for batch normalisation
 
     @property
     def main(self) -> SetFigures | None:
@@ -144,6 +146,11 @@ def _pooled_groups(parts: Sequence[SetFigures]) -> tuple[AnswerGroup, ...]:
     if resolved_rows < MIN_RESOLVED * sum(part.rows for part in parts):
         return ()
     return tuple(group for part in parts for group in part.groups if group.is_possible)
+def median_site(sites: Sequence[SiteFigures]) -> SetFigures | None:
+    """Return the figures of the site in the middle, which few liars cannot move far. None: there are too few sites."""
+    parts = [site.main for site in sites if site.main and math.isfinite(site.main.value)]
+    ranked = sorted(parts, key=lambda part: part.value)
+    return ranked[(len(ranked) - 1) // 2] if len(ranked) >= MIN_MEDIAN_SITES else None
 
 
 def _form(figures: SetFigures) -> object:

@@ -14,7 +14,7 @@ VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
 
     training   the members train
     agreeing   they merge and evaluate their models
-    waiting    no majority of the training members is online
+    waiting    no majority of the training members is online; the others make a provisional version
     fetching   the current version is decided, and its model is on the way to this device
     ready      the current version is on this device, and there is nothing new to learn
 """
@@ -40,7 +40,7 @@ class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
 class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     """One version. Its metric is on the held-out rows of all sites, or else on the common test set."""
 
-    number: int
+    number: int  # 0: it is provisional
     hash: str  # SHA-256 of the model's file, hex
     cid: str
     round: int
@@ -58,6 +58,22 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     is_current: bool = False  # commands use it by default
     is_rollback: bool = False  # it is current, because a founder has returned to it
     is_stored: bool = False  # its model is on this device
+    is_partial: bool = False  # it was made without a third of the rows
+    is_median: bool = False  # its metric is that of the median site, because sites may be hostile
+
+    @property
+    def title(self) -> str:
+        return f"Version {self.number}" if self.number else "A provisional version"
+
+    @property
+    def attendance(self) -> str:
+        """Its members in words, such as "3 members" or "2 of 3 members, 41 % of the rows"."""
+        if self.members >= len(self.sites):
+            return f"{self.members} member{'s' * (self.members != 1)}"
+        members = f"{self.members} of {len(self.sites)} members"
+        total = sum(site.rows for site in self.sites)
+        present = sum(site.rows for site in self.sites if site.is_present)
+        return f"{members}, {100 * present / total:.0f} % of the rows" if total else members
 
     @property
     def figure(self) -> str:
@@ -65,6 +81,7 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
         if self.value is None:
             return ""
         data = "held-out rows" if self.is_held_out else "rows of the common test set"
+        data += " at the median site" * self.is_median
         auc = "" if self.auc is None else f"AUC {self.auc}, "
         figure = f"{auc}{self.metric} {format_metric(self.metric, self.value)}" + f" on {self.rows:,} {data}" * bool(
             self.rows
@@ -88,20 +105,30 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
     missing: tuple[str, ...] = ()  # the names of some voters that are offline or paused
     rounds_without_progress: int = 0
     patience: int = 0  # such rounds lead to a version; 0: only the last round, a script or a founder does
+    provisional: VersionRow | None = None  # it is newer than `current`
+    default: VersionRow | None = None  # an earlier version that commands use, because the newest one lacks sites
+    is_resting: bool = False  # there is nothing new to learn, although the state may be "waiting"
 
     def in_words(self) -> str:
-        """Return one or two sentences, and the command that comes next."""
-        current = self.current
-        if current is None:
+        """Return a few sentences, and the command that comes next."""
+        newest = self.provisional or self.current
+        if newest is None:
             return self._of_next()
         if self.state == "fetching":
-            return f"Version {current.number} is agreed. This device is downloading its model."
-        members = f"{current.members} member{'s' * (current.members != 1)}"
-        facts = "; ".join(filter(None, [members, current.figure, f"hash {current.hash[:HASH_DIGITS]}"]))
-        ready = f"Version {current.number} is ready{', after a rollback' * current.is_rollback}: {facts}."
+            return f"{newest.title} is agreed. This device is downloading and checking its model."
+        facts = "; ".join(filter(None, [newest.attendance, newest.figure, f"hash {newest.hash[:HASH_DIGITS]}"]))
+        ready = f"{newest.title} is ready{', after a rollback' * newest.is_rollback}: {facts}.{self.default_note}"
         if self.state == "ready":
             return f"{ready} Next: `murmuration report`, or `murmuration export -o model`"
         return f"{ready} {self._of_next()}"
+
+    @property
+    def default_note(self) -> str:
+        """A sentence with a leading space if commands do not use the newest version, or else ""."""
+        if self.default is None:
+            return ""
+        name = f"version {self.default.number}" if self.default.number else "an earlier one"
+        return f" Commands use {name} until the others reconnect, or a founder types `murmuration swarm finish`."
 
     def _of_next(self) -> str:
         version = f"Version {self.next_number}"
@@ -112,7 +139,8 @@ class VersionStatus(msgspec.Struct, frozen=True, kw_only=True):
             missing = ", ".join(self.missing) + f" and {more} more" * (more > 0)
             return (
                 f"{version} is waiting for a majority. It needs {self.num_needed} of {self.num_voters} training "
-                f"members, and has {self.num_online}. Offline or paused: {missing}."
+                f"members, and has {self.num_online}. Offline or paused: {missing}. "
+                "If they are lost, a founder types `murmuration swarm finish --without-offline`."
             )
         if not self.patience:
             return f"{version} comes when the training ends, or by a founder's `murmuration swarm finish`."

@@ -36,6 +36,7 @@ POINTED = "pointed"  # a snapshot that the swarm's pointer names, or named recen
 EXCHANGE = "exchange"  # a model in transit between members
 LAST_EXCHANGE = "last exchange"  # the same, in the final merge
 VERSION_LOG = "version log"  # this and the following ones are explained in `peer.versions.files`
+PROVISIONAL_VERSION = "provisional version"
 PROPOSED_VERSION = "proposed version"
 NEXT_VERSION = "next version"
 MERGED_MODEL = "being merged"
@@ -45,6 +46,7 @@ _OF_PROTOCOLS = (
     EXCHANGE,
     LAST_EXCHANGE,
     VERSION_LOG,
+    PROVISIONAL_VERSION,
     PROPOSED_VERSION,
     NEXT_VERSION,
     MERGED_MODEL,

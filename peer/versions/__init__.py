@@ -1,12 +1,15 @@
 """Versions on a device: the shell of `peer.core.versions`. Read `service.py` first.
 
-service.py    runs the parts below, and answers `status`, `swarm finish` and `swarm rollback`
-posts.py      reads and writes the members' votes, offers and evaluations in the shared state
-voting.py     decides and learns the entries of the log
-training.py   runs the learning loop until a version, and rests after it
-merging.py    offers, merges and evaluates models for the next version
-best.py       keeps the best model so far, and the history
-member_log.py records joins and outages
-files.py      keeps entries and models in the content store
-ledger.py     saves the log, and lists its versions, also without a daemon
+service.py      runs the parts below, and answers `status`, `swarm finish` and `swarm rollback`
+posts.py        reads and writes the members' votes, offers and evaluations in the shared state
+voting.py       decides and learns the entries of the log
+provisional.py  makes and adopts versions without a majority
+training.py     runs the learning loop until a version, and rests after it
+site.py         publishes this site's data stamp, loss curve and stage
+merging.py      offers, merges and approves models for the next version, with `averaging.py` and `evaluating.py`
+review.py       wakes the swarm if a version serves this site badly
+best.py         keeps the best model so far, and the history
+member_log.py   records joins and outages
+files.py        keeps entries and models in the content store
+ledger.py       saves the log, and lists its versions, also without a daemon
 """

@@ -1,4 +1,4 @@
-"""Watches the rounds of one learning loop: keeps its best model so far, and adds models to the history."""
+"""Watches the rounds of one learning loop: reports their loss, keeps the best model, and adds models to the history."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ import trio
 from peer.config.components import why_metrics_hidden
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
-from peer.core.versions.progress import LossPlateau, is_history_due
+from peer.core.versions.history import is_history_due
 from peer.learning.shell import LearningLoop
 from peer.status.site_figures import loss_of
 from peer.store.content_index import BEST_MODEL
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
-from peer.train.client.requests import EvaluateModel, OutgoingFile, WriteModel
+from peer.train.client.requests import OutgoingFile, WriteModel
+from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import HISTORY, HISTORY_SHARE, VersionFiles
 
 WRITTEN_BYTES_PER_S = 1e6  # a large best model is replaced less often, to spare the disk
@@ -24,14 +25,15 @@ WRITTEN_BYTES_PER_S = 1e6  # a large best model is replaced less often, to spare
 class BestModel:
     """The best model of `learning` since `begin`, by its local held-out loss. Methods raise the trainer's errors."""
 
-    def __init__(self, learning: LearningLoop, swarm: SwarmFile, files: VersionFiles) -> None:
-        self.plateau = LossPlateau(learning.round, trio.current_time())
+    def __init__(
+        self, learning: LearningLoop, swarm: SwarmFile, files: VersionFiles, evaluator: ModelEvaluator
+    ) -> None:
         self.stored: StoredObject | None = None  # None: the newest model is the best one known
-        self.is_measured = True
         self.period = b""
         self._learning = learning
         self._swarm = swarm
         self._files = files
+        self._evaluator = evaluator
         self._round = learning.round
         self._loss = math.inf  # of `stored`
         self._next_write_at = -math.inf
@@ -42,13 +44,12 @@ class BestModel:
         """Start again, unless `period` is unchanged. It is a stamp of members, data, settings and the last version."""
         if period == self.period:
             return
-        self.plateau = LossPlateau(self._learning.round, trio.current_time())
-        self._round = self._learning.round
+        self._round = self._round if self.period else self._learning.round
         self._loss = math.inf
         kept = [stored for stored in await self._files.pinned(BEST_MODEL) if stored.root.name == _name_of(period)]
         self.stored = kept[-1] if kept else None  # from before a restart
         if self.stored is not None:
-            loss = await self._loss_of_file(self.stored)
+            loss = await self._evaluator.loss(self.stored)
             self._loss = math.inf if loss is None else loss
         await self._files.release(BEST_MODEL, keep=[stored.digest for stored in kept[-1:]])
         self.period = period
@@ -65,14 +66,13 @@ class BestModel:
         learning = self._learning
         if learning.round <= self._round or is_secret(self._swarm.protocol):
             return
+        num_rounds = learning.round - self._round
         self._round = learning.round
         mixed = learning.progress.mixed
         if mixed is not None and mixed.rounds_without_progress is not None:  # the trainer keeps the best model itself
-            self.plateau.note(self._round, trio.current_time(), None, mixed.rounds_without_progress)
+            learning.monitor.note_loss(num_rounds, None, mixed.rounds_without_progress)
         else:
-            loss = await self._keep_if_better()
-            self.is_measured = loss is not None
-            self.plateau.note(self._round, trio.current_time(), loss)
+            learning.monitor.note_loss(num_rounds, await self._keep_if_better())
         await self._add_to_history()
 
     async def _keep_if_better(self) -> float | None:
@@ -87,7 +87,7 @@ class BestModel:
             return loss
         stored = await self.write_newest(_name_of(self.period), BEST_MODEL)
         self._next_write_at = trio.current_time() + stored.root.size_bytes / WRITTEN_BYTES_PER_S
-        loss = await self._loss_of_file(stored) if is_unmeasured else self._measured_loss()  # a round may have ended
+        loss = await self._evaluator.loss(stored) if is_unmeasured else self._measured_loss()  # a round may have ended
         if loss is not None and loss < self._loss:
             self.stored = stored
             self._loss = loss
@@ -101,10 +101,6 @@ class BestModel:
         accuracy = progress.accuracy if progress.mixed is None else progress.mixed.accuracy
         has_common_test = progress.opened is not None and progress.opened.has_common_test
         return 1.0 - accuracy if has_common_test and accuracy is not None else None
-
-    async def _loss_of_file(self, stored: StoredObject) -> float | None:
-        figures = (await self._learning.supervisor.call(EvaluateModel(stored.path, is_brief=True))).figures
-        return figures.main.loss if figures and figures.main else None
 
     async def _add_to_history(self) -> None:
         opened = self._learning.progress.opened

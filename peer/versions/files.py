@@ -3,6 +3,7 @@
 pin "version log"       every entry, so that members can fetch it
 pin "version N"         the current version, and the newest ones in `VERSIONS_SHARE` of the store
 pin "proposed version"  the entry and the model that this device has accepted
+pin "provisional version"  the entries and models of the newest one, and of the default
 pin "next version"      models that are offered, merged or evaluated
 no pin                  older versions and the history; the store evicts them when it needs room
 """
@@ -19,14 +20,14 @@ import trio
 
 from peer.atomic import atomic_write
 from peer.core.messages import PeerId
+from peer.core.versions.history import least_needed
 from peer.core.versions.log import LogEntry, Version, VersionLog
-from peer.core.versions.progress import least_needed
 from peer.errors import FetchError, NetError
 from peer.identity import Identity
 from peer.net.content.download import FetchSpec
 from peer.node.node import Node
 from peer.store.content_folder import as_store_errors
-from peer.store.content_index import VERSION_LOG
+from peer.store.content_index import PROVISIONAL_VERSION, VERSION_LOG
 from peer.store.content_objects import StoredObject
 from peer.store.dag import Root, root_cid, sign_root
 from peer.store.record import write_record
@@ -156,9 +157,10 @@ class VersionFiles:
         return await self.fetch(version.model, holders, pin_of(version), version.size_bytes)
 
     async def keep_versions(self, log: VersionLog, current: Version, holders: Collection[PeerId]) -> None:
-        """Pin the current version and the newest ones that fit, and unpin the others. Raises `NetError`."""
-        room = max(1, int(VERSIONS_SHARE * self.max_bytes) // max(1, current.size_bytes))
-        wanted = list(dict.fromkeys([current, *reversed(log.versions.values())]))
+        """Pin the current and the default version and the newest ones that fit, and unpin the others. Raises `NetError`."""
+        needed = dict.fromkeys([current, log.default or current])
+        room = max(len(needed), int(VERSIONS_SHARE * self.max_bytes) // max(1, current.size_bytes))
+        wanted = list(dict.fromkeys([*needed, *reversed(log.versions.values())]))
         for version in wanted[room:]:
             await self._offload(self._store.unpin, version.model, pin_of(version))
         for version in wanted[:room]:
@@ -184,4 +186,4 @@ class VersionFiles:
 
 def pin_of(version: Version) -> str:
     """Return the pin that keeps a version in the store."""
-    return f"version {version.number}"
+    return f"version {version.number}" if version.number else PROVISIONAL_VERSION

@@ -10,11 +10,11 @@ import msgspec
 
 from peer.config.peer_file import PeerFile
 from peer.core.messages import Count, PeerId, decoded_in_threads
-from peer.core.versions.log import LogEntry, Version, VersionLog
+from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Version, VersionLog
 from peer.errors import ConfigError
-from peer.quoting import short_id
+from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
-from peer.status.site_figures import SiteFigures, pooled
+from peer.status.site_figures import SetFigures, SiteFigures, median_site, pooled
 from peer.status.versions import SiteRow, VersionRow
 from peer.store.content_folder import object_file
 from peer.store.dag import root_cid
@@ -36,6 +36,35 @@ class MemberEvent(msgspec.Struct, frozen=True, array_like=True):
     kind: EventKind
 
 
+class LocalData(msgspec.Struct, frozen=True, array_like=True):
+    """Stamps of this device's data. `stamp` changes only with `content`."""
+
+    files: bytes = b""  # their names, sizes and times
+    content: bytes = b""
+    stamp: bytes = b""
+
+
+class LastMerge(msgspec.Struct, frozen=True, array_like=True):
+    """This site's `LocalData.stamp` and loss at the last version that it took part in."""
+
+    data: bytes = b""
+    loss: float | None = None
+
+
+class Partner(msgspec.Struct, frozen=True, array_like=True):
+    """A site that has trained with this device."""
+
+    name: str
+    rows: Count
+
+
+class Partners(msgspec.Struct, frozen=True, array_like=True):
+    """The sites that have trained with this device in a `VersionLog.era`, the local one included."""
+
+    era: tuple[int, ...] = ()
+    sites: dict[PeerId, Partner] = {}
+
+
 @decoded_in_threads
 class Ledger(msgspec.Struct, frozen=True, array_like=True):
     """The file's content."""
@@ -45,11 +74,18 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     restored: tuple[int, ...] = ()  # the `Survey.restart_point` that the trainer has followed
     events: tuple[MemberEvent, ...] = ()
     is_off: bool = False  # a founder has turned versions off again
+    provisionals: tuple[Provisional, ...] = ()
+    data: LocalData = LocalData()
+    reviewed: tuple[int, ...] = ()  # the `VersionLog.era` whose version this site has checked
+    last_merge: LastMerge = LastMerge()
+    objections: Count = 0
+    partners: Partners = Partners()
 
     def log(self, founder: PeerId) -> VersionLog:
         log = VersionLog(founder)
         for digest, content in self.entries:
             log.append(digest, msgspec.msgpack.decode(content, type=LogEntry))
+        log.set_provisionals(self.provisionals)
         return log
 
 
@@ -63,8 +99,10 @@ class SavedVersions:
 
     def __init__(self, state_folder: Path, log: VersionLog, ledger: Ledger) -> None:
         self.log = log
-        self.current = log.versions.get(ledger.rolled_back_to, log.current)
-        self.default = None if ledger.is_off else self.current  # the model of commands; None: the newest one
+        self.current = log.versions.get(ledger.rolled_back_to, log.default)
+        self.newest = log.versions.get(ledger.rolled_back_to, log.newest)  # it may lack sites that `current` serves
+        self._is_off = ledger.is_off
+        self._partners = ledger.partners.sites if ledger.partners.era == log.era else {}
         self._is_rolled_back = log.is_rolled_back or ledger.rolled_back_to > 0
         self._content_folder = state_folder / "content"
 
@@ -72,6 +110,52 @@ class SavedVersions:
     def of(cls, peer: PeerFile) -> SavedVersions:
         ledger = read_ledger(peer.store.folder)
         return cls(peer.store.folder, ledger.log(PeerId("")), ledger)
+
+    @property
+    def default(self) -> Version | None:
+        """The version that commands use. None: they use this device's newest model."""
+        return None if self._is_off or self._is_outgrown() else self.current
+
+    def _is_outgrown(self) -> bool:
+        """Return whether the newest model has learned from the current version's sites, and from many more rows."""
+        version = self.current
+        if version is None or self._is_rolled_back or not version.learned_from < self._partners.keys():
+            return False
+        served = self.log.standing(version).served
+        weights = {peer: version.weight_of(site.rows) for peer, site in self._partners.items()}
+        return len(served) == 1 or sum(weights.get(peer, 0) for peer in served) < COMPLETE_SHARE * sum(weights.values())
+
+    def notes(self, version: Version) -> list[str]:
+        """Return the facts that a user must know before using a version."""
+        served = self.log.standing(version).served
+        names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}
+        notes = []
+        if not version.number:
+            notes.append("It is provisional, because no majority of the members was online.")
+        if absent := sorted(names[peer] for peer in names.keys() - served):
+            notes.append(f"It was made without {listed(absent)}, and may be wrong on their data.")
+        if unlearned := sorted(names[peer] for peer in version.present - version.learned_from):
+            notes.append(f"It has not learned from {listed(unlearned)}.")
+        return notes + (self._notes_on_newer(version) if version == self.current else [])
+
+    def _notes_on_newer(self, version: Version) -> list[str]:
+        notes = []
+        known = {one.peer for one in version.contributors}
+        later = {peer: site.name for peer, site in self._partners.items()}
+        if (newest := self.newest) is not None and newest != version:
+            later |= {one.peer: one.name for one in newest.contributors if one.share}
+            notes.append(
+                f"The newer {newest.title} has only {self.row(newest).attendance}. "
+                "A founder's `murmuration swarm finish` makes a default of the online members."
+            )
+        if lacking := sorted(name or short_id(peer) for peer, name in later.items() if peer not in known):
+            notes.append(f"Only `--newest` has learned from {listed(lacking)}, which joined later.")
+        return notes
+
+    def overall(self, version: Version) -> SetFigures | None:
+        """Return the figures that a version states."""
+        sites = list(self.figures(version).values())
+        return (median_site(sites) if version.is_robust else None) or pooled(sites)
 
     def numbered(self, number: int) -> Version:
         """Return a version. Raises `ConfigError` if there is none with this number."""
@@ -101,7 +185,8 @@ class SavedVersions:
 
     def row(self, version: Version) -> VersionRow:
         figures = self.figures(version)
-        overall = pooled(list(figures.values()))
+        overall = self.overall(version)
+        median = median_site(list(figures.values())) if version.is_robust else None
         interval = overall and overall.interval
         ranked = overall.ranked if overall else None
         sites = []
@@ -133,9 +218,11 @@ class SavedVersions:
             high=interval.high if interval else None,
             rows=overall.rows if overall else 0,
             auc=ranked.auc if ranked else None,
-            is_held_out=any(site.held_out for site in figures.values()),
+            is_held_out=any(site.held_out for site in figures.values() if not median or site.main is median),
             is_current=version == self.current,
-            is_rollback=version == self.current and self._is_rolled_back,
+            is_rollback=version == self.current and self._is_rolled_back and version.number > 0,
+            is_partial=self.log.standing(version).is_partial,
+            is_median=median is not None,
             is_stored=self.path(version).exists(),
         )
 
@@ -143,7 +230,8 @@ class SavedVersions:
 def version_rows(peer: PeerFile) -> list[VersionRow]:
     """Return the versions that a device knows, oldest first."""
     saved = SavedVersions.of(peer)
-    return [saved.row(version) for version in saved.log.versions.values()]
+    versions = [*saved.log.versions.values(), *(one.version for one in saved.log.provisionals)]
+    return [saved.row(version) for version in versions]
 
 
 def _figures_in(content: bytes) -> SiteFigures:

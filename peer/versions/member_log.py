@@ -7,9 +7,10 @@ import time
 import trio
 
 from peer.core.messages import PeerId
-from peer.core.versions.planning import Survey
+from peer.core.versions.posts import SiteState
+from peer.core.versions.survey import Survey
 from peer.versions.files import VersionFiles
-from peer.versions.ledger import MAX_EVENTS, EventKind, MemberEvent
+from peer.versions.ledger import MAX_EVENTS, EventKind, MemberEvent, Partner, Partners
 
 MEETING_S = 30.0  # after a start, a member that this device has not met yet does not count as offline
 
@@ -21,7 +22,7 @@ class MemberLog:
         self._files = files
         self._own_id = own_id
         self._started_at = trio.current_time()
-        self._data: dict[PeerId, bytes] = {}  # of the members that were online since the start
+        self._data: dict[PeerId, SiteState] = {}  # of the members that were online since the start
 
     async def note(self, survey: Survey, round: int) -> None:
         """Save the changes since the last call. Raises `StoreError`."""
@@ -29,9 +30,21 @@ class MemberLog:
         newest = {event.peer: event.kind for event in events}
         kinds = {peer: self._change(survey, peer, newest.get(peer)) for peer in survey.sites}
         found = [MemberEvent(int(time.time()), round, peer, kind) for peer, kind in kinds.items() if kind]
-        self._data |= {peer: site.data for peer, site in survey.training.items()}
+        self._data |= survey.training
         if found:
             await self._files.update_ledger(events=(*events, *found)[-MAX_EVENTS:])
+
+    async def note_partners(self, survey: Survey) -> None:
+        """Save the sites that have trained with this device since the newest version. Raises `StoreError`."""
+        known = self._files.ledger.partners
+        sites = known.sites if known.era == survey.log.era else {}
+        found = {
+            peer: Partner(survey.posts[peer].name, site.rows)
+            for peer, site in survey.training.items()
+            if site.has_contributed and peer not in sites
+        }
+        if found:
+            await self._files.update_ledger(partners=Partners(survey.log.era, sites | found))
 
     def _change(self, survey: Survey, peer: PeerId, newest: EventKind | None) -> EventKind | None:
         site = survey.training.get(peer)
@@ -44,4 +57,5 @@ class MemberLog:
             return "online"
         if peer == self._own_id and peer not in self._data:
             return "restart"
-        return "new data" if self._data.get(peer, site.data) != site.data else None
+        before = self._data.get(peer, site)
+        return "new data" if before.data != site.data and before.objections == site.objections else None

@@ -5,44 +5,48 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
-import structlog
 import trio
 
-from peer.config.sites import counts_rows, is_plain_mean
 from peer.config.swarm_file import SwarmFile, canonical
 from peer.core.messages import PeerId
-from peer.core.versions.log import Contributor, LogEntry, SignedEvaluation, Version
-from peer.core.versions.planning import (
-    Candidates,
-    ModelOffer,
-    Survey,
-    VersionPlanner,
+from peer.core.rounds.influence import WeightLossCause
+from peer.core.versions.choice import (
     best_candidate,
     contributors,
+    is_parent_better,
+    is_settled,
+    source_of,
     version_entry,
+    with_model_of,
 )
-from peer.errors import NetError, StoreError
+from peer.core.versions.log import Contributor, LogEntry, SignedEvaluation, Version
+from peer.core.versions.planning import VersionPlanner
+from peer.core.versions.posts import Approval, Candidates, ModelOffer, mark_of, marks_of
+from peer.core.versions.survey import Survey
+from peer.core.versions.trust import deserves_approval, is_approved
+from peer.errors import NetError
 from peer.identity import Identity
 from peer.learning.shell import LearningLoop
-from peer.node.content import TRAINED_ALONE
-from peer.status.site_figures import SiteFigures
-from peer.store.content_index import MERGED_MODEL, NEXT_VERSION
+from peer.store.content_index import NEXT_VERSION
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
-from peer.train.client.requests import AdmitModel, EvaluateModel, MergeModels, TrainerOpened
+from peer.versions.averaging import Average, ModelAverager
 from peer.versions.best import BestModel
+from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import VersionFiles
-from peer.versions.posts import CANDIDATES, EVALUATIONS, LATE_EVALUATION, OFFER, PostBoard
+from peer.versions.posts import APPROVAL, CANDIDATES, EVALUATIONS, LATE_EVALUATION, OFFER, PARENT_EVALUATION, PostBoard
+from peer.versions.review import VersionReview
 
-MAX_MERGED = 16  # models, those of the largest sites; after many mixes, each of them has learned from all sites
-MERGED_SHARE = 1 / 2  # of `store.content_bytes`
-
-log = structlog.get_logger()
+MAX_APPROVED = 12  # models in one post
+MAX_NEIGHBOURS = 200  # in one offer
+REJECTED_PART = 0.1  # of its due weight; a neighbour with less is not in the local model
+SOURCE_PATIENCE = 1 / 3  # of a step's patience; then any member that has the candidates will do
 
 
 class MergeResult(NamedTuple):
@@ -51,6 +55,7 @@ class MergeResult(NamedTuple):
     models: dict[bytes, bytes]
     contributors: tuple[Contributor, ...]
     round: int
+    parent: Version | None
 
 
 class MemberParts(NamedTuple):
@@ -60,31 +65,55 @@ class MemberParts(NamedTuple):
     board: PostBoard
     files: VersionFiles
     planner: VersionPlanner
+    review: VersionReview
+    is_attacker: bool  # an experiment has made this device hostile
 
 
 class VersionMerge:
     """The work of one learning loop. Methods raise `NetError`, `StateError`, `StoreError` or `TrainerError`."""
 
-    def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, best: BestModel) -> None:
-        self._identity, self._board, self._files, self._planner = parts
+    def __init__(
+        self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, best: BestModel, evaluator: ModelEvaluator
+    ) -> None:
+        self._board = parts.board
+        self._files = parts.files
+        self._planner = parts.planner
+        self._review = parts.review
+        self._is_attacker = parts.is_attacker
         self._learning = learning
         self._swarm = swarm
         self._best = best
-        self._period: object = None  # `_offer` and `_merged` are valid while this stays the same
+        self._evaluator = evaluator
+        self._attempt: object = None  # `_offer` and `_merged` are valid while this stays the same
         self._offer: ModelOffer | None = None
         self._merged: MergeResult | None = None
+        self._seen: tuple[tuple[bytes, ...], float] = ((), 0.0)  # the newest candidates, and since when
 
-    async def step(self, period: bytes, *, may_offer: bool) -> None:
-        """Do the work that is due. `period` is as in `BestModel.begin`."""
+    async def withdraw_outdated(self) -> None:
+        """Withdraw the offer and the candidates if their version has been made, or is no longer due."""
+        attempt = self._attempt_in(self._board.survey())
+        if attempt != self._attempt:
+            self._offer = None
+            self._merged = None
+            await self._board.publish(dict.fromkeys([OFFER, CANDIDATES]))
+            await self._files.release(NEXT_VERSION)
+            self._attempt = attempt
+
+    def _attempt_in(self, survey: Survey) -> object:
+        return survey.log.era, survey.settings, survey.has_majority, self._planner.reason is not None
+
+    async def step(self, *, may_offer: bool, is_late: bool) -> None:
+        """Do the work that is due. `is_late` is as in `SiteReporter`."""
         survey = self._board.survey()
-        is_due = self._planner.reason is not None and survey.poll.has_majority
-        if self._period != (period, is_due):
-            await self._withdraw()
-            self._period = (period, is_due)
+        is_due = self._planner.reason is not None
+        if self._attempt != self._attempt_in(survey):
+            return
         if is_due and may_offer and self._offer is None:
+            self._review.was_late = is_late and self._planner.reason == "no progress"
             await self._make_offer(survey)
-        elif is_due and survey.poll.leader == self._board.own_id and self._merged is None:
-            if self._planner.has_offers(survey) and self._planner.upkeep_entry(survey) is None:
+        elif is_due and survey.leader == self._board.own_id and self._merged is None:
+            awaits_upkeep = survey.has_majority and self._planner.upkeep_entry(survey) is not None
+            if self._planner.has_offers(survey) and not awaits_upkeep:
                 await self._merge(survey)
         elif survey.candidates:
             await self._evaluate_candidates(survey)
@@ -97,11 +126,12 @@ class VersionMerge:
         reason = self._planner.reason
         if merged is None or reason is None or tuple(merged.models) != survey.candidates:
             return None
-        if not self._planner.has_evaluations(survey):
+        approved = [model for model in merged.models if is_approved(survey, model) or self._is_attacker]
+        if self._attempt != self._attempt_in(survey) or not approved or not self._planner.has_evaluations(survey):
             return None
-        model = best_candidate(survey)
+        model = best_candidate(survey, approved)
         version = Version(
-            number=survey.log.next_number,
+            number=survey.log.next_number if survey.has_majority else 0,
             model=model,
             sha256=merged.models[model],
             size_bytes=self._size_bytes,
@@ -111,139 +141,129 @@ class VersionMerge:
             is_earlier=model != survey.candidates[0],
             contributors=merged.contributors,
             settings=canonical(self._swarm),
+            is_robust=survey.is_robust,
+            is_interim=reason == "no progress" and not is_settled(survey),
         )
+        parent = merged.parent
+        if parent is not None and is_approved(survey, parent.model) and is_parent_better(survey, version, parent):
+            version = with_model_of(parent, version)
         return version_entry(survey, version)
 
     @property
-    def _opened(self) -> TrainerOpened:
+    def _size_bytes(self) -> int:
         opened = self._learning.progress.opened
         assert opened is not None, "the trainer is open"
-        return opened
+        return snapshot_size(opened.width)
 
-    @property
-    def _size_bytes(self) -> int:
-        return snapshot_size(self._opened.width)
-
-    async def _withdraw(self) -> None:
-        self._offer = None
-        self._merged = None
-        await self._board.publish(dict.fromkeys([OFFER, CANDIDATES]))
-        await self._files.release(NEXT_VERSION)
+    async def _fetch(self, model: bytes, holders: Sequence[PeerId] = ()) -> StoredObject:
+        return await self._files.fetch(model, holders, NEXT_VERSION, self._size_bytes)
 
     async def _make_offer(self, survey: Survey) -> None:
+        epoch = survey.log.epoch
         newest = await self._best.write_newest("offered", NEXT_VERSION)
-        best = newest
-        if self._best.stored is not None:
-            best = await self._files.fetch(self._best.stored.digest, (), NEXT_VERSION, self._size_bytes)
-        offer = ModelOffer(survey.log.epoch, newest.root.round, newest.digest, best.digest)
+        best = newest if self._best.stored is None else await self._fetch(self._best.stored.digest)
+        recent = list(self._learning.sites.influence.among(survey.training).items())[-MAX_NEIGHBOURS:]
+        mixed = marks_of(peer for peer, one in recent if one.got > REJECTED_PART * one.due)
+        dropped = marks_of(peer for peer, one in recent if one.is_left_out and one.cause is WeightLossCause.REJECTED)
+        offer = ModelOffer(epoch, newest.root.round, newest.digest, best.digest, mixed, dropped - mixed)
         await self._board.publish({OFFER: offer})
         self._offer = offer
 
+    # The leader -------------------------------------------------------------------------------------------------------
+
     async def _merge(self, survey: Survey) -> None:
         """Publish the merge of the newest models, and that of the best ones if these differ."""
-        offers = survey.offers
-        round = max(offer.round for offer in offers.values())
-        name = f"version {survey.log.next_number}"
-        try:
-            chosen = self._largest(self._contributors(survey, offers))
-            newest = await self._fetch_parts({peer: offers[peer].newest for peer in chosen})
-            present = [peer for peer in offers if peer in newest or peer not in chosen]
-            if not newest or not survey.is_majority(present):
-                raise NetError("too few members have delivered a valid model for the version")
-            members = self._contributors(survey, present)
-            shares = {one.peer: one.share for one in members if one.peer in newest}
-            models = [await self._merged_model(newest, shares, name, round)]
-            if any(offers[peer].best != offers[peer].newest for peer in newest):
-                await self._files.release(MERGED_MODEL)
-                best = await self._fetch_parts({peer: offers[peer].best for peer in newest})
-                if best.keys() == newest.keys():
-                    models.append(await self._merged_model(best, shares, name, round))
-        finally:
-            with trio.CancelScope(shield=True):  # only the local store is involved
-                await self._files.release(MERGED_MODEL)
+        epoch = survey.log.epoch
+        newest = await self._average(survey, {peer: offer.newest for peer, offer in survey.offers.items()})
+        offers = {peer: offer for peer, offer in survey.offers.items() if peer not in newest.failed}
+        if not survey.is_quorum(offers):
+            raise NetError("too few members have delivered a valid model for the version")
+        models = [newest.model]
+        if any(offer.best != offer.newest for offer in offers.values()):
+            with contextlib.suppress(NetError):
+                best = await self._average(survey, {peer: offer.best for peer, offer in offers.items()})
+                models += [] if best.failed else [best.model]
         hashes = {stored.digest: await self._files.sha256(stored.digest) for stored in models}
-        await self._board.publish({CANDIDATES: Candidates(survey.log.epoch, tuple(hashes))})
-        self._merged = MergeResult(hashes, members, round)
+        parent = await self._stored_parent(survey)
+        await self._board.publish({CANDIDATES: Candidates(epoch, tuple(hashes), parent.model if parent else None)})
+        self._merged = MergeResult(hashes, contributors(survey, offers), newest.model.root.round, parent)
 
-    def _contributors(self, survey: Survey, present: Collection[PeerId]) -> tuple[Contributor, ...]:
-        sites = self._learning.sites
-        return contributors(survey, present, sites.mean_weights if counts_rows(sites.rule) else lambda _rows: ())
-
-    def _largest(self, members: tuple[Contributor, ...]) -> list[PeerId]:
-        room = int(MERGED_SHARE * self._files.max_bytes) // self._size_bytes
-        by_share = sorted((one for one in members if one.share), key=lambda one: -one.share)
-        return [one.peer for one in by_share[: max(1, min(MAX_MERGED, room))]]
-
-    async def _fetch_parts(self, digests: Mapping[PeerId, bytes]) -> dict[PeerId, StoredObject]:
-        """Return the members' models that have arrived and are valid."""
-        parts = {}
-
-        async def fetch(peer: PeerId) -> None:
-            try:
-                parts[peer] = await self._files.fetch(digests[peer], [peer], MERGED_MODEL, self._size_bytes)
-            except (NetError, StoreError) as error:
-                log.warning("model_not_in_version", peer=peer, reason=str(error))
-
-        async with trio.open_nursery() as nursery:
-            for peer in digests:
-                nursery.start_soon(fetch, peer)
-        return {peer: stored for peer, stored in sorted(parts.items()) if await self._is_valid(peer, stored)}
-
-    async def _is_valid(self, peer: PeerId, stored: StoredObject) -> bool:
-        reason = "wrong_space"
-        if stored.root.space == self._opened.space:
-            reason = (await self._learning.supervisor.call(AdmitModel(stored.path))).reason
-        if reason:
-            log.warning("model_not_in_version", peer=peer, reason=reason)
-        return not reason
-
-    async def _merged_model(
-        self, parts: Mapping[PeerId, StoredObject], shares: Mapping[PeerId, float], name: str, round: int
-    ) -> StoredObject:
-        total = sum(shares.values())
-        request = MergeModels(
-            paths=tuple(stored.path for stored in parts.values()),
-            weights=tuple(shares[peer] / total for peer in parts),
-            is_robust=not is_plain_mean(self._swarm.method.mixer),
+    async def _average(self, survey: Survey, models: Mapping[PeerId, bytes]) -> Average:
+        name = f"version {survey.log.next_number}" if survey.has_majority else "provisional version"
+        rounds = sorted(offer.round for offer in survey.offers.values())
+        round = rounds[len(rounds) // 2 if survey.is_robust else -1]
+        averager = ModelAverager(self._files, self._learning.supervisor, name, round, is_robust=survey.is_robust)
+        return await averager.average(
+            models, {one.peer: one.share for one in contributors(survey, models) if one.share}
         )
-        written = await self._learning.supervisor.call(request)
-        return await self._files.add_model(written, name, round, self._opened.space, NEXT_VERSION)
+
+    async def _stored_parent(self, survey: Survey) -> Version | None:
+        """Return the default version, unless no online member has its model."""
+        parent = survey.log.default
+        try:
+            if parent is not None:
+                await self._fetch(parent.model, sorted(survey.online))
+        except NetError:
+            return None
+        return parent
+
+    # All members ------------------------------------------------------------------------------------------------------
 
     async def _evaluate_candidates(self, survey: Survey) -> None:
-        leader = survey.poll.leader
-        assert leader is not None, "it has published the candidates"
-        if self._board.own_id in survey.evaluators(survey.candidates):
+        if self._board.own_id in survey.evaluators(survey.candidates) or not (sources := self._sources(survey)):
             return
-        evaluations = []
-        for model in survey.candidates:
-            stored = await self._files.fetch(model, [leader], NEXT_VERSION, self._size_bytes)
-            evaluations.append(await self._signed_evaluation(stored))
-        await self._board.publish(dict(zip(EVALUATIONS, evaluations, strict=False)))
+        models = dict(zip(EVALUATIONS, survey.candidates, strict=False))
+        if survey.parent is not None:
+            models[PARENT_EVALUATION] = survey.parent
+        signed = {key: await self._evaluator.signed(await self._fetch(model, sources)) for key, model in models.items()}
+        posts: dict[str, msgspec.Struct | None] = {**dict.fromkeys([*EVALUATIONS, PARENT_EVALUATION]), **signed}
+        if survey.is_robust:
+            posts[APPROVAL] = await self._approval(survey, [one for one in signed.values() if one])
+        await self._board.publish(posts)
+        if not all(signed.values()):
+            raise NetError("a candidate does not fit this device's model, so it is not evaluated")
+
+    def _sources(self, survey: Survey) -> list[PeerId]:
+        """Return the members to fetch the candidates from, or nothing to wait. Only a few use the leader's line."""
+        if self._seen[0] != survey.candidates:
+            self._seen = (survey.candidates, trio.current_time())
+        waited = (trio.current_time() - self._seen[1]) / self._planner.patience_s
+        leader = survey.leader
+        source = source_of(survey, self._board.own_id)
+        assert leader is not None and source is not None, "the leader has published the candidates"  # noqa: PT018
+        holders = sorted(survey.evaluators(survey.candidates) & survey.online - {leader})
+        if source == leader or source in holders:
+            return [source]
+        if waited < SOURCE_PATIENCE:
+            return []
+        return holders or [leader] * (waited >= 1)
+
+    async def _approval(self, survey: Survey, evaluations: Sequence[SignedEvaluation]) -> Approval:
+        """Approve the models that are about as good here as this site's offer, or else as its own merge."""
+        before = survey.approvals.get(self._board.own_id, Approval(survey.log.epoch))
+        leader = survey.leader
+        approved = await self._as_good_as(await self._fetch(self._offer.newest), evaluations) if self._offer else []
+        if set(approved).isdisjoint(survey.candidates):  # the local model may fit the local rows unusually well
+            own = await self._average(survey, {peer: offer.newest for peer, offer in survey.offers.items()})
+            approved = await self._as_good_as(own.model, evaluations)
+        distrusted = before.distrusted
+        if leader is not None and set(approved).isdisjoint(survey.candidates):
+            distrusted |= {mark_of(leader)}
+        kept = [model for model in before.models if model not in approved]
+        return Approval(before.epoch, (*kept, *approved)[-MAX_APPROVED:], distrusted)
+
+    async def _as_good_as(self, honest: StoredObject, evaluations: Sequence[SignedEvaluation]) -> list[bytes]:
+        honest_loss = await self._evaluator.loss(honest)
+        return [one.model for one in evaluations if deserves_approval(one.finite_loss, honest_loss)]
 
     async def _evaluate_late(self, survey: Survey) -> None:
-        """Evaluate the current version, if this member has missed that."""
-        version = survey.log.current
+        """Evaluate the newest version, if this member has missed that."""
+        version = survey.log.newest
         own_id = self._board.own_id
         if version is None or all(one.peer != own_id for one in version.contributors):
             return
         if own_id not in survey.log.evaluations(version) and own_id not in survey.evaluations(version.model):
             stored = await self._files.keep_version(version, survey.online)
-            await self._board.publish({LATE_EVALUATION: await self._signed_evaluation(stored)})
-
-    async def _signed_evaluation(self, stored: StoredObject) -> SignedEvaluation:
-        """Evaluate a model. If that crashes the trainer, the evaluation has no figures."""
-        alone = next((one.path for one in await self._files.pinned(TRAINED_ALONE)), None)
-        answer = await self._learning.supervisor.attempt(EvaluateModel(stored.path, alone=alone))
-        figures = SiteFigures() if answer is None else answer.figures
-        if figures is None or stored.root.space != self._opened.space:
-            raise NetError(f"{stored.cid} does not fit this device's model, so it is not evaluated")
-        main = figures.main
-        evaluation = SignedEvaluation(
-            peer=self._board.own_id,
-            model=stored.digest,
-            loss=main.loss if main else None,
-            rows=main.rows if main else 0,
-            figures=msgspec.msgpack.encode(figures),
-        )
-        signature = self._identity.sign(evaluation.signed_part(self._board.swarm_id))
-        return msgspec.structs.replace(evaluation, signature=signature)
+            if (signed := await self._evaluator.signed(stored)) is None:
+                raise NetError(f"{stored.cid} does not fit this device's model, so it is not evaluated")
+            await self._board.publish({LATE_EVALUATION: signed})

@@ -14,17 +14,22 @@ import trio
 
 from peer.admission.register import JOINED, NAME
 from peer.admission.service import AdmissionService
+from peer.config.sites import counts_rows, is_plain_mean, site_rule
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.core.messages import PeerId, PublicKey
-from peer.core.versions.log import SignedEvaluation, VersionLog, stamp_of
+from peer.core.progress import LossCurve
+from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog, stamp_of
 from peer.core.versions.paxos import Vote
-from peer.core.versions.planning import Candidates, FounderOrder, MemberPosts, ModelOffer, SiteState, Survey
-from peer.identity import peer_id_of, verify
+from peer.core.versions.posts import Approval, Candidates, FounderOrder, MemberPosts, ModelOffer, SiteState, VoterOrder
+from peer.core.versions.survey import Survey
+from peer.identity import peer_id_of, public_key_of, verify
 from peer.node.node import Node
 from peer.state.schema import Entries, as_text, read
 from peer.state.shared_state import SharedState
 
 VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "order"
+CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
+PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1")  # of the two candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
 LOOK_S = 1.0  # a survey is repeated after this time, even without a change
@@ -53,6 +58,7 @@ class PostBoard:
         self._state = state
         self._admission = admission
         self._read: dict[PublicKey, tuple[Entries, PeerId, MemberPosts]] = {}
+        self._stamps: tuple[SwarmFile, bytes, bytes] | None = None
         self._surveyed: tuple[object, Survey] | None = None
 
     @property
@@ -64,7 +70,8 @@ class PostBoard:
 
     def survey(self) -> Survey:
         """Return this member's present knowledge."""
-        moment = (self._state.changed, self._node.view_changed, len(self.log), trio.current_time() // LOOK_S)
+        logged = (len(self.log), self.log.provisionals)
+        moment = (self._state.changed, self._node.view_changed, logged, trio.current_time() // LOOK_S)
         if self._surveyed is None or self._surveyed[0] != moment:
             self._surveyed = (moment, self._new_survey())
         return self._surveyed[1]
@@ -101,6 +108,10 @@ class PostBoard:
         online = frozenset({self.own_id, *membership.members()})
         left = {peer for entries, peer, posts in self._read.values() if posts.vote and JOINED not in entries}
         coming = self.settings.coming()
+        if self._stamps is None or self._stamps[0] != coming:
+            self._stamps = (coming, settings_stamp(coming), _spelled_stamp(coming))
+        _, stamp, spelled = self._stamps
+        rule = site_rule(coming, coming.sampler)
         return Survey(
             log=self.log,
             posts={peer: posts for _, peer, posts in self._read.values()},
@@ -108,12 +119,15 @@ class PostBoard:
             learners=frozenset(membership.learners()),
             gone=self._admission.policy.banned | (left - online),
             founders=self._admission.policy.founders,
-            settings=settings_stamp(coming),
+            settings=stamp,
             has_last_round=coming.rounds.total > 0,
+            rule=rule if counts_rows(rule) else None,
+            is_robust=not is_plain_mean(coming.method.mixer),
+            spelled_settings=spelled,
         )
 
     def _posts_in(self, author: PublicKey, entries: Entries) -> MemberPosts:
-        found = (_post(entries, name, SignedEvaluation) for name in (*EVALUATIONS, LATE_EVALUATION))
+        found = (_post(entries, name, SignedEvaluation) for name in (LATE_EVALUATION, *EVALUATIONS, PARENT_EVALUATION))
         return MemberPosts(
             name=read(*NAME, entries[NAME]) if NAME in entries else "",
             vote=_post(entries, VOTE, Vote),
@@ -122,7 +136,18 @@ class PostBoard:
             candidates=_post(entries, CANDIDATES, Candidates),
             evaluations=tuple(one for one in found if one and self._is_signed(one, author)),
             order=_post(entries, ORDER, FounderOrder),
+            voter_order=_post(entries, VOTER_ORDER, VoterOrder),
+            curve=_post(entries, CURVE, LossCurve),
+            approval=_post(entries, APPROVAL, Approval),
+            provisional=_post(entries, PROVISIONAL, ProvisionalId),
         )
+
+    def is_authentic(self, entry: LogEntry) -> bool:
+        """Return whether all evaluations in an entry have their authors' signatures."""
+        try:
+            return all(self._is_signed(one, public_key_of(one.peer)) for one in entry.evaluations)
+        except ValueError:  # not a peer id
+            return False
 
     def _is_signed(self, evaluation: SignedEvaluation, author: PublicKey) -> bool:
         is_own = evaluation.peer == peer_id_of(author)
@@ -134,7 +159,7 @@ def _key(name: str) -> tuple[str, str]:
 
 
 def _packed(post: msgspec.Struct) -> str:
-    return as_text(base64.b64encode(msgspec.msgpack.encode(post)).decode())
+    return as_text(base64.b64encode(msgspec.msgpack.encode(post, order="deterministic")).decode())
 
 
 def _post(entries: Entries, name: str, kind: type[Any]) -> Any:

@@ -14,9 +14,11 @@ from peer.admission.service import AdmissionService
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
-from peer.core.versions.log import LogEntry
-from peer.core.versions.planning import FounderOrder, Survey
+from peer.core.versions.log import LogEntry, Version
+from peer.core.versions.posts import FounderOrder, VoterOrder, marks_of
+from peer.core.versions.survey import Survey
 from peer.errors import ConfigError, NetError
+from peer.learning.factory import patience_of
 from peer.learning.shell import LearningLoop
 from peer.node.device_parts import DeviceParts
 from peer.quoting import listed, short_id
@@ -26,8 +28,10 @@ from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
 from peer.versions.member_log import MemberLog
 from peer.versions.merging import MemberParts
-from peer.versions.posts import ORDER, PostBoard
-from peer.versions.training import VersionedTraining, patience_of, repeat
+from peer.versions.posts import ORDER, VOTER_ORDER, PostBoard
+from peer.versions.provisional import ProvisionalVersions
+from peer.versions.review import VersionReview
+from peer.versions.training import VersionedTraining, repeat
 from peer.versions.voting import LogVoter
 
 MAX_MISSING = 8  # names in the status
@@ -44,14 +48,17 @@ class VersionService:
         self._log = self._files.ledger.log(PeerId(self._settings.genesis.membership.founder))
         self._board = PostBoard(device.node, state, admission, self._log)
         self._voter = LogVoter(self._board, self._files, self._next_version)
-        self._parts = MemberParts(device.identity, self._board, self._files, self._voter.planner)
+        self._provisionals = ProvisionalVersions(self._board, self._files, self._next_version)
+        review = VersionReview(self._board, self._files)
+        is_attacker = device.peer.attack.attack is not None
+        self._parts = MemberParts(device.identity, self._board, self._files, self._voter.planner, review, is_attacker)
         self._notices = device.notices
         self._rng = device.rng
         self._learning: LearningLoop | None = None
         self._training: VersionedTraining | None = None
         self._kept_current: object = None  # the states of the log for which the models are stored
         self._kept_others: object = None
-        self._row: tuple[object, VersionRow] | None = None
+        self._rows: tuple[object, dict[Version, VersionRow]] = (None, {})
         self._member_log = MemberLog(self._files, self._board.own_id)
 
     @property
@@ -68,7 +75,13 @@ class VersionService:
         while not (self.is_on or len(self._log)):
             await self._board.changed()
         async with trio.open_nursery() as nursery:
-            for step in (self._vote, self._keep_current, self._keep_others, self._note_members):
+            for step in (
+                self._vote,
+                self._provisionals.step,
+                self._keep_current,
+                self._keep_others,
+                self._note_members,
+            ):
                 nursery.start_soon(repeat, step, self._board.changed, self._rng)
 
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
@@ -121,7 +134,7 @@ class VersionService:
     async def _keep_others(self) -> None:
         """Fetch the other versions that fit. This is a step of its own, because no online member may have them."""
         survey = self._board.survey()
-        wanted = (survey.log.epoch, survey.current)
+        wanted = (survey.log.epoch, survey.current, survey.log.default)
         if wanted != self._kept_others and survey.current is not None:
             await self._files.keep_versions(self._log, survey.current, survey.online)
             self._kept_others = wanted
@@ -130,14 +143,24 @@ class VersionService:
         if self._training is not None and self._training.knows_round:
             assert self._learning is not None
             await self._member_log.note(self._board.survey(), self._learning.round)
+        if self._training is not None and self._training.has_trained and self._log.newest is not None:
+            await self._member_log.note_partners(self._board.survey())
 
     # Commands ---------------------------------------------------------------------------------------------------------
 
-    async def finish(self) -> VersionStatus:
-        """Order a version now, and return the state before that. Raises `ConfigError`, `StateError` or `StoreError`."""
+    async def finish(self, *, without_offline: bool = False) -> VersionStatus:
+        """Order a version now, and return the state before that. Raises `ConfigError`, `StateError` or `StoreError`.
+
+        With `without_offline`, the voters that are not training lose their votes until they reconnect.
+        """
         survey = self._survey_as_founder("finish")
         before = self._status()
-        if survey.is_resting or not survey.has_news:
+        if without_offline and not survey.has_majority:
+            lost = marks_of(peer for peer in self._log.voters if peer not in survey.training)
+            await self._board.publish({VOTER_ORDER: VoterOrder(self._log.voters_since, lost)})
+            if is_secret(self._settings.present.protocol):
+                return before
+        elif before.is_resting and before.default is None:
             return before
         if is_secret(self._settings.present.protocol):
             raise ConfigError(
@@ -146,8 +169,12 @@ class VersionService:
             )
         if not any(site.trained for site in survey.sites.values()):
             raise ConfigError("no member has finished a round yet; `murmuration status` shows what training waits for")
-        await self._board.publish({ORDER: FounderOrder(self._board.timestamp(), self._log.epoch)})
+        if not survey.rollbacks and self._needs_version(self._board.survey()):
+            await self._board.publish({ORDER: FounderOrder(self._board.timestamp(), self._log.epoch)})
         return before
+
+    def _needs_version(self, survey: Survey) -> bool:
+        return survey.has_news or self._log.newest != self._log.default
 
     async def roll_back(self, number: int) -> VersionStatus:
         """Order all members to return to a version. Raises `ConfigError`, `NetError`, `StateError` or `StoreError`."""
@@ -182,42 +209,49 @@ class VersionService:
     def _status(self) -> VersionStatus:
         survey = self._board.survey()
         poll = survey.poll
-        current = self._current_row()
-        best = self._training.best if self._training else None
+        saved = self._saved()
+        newest = self._row(saved, saved.newest)
+        provisional = newest if newest is not None and not newest.number else None
+        monitor = self._learning.monitor if self._learning else None
         missing = sorted(self._name(peer) for peer in poll.voters - survey.training.keys())
         return VersionStatus(
-            state=self._state(survey, current),
-            current=current,
+            state=self._state(survey, newest),
+            current=self._row(saved, self._log.current) if provisional else newest,
             next_number=self._log.next_number,
             num_voters=len(poll.voters),
             num_needed=poll.num_needed,
             num_online=len(poll.voters) - len(missing),
             missing=tuple(missing[:MAX_MISSING]),
-            rounds_without_progress=best.plateau.rounds_without if best else 0,
-            patience=patience_of(self._settings.present) if best is None or best.is_measured else 0,
+            rounds_without_progress=monitor.rounds_without if monitor else 0,
+            patience=patience_of(self._settings.present) if monitor is None or monitor.is_measured else 0,
+            provisional=provisional,
+            default=None if saved.current == saved.newest else self._row(saved, saved.current),
+            is_resting=survey.is_resting or not survey.has_news,
         )
 
-    def _state(self, survey: Survey, current: VersionRow | None) -> VersionState:
-        if current is not None and not current.is_stored:
+    def _state(self, survey: Survey, newest: VersionRow | None) -> VersionState:
+        is_checking = self._training is not None and self._training.is_checking
+        if newest is not None and (is_checking or not newest.is_stored):
             return "fetching"
-        if survey.is_resting or not survey.has_news:
+        if newest is not None and newest.number and (survey.is_resting or not survey.has_news):
             return "ready"
-        has_majority = survey.is_majority(survey.training) if len(self._log) else survey.poll.has_majority
-        if not has_majority:
+        if not survey.has_majority:
             return "waiting"
         return "training" if self._voter.planner.reason is None else "agreeing"
 
     def _saved(self) -> SavedVersions:
         return SavedVersions(self._files.state_folder, self._log, self._files.ledger)
 
-    def _current_row(self) -> VersionRow | None:
-        saved = self._saved()
-        if saved.current is None:
+    def _row(self, saved: SavedVersions, version: Version | None) -> VersionRow | None:
+        if version is None:
             return None
-        key = (len(self._log), self._files.ledger.rolled_back_to, saved.path(saved.current).exists())
-        if self._row is None or self._row[0] != key:
-            self._row = (key, saved.row(saved.current))
-        return self._row[1]
+        key = (len(self._log), self._log.provisionals, self._files.ledger.rolled_back_to)
+        if self._rows[0] != key:
+            self._rows = (key, {})
+        rows = self._rows[1]
+        if version not in rows or rows[version].is_stored != saved.path(version).exists():
+            rows[version] = saved.row(version)
+        return rows[version]
 
     def _name(self, peer: PeerId) -> str:
         posts = self._board.survey().posts.get(peer)

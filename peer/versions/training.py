@@ -8,29 +8,31 @@ model from before a rollback is left in an exchange.
 
 from __future__ import annotations
 
-import hmac
+import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import structlog
 import trio
 
-from peer.config.components import SCRIPT_TASK, why_metrics_hidden
+from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.core.timers import Backoff, UniformSource
-from peer.core.versions.log import Version, stamp_of
-from peer.core.versions.planning import SiteStage, SiteState
+from peer.core.versions.log import Version
 from peer.errors import NetError, StateError, StoreError, TrainerError
 from peer.learning.shell import LearningLoop
-from peer.learning.trainer_setup import round_of_secret_mean
 from peer.status.versions import RESTING
 from peer.train.client.requests import RestoreModel
 from peer.versions.best import BestModel
+from peer.versions.evaluating import ModelEvaluator
+from peer.versions.files import HISTORY
 from peer.versions.ledger import CATCH_UP_ROUNDS
 from peer.versions.merging import MemberParts, VersionMerge
-from peer.versions.posts import SITE, settings_stamp
+from peer.versions.posts import CURVE
+from peer.versions.site import SiteReporter
 
 ROUND_LOOK_S = 0.1
 CATCH_UP_S = 30.0  # the longest wait for missed entries before the first round
@@ -60,27 +62,36 @@ async def repeat(
             await pause()
 
 
-def patience_of(swarm: SwarmFile) -> int:
-    """Return the rounds without progress that lead to a version, or 0 if the last round or a script decides."""
-    if swarm.rounds.total or swarm.task.name == SCRIPT_TASK:
-        return 0
-    return swarm.rounds.version_patience
-
-
 class VersionedTraining:
     """The loop `learning` with the settings `swarm`."""
 
     def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, rng: UniformSource) -> None:
-        self.best = BestModel(learning, swarm, parts.files)
-        self.merge = VersionMerge(parts, learning, swarm, self.best)
-        self._secret = parts.identity.secret_for("data stamp")
+        self._evaluator = ModelEvaluator(parts.identity, parts.board.swarm_id, parts.files, learning.supervisor)
+        self._best = BestModel(learning, swarm, parts.files, self._evaluator)
+        self.merge = VersionMerge(parts, learning, swarm, self._best, self._evaluator)
+        self._site = SiteReporter(parts, learning, swarm)
+        self._review = parts.review
         self._board = parts.board
         self._files = parts.files
         self._learning = learning
         self._swarm = swarm
         self._rng = rng
-        self._is_training = False
-        self._data_since_round = 0  # the round in which the present data was loaded
+
+    @property
+    def is_checking(self) -> bool:
+        """Whether this site may still end the swarm's rest, because it has not yet checked the newest version."""
+        survey = self._board.survey()
+        progress = self._learning.progress
+        if self._board.own_id not in survey.training or progress.num_failures or survey.current is None:
+            return False
+        is_objecting = survey.training[self._board.own_id].objections < self._files.ledger.objections
+        has_missed = self._board.own_id not in survey.current.present or self._review.was_late
+        return is_objecting or (has_missed and self._review.is_due(survey))
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether this loop has done some rounds since the newest version."""
+        return self._site.training_era == self._board.log.era and self._learning.monitor.num_rounds >= CATCH_UP_ROUNDS
 
     @property
     def knows_round(self) -> bool:
@@ -99,7 +110,7 @@ class VersionedTraining:
                 nursery.cancel_scope.cancel()
                 await supervisor.aclose()  # otherwise the loop does that
                 raise
-            self._is_training = True
+            self._site.training_era = self._board.log.era
             nursery.start_soon(repeat, self._watch_rounds, partial(trio.sleep, ROUND_LOOK_S), self._rng)
             nursery.start_soon(self._end_at_version, nursery.cancel_scope)
             await self._learning.run()  # in this task, which outlives the loop and so can keep the trainer's lock
@@ -117,7 +128,7 @@ class VersionedTraining:
         nursery.start_soon(repeat, self._take_part, self._board.changed, self._rng)
         await self._catch_up()
         async with trio.open_nursery() as resting:
-            resting.start_soon(repeat, self._restore, self._board.changed, self._rng)
+            resting.start_soon(repeat, self._follow_version, self._board.changed, self._rng)
             ends_script = self._swarm.task.name == SCRIPT_TASK
             while (version := self._version_to_restore()) or self._board.survey().is_resting:
                 self._show_waiting(version)
@@ -132,7 +143,7 @@ class VersionedTraining:
 
     async def _catch_up(self) -> None:
         with trio.move_on_after(CATCH_UP_S):
-            while self._board.survey().is_behind or not self._is_site_published():
+            while self._board.survey().is_behind or not self._site.is_published:
                 await self._board.changed()
 
     def _show_waiting(self, missing: Version | None) -> None:
@@ -140,7 +151,7 @@ class VersionedTraining:
         if not supervisor.is_free:  # it may wait for something that the user must see
             return
         if missing is not None:
-            supervisor.wait_state(f"the model of version {missing.number}")
+            supervisor.wait_state(f"the model of {'the ' * (not missing.number)}{missing.title}")
         elif 0 < self._swarm.rounds.total <= self._learning.round:
             supervisor.progress.state = "done"
             supervisor.progress.waiting_for = ""
@@ -149,7 +160,7 @@ class VersionedTraining:
 
     def _note_round(self, exchanges: int) -> None:
         self._learning.progress.first_round = exchanges // self._swarm.method.gossip_steps
-        self._data_since_round = self._learning.round
+        self._site.data_since_round = self._learning.round
 
     def _version_to_restore(self) -> Version | None:
         survey = self._board.survey()
@@ -157,86 +168,60 @@ class VersionedTraining:
             return None
         return survey.current
 
-    async def _restore(self) -> None:
-        """Replace the trainer's model with the current version, if that is due."""
+    async def _follow_version(self) -> None:
+        if (version := self._version_to_restore()) is not None:
+            await self._restore(version)
+        if self._review.is_due(self._board.survey()) and not self._version_to_restore() and self._site.is_published:
+            can_train = (
+                self._swarm.task.name != SCRIPT_TASK and not 0 < self._swarm.rounds.total <= self._learning.round
+            )
+            await self._review.review(self._evaluator, can_train=can_train)
+
+    async def _restore(self, version: Version) -> None:
+        """Continue from the newest version. A site that has missed a provisional one keeps its model."""
         survey = self._board.survey()
-        version = self._version_to_restore()
-        if version is None:
-            return
-        progress = self._learning.progress
+        restart_point = survey.restart_point
+        opened = self._learning.progress.opened
+        assert opened is not None
         stored = await self._files.keep_version(version, survey.online)
         await self._files.sha256(stored.digest)
-        assert progress.opened is not None
-        if stored.root.space == progress.opened.space:  # otherwise the members' models differ, which has its own notice
-            mixed = await self._learning.supervisor.call(RestoreModel(stored.path, version.round))
-            self._learning.supervisor.note_saved(mixed.saved)
-            self._learning.supervisor.reset_backoff()
-            progress.opened = msgspec.structs.replace(progress.opened, round=mixed.round, resumed=True)
-            progress.mixed = mixed
-            progress.accuracy = mixed.accuracy
-            progress.own_accuracy = mixed.own_accuracy
-            self._note_round(mixed.round)
-            await self._learning.forget_exchanges()
-        await self._files.update_ledger(restored=survey.restart_point)
+        has_missed = opened.steps > 0 and self._board.own_id not in version.present
+        self._review.own_loss = None
+        if has_missed:
+            with contextlib.suppress(StoreError):  # the store may have no room for it
+                self._review.own_loss = await self._evaluator.loss(await self._best.write_newest(HISTORY, None))
+        is_up_to_date = (self._files.ledger.restored or (0,))[0] == survey.log.epoch
+        keeps_model = has_missed and not version.number and is_up_to_date
+        if stored.root.space == opened.space and not keeps_model:  # models that differ have their own notice
+            await self._load(stored.path, version.round)
+        await self._board.publish({CURVE: None})
+        await self._files.update_ledger(restored=restart_point)
         log.info("version_loaded", version=version.number, round=self._learning.round)
 
+    async def _load(self, path: Path, round: int) -> None:
+        progress = self._learning.progress
+        mixed = await self._learning.supervisor.call(RestoreModel(path, round))
+        self._learning.supervisor.note_saved(mixed.saved)
+        self._learning.supervisor.reset_backoff()
+        assert progress.opened is not None
+        progress.opened = msgspec.structs.replace(progress.opened, round=mixed.round, resumed=True)
+        progress.mixed = mixed
+        progress.accuracy = mixed.accuracy
+        progress.own_accuracy = mixed.own_accuracy
+        self._note_round(mixed.round)
+        await self._learning.forget_exchanges()
+
     async def _watch_rounds(self) -> None:
-        await self.best.begin(self._period())
-        await self.best.look()
+        period = self._board.survey().period
+        if period != self._learning.monitor.curve.period:
+            self._learning.monitor.begin(period, self._board.own.curve)
+        await self._best.begin(period)
+        await self._best.look()
 
     async def _take_part(self) -> None:
         await self._board.confirmed()
-        site = self._site()
-        await self._board.publish({SITE: site})
-        may_offer = self._is_training and (site.stage == "done" or not is_secret(self._swarm.protocol))
-        await self.merge.step(self._period(), may_offer=may_offer)
-
-    def _period(self) -> bytes:
-        survey = self._board.survey()
-        data = {peer: site.data for peer, site in survey.sites.items()}
-        return stamp_of(msgspec.msgpack.encode([survey.log.epoch, settings_stamp(self._swarm), data]))
-
-    def _is_site_published(self) -> bool:
-        published = self._board.own.site
-        return published is not None and published.data == self._data_stamp()
-
-    def _data_stamp(self) -> bytes:
-        """Return a stamp of the local data that reveals nothing about it. Data after the last round does not count."""
-        progress = self._learning.progress
-        published = self._board.own.site
-        if published is not None and 0 < self._swarm.rounds.total <= self._learning.round:
-            return published.data
-        files = progress.opened.data.version if progress.opened and progress.opened.data else ""
-        return stamp_of(hmac.digest(self._secret, f"{files}/{progress.samples}".encode(), "sha256"))
-
-    def _site(self) -> SiteState:
-        published = self._board.own.site
-        data = self._data_stamp()
-        trained = published.trained if published else b""
-        if published is not None and published.data != data:
-            self._data_since_round = self._learning.round
-        stage = self._stage()
-        if self._learning.round > self._data_since_round or stage == "done":
-            trained = data
-        rows = self._learning.progress.samples
-        if published is not None and published.data == data:
-            rows = published.rows
-        if why_metrics_hidden(self._swarm):
-            rows = 0
-        return SiteState(data, trained, rows, self._board.log.epoch, settings_stamp(self._swarm), stage)
-
-    def _stage(self) -> SiteStage:
-        learning = self._learning
-        if self._is_training and learning.progress.state == "done":
-            return "improving" if self._awaits_secret_mean() else "done"
-        if not self.best.is_measured:
-            return "unmeasured"
-        patience = patience_of(self._swarm)
-        is_flat = patience and self.best.plateau.is_flat(patience, trio.current_time())
-        return "flat" if is_flat and self.best.period == self._period() else "improving"
-
-    def _awaits_secret_mean(self) -> bool:
-        """Return whether the model is still the local one, which no other member may see."""
-        if not is_secret(self._swarm.protocol):
-            return False
-        return round_of_secret_mean(self._files.state_folder, self._swarm) != self._learning.round
+        await self.merge.withdraw_outdated()
+        site = await self._site.publish()
+        is_training = self._site.training_era is not None and self._version_to_restore() is None
+        may_offer = is_training and (site.stage == "done" or not is_secret(self._swarm.protocol))
+        await self.merge.step(may_offer=may_offer, is_late=self._site.is_late)

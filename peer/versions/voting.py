@@ -25,7 +25,9 @@ from peer.core.versions.paxos import (
     Vote,
     VoterStep,
 )
-from peer.core.versions.planning import Survey, VersionPlanner
+from peer.core.versions.planning import VersionPlanner
+from peer.core.versions.survey import Survey
+from peer.core.versions.trust import is_acceptable, without_proposals
 from peer.errors import NetError
 from peer.store.content_index import PROPOSED_VERSION, VERSION_LOG
 from peer.versions.files import VersionFiles
@@ -50,6 +52,7 @@ class LogVoter:
         self._files = files
         self._next_version = next_version
         self._paxos = PaxosVoter(board.own_id)
+        self._doubted: dict[bytes, LogEntry] = {}  # proposals that this member has not accepted, by digest
 
     async def step(self) -> bool:
         """Do the next step, and return whether there was one. Raises `NetError`, `StateError` or `StoreError`."""
@@ -73,10 +76,18 @@ class LogVoter:
         patience_s = max(MIN_PATIENCE_S, PATIENCE_DEADLINES * self._board.settings.present.rounds.deadline_s)
         self.planner.note(survey, now, patience_s)
         has_work = self.planner.reason is not None or self.planner.upkeep_entry(survey) is not None
-        return self._paxos.step(survey.poll, now, has_work=has_work, takeover_s=TAKEOVER_STEPS * patience_s)
+        proposed = {vote.accepted.entry for vote in survey.poll.votes.values() if vote.accepted}
+        self._doubted = {
+            key: one for key, one in self._doubted.items() if key in proposed and not self._may_accept(one)
+        }
+        poll = without_proposals(survey.poll, self._doubted)
+        return self._paxos.step(poll, now, has_work=has_work, takeover_s=TAKEOVER_STEPS * patience_s)
+
+    def _may_accept(self, entry: LogEntry) -> bool:
+        return is_acceptable(self._board.survey(), entry) and self._board.is_authentic(entry)
 
     async def _propose(self, survey: Survey, ballot: LeaderBallot) -> bool:
-        entry = self.planner.upkeep_entry(survey) or self._next_version(survey)
+        entry = self.planner.upkeep_entry(survey) or (self._next_version(survey) if survey.has_majority else None)
         if entry is None:
             return False
         digest = await self._files.add_entry(msgspec.msgpack.encode(entry), PROPOSED_VERSION)
@@ -88,6 +99,9 @@ class LogVoter:
         entry, _ = await self._files.fetch_entry(vote.accepted.entry, holders, PROPOSED_VERSION)
         if not self._board.log.can_append(entry):
             raise NetError("the proposed entry does not continue the version log")
+        if holders and self._board.own_id not in holders and not self._may_accept(entry):
+            self._doubted[vote.accepted.entry] = entry
+            return
         if entry.version is not None:
             await self._files.fetch(entry.version.model, holders, PROPOSED_VERSION, entry.version.size_bytes)
         await self._board.publish({VOTE: vote})

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 import trio
 
+from peer.core.progress import ProgressMonitor
 from peer.core.rounds.early_stopping import PlateauBackoff
 from peer.core.timers import Backoff
 from peer.learning.protocols.rounds import RoundPause
@@ -19,7 +20,7 @@ from tests.node.harness import InProcessPeer, ScriptedExecutor, memory_swarm
 
 def may_rest(peer: InProcessPeer, *, max_s: float = 600.0) -> None:
     resting = PlateauBackoff(patience=6, interval_s=1.0, max_s=max_s)
-    peer.learning._pause = RoundPause(peer.node, peer.learning.supervisor, 1.0, resting)
+    peer.learning._pause = RoundPause(peer.node, peer.learning.supervisor, 1.0, ProgressMonitor(backoff=resting))
 
 
 async def test_a_swarm_rests_in_step_and_a_newcomer_wakes_it(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
@@ -59,7 +60,9 @@ def test_devices_that_pause_and_return_do_not_wake_the_others(tmp_path: Path) ->
     company = ["a", "b"]
     node = SimpleNamespace(membership=SimpleNamespace(learners=lambda: company))
     supervisor = TrainerSupervisor(ScriptedExecutor(tmp_path), restart=Backoff(1.0, 1.0), rng=random.Random(1))
-    rest = RoundPause(node, supervisor, 1.0, PlateauBackoff(patience=6, interval_s=1.0, max_s=600.0))  # type: ignore[arg-type]
+    rest = RoundPause(
+        node, supervisor, 1.0, ProgressMonitor(backoff=PlateauBackoff(patience=6, interval_s=1.0, max_s=600.0))
+    )  # type: ignore[arg-type]
     news = []
     for company in (["a", "b"], ["a"], ["a", "b"], ["a", "b", "c"]):  # noqa: B007  `learners` returns it
         news.append(rest._notice_new_members())
@@ -90,7 +93,7 @@ async def test_pauses_of_a_private_swarm_tell_nothing_of_own_data(
     supervisor.progress.trained = msgspec.structs.replace(await executor.train(0), loss=0.1)
     supervisor.progress.accuracy = 0.5
     resting = NotingResting(is_private=is_private)
-    RoundPause(SimpleNamespace(), supervisor, 1.0, resting).round_ended()  # type: ignore[arg-type]
+    RoundPause(SimpleNamespace(), supervisor, 1.0, ProgressMonitor(backoff=resting)).round_ended()  # type: ignore[arg-type]
     assert resting.told == [told]
 
 
@@ -101,7 +104,7 @@ async def test_patience_counts_rounds_and_not_the_exchanges_in_them(
         peer = swarm.make("a")
         resting = NotingResting()
         peer.change_options(gossip_steps=4)
-        peer.learning._pause = RoundPause(peer.node, peer.learning.supervisor, 1.0, resting)
+        peer.learning._pause = RoundPause(peer.node, peer.learning.supervisor, 1.0, ProgressMonitor(backoff=resting))
         await swarm.start(peer)
         await swarm.until_round(12)
         assert len(resting.told) == peer.exchange.round // 4

@@ -147,7 +147,8 @@ class ModestPeer(Peer[ModestCore]):
                 world.tally.due[self.index] += 1
                 learning.adopt(self.index, version_of(ref.digest))
                 duration_s = world.training_time(self.index, round)
-                self.later(now + duration_s, partial(self._trained, round, duration_s))
+                sends_at = now + max(duration_s, world.scenario.rounds.interval_s)
+                self.later(sends_at, partial(self._trained, round, duration_s))
             case CancelTraining():
                 self._training = None
             case AggregateModels(round=round, refs=refs):

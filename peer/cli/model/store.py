@@ -49,6 +49,8 @@ def _version_cells(row: VersionRow) -> tuple[str, ...]:
     remarks = [
         "current" * row.is_current,
         "after a rollback" * row.is_rollback,
+        "provisional" * (not row.number),
+        "partial" * row.is_partial,
         "not stored here" * (not row.is_stored),
     ]
     remark = ", ".join(filter(None, remarks))

@@ -13,7 +13,7 @@ from peer.cli.status_view import history_of, status_of
 from peer.cli.terminal import folder_argument, peer_file_in
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
-from peer.control.calls import FINISH, ROLLBACK, RollbackRequest
+from peer.control.calls import FINISH, ROLLBACK, FinishRequest, RollbackRequest
 from peer.errors import ConfigError
 from peer.quoting import escape_unprintable
 from peer.status.device import Status, version_line
@@ -26,23 +26,31 @@ ROLLBACK_S = 10.0
 
 @click.command()
 @folder_argument
-def finish(folder: Path) -> None:
+@click.option(
+    "--without-offline",
+    is_flag=True,
+    help="If no majority is online, the offline members lose their votes until they reconnect. Use it only if they "
+    "have stopped, because otherwise one number may name two models.",
+)
+def finish(folder: Path, without_offline: bool) -> None:
     """End the training now: the members agree on a version, and rest.
 
     Only a founder can do this, while its daemon runs. The command waits up to two minutes for the version.
+    Without a majority of the members, the version is provisional.
     """
     peer = peer_file_in(folder)
-    before = FINISH.send(peer)
-    if before.state == "ready":
+    before = FINISH.send(peer, FinishRequest(without_offline=without_offline))
+    if before.state == "ready" and before.default is None:
         click.echo("Nothing was trained since the current version, so there is no new one.")
 
     def is_over(version: VersionStatus) -> bool:
         is_new = version.next_number > before.next_number and version.state != "fetching"
-        return is_new or version.state in ("ready", "waiting")
+        is_provisional = version.state == "waiting" and version.is_resting
+        return is_new or version.state == "ready" or is_provisional
 
     status = _status_when(peer, is_over, FINISH_S)
     click.echo(for_device(escape_unprintable(version_line(status)), folder))
-    if status.version is not None and status.version.state in ("waiting", "agreeing"):
+    if status.version is not None and status.version.state in ("waiting", "agreeing") and not status.version.is_resting:
         click.echo(
             for_device("The order stays in force. `murmuration status` shows when the version is ready.", folder)
         )

@@ -20,6 +20,7 @@ In the paper, training stops if all aggregators or too many participants of a ro
 - *Work reports.* No timeout fits every training time and line. So a pong reports the rounds for which its sender trains
   and aggregates. A round is not lost while an aggregator gathers it or enough participants train.
 - *Suspicion.* Members that did not answer move to the end of the local orders.
+- *Lost members.* If the shell cannot reach a member any more, no search and no aggregator waits for it.
 - *Shrunken swarm.* With fewer than s unsuspected members, an aggregator expects fewer models, but at least two if there
   are two members. So two survivors of a large swarm keep learning.
 - *Result.* Only the last sample receives the final model. Other devices request it from that sample.
@@ -112,6 +113,7 @@ class ModestCore(QueuedCore[ModestEvent]):
         self.own_id = own_id
         self.is_member = False
         self.newest: ModelRef | None = None  # aggregated model
+        self.has_contributed = False  # an aggregator has averaged a model of this device
         self.participant = Participant()
         self.view = ModestView(
             own_id,
@@ -132,6 +134,8 @@ class ModestCore(QueuedCore[ModestEvent]):
         self._suspicion = ModestSuspects(config.suspicion_s, self.view)
         self._searches = SampleSearches(config, self.view, self._suspicion, rng)
         self._joining = JoinProtocol(config, self.view, self._queue, self.counters, rng, now)
+        self._acknowledged: tuple[PeerId, int] | None = None  # the last aggregator of a local model, and its round
+        self._lost_in: dict[PeerId, int] = {}  # unreachable members, and the newest round at that time
         self._results_wanted = 0  # requests for the result so far
         self._may_want_result_at = now  # time of the next one
 
@@ -176,9 +180,31 @@ class ModestCore(QueuedCore[ModestEvent]):
             self._joining.admit_pending(self.round_estimate)
             self._joining.request_views()
 
+    def check_member(self, peer: PeerId) -> None:
+        """Ping a member whose link has closed. If that cannot be delivered, the shell calls `lose_member`."""
+        if self.is_member:
+            self._ping([peer], nonce=0)
+
     def suspect_members(self, members: Iterable[PeerId], now: float) -> None:
         """Suspect members that the swarm has lost, until they send a message."""
         self._suspicion.suspect(members, now)
+
+    def lose_member(self, peer: PeerId, now: float) -> None:
+        """Continue at once without a member that cannot be reached."""
+        if not self.is_member or peer not in self.view:
+            return
+        if peer not in self._suspicion.suspects:
+            self._lost_in[peer] = self.round_estimate
+        self._suspicion.suspect([peer], now)
+        for search in self._searches.open.values():
+            search.scan.lost(peer)
+        for round in reversed(self._pools.rounds()):
+            if round > self._pools.completed and len(self._pools.senders(round)) >= self._num_needed(round):
+                self._average(round)
+        if self._acknowledged == (peer, self._newest_round() + 1):  # its mean may have reached no member
+            self._acknowledged = None
+            self._watchdog.hurry(now)
+        self._settle(now)
 
     def leave(self, now: float) -> None:
         """Leave the swarm. Participants of rounds that are gathered here are sent to another aggregator."""
@@ -216,6 +242,7 @@ class ModestCore(QueuedCore[ModestEvent]):
             self.counters["aggregated_in_vain"] += 1
             return
         labelled = msgspec.structs.replace(ref, round=round, kind="aggregated")
+        self.has_contributed |= self.own_id in senders
         self._take_newest(labelled)
         self._queue.extend((peer, AggAck(round, success=True)) for peer in senders if peer != self.own_id)
         self._searches.begin(SearchPurpose.HAND_OUT, labelled, self.config.sample_size, num_models=len(senders))
@@ -347,6 +374,9 @@ class ModestCore(QueuedCore[ModestEvent]):
             self._note_work(now)
 
     def _receive_ack(self, ack: AggAck, sender: PeerId) -> None:
+        if ack.success:
+            self.has_contributed = True
+            self._acknowledged = (sender, ack.round)
         entry = self.view.get(sender)
         if not ack.success and entry is not None:
             self.view.note_membership(sender, entry.last_round, entry.idx, ViewStatus.LEAVE)
@@ -440,10 +470,17 @@ class ModestCore(QueuedCore[ModestEvent]):
         It is at least two if there are other members, because a device that suspects all may itself be cut off.
         """
         num_left = self.view.num_active(round, without=self._suspicion.suspects)
+        num_left = min(num_left, self.config.sample_size - self._num_lost(round))
         if num_left >= self.config.sample_size:
             return self.config.num_needed
         least = min(2, self.view.num_active(None))
         return min(self.config.num_needed, max(least, self.config.needed_of(num_left)))
+
+    def _num_lost(self, round: int) -> int:
+        """Return how many participants were lost before their models of this round arrived."""
+        self._lost_in = {peer: at for peer, at in self._lost_in.items() if peer in self._suspicion.suspects}
+        lost = {peer for peer, at in self._lost_in.items() if at >= round - 2}.difference(self._pools.senders(round))
+        return len(lost.intersection(self.view.ordered(round - 1)[: self.config.sample_size])) if lost else 0
 
     def _average(self, round: int) -> None:
         self.counters["rounds_aggregated"] += 1

@@ -324,6 +324,11 @@ class Watchdog:
         if self._period_s and not is_over:
             self.timer = now + self._period_s * (1 + _JITTER * self._place(self._known_round + 1))
 
+    def hurry(self, now: float) -> None:
+        """End the period now."""
+        if self.timer is not None:
+            self.timer = now
+
     def rest(self) -> None:
         self.timer = None
 

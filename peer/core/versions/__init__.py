@@ -1,7 +1,11 @@
 """Versions: the models on which all members agree. Read `log.py` first.
 
-log.py        the entries that record versions, rollbacks and voters
+log.py        the entries that record versions, rollbacks and voters, and the version that commands use
 paxos.py      how the voters decide each entry
-planning.py   when the next entry is due, and what it contains
-progress.py   when the held-out loss has stopped improving, and which old models are kept
+posts.py      the state, offers and orders that each member publishes
+survey.py     one member's view of all posts: who votes and leads, and whether the swarm rests
+planning.py   when the next entry is due
+choice.py     which model becomes the version, and which sites have a share in it
+trust.py      which entries a member accepts under a robust rule
+history.py    which old models a device keeps
 """

@@ -6,18 +6,26 @@ Each entry names the voters that decide the next one (`paxos.py`). The swarm's f
 So two parts of a divided swarm never both have a majority, however the members change.
 
 An entry is never changed or removed. A rollback only makes an earlier version the current one.
+
+Members without a majority make *provisional* versions. These have no number, and the next version or rollback discards
+them. Commands use the *default* version: the newest one, unless it lacks sites that the previous default has served.
 """
 
 from __future__ import annotations
 
 import hashlib
-from typing import Annotated, Literal
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
 from peer.core.messages import Count, Digest, PeerId, Signature, Word
 
 MAX_VOTERS = 256
+COMPLETE_SHARE = 2 / 3  # of all sites' rows; a version with less is partial
+KEPT_SHARE = 0.9  # of the rows that the default version serves; a version with less does not replace it
+CLEAR_RISE, CLEAR_MARGIN = 0.1, 0.02  # of a loss
 
 Voter = Annotated[PeerId, msgspec.Meta(min_length=1, max_length=64)]
 Stamp = Annotated[bytes, msgspec.Meta(max_length=32)]
@@ -31,8 +39,13 @@ def stamp_of(content: bytes) -> bytes:
     return hashlib.sha256(content).digest()[:8]
 
 
+def is_clearly_worse(loss: float, before: float) -> bool:
+    """Compare the losses of two models on the same rows."""
+    return loss > before + CLEAR_RISE * abs(before) + CLEAR_MARGIN
+
+
 class SignedEvaluation(msgspec.Struct, frozen=True, array_like=True):
-    """One member's evaluation of a model. Only `loss` and `rows` affect the choice between models."""
+    """One member's evaluation of a model. Only `loss` affects the choice between models."""
 
     peer: Voter
     model: Digest
@@ -40,6 +53,10 @@ class SignedEvaluation(msgspec.Struct, frozen=True, array_like=True):
     rows: Count = 0
     figures: bytes = b""  # for the report, in the format of the shell
     signature: Signature = b""
+
+    @property
+    def finite_loss(self) -> float | None:
+        return self.loss if self.loss is not None and math.isfinite(self.loss) else None
 
     def signed_part(self, swarm: bytes) -> bytes:
         unsigned = msgspec.structs.replace(self, signature=b"")
@@ -59,7 +76,7 @@ class Contributor(msgspec.Struct, frozen=True, array_like=True):
 class Version(msgspec.Struct, frozen=True, array_like=True):
     """One agreed model."""
 
-    number: Count
+    number: Count  # 0: it is provisional
     model: Digest  # its name in the content store
     sha256: Digest  # of its file
     size_bytes: Count
@@ -69,6 +86,29 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     is_earlier: bool  # the members' best earlier models have beaten their newest ones
     contributors: Annotated[tuple[Contributor, ...], msgspec.Meta(max_length=MAX_VOTERS)]
     settings: bytes = b""  # the swarm's settings at that time, in canonical form
+    is_robust: bool = False  # sites may be hostile, so all count the same, and its figure is the median site's
+    is_interim: bool = False  # data or members kept changing, so training continues
+
+    @property
+    def title(self) -> str:
+        return f"version {self.number}" if self.number else "provisional version"
+
+    @property
+    def present(self) -> frozenset[PeerId]:
+        return frozenset(one.peer for one in self.contributors if one.is_present)
+
+    @property
+    def learned_from(self) -> frozenset[PeerId]:
+        return frozenset(one.peer for one in self.contributors if one.share)
+
+    def weight_of(self, rows: int) -> int:
+        """Return how much a site with these rows counts when it is missing."""
+        return 1 if self.is_robust else max(1, rows)
+
+    def part_of(self, sites: Collection[PeerId]) -> float:
+        """Return the part of all contributors' weight that these sites have."""
+        weights = {one.peer: self.weight_of(one.rows) for one in self.contributors}
+        return sum(weights.get(peer, 0) for peer in sites) / max(1, sum(weights.values()))
 
 
 class RollbackOrder(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -97,6 +137,67 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     evaluations: tuple[SignedEvaluation, ...] = ()  # of this version or earlier ones
 
 
+class ProvisionalId(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """Names a provisional version that follows `epoch`. `at` is a time of the hybrid clock."""
+
+    epoch: Count
+    at: Count
+    entry: Digest
+    model: Digest
+
+
+class Provisional(msgspec.Struct, frozen=True, array_like=True):
+    """A provisional version, with the evaluations that one device knows."""
+
+    id: ProvisionalId
+    version: Version
+    coverage: Coverage
+    evaluations: tuple[SignedEvaluation, ...]
+
+
+class Standing(NamedTuple):
+    """A version and the sites that it *serves*: they were present, or it is no worse for them than the one before."""
+
+    version: Version
+    evaluations: Mapping[PeerId, SignedEvaluation]
+    served: frozenset[PeerId]
+
+    @classmethod
+    def of(cls, version: Version, evaluations: Iterable[SignedEvaluation], default: Standing | None) -> Standing:
+        """Return the standing of a version that follows `default`."""
+        signed: dict[PeerId, SignedEvaluation] = {}
+        for evaluation in evaluations:
+            if evaluation.model == version.model:
+                signed.setdefault(evaluation.peer, evaluation)
+        standing = cls(version, signed, version.present)
+        if default is None:
+            return standing
+        content = {peer for peer in default.served if standing._is_as_good(default, peer)}
+        return standing._replace(served=version.present | content)
+
+    def loss_at(self, peer: PeerId) -> float | None:
+        return self.evaluations[peer].finite_loss if peer in self.evaluations else None
+
+    def _is_as_good(self, other: Standing, peer: PeerId) -> bool:
+        loss = self.loss_at(peer)
+        before = other.loss_at(peer)
+        is_no_worse = loss is not None and before is not None and not is_clearly_worse(loss, before)
+        return is_no_worse or self.version.model == other.version.model
+
+    @property
+    def is_partial(self) -> bool:
+        return self.version.part_of(self.served) < COMPLETE_SHARE
+
+    def replaces(self, default: Standing | None) -> bool:
+        """Return whether commands should use this version instead of `default`."""
+        version = self.version
+        if default is None or version.reason == "finish":
+            return True
+        if self.is_partial and not default.is_partial:
+            return False
+        return version.part_of(self.served) >= KEPT_SHARE * version.part_of(default.served)
+
+
 class VersionLog:
     """The decided entries, and the state that follows from them. `founder` is the voter of the first entry."""
 
@@ -104,15 +205,18 @@ class VersionLog:
         self.entries: dict[bytes, LogEntry] = {}  # by digest, oldest first
         self.head = b""  # the digest of the newest entry
         self.voters: tuple[PeerId, ...] = (founder,)
+        self.voters_since = 0  # the length of the log after the last change of the voters
         self.versions: dict[int, Version] = {}
         self.parents: dict[int, int | None] = {}  # the version that was current before each one
         self.rollbacks: set[RollbackOrder] = set()
         self.epoch = 0  # the number of versions and rollbacks
-        self.current: Version | None = None
-        self.coverage: Coverage | None = None
-        self.ends_training = False  # members continue from `current`, and only after news
+        self.current: Version | None = None  # it has a number
+        self.provisionals: tuple[Provisional, ...] = ()  # since `current`, oldest first
+        self.coverage: Coverage | None = None  # of `newest`
+        self.ends_training = False  # members continue from `newest`, and only after news
         self.is_rolled_back = False
-        self._evaluations: dict[bytes, dict[PeerId, SignedEvaluation]] = {}
+        self._standings: dict[int, Standing] = {}
+        self._defaults_before: dict[int, Standing | None] = {}
 
     def __len__(self) -> int:
         return len(self.entries)
@@ -121,8 +225,48 @@ class VersionLog:
     def next_number(self) -> int:
         return len(self.versions) + 1
 
-    def evaluations(self, version: Version) -> dict[PeerId, SignedEvaluation]:
-        return self._evaluations.get(version.model, {})
+    @property
+    def provisional_id(self) -> ProvisionalId | None:
+        return self.provisionals[-1].id if self.provisionals else None
+
+    @property
+    def era(self) -> tuple[int, ...]:
+        """Changes with each version, provisional version and rollback."""
+        return (self.epoch, 0, self.provisionals[-1].id.at) if self.provisionals else (self.epoch,)
+
+    @property
+    def newest(self) -> Version | None:
+        return self.provisionals[-1].version if self.provisionals else self.current
+
+    @property
+    def default(self) -> Version | None:
+        standing = self._default_after(self.provisionals)
+        return standing.version if standing else None
+
+    @property
+    def served_by_default(self) -> frozenset[PeerId]:
+        standing = self._default_after(self.provisionals)
+        return standing.served if standing else frozenset()
+
+    def _default_after(self, provisionals: Sequence[Provisional]) -> Standing | None:
+        default = None
+        if self.current is not None:
+            standing = self._standings[self.current.number]
+            before = self._defaults_before[self.current.number]
+            default = standing if self.is_rolled_back or standing.replaces(before) else before
+        for one in provisionals:
+            standing = Standing.of(one.version, one.evaluations, default)
+            default = standing if standing.replaces(default) else default
+        return default
+
+    def standing(self, version: Version) -> Standing:
+        for place, one in enumerate(self.provisionals):
+            if one.version == version:
+                return Standing.of(version, one.evaluations, self._default_after(self.provisionals[:place]))
+        return self._standings.get(version.number) or Standing.of(version, (), None)
+
+    def evaluations(self, version: Version) -> Mapping[PeerId, SignedEvaluation]:
+        return self.standing(version).evaluations
 
     def can_append(self, entry: LogEntry) -> bool:
         """Return whether `entry` continues this log."""
@@ -136,20 +280,32 @@ class VersionLog:
         """Add a decided entry for which `can_append` is true."""
         self.entries[digest] = entry
         self.head = digest
-        self.voters = entry.voters
-        for evaluation in entry.evaluations:
-            self._evaluations.setdefault(evaluation.model, {}).setdefault(evaluation.peer, evaluation)
+        if entry.voters != self.voters:
+            self.voters = entry.voters
+            self.voters_since = len(self)
         if entry.version is not None:
             self.versions[entry.version.number] = entry.version
             self.parents[entry.version.number] = self.current.number if self.current else None
-            self.current = entry.version
-            self.ends_training = entry.version.reason != "last round"  # slow members still finish their rounds
+            self._defaults_before[entry.version.number] = self._default_after(())
+            self._begin_epoch(entry, entry.version)
         elif entry.rollback is not None:
             self.rollbacks.add(entry.rollback)
-            self.current = self.versions[entry.rollback.number]
-            self.ends_training = True
-        else:
-            return
-        self.is_rolled_back = entry.version is None
-        self.coverage = entry.coverage
+            self._begin_epoch(entry, self.versions[entry.rollback.number])
+        if (current := self.current) is not None:
+            evaluations = (*self.evaluations(current).values(), *entry.evaluations)
+            self._standings[current.number] = Standing.of(current, evaluations, self._defaults_before[current.number])
+
+    def _begin_epoch(self, entry: LogEntry, current: Version) -> None:
         self.epoch += 1
+        self.current = current
+        self.provisionals = ()
+        self.coverage = entry.coverage
+        self.is_rolled_back = entry.version is None
+        self.ends_training = self.is_rolled_back or current.reason != "last round"  # slow members finish their rounds
+
+    def set_provisionals(self, provisionals: Iterable[Provisional]) -> None:
+        """Replace the provisional versions with newer ones. Those of an earlier epoch are ignored."""
+        self.provisionals = tuple(one for one in provisionals if one.id.epoch == self.epoch)
+        if self.provisionals:
+            self.coverage = self.provisionals[-1].coverage
+            self.ends_training = self.provisionals[-1].version.reason != "last round"

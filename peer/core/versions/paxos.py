@@ -12,8 +12,8 @@ model. A member that has missed entries gets them from any member that is ahead.
 
 Any voter may lead. Waiting times differ by rank and grow with the ballot, so leaders seldom collide.
 
-Members that were banned or have left do not count. That is the way out if a majority is lost permanently. It is safe
-only if those members have really stopped. A lying member can block a version or dictate it.
+Members that were banned, have left, or were given up by a founder do not count. That is the way out if a majority is
+lost. It is safe only if those members have really stopped. Paxos trusts all members; `trust.py` adds checks.
 
 Source: [Lamport 1998, The Part-Time Parliament]; votes in registers as in [Gafni & Lamport 2003, Disk Paxos].
 """

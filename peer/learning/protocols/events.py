@@ -27,6 +27,7 @@ import trio
 
 from peer.core.messages import Digest, PeerId, decoded_in_threads
 from peer.core.pairs.messages import PairJournal
+from peer.core.progress import ProgressMonitor
 from peer.core.push_sum import MassJournal
 from peer.core.rounds.influence import MixShare, WeightLossCause
 from peer.core.timers import Backoff, UniformSource, UnitTime
@@ -224,6 +225,7 @@ class EventSettings:
     rng: UniformSource
     sites: Sites | None = None  # None: sizes are ignored
     meets_evenly: bool = True  # each neighbour in the graph is due the same share of the exchanges
+    patience: int = 0  # as in `ProgressMonitor`
 
 
 class EventShell(Protocol):
@@ -257,6 +259,7 @@ class EventLearning(ABC, Generic[E]):
         self.supervisor = TrainerSupervisor(executor, restart=terms.restart, rng=terms.rng)
         self.progress = self.supervisor.progress
         self.sites = terms.sites or Sites(node)
+        self.monitor = ProgressMonitor(terms.patience)
         self._round_number = 0
         self.exchange: E | None = None  # None until the trainer is open
         self._node = node
@@ -392,6 +395,7 @@ class EventLearning(ABC, Generic[E]):
             Path(), b"", 0, finished.steps, finished.loss, finished.accuracy, learning_rate=finished.learning_rate
         )
         progress.accuracy = finished.accuracy
+        progress.has_contributed = True
         self.supervisor.reset_backoff()
         progress.own_accuracy = finished.own_accuracy
         log.info(

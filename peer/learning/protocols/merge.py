@@ -53,6 +53,7 @@ class AgreedModels(NamedTuple):
 
     paths: tuple[Path, ...] = ()
     rows: tuple[int, ...] = ()
+    authors: tuple[PeerId, ...] = ()  # only of a secret merge, before which no model has learned from another
 
 
 class JournaledCore(Core, Protocol):

@@ -40,6 +40,7 @@ from peer.core.modest.messages import (
 )
 from peer.core.modest.protocol import ModestCore
 from peer.core.modest.work import Deliveries
+from peer.core.progress import ProgressMonitor
 from peer.core.rounds.influence import MixShare, WeightLossCause
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError
@@ -86,6 +87,7 @@ class ModestExchange(CoreShell[ModestCore]):
         self._here: Counter[int] = Counter()  # trained models by round, checked or not
         self._deliveries = Deliveries(core.config.ping_timeout_s)
         self._members: frozenset[PeerId] = frozenset()
+        self._linked: set[PeerId] = set()
         self._fetching: Counter[PeerId] = Counter()
         self._known: set[bytes] = set()  # digests that the core may still need
         node.attach(self)
@@ -116,7 +118,16 @@ class ModestExchange(CoreShell[ModestCore]):
 
     # Calls from the node --------------------------------------------------------------------------------------------
 
+    def link_up(self, peer: PeerId, now: float) -> None:  # noqa: ARG002  the interface
+        self._linked.add(peer)
+
     def link_down(self, peer: PeerId, now: float) -> None:
+        """Links also close when the graph changes, so only a failed dial shows that a member is lost."""
+        if peer in self._linked:
+            self._linked.remove(peer)
+            self.core.check_member(peer)
+        else:
+            self.core.lose_member(peer, now)
         for model in self._deliveries.lost(peer):
             self.core.send_failed(peer, model, now)
 
@@ -208,6 +219,7 @@ class ModestLearning:
 
     `describe(trained, round)` fills in the root block of a local model. A new swarm starts with `start_members`
     trainers. `has_more_rounds`: rounds were added after the last one. Without `sites`, sizes are ignored.
+    A participant sends its model `interval_s` after its round began, at the earliest.
     """
 
     def __init__(
@@ -220,6 +232,8 @@ class ModestLearning:
         describe: Callable[[SnapshotWritten, int], Describe],
         start_members: int,
         has_more_rounds: bool = False,
+        interval_s: float = 0.0,
+        monitor: ProgressMonitor | None = None,
         sites: Sites | None = None,
         restart: Backoff,
         rng: UniformSource,
@@ -227,12 +241,14 @@ class ModestLearning:
         self.supervisor = TrainerSupervisor(executor, restart=restart, rng=rng, has_checkpoints=False)
         self.progress = self.supervisor.progress
         self.sites = sites or Sites(node)
+        self.monitor = monitor or ProgressMonitor()
         self.exchange: ModestExchange | None = None  # None until the trainer is open
         self._node = node
         self._executor = executor
         self._make_core, self._make_transfers = make_core, make_transfers
         self._describe = describe
         self._start_members = start_members
+        self._interval_s = interval_s
         self._has_more_rounds = has_more_rounds
         self._nursery: trio.Nursery | None = None
         self._news = trio.Event()
@@ -317,6 +333,8 @@ class ModestLearning:
 
     def _do(self, event: ModestEvent) -> None:
         assert self._nursery is not None
+        if self.exchange is not None and self.exchange.core.has_contributed:
+            self.progress.has_contributed = True
         match event:
             case TrainModel():
                 self._trained_round, self._training = event.round, trio.CancelScope()
@@ -342,6 +360,9 @@ class ModestLearning:
                     model = await self._write_model(transfers, TrainFrom(start, round, site), round, "trained")
             self.progress.round_s = trio.current_time() - began_at
             self._log_training(round)
+            if self.progress.round_s < self._interval_s:
+                self.supervisor.wait_state("the time of the next round")
+                await trio.sleep_until(began_at + self._interval_s)
             trained_s = int(self.progress.round_s + 0.5)
             self.exchange.trained(round, msgspec.structs.replace(model, trained_s=trained_s, rows=site.rows))
         if scope is self._training:

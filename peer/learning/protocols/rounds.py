@@ -34,7 +34,8 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.core.messages import Manifest
-from peer.core.rounds.early_stopping import EarlyStopping, IsolationDetector, PlateauBackoff
+from peer.core.progress import ProgressMonitor
+from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.influence import MixShare, WeightLossCause, mix_shares
 from peer.core.rounds.snapshots import CheckModel, RoundReady
@@ -67,18 +68,17 @@ log = structlog.get_logger()
 class RoundPause:
     """The pause between two rounds. Rounds start at least `interval_s` apart.
 
-    `plateau` lengthens the pause while the model does not improve (`peer.core.rounds.early_stopping`); None turns that
-    off. A longer pause ends early when a neighbour publishes a snapshot of this round, when a new member joins, or at
+    `monitor` lengthens the pause while the model does not improve.
+    A longer pause ends early when a neighbour publishes a snapshot of this round, when a new member joins, or at
     `reset`. A member that only reconnects does not end it.
     """
 
-    def __init__(
-        self, node: Node, supervisor: TrainerSupervisor, interval_s: float, plateau: PlateauBackoff | None
-    ) -> None:
+    def __init__(self, node: Node, supervisor: TrainerSupervisor, interval_s: float, monitor: ProgressMonitor) -> None:
         self._node = node
         self._supervisor = supervisor
         self._interval_s = interval_s
-        self._plateau = plateau
+        self._monitor = monitor
+        self._plateau = monitor.backoff
         self._seen: frozenset[str] = frozenset()  # members that have trained with this device
         self._pause_scope = trio.CancelScope()
 
@@ -91,7 +91,7 @@ class RoundPause:
         if self._plateau is None:
             return
         self._notice_new_members()
-        if (rest_until := began + self._plateau.rest_s) > trio.current_time():
+        if (rest_until := began + self._monitor.rest_s) > trio.current_time():
             at = clock_time(time.time() + rest_until - trio.current_time())
             self._supervisor.wait_state(f"something new to learn; the next round is at {at}")
             with trio.move_on_at(rest_until) as self._pause_scope:
@@ -99,10 +99,9 @@ class RoundPause:
 
     def reset(self) -> None:
         """Return to the normal rate of rounds at once."""
-        if self._plateau is not None:
-            self._plateau.reset()
-            self._supervisor.progress.rest_s = 0.0
-            self._pause_scope.cancel()
+        self._monitor.note_new_data()
+        self._supervisor.progress.rest_s = 0.0
+        self._pause_scope.cancel()
 
     def round_ended(self, rounds_without: int | None = None) -> None:
         """Update the length of the pause from the figures of the last round. See `PlateauBackoff.round_ended`."""
@@ -115,8 +114,8 @@ class RoundPause:
             has_common_test = progress.opened is not None and progress.opened.has_common_test
             accuracy = accuracy if has_common_test else None
             loss = None
-        self._plateau.round_ended(accuracy, loss, rounds_without)
-        progress.rest_s = self._plateau.rest_s
+        self._monitor.round_ended(accuracy, loss, rounds_without)
+        progress.rest_s = self._monitor.rest_s
 
     async def _until_woken(self, exchange: RoundExchange) -> None:
         async with trio.open_nursery() as nursery:
@@ -194,7 +193,7 @@ class RoundLearning:
         learning = RoundLearning(node, executor, hooks, options, restart=Backoff(1, 60), rng=rng)
         nursery.start_soon(learning.run)
 
-    `restart` spaces the starts of a trainer that crashes. `plateau` slows the rounds while the model does not improve.
+    `restart` spaces the starts of a trainer that crashes. `monitor` slows the rounds while the model does not improve.
     `partners` draws the neighbours of each round, if they change. Without `sites`, the sizes of sites are ignored.
     """
 
@@ -207,11 +206,12 @@ class RoundLearning:
         *,
         restart: Backoff,
         rng: UniformSource,
-        plateau: PlateauBackoff | None = None,
+        monitor: ProgressMonitor | None = None,
         partners: RoundPartners | None = None,
         sites: Sites | None = None,
     ) -> None:
         self.sites = sites or Sites(node)
+        self.monitor = monitor or ProgressMonitor()
         self.supervisor = TrainerSupervisor(executor, restart=restart, rng=rng)
         self.progress = self.supervisor.progress
         self.exchange: RoundExchange | None = None  # None until the trainer is open
@@ -220,11 +220,10 @@ class RoundLearning:
         self._hooks = hooks
         self._options = options
         self._partners = partners
-        self._pause = RoundPause(node, self.supervisor, options.interval_s, plateau)
+        self._pause = RoundPause(node, self.supervisor, options.interval_s, self.monitor)
         self._script_end = ScriptEnd(
             self.supervisor, needs_last_round=hooks.make_merge is not None, has_partners=partners is not None
         )
-        self._stopping = EarlyStopping()
 
     @property
     def round(self) -> int:
@@ -279,6 +278,8 @@ class RoundLearning:
         is_secret = self._options.is_secret
         last_round = core.config.total_rounds * core.config.gossip_steps
         has_mean = is_secret and core.round > last_round  # it joined after the merge
+        if has_mean:
+            self.progress.has_contributed = False
         if not is_secret or has_mean:
             final = await self._write_snapshot(requests.WriteSnapshot(), core.round)
             exchange.publish_final(self._hooks.sign_snapshot(final, core.round, len(core.neighbours)))
@@ -299,7 +300,6 @@ class RoundLearning:
         if self._partners is not None:
             self._partners.note_new_data()
         self._pause.reset()
-        self._stopping = EarlyStopping()
 
     async def _publish_profile(self) -> None:
         """Publish the main classes of new local data, if the sampler needs them."""
@@ -372,7 +372,7 @@ class RoundLearning:
         manifest = self._hooks.sign_snapshot(trained, core.round, len(core.neighbours))
         progress.state = "gathering"
         is_alone = isolation.is_alone(trio.current_time())
-        exchange.publish(manifest, is_alone=is_alone and self._stopping.improves and not self._options.is_private)
+        exchange.publish(manifest, is_alone=is_alone and self.monitor.alone.improves and not self._options.is_private)
         if is_alone and core.phase is Phase.GATHERING:
             self.supervisor.wait_state("other devices to join, and trains slowly until then")
         ready = await self._gather(exchange)
@@ -387,7 +387,7 @@ class RoundLearning:
         if ready.next_round // self._options.gossip_steps > method_round:
             has_end = bool(core.config.total_rounds)  # the founder then wants all rounds soon
             self._pause.round_ended(None if has_end else mixed.rounds_without_progress)
-            self._stopping.round_ended(progress.main_metric, mixed.rounds_without_progress)
+            self.monitor.alone.round_ended(progress.main_metric, mixed.rounds_without_progress)
         if not mixed.heard_enough:
             log.warning(
                 "too_few_to_mix", round=method_round, num_heard=len(ready.slots), num_expected=ready.num_expected
@@ -450,6 +450,8 @@ class RoundLearning:
 
     def _note_mixed(self, ready: RoundReady, mixed: Mixed) -> None:
         progress = self.progress
+        if ready.next_round == ready.round + 1:  # a device that catches up discards its local steps
+            progress.has_contributed = True
         progress.ready = ready
         progress.mixed = mixed
         progress.accuracy = mixed.accuracy
@@ -472,6 +474,8 @@ class RoundLearning:
         """Replace the local model with the mean of the agreed final models, as all members do."""
         if not agreed.paths:
             return
+        if agreed.authors:
+            self.progress.has_contributed = self._node.membership.own_id in agreed.authors
         round = exchange.core.round
         weights = self.sites.mean_weights(agreed.rows)
         result = await self._write_snapshot(requests.AverageModels(agreed.paths, weights), round)

@@ -211,7 +211,7 @@ class SecretMergeShell(MergeShell[SecretMergeCore]):
             self._fail("the result is invalid, so a member must have sent a wrong model")
             return AgreedModels()
         log.info("last_exchange_settled", num_models=len(merged.models))
-        return AgreedModels((mean.path,))
+        return AgreedModels((mean.path,), authors=tuple(given.who for given in merged.models))
 
     def _fail(self, reason: str) -> None:
         self._has_given_up = True

@@ -436,6 +436,16 @@ class Unmask(TrainerRequest[OutgoingFile], frozen=True, tag=True):
 # Their files have the plain model, whatever snapshots have.
 
 
+class DataDigest(msgspec.Struct, frozen=True):
+    """The result of `DigestData`."""
+
+    digest: str
+
+
+class DigestData(TrainerRequest[DataDigest], frozen=True, tag=True):
+    """Hash the content of the local data."""
+
+
 class WriteModel(TrainerRequest[OutgoingFile], frozen=True, tag=True):
     """Write the model of the last mix, or else the one in the admitted `snapshot`."""
 

@@ -16,8 +16,10 @@ from aggregation.store import Store
 from peer.config.peer_file import AttackerSettings
 from peer.core.messages import PeerId
 from peer.identity import public_key_of
+from peer.status.site_figures import SetFigures, SiteFigures
 from topology.registry import ComponentSpec
 
+FORGED_FACTOR = 1000
 KEPT = 8
 """Models that an attacker remembers if each exchange brings at most one. This is about a small neighbourhood."""
 
@@ -70,6 +72,13 @@ class Attacker:
         )
         crafted = self._attack.craft(view, replace(ctx, rng=_of_first(ctx.rng)), self._state)
         return crafted[0].clone()
+
+
+def forged_figures(honest: SiteFigures) -> SiteFigures:
+    """Return figures that favour the worst model, and claim more rows than all other sites have."""
+    if (main := honest.main) is None:
+        return honest
+    return SiteFigures(SetFigures(main.metric, 1.0 - main.value, -FORGED_FACTOR * main.loss, FORGED_FACTOR * main.rows))
 
 
 def _of_first(rng: Rng) -> Rng:

@@ -25,8 +25,9 @@ from aggregation.sites import Weighting
 from aggregation.store import MessageLayout, Store, fits_one_row
 from peer.errors import StoreError, TrainerError
 from peer.status.device import DataStatus
-from peer.train.client.requests import Reloaded
+from peer.train.client.requests import DataDigest, Reloaded
 from peer.train.client.settings import TrainConfig
+from peer.train.data.digest import digest_of_files, digest_of_rows
 from peer.train.data.splits import SavedSplit
 from peer.train.failures import describe_error
 from peer.train.models.layout import written_names
@@ -44,7 +45,8 @@ from peer.train.oracles.data_changes import sharp_changes
 from peer.train.oracles.local import LocalOracle
 from peer.train.readers.changes import stamps_of, version_of, written_stamps
 from peer.train.task import tasks
-from peer.train.trainer.checkpoint import TrainerState
+from peer.train.tasks.table.task import TableTask
+from peer.train.trainer.checkpoint import TrainerState, heartbeats
 from peer.train.trainer.optimizer_state import moments_of, start_moments
 from peer.train.trainer.pace import StepPacer
 from peer.train.trainer.prototypes import ClassSums
@@ -225,6 +227,16 @@ class Learner:
         self._data = data
         self._save_split()
         return Reloaded(data.status, changes=changes)
+
+    def digest_data(self) -> DataDigest:
+        """Hash the content of the loaded data."""
+        oracle = self._oracle
+        with heartbeats(self._heartbeat, "hashing data"):
+            if type(oracle) is LocalOracle and isinstance(self._task, TableTask):
+                return DataDigest(digest_of_rows(oracle.training_batches(oracle.num_samples)))
+            version = self._data.status.version
+            digest = digest_of_files(stamps_of(self._config.data.files, self._config.folder.parent))
+            return DataDigest(digest if self._files_have(version) else version)
 
     def _files_have(self, version: str) -> bool:
         return version == version_of(stamps_of(self._config.data.files, self._config.folder.parent))

@@ -73,6 +73,7 @@ from peer.train.models.watch import named
 from peer.train.oracles.local import LocalOracle
 from peer.train.oracles.site_evaluation import gain_over_alone, site_figures
 from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
+from peer.train.trainer.attacker import forged_figures
 from peer.train.trainer.checkpoint import CheckpointId, CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.label_check import LabelCheck
 from peer.train.trainer.learner import Learner, TrainerOptions
@@ -266,7 +267,13 @@ class Trainer(Learner):
 
     def write_model(self, snapshot: Path | None) -> OutgoingFile:
         with heartbeats(self._heartbeat, "writing"):
-            return write_model(self._config.folder, self._mixed_x if snapshot is None else self._mean([snapshot]))
+            return self._write_for_version(self._mixed_x if snapshot is None else self._mean([snapshot]))
+
+    def _write_for_version(self, x: Tensor) -> OutgoingFile:
+        """Write an offer or a merge `x` [D]. A simulated attacker forges it."""
+        if self._attacker is not None:
+            x = self._attacker.sent("x", x[None], self._ctx(self._state.round, 0))[0]
+        return write_model(self._config.folder, x)
 
     def admit_model(self, path: Path) -> SnapshotVerdict:
         with heartbeats(self._heartbeat, "looking at a model"):
@@ -275,9 +282,8 @@ class Trainer(Learner):
 
     def merge_models(self, paths: Sequence[Path], weights: Sequence[float], is_robust: bool) -> OutgoingFile:
         with heartbeats(self._heartbeat, "merging"):
-            return write_model(
-                self._config.folder, merged_model(paths, self._space.width, weights, is_robust=is_robust)
-            )
+            x = merged_model(paths, self._space.width, weights, is_robust=is_robust)
+            return self._write_for_version(x if self._attacker is None else self._mixed_x)
 
     def evaluate_model(self, path: Path, is_brief: bool, alone: Path | None) -> requests.ModelFigures:
         """Compute the figures of a version that may leave this site."""
@@ -297,7 +303,7 @@ class Trainer(Learner):
             steps=None if is_hidden else self._state.steps,
             privacy=self._privacy_status(),
         )
-        return requests.ModelFigures(figures)
+        return requests.ModelFigures(figures if self._attacker is None else forged_figures(figures))
 
     def restore_model(self, path: Path, round: int) -> Mixed:
         """Continue from a version, as if it were the initial model. Rounds never go back."""
@@ -472,6 +478,7 @@ class Trainer(Learner):
             requests.Measure: self.measure,
             requests.CompareWithAlone: self.compare_with_alone,
             requests.CountLabels: lambda: requests.LabelCounts(self._oracle.label_counts()),
+            requests.DigestData: self.digest_data,
             requests.WriteModel: self.write_model,
             requests.AdmitModel: self.admit_model,
             requests.MergeModels: self.merge_models,

@@ -4,6 +4,7 @@ import dataclasses
 
 import msgspec
 import pytest
+from peer.core.versions.progress import SLOW_S, LossPlateau, is_history_due, least_needed
 
 from peer.core.versions.log import Coverage, LogEntry, RollbackOrder, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import LeaderBallot, Vote
@@ -19,7 +20,6 @@ from peer.core.versions.planning import (
     contributors,
     version_entry,
 )
-from peer.core.versions.progress import SLOW_S, LossPlateau, is_history_due, least_needed
 
 NEWEST, BEST = b"n" * 32, b"b" * 32
 

@@ -1,0 +1,108 @@
+"""The posts about versions that each member publishes in its document.
+
+Fields are added only at the end of a struct, where version 0.4.0 ignores them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
+
+from peer.core.messages import Count, Digest, PeerId
+from peer.core.progress import LossCurve
+from peer.core.versions.log import ProvisionalId, SignedEvaluation, Stamp, stamp_of
+from peer.core.versions.paxos import Vote
+
+SiteStage = Literal["improving", "unmeasured", "flat", "done"]
+
+Marks = frozenset[int]
+"""Members, by short hashes of their ids. A post has room for about 25 ids, but for the marks of all voters."""
+
+
+def mark_of(peer: PeerId) -> int:
+    """Return a member's entry in `Marks`."""
+    return int.from_bytes(stamp_of(peer.encode())[:4])
+
+
+def marks_of(peers: Iterable[PeerId]) -> Marks:
+    """Return the `Marks` of these members."""
+    return frozenset(map(mark_of, peers))
+
+
+class SiteState(msgspec.Struct, frozen=True, array_like=True):
+    """The state of a member's training. "flat": it finds that the version after `epoch` is due."""
+
+    data: Stamp  # changes with the content of its data, and with `objections`
+    trained: Stamp  # the data of its last finished round; empty before the first one
+    rows: Count
+    epoch: Count
+    settings: Stamp  # that it trains with
+    stage: SiteStage
+    settled: Stamp | None = None  # the `Survey.period` in which the loss is flat, or empty; None: version 0.4.0
+    has_contributed: bool = True  # a model has kept some of its local steps
+    objections: Count = 0  # how often it has woken the swarm, because a version served it badly
+
+    @property
+    def is_updated(self) -> bool:
+        """Whether the member knows provisional versions and approvals."""
+        return self.settled is not None
+
+
+class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
+    """A member's models for the version that follows `epoch`."""
+
+    epoch: Count
+    round: Count
+    newest: Digest
+    best: Digest
+    mixed: Marks = frozenset()  # neighbours whose models it has mixed lately
+    rejected: Marks = frozenset()  # neighbours whose models its mixing rule has dropped
+
+
+class Candidates(msgspec.Struct, frozen=True, array_like=True):
+    """The leader's merge of the newest models, and perhaps that of the best ones. They must beat `parent`."""
+
+    epoch: Count
+    models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=2)]
+    parent: Digest | None = None
+
+
+class Approval(msgspec.Struct, frozen=True, array_like=True):
+    """Under a robust rule, the models that a member would accept as the version after `epoch`."""
+
+    epoch: Count
+    models: tuple[Digest, ...] = ()
+    distrusted: Marks = frozenset()  # leaders that had no such candidate
+
+
+class FounderOrder(msgspec.Struct, frozen=True, array_like=True):
+    """A founder's newest order: to return to version `number`, or with 0 to finish `epoch`."""
+
+    at: Count
+    epoch: Count
+    number: Count = 0
+
+
+class VoterOrder(msgspec.Struct, frozen=True, array_like=True):
+    """A founder's order that the `lost` voters do not count. It ends with the next change of the voters."""
+
+    voters_since: Count  # as in `VersionLog`
+    lost: Marks
+
+
+class MemberPosts(NamedTuple):
+    """The parts of one member's document that concern versions."""
+
+    name: str = ""
+    vote: Vote | None = None
+    site: SiteState | None = None
+    curve: LossCurve | None = None
+    offer: ModelOffer | None = None
+    candidates: Candidates | None = None
+    evaluations: tuple[SignedEvaluation, ...] = ()  # with valid signatures
+    approval: Approval | None = None
+    provisional: ProvisionalId | None = None
+    order: FounderOrder | None = None
+    voter_order: VoterOrder | None = None

@@ -1,0 +1,238 @@
+"""One member's view of the log and of all posts: who votes and leads, and whether the swarm rests.
+
+If no majority of the voters is training, the online members take the same steps among themselves. Their result is a
+provisional version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+import msgspec
+
+from aggregation.sites import SiteRule
+from peer.core.messages import PeerId
+from peer.core.versions.log import ProvisionalId, RollbackOrder, SignedEvaluation, Version, VersionLog, stamp_of
+from peer.core.versions.paxos import Poll, Vote
+from peer.core.versions.posts import Approval, FounderOrder, MemberPosts, ModelOffer, SiteStage, SiteState, mark_of
+
+
+def includes_honest(some: Iterable[PeerId], members: Collection[PeerId]) -> bool:
+    """Return whether `some` have an honest one of `members`, if less than a third of these are hostile."""
+    return 3 * sum(peer in members for peer in some) >= max(1, len(members))
+
+
+@dataclass(frozen=True)
+class Survey:
+    """One member's knowledge at one moment."""
+
+    log: VersionLog
+    posts: Mapping[PeerId, MemberPosts]
+    online: frozenset[PeerId]
+    learners: frozenset[PeerId]  # the online members that have a trainer and no pause
+    gone: frozenset[PeerId]  # banned, or has left
+    founders: Collection[PeerId]
+    settings: bytes  # a stamp that includes scheduled changes
+    has_last_round: bool
+    rule: SiteRule | None = None  # None: all sites count the same
+    is_robust: bool = False  # the mixing rule expects hostile members
+    spelled_settings: bytes | None = None  # the stamp that version 0.4.0 gave the same settings on this device
+
+    # Members ----------------------------------------------------------------------------------------------------------
+
+    @cached_property
+    def sites(self) -> dict[PeerId, SiteState]:
+        """The members that have loaded their data, online or not."""
+        return {peer: posts.site for peer, posts in sorted(self.posts.items()) if posts.site and peer not in self.gone}
+
+    @cached_property
+    def training(self) -> dict[PeerId, SiteState]:
+        return {peer: site for peer, site in self.sites.items() if peer in self.learners}
+
+    @cached_property
+    def participants(self) -> dict[PeerId, SiteState]:
+        """The members that make the next version. Without a majority, they must have the same provisional one."""
+        if self.has_majority:
+            return self.training
+        own = self.log.provisional_id
+        updated = {peer: site for peer, site in self.training.items() if site.is_updated}
+        return {peer: site for peer, site in updated.items() if self.provisional_of(peer) == own}
+
+    def members_at(self, stage: SiteStage) -> list[PeerId]:
+        """Return the participants that have reached `stage` since the newest version and settings."""
+        found = {peer: site for peer, site in self.participants.items() if self._are_settings_current(site.settings)}
+        return [peer for peer, site in found.items() if (site.stage, site.epoch) == (stage, self.log.epoch)]
+
+    def weights(self, members: Collection[PeerId]) -> dict[PeerId, float]:
+        """Return the weights that these sites have in a mix of their models. The sum is 1."""
+        by_rows = self.rule.mean_weights(self.sites[peer].rows for peer in members) if self.rule else ()
+        return dict(zip(members, by_rows or [1 / len(members) for _ in members], strict=True))
+
+    # Voters -----------------------------------------------------------------------------------------------------------
+
+    @cached_property
+    def lost(self) -> frozenset[PeerId]:
+        """The voters that a founder has given up."""
+        orders = (self.posts[founder].voter_order for founder in self.founders if founder in self.posts)
+        valid = [order for order in orders if order and order.voters_since == self.log.voters_since]
+        return frozenset(peer for order in valid for peer in self.log.voters if mark_of(peer) in order.lost)
+
+    @cached_property
+    def voters(self) -> frozenset[PeerId]:
+        """The members that decide the next entry. If none remains, the first remaining founder takes over."""
+        out = self.gone | self.lost
+        return frozenset(self.log.voters) - out or frozenset([peer for peer in self.founders if peer not in out][:1])
+
+    @cached_property
+    def has_majority(self) -> bool:
+        """Whether enough voters are training for a version with a number."""
+        if not len(self.log):  # the founder decides the first entry, even if it does not train
+            return self.voters <= self.online
+        return 2 * len(self.voters & self.training.keys()) > len(self.voters)
+
+    def is_quorum(self, members: Iterable[PeerId]) -> bool:
+        """Return whether these members are enough for a step towards the next version."""
+        deciding = self.voters if self.has_majority else frozenset(self.participants)
+        return 2 * len(deciding.intersection(members)) > len(deciding)
+
+    @cached_property
+    def poll(self) -> Poll:
+        votes = {peer: posts.vote for peer, posts in self.posts.items() if posts.vote and peer not in self.gone}
+        votes = {peer: vote for peer, vote in votes.items() if self._is_credible(vote, votes)}
+        leaders = self._trusted(self.voters & self.training.keys()) or sorted(self.voters & self.online)
+        return Poll(Vote(len(self.log), self.log.head), self.voters, votes, self.online, leaders)
+
+    def _is_credible(self, vote: Vote, votes: Mapping[PeerId, Vote]) -> bool:
+        """Under a robust rule, a longer log counts only if a founder or a third of the members have its last entry."""
+        if not self.is_robust or vote.length <= len(self.log):
+            return True
+        backers = {peer for peer, one in votes.items() if vote.head in (one.head, one.accepted and one.accepted.entry)}
+        are_many = includes_honest(backers, self.voters) or includes_honest(backers, votes)
+        return are_many or not backers.isdisjoint(self.founders)
+
+    @cached_property
+    def leader(self) -> PeerId | None:
+        """The member that merges the next version."""
+        return self.poll.leader if self.has_majority else next(iter(self._trusted(self.offers)), None)
+
+    def _trusted(self, members: Iterable[PeerId]) -> list[PeerId]:
+        """Return the members by rank, without those whose candidates a quorum has rejected."""
+        distrusted = {peer: one.distrusted for peer, one in self.approvals.items() if one.distrusted}
+
+        def critics(member: PeerId) -> list[PeerId]:
+            return [peer for peer, marks in distrusted.items() if mark_of(member) in marks]
+
+        return sorted(member for member in members if not (distrusted and self.is_quorum(critics(member))))
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether an online member has entries that the local log lacks."""
+        return any(vote.length > len(self.log) for peer, vote in self.poll.votes.items() if peer in self.online)
+
+    # The newest version -----------------------------------------------------------------------------------------------
+
+    @cached_property
+    def rollbacks(self) -> list[RollbackOrder]:
+        """The rollbacks that are not in the log yet, oldest first. They apply at once, even without a majority."""
+        found = (RollbackOrder(order.at, founder, order.number) for founder, order in self._orders.items())
+        return sorted(one for one in found if one.number in self.log.versions and one not in self.log.rollbacks)
+
+    @property
+    def current(self) -> Version | None:
+        """The version from which training continues. It may be provisional."""
+        if self.rollbacks:
+            return self.log.versions[self.rollbacks[-1].number]
+        return self.log.newest
+
+    def provisional_of(self, peer: PeerId) -> ProvisionalId | None:
+        found = self.posts[peer].provisional
+        return found if found and found.epoch == self.log.epoch else None
+
+    @property
+    def restart_point(self) -> tuple[int, ...]:
+        """Changes each time that trainers must continue from `current`. It is empty if they need not."""
+        if self.rollbacks:
+            return self.log.epoch, self.rollbacks[-1].at
+        return self.log.era if self.log.ends_training else ()
+
+    @property
+    def has_finish_order(self) -> bool:
+        """Whether a founder wants a version now. A provisional one serves until a majority is online."""
+        provisional = self.log.provisional_id
+        served_at = provisional.at if provisional and not self.has_majority else -1
+        orders = (order for order in self._orders.values() if not order.number)
+        return any(order.epoch == self.log.epoch and order.at > served_at for order in orders)
+
+    @cached_property
+    def period(self) -> bytes:
+        """A stamp of the newest version, the settings, and all members' data. Progress is judged within one."""
+        data = {peer: site.data for peer, site in self.sites.items()}
+        return stamp_of(msgspec.msgpack.encode([self.log.epoch, self.settings, data]))
+
+    @cached_property
+    def has_news(self) -> bool:
+        """Whether the swarm needs a new version, mostly because members, data or settings have changed."""
+        log = self.log
+        if log.coverage is None or not self.covers_settings:
+            return True
+        if log.provisional_id and self.has_majority:
+            return True
+        if self.has_finish_order and log.newest != log.default:
+            return True
+        for peer, site in self.sites.items():
+            covered = log.coverage.data.get(peer, b"")
+            if covered != site.data and (peer in self.training or covered != site.trained):
+                return True
+        return False
+
+    @property
+    def covers_settings(self) -> bool:
+        """Whether the settings are those of the newest version or rollback."""
+        return self.log.coverage is not None and self._are_settings_current(self.log.coverage.settings)
+
+    def _are_settings_current(self, stamp: bytes) -> bool:
+        return stamp in (self.settings, self.spelled_settings)
+
+    @property
+    def is_resting(self) -> bool:
+        return bool(self.rollbacks) or (self.log.ends_training and not self.has_news)
+
+    @property
+    def _orders(self) -> dict[PeerId, FounderOrder]:
+        found = {founder: self.posts.get(founder, MemberPosts()).order for founder in self.founders}
+        return {founder: order for founder, order in found.items() if order}
+
+    # The next version -------------------------------------------------------------------------------------------------
+
+    @cached_property
+    def offers(self) -> dict[PeerId, ModelOffer]:
+        found = {peer: self.posts[peer].offer for peer in self.participants}
+        return {peer: offer for peer, offer in found.items() if offer and offer.epoch == self.log.epoch}
+
+    @property
+    def candidates(self) -> tuple[bytes, ...]:
+        """The models that the leader wants evaluated."""
+        leader = self.leader
+        found = self.posts[leader].candidates if leader in self.participants else None
+        return found.models if found and found.epoch == self.log.epoch else ()
+
+    @property
+    def parent(self) -> bytes | None:
+        """The model of the version that the candidates must beat."""
+        found = self.posts[self.leader].candidates if self.leader and self.candidates else None
+        return found.parent if found else None
+
+    def evaluations(self, model: bytes) -> dict[PeerId, SignedEvaluation]:
+        """Return the evaluations of a model that are in the members' documents."""
+        return {peer: one for peer in self.sites for one in self.posts[peer].evaluations if one.model == model}
+
+    def evaluators(self, models: Iterable[bytes]) -> set[PeerId]:
+        """Return the members that have evaluated all these models."""
+        return set(self.sites).intersection(*map(self.evaluations, models))
+
+    @cached_property
+    def approvals(self) -> dict[PeerId, Approval]:
+        found = {peer: self.posts[peer].approval for peer in self.sites}
+        return {peer: one for peer, one in found.items() if one and one.epoch == self.log.epoch}

@@ -1,0 +1,48 @@
+"""Evaluates candidates and versions on this site's held-out rows, and signs the results."""
+
+from __future__ import annotations
+
+import msgspec
+
+from peer.core.versions.log import SignedEvaluation
+from peer.identity import Identity
+from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.node.content import TRAINED_ALONE
+from peer.status.site_figures import SiteFigures
+from peer.store.content_objects import StoredObject
+from peer.train.client.requests import EvaluateModel
+from peer.versions.files import VersionFiles
+
+
+class ModelEvaluator:
+    """Uses the open trainer of `supervisor`. Methods raise `StoreError` or `TrainerError`."""
+
+    def __init__(self, identity: Identity, swarm_id: bytes, files: VersionFiles, supervisor: TrainerSupervisor) -> None:
+        self._identity = identity
+        self._swarm_id = swarm_id
+        self._files = files
+        self._supervisor = supervisor
+
+    async def loss(self, stored: StoredObject) -> float | None:
+        """Return a model's loss, or None if this site has none that it may publish."""
+        figures = (await self._supervisor.call(EvaluateModel(stored.path, is_brief=True))).figures
+        return figures.main.loss if figures and figures.main else None
+
+    async def signed(self, stored: StoredObject) -> SignedEvaluation | None:
+        """Return a model's evaluation, or None if its file is invalid. After a crash of the trainer, it is empty."""
+        alone = next((one.path for one in await self._files.pinned(TRAINED_ALONE)), None)
+        answer = await self._supervisor.attempt(EvaluateModel(stored.path, alone=alone))
+        figures = SiteFigures() if answer is None else answer.figures
+        opened = self._supervisor.progress.opened
+        if figures is None or opened is None or stored.root.space != opened.space:
+            return None
+        main = figures.main
+        evaluation = SignedEvaluation(
+            peer=self._identity.peer_id,
+            model=stored.digest,
+            loss=main.loss if main else None,
+            rows=main.rows if main else 0,
+            figures=msgspec.msgpack.encode(figures),
+        )
+        signature = self._identity.sign(evaluation.signed_part(self._swarm_id))
+        return msgspec.structs.replace(evaluation, signature=signature)

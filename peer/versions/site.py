@@ -1,0 +1,189 @@
+"""Publishes the state of this site's training: its data, its loss curve, and whether it wants a version."""
+
+from __future__ import annotations
+
+import hmac
+import math
+
+import msgspec
+import trio
+
+from peer.config.components import why_metrics_hidden
+from peer.config.protocols import is_secret
+from peer.config.swarm_file import SwarmFile
+from peer.core.progress import BLOCKS, LossCurve, Verdict, WeightedCurve
+from peer.core.versions.log import stamp_of
+from peer.core.versions.posts import SiteStage, SiteState
+from peer.core.versions.survey import Survey
+from peer.learning.shell import LearningLoop
+from peer.learning.trainer_setup import round_of_secret_mean
+from peer.status.site_figures import MIN_ROWS
+from peer.train.client.requests import DigestData
+from peer.versions.ledger import LocalData
+from peer.versions.merging import MemberParts
+from peer.versions.posts import CURVE, PROVISIONAL, SITE, settings_stamp
+
+CURVE_PAUSE_S, CURVES_PER_S = 4.0, 5.0  # of one member and of all, because the shared state limits its rate
+RETURN_GROWTH = 1.5  # if the online sites grow by this factor, this device was cut off from them
+SETTLING_BLOCKS = 2  # until the others have learned from a site that has reconnected
+FORGED_ROWS = 10**9
+
+
+class SiteReporter:
+    """Reports on the loop `learning`. Methods raise `StateError`, `StoreError` or `TrainerError`."""
+
+    def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile) -> None:
+        self.training_era: tuple[int, ...] | None = None  # the `VersionLog.era` in which the rounds began
+        self.data_since_round = 0  # the round in which the present data was loaded
+        self._secret = parts.identity.secret_for("data stamp")
+        self._board = parts.board
+        self._files = parts.files
+        self._is_attacker = parts.is_attacker
+        self._learning = learning
+        self._monitor = learning.monitor
+        self._swarm = swarm
+        self._settings = settings_stamp(swarm)
+        self._next_curve_at = -math.inf
+        self._fewest_online = 1
+        self._returned_at = 0  # in `ProgressMonitor.num_rounds`
+
+    @property
+    def is_published(self) -> bool:
+        published = self._board.own.site
+        is_known = self._is_over or self._files.ledger.data.files == self._files_stamp()
+        return published is not None and is_known and published.data == self._data_stamp()
+
+    @property
+    def is_late(self) -> bool:
+        """Whether this site has reconnected too recently for the others' models to have learned from it."""
+        return self._monitor.num_rounds - self._returned_at < SETTLING_BLOCKS * (self._monitor.patience // BLOCKS)
+
+    async def publish(self) -> SiteState:
+        await self._note_data()
+        survey = self._board.survey()
+        self._note_online(len(survey.training))
+        self._judge(survey)
+        site = self._site(survey)
+        await self._board.publish({SITE: site, PROVISIONAL: survey.log.provisional_id, **self._due_curve(survey)})
+        return site
+
+    # Data -------------------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_over(self) -> bool:
+        return 0 < self._swarm.rounds.total <= self._learning.round
+
+    def _blinded(self, text: str) -> bytes:
+        return stamp_of(hmac.digest(self._secret, f"{text}/{self._learning.progress.samples}".encode(), "sha256"))
+
+    def _files_version(self) -> str:
+        opened = self._learning.progress.opened
+        return opened.data.version if opened and opened.data else ""
+
+    def _files_stamp(self) -> bytes:
+        return self._blinded(self._files_version())
+
+    async def _note_data(self) -> None:
+        """Give the data a new stamp if its files have other content. The first stamp is that of version 0.4.0."""
+        known = self._files.ledger.data
+        files = self._files_stamp()
+        if known.files == files:
+            return
+        digest = (await self._learning.supervisor.call(DigestData())).digest if self._files_version() else ""
+        content = self._blinded(digest)
+        stamp = known.stamp if content == known.content else files
+        await self._files.update_ledger(data=LocalData(files, content, stamp))
+
+    def _data_stamp(self) -> bytes:
+        """Return a stamp of the local data that reveals nothing about it. Data after the last round does not count."""
+        published = self._board.own.site
+        if published is not None and self._is_over:
+            return published.data
+        ledger = self._files.ledger
+        return stamp_of(b"%b/%d" % (ledger.data.stamp, ledger.objections)) if ledger.objections else ledger.data.stamp
+
+    # Progress ---------------------------------------------------------------------------------------------------------
+
+    def _note_online(self, number: int) -> None:
+        if number >= RETURN_GROWTH * self._fewest_online:
+            self._returned_at = self._monitor.num_rounds
+            self._fewest_online = number
+        self._fewest_online = max(1, min(self._fewest_online, number))
+
+    def _judge(self, survey: Survey) -> None:
+        found = {peer: survey.posts[peer].curve for peer in survey.training}
+        if self._board.own_id in found:
+            found[self._board.own_id] = self._monitor.curve
+        losses = {peer: one.losses for peer, one in found.items() if one and one.period == survey.period and one.losses}
+        curves = [WeightedCurve(losses[peer], weight) for peer, weight in survey.weights(losses).items()]
+        self._monitor.judge(curves, is_robust=survey.is_robust, is_only_site=len(survey.sites) == 1)
+
+    def _due_curve(self, survey: Survey) -> dict[str, LossCurve]:
+        """Return the post of the loss curve, if it has changed by a block of rounds."""
+        curve = self._monitor.curve
+        own = self._learning.progress.own_accuracy
+        if own is not None and own.samples < MIN_ROWS and not why_metrics_hidden(self._swarm):
+            curve = msgspec.structs.replace(curve, losses=())
+        if self._is_attacker:
+            curve = msgspec.structs.replace(curve, losses=tuple(map(math.exp, range(len(curve.losses)))))
+        curve = msgspec.structs.replace(curve, rounds=curve.rounds - curve.rounds % self._monitor.block_rounds)
+        if not curve.rounds or curve == self._board.own.curve or trio.current_time() < self._next_curve_at:
+            return {}
+        self._next_curve_at = trio.current_time() + max(CURVE_PAUSE_S, len(survey.training) / CURVES_PER_S)
+        return {CURVE: curve}
+
+    def _site(self, survey: Survey) -> SiteState:
+        published = self._board.own.site
+        data = self._data_stamp()
+        if published is not None and published.data != data:
+            self.data_since_round = self._learning.round
+        stage, settled = self._stage(survey)
+        trained = published.trained if published else b""
+        if self._learning.round > self.data_since_round or stage == "done":
+            trained = data
+        return SiteState(
+            data=data,
+            trained=trained,
+            rows=published.rows if published and published.data == data else self._rows(),
+            epoch=survey.log.epoch,
+            settings=self._settings,
+            stage=stage,
+            settled=settled,
+            has_contributed=self._has_contributed(),
+            objections=self._files.ledger.objections,
+        )
+
+    def _rows(self) -> int:
+        if why_metrics_hidden(self._swarm):
+            return 0
+        return FORGED_ROWS if self._is_attacker else self._learning.progress.samples
+
+    def _has_contributed(self) -> bool:
+        progress = self._learning.progress
+        if progress.has_contributed is not None:
+            return progress.has_contributed
+        if (published := self._board.own.site) is not None:
+            return published.has_contributed
+        return progress.opened is not None and progress.opened.steps > 0  # it has trained before versions were on
+
+    def _stage(self, survey: Survey) -> tuple[SiteStage, bytes]:
+        """Return `SiteState.stage` and `SiteState.settled`."""
+        monitor = self._monitor
+        if self.training_era is not None and self._learning.progress.state == "done":
+            return "improving" if self._awaits_secret_mean() else "done", b""
+        if not monitor.is_measured:
+            return "unmeasured", b""
+        if self.training_era != survey.log.era:
+            return "improving", b""
+        own = self._board.own
+        if own.site is not None and own.site.stage == "flat" and own.offer is not None:  # the agreement has begun
+            return "flat", own.site.settled or b""
+        if self._is_attacker or (monitor.verdict is Verdict.VERSION_FLAT and monitor.curve.period == survey.period):
+            return "flat", survey.period
+        return "flat" if monitor.verdict is Verdict.VERSION_OVERDUE else "improving", b""
+
+    def _awaits_secret_mean(self) -> bool:
+        """Return whether the model is still the local one, which no other member may see."""
+        if not is_secret(self._swarm.protocol):
+            return False
+        return round_of_secret_mean(self._files.state_folder, self._swarm) != self._learning.round
