@@ -82,7 +82,7 @@ def join(
     evaluate: Callable[[nn.Module], float] | None = None,
     *,
     keep: Sequence[Stateful] = (),
-    by_epochs: bool = False,
+    by_epochs: bool | None = None,
     unfreezes: bool | None = None,
 ) -> ScriptSession:
     """Join the swarm of the device that runs this script. Return when `model` has its starting weights.
@@ -100,9 +100,9 @@ def join(
     start. With `False` they never are. By default they are exchanged if that costs little and the model has no LoRA
     adapters. A script that unfreezes other parameters is stopped.
 
-    In a new swarm all sites do the same steps in a round, so all loops should have the same number of steps. If
-    the loop has a number of epochs instead, pass `by_epochs=True`. A small site then does fewer steps in each round,
-    and all loops end together.
+    The loop may count epochs or steps. A small site does fewer steps in a round and its progress is scaled up, so
+    loops over epochs end together. A site whose loop ends early keeps pulling the model towards its data. With
+    `by_epochs=False`, all sites do the same steps in a round, which is faster for a loop that counts steps.
 
     After a crash or a pause, the daemon restarts the script. `model` then gets the newest saved weights, and `steps`
     has the number of steps until then. The objects in `keep` get their saved `state_dict`. `round` has the number of

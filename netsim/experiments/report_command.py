@@ -139,6 +139,6 @@ def _report_version(folders: tuple[Path, ...], number: int | None, out: Path, *,
     if len(folders) > 1:
         raise click.UsageError("the report of a version takes the folder of one device")
     number = write_version_report(folders[0], number, out)
-    click.echo(f"Report of version {number}: {out}")
+    click.echo(f"Report of version {number}: {out}" if number else f"Report of the provisional version: {out}")
     if opens:
         click.launch(str(out))

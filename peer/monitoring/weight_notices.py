@@ -102,7 +102,7 @@ def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
     if cause is WeightLossCause.UNLINKED:
         return "Run `murmuration doctor` on both devices."
     if cause is WeightLossCause.ENDED:
-        return "Give all scripts the same number of steps. If they count epochs, pass `by_epochs=True` to `join`."
+        return "Give all scripts the same number of epochs. If they count steps, pass `by_epochs=False` to `join`."
     if cause is WeightLossCause.TOO_FEW:
         needs = f"This mixer needs at least {min_members(swarm.method)} members in each mix."
         return f"{needs} Invite more devices, or let a founder choose the plain mean with {plain_mean}."

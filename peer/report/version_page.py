@@ -17,7 +17,7 @@ from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
 from peer.core.messages import PeerId
 from peer.core.versions.log import Version
-from peer.quoting import short_id
+from peer.quoting import listed, short_id
 from peer.report.html import document, facts_table, table, tiles
 from peer.report.plots import answer_plots, learning_curve, online_spans
 from peer.results.metrics import ACCURACY, format_metric
@@ -51,7 +51,7 @@ class VersionPage:
         self._version = version
         self._row = saved.row(version)
         self._figures = saved.figures(version)
-        self._overall = pooled(list(self._figures.values()))
+        self._overall = saved.overall(version)
         self._common = pooled([SiteFigures(common=one.common) for one in self._figures.values()])
         self._swarm = read_canonical(version.settings)
         self._genesis = genesis
@@ -60,7 +60,7 @@ class VersionPage:
 
     def html(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
         """Return the page. `points` and `events` are this device's history."""
-        title = f"{self._swarm.name}, version {self._version.number}"
+        title = f"{self._swarm.name}, {self._version.title}"
         sections = [
             f"<h1>{escape(title)}</h1>",
             self._summary(),
@@ -90,25 +90,45 @@ class VersionPage:
             entries.insert(0, (f"{row.auc.low:.2f} to {row.auc.high:.2f}", "95 % interval of AUC"))
         if (epsilon := self._epsilon()) is not None:
             entries.append((f"{epsilon:.3g}", "ε, the largest of all sites"))
-        made = f"The members agreed on it on {_time(row.made_s)}, because {REASONS[self._version.reason]}."
+        reason = "data or members kept changing" if self._version.is_interim else REASONS[self._version.reason]
+        made = f"The members agreed on it on {_time(row.made_s)}, because {reason}."
         target = self._swarm.task.params.get("target")
         predicts = f"It predicts the column “{target}”." if isinstance(target, str) else ""
         notes = _paragraph(predicts, made, self._lineage(), self._left_out())
-        return f'<p class="conclusion">{conclusion}</p>{notes}{tiles(entries)}'
+        return f'<p class="conclusion">{conclusion}</p>{self._warnings()}{notes}{tiles(entries)}'
+
+    def _warnings(self) -> str:
+        warnings = [note.replace("`", "") for note in self._saved.notes(self._version)]
+        if self._row.members < len(self._row.sites):
+            warnings.insert(0, f"This {'partial ' * self._row.is_partial}version has {self._row.attendance}.")
+        if local := [name for peer, name in self._names.items() if self._figures_of(peer).has_local_statistics]:
+            warnings.append(
+                f"Batch normalisation uses local statistics at {listed(local)}. "
+                "The model gives other answers there, and their figures are valid only there."
+            )
+        return f"<p><strong>{escape(' '.join(warnings))}</strong></p>" if warnings else ""
+
+    def _figures_of(self, peer: str) -> SiteFigures:
+        return self._figures.get(PeerId(peer), SiteFigures())
 
     def _lineage(self) -> str:
         """Name the version that training has continued from, and the current one if that is another."""
         log = self._saved.log
         sentences = []
-        if (parent := log.parents[self._version.number]) is not None:
+        if (parent := log.parents.get(self._version.number)) is not None:
             sentences.append(f"Its training continued from version {parent}.")
+        first = next((one for one in log.versions.values() if one.model == self._version.model), self._version)
+        if first != self._version:
+            sentences.append(f"It has the model of {first.title}, because further training gave no better one.")
         if self._saved.current is not None and not self._row.is_current:
-            sentences.append(f"The swarm's current version is {self._saved.current.number}.")
+            sentences.append(f"The swarm's current version is {self._saved.current.number or 'provisional'}.")
         return " ".join(sentences)
 
     def _tested_on(self, overall: SetFigures) -> str:
         if not self._row.is_held_out:
             return f"on the {overall.rows:,} rows of the common test set"
+        if self._row.is_median:
+            return "at the median site, which a few hostile sites cannot move far"
         return f"on {overall.rows:,} held-out rows" if overall.rows else "in the mean of the sites' scripts"
 
     def _left_out(self) -> str:
@@ -126,7 +146,7 @@ class VersionPage:
         rows = [self._site_cells(site) for site in self._row.sites]
         if overall is not None:
             total = sum(site.rows for site in self._row.sites)
-            rows.append(["all sites", _count(total), "100 %", UNKNOWN, *_measured_cells(overall), UNKNOWN, ""])
+            rows.append(["all sites" + " (median)" * self._row.is_median, _count(total), "100 %", UNKNOWN, *_measured_cells(overall), UNKNOWN, ""])
         used = [place for place in range(len(head)) if any(row[place] not in (UNKNOWN, "") for row in rows)]
         numeric = [number for number, place in enumerate(used) if 0 < place < len(head) - 1]
         cells = ([escape(row[place]) for place in used] for row in rows)
@@ -150,7 +170,7 @@ class VersionPage:
         return f"<h2>Sites</h2>{table([head[place] for place in used], cells, numeric)}{_paragraph(*notes)}"
 
     def _site_cells(self, site: SiteRow) -> list[str]:
-        figures = self._figures.get(PeerId(site.peer), SiteFigures())
+        figures = self._figures_of(site.peer)
         measured = figures.held_out if self._row.is_held_out else figures.common
         remarks = ["offline at the merge" * (not site.is_present), "has not signed yet" * (not site.has_signed)]
         if site.has_signed and measured is None and self._row.is_held_out:
@@ -182,7 +202,7 @@ class VersionPage:
 
     def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
         version = self._version
-        earlier = [one for one in self._saved.log.versions.values() if one.number <= version.number]
+        earlier = [one for one in self._saved.log.versions.values() if one.number <= version.number or not version.number]
         marks = {one.round: f"v{one.number}" for one in earlier}
         spans = online_spans(events, version.round)
         lanes = [(name, spans.get(peer, [])) for peer, name in self._names.items()]

@@ -28,13 +28,14 @@ def lead_of(status: Status, title: str, activity: str) -> PageLead:
         line = version_line(status).replace("`", "")
         return PageLead(title=title, figure=figure, basis=basis, version=line, activity=activity)
     assert status.version is not None
-    default = status.version.default_note.replace("`", "")
+    remarks = status.version.default_note.replace("`", "")
     rollback = " A founder has returned to it." if current.is_rollback else ""
+    digits = current.hash[:HASH_DIGITS]
     return PageLead(
         title=f"{current.title} is ready",
         figure="" if current.value is None else _named(current.metric, current.value),
         basis=current.figure and f"{capitalised(current.figure)}.",
-        version=f"It is the model of {current.attendance}, with the hash {current.hash[:HASH_DIGITS]}.{rollback}{default}",
+        version=f"It is the model of {current.attendance}, with the hash {digits}.{rollback}{remarks}",
         command="murmuration report DIR",
         activity=activity,
     )

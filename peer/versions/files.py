@@ -157,7 +157,7 @@ class VersionFiles:
         return await self.fetch(version.model, holders, pin_of(version), version.size_bytes)
 
     async def keep_versions(self, log: VersionLog, current: Version, holders: Collection[PeerId]) -> None:
-        """Pin the current and the default version and the newest ones that fit, and unpin the others. Raises `NetError`."""
+        """Pin the current version, the default and the newest ones that fit. Unpin the others. Raises `NetError`."""
         needed = dict.fromkeys([current, log.default or current])
         room = max(len(needed), int(VERSIONS_SHARE * self.max_bytes) // max(1, current.size_bytes))
         wanted = list(dict.fromkeys([*needed, *reversed(log.versions.values())]))

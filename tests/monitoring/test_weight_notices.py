@@ -21,7 +21,7 @@ ROBUST = replace(OLD, method=MethodSettings(mixer=ComponentSpec("nna", {"f": 5})
         (WeightLossCause.UNLINKED, OLD, ("ZURICH", "no link", "doctor")),
         (WeightLossCause.TOO_FEW, ROBUST, ("ZURICH", "too few", "Invite")),
         (WeightLossCause.REJECTED, ROBUST, ("ZURICH", "'nna' rejects", "method.mixer linear")),
-        (WeightLossCause.ENDED, OLD, ("script ended", "by_epochs=True")),
+        (WeightLossCause.ENDED, OLD, ("script ended", "by_epochs=False")),
         (WeightLossCause.BEHIND, OLD, ("This device is slower", "rounds.max_wait_s")),
     ],
 )

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import trio
 from msgspec.structs import replace
@@ -37,6 +38,7 @@ from peer.node.device_parts import DeviceParts
 from peer.node.node import Node
 from peer.state.shared_state import SharedState, WallClock
 from peer.train.client.requests import WriteModel
+from peer.versions.best import BestModel
 from peer.versions.ledger import SavedVersions, read_ledger
 from peer.versions.service import VersionService
 from tests.doubles.memory_transport import MemoryNetwork
@@ -114,6 +116,11 @@ class VersionedDevice(Device):
             node.detach()
             self.learning = next_loop()
 
+    @property
+    def last_offer(self) -> Path:
+        """The newest model that this device has offered for a version, within `keeping_offers`."""
+        return self.folder.with_suffix(".offer")
+
     def saved(self) -> SavedVersions:
         ledger = read_ledger(self.state)
         return SavedVersions(self.state, ledger.log(self.plan.swarm.membership.founder), ledger)
@@ -122,6 +129,18 @@ class VersionedDevice(Device):
     def is_ready(self) -> bool:
         status = self.learning and self.versions and self.versions.status()
         return bool(status and status.state == "ready" and self.learning.progress.state in ("waiting", "done"))
+
+
+def keeping_offers() -> Any:
+    write_newest = BestModel.write_newest
+
+    async def write_and_copy(best: BestModel, name: str, pin: str | None) -> Any:
+        stored = await write_newest(best, name, pin)
+        if name == "offered":
+            worlds.running.get().last_offer.write_bytes(stored.path.read_bytes())
+        return stored
+
+    return patch.object(BestModel, "write_newest", write_and_copy)
 
 
 def check_versions(devices: list[VersionedDevice]) -> None:

@@ -43,7 +43,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from peer.atomic import Disk
-from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSettings
+from peer.config.peer_file import AttackerSettings, DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
 from peer.core.merge.group import GroupConfig
 from peer.core.messages import Hello
@@ -240,6 +240,7 @@ class Device:
     saved_round: int = 0
     """What the device reported as saved before it was killed."""
     num_lives: int = 0
+    attack: AttackerSettings = field(default_factory=AttackerSettings)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
     @property
@@ -308,6 +309,7 @@ class Device:
             store=StoreSettings(folder=self.state),
             data=self.plan.data[self.index],
             train=TrainSettings(checkpoint_every_s=0.0),
+            attack=self.attack,
         )
         self.state.mkdir(parents=True, exist_ok=True)
         self.not_forced.clear()

@@ -67,14 +67,22 @@ class ModelSource(NamedTuple):
 
     def load(self) -> StoredModel:
         """Return the model that all members share, on the CPU."""
-        from peer.learning.trainer_setup import round_of_secret_mean
         from peer.train.stored.model import GivenSnapshot, load_model
+        from peer.versions.ledger import SavedVersions
 
-        may_be_version = not (self.cid or self.snapshot) and self.version != "newest"
-        number = self.version if isinstance(self.version, int) else None
-        if may_be_version and (found := version_file(self.peer, number)):
-            version, path = found
-            return load_model(self.peer, self.swarm, GivenSnapshot(path, version.round, version))
+        if self.cid or self.snapshot or self.version == "newest":
+            return self._load_other()
+        saved = SavedVersions.of(self.peer)
+        if (found := version_file(self.peer, self.version)) is None:
+            return self._load_other()._replace(notes=tuple(saved.notes_on_newest_model()))
+        version, path = found
+        stored = load_model(self.peer, self.swarm, GivenSnapshot(path, version.round, version))
+        return stored._replace(notes=tuple(saved.notes(version)))
+
+    def _load_other(self) -> StoredModel:
+        from peer.learning.trainer_setup import round_of_secret_mean
+        from peer.train.stored.model import load_model
+
         if (given := self._given()) is not None:
             return load_model(self.peer, self.swarm, given)
         self._have_it_saved()
@@ -117,6 +125,8 @@ class ModelSource(NamedTuple):
             return stored
         stored = stored._replace(statistics="shared")
         choice = "shared" if why_metrics_hidden(self.swarm) else self.peer.train.statistics
+        if choice == "auto" and stored.version is not None:  # one hash gives the same answers at all sites
+            choice = "shared"
         if self.peer.data.path is None or choice == "shared":
             return stored
         try:
@@ -220,10 +230,10 @@ def version_file(peer: PeerFile, number: int | None = None) -> tuple[Version, Pa
                 FETCH.send(peer, CidRequest(cid=root_cid(version.model)), show)
         except NoDaemonError:
             raise StoreError(
-                f"version {version.number} is missing or damaged on this device; start the daemon, which downloads it"
+                f"{version.title} is missing or damaged on this device; start the daemon, which downloads it"
             ) from None
         if not saved.is_intact(version):
-            raise StoreError(f"the file of version {version.number} does not have the agreed hash")
+            raise StoreError(f"the file of {version.title} does not have the agreed hash")
     return version, saved.path(version)
 
 
@@ -301,9 +311,11 @@ def show_origin(stored: StoredModel, *, with_round: bool = True) -> None:
         digits = version.sha256.hex()[:HASH_DIGITS]
         sites = sum(one.share > 0 for one in version.contributors)
         origin = f"model of round {version.round} from {sites} site{'s' * (sites != 1)}"
-        click.echo(f"version {version.number}, {origin}, hash {digits}", err=True)
+        click.echo(f"{version.title}, {origin}, hash {digits}", err=True)
     elif with_round and stored.round is not None:
         click.echo(f"model of round {stored.round}", err=True)
+    for note in stored.notes:
+        click.echo(escape_unprintable(note), err=True)
     if stored.awaits_merge:
         click.echo("this is the local model, because the secret merge of all models has not ended here", err=True)
 
@@ -493,7 +505,7 @@ def export(folder: Path, output: Path, form: str | None, merge: bool, overwrite:
         click.echo("the model has means and variances of this device's data, for batch normalisation", err=True)
     at = "" if stored.round is None else f", round {stored.round}"
     if stored.version is not None:
-        at += f", version {stored.version.number}"
+        at += f", {stored.version.title}"
     click.echo(f"{output}  {ready.form}{at}")
     if output.is_dir() and sys.stderr.isatty():
         click.echo(f"The model is in this folder. {output / 'README.md'} shows how to use it.", err=True)
@@ -592,7 +604,7 @@ def _write_folder(
         measured=(*measured, *_of_all_members(device, stored)),  # programs find the local figure first
         statistics=stored.statistics,
         awaits_merge=stored.awaits_merge,
-        version=stored.version.number if stored.version else None,
+        version=stored.version.number or None if stored.version else None,
         version_hash=stored.version.sha256.hex() if stored.version else "",
     )
     write_card(path, provenance, ready, swarm.task, task)
@@ -607,6 +619,7 @@ def _of_all_members(device: ModelSource, stored: StoredModel) -> Iterator[Evalua
         row = SavedVersions.of(device.peer).row(stored.version)
         if row.is_held_out and len(row.sites) > 1 and row.rows:
             data = f"the held-out data of {sum(site.value is not None for site in row.sites)} members"
+            data = "the held-out data of the median member" if row.is_median else data
             auc = None if row.auc is None else row.auc.value
             yield EvaluationResult(data=data, samples=row.rows, metric=row.metric, value=row.value, auc=auc)
         return

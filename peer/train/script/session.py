@@ -362,7 +362,7 @@ def join_swarm(
     evaluate: Evaluate | None,
     keep: Sequence[Stateful] = (),
     *,
-    by_epochs: bool = False,
+    by_epochs: bool | None = None,
     unfreezes: bool | None = None,
     measure: Measure | None = None,
 ) -> ScriptSession:

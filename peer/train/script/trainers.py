@@ -56,6 +56,7 @@ from peer.train.models.layout import space_of, unfreezable_parameters
 from peer.train.models.local_state import LocalState
 from peer.train.models.watch import FrozenMonitor, named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ProgressHook, ignore
+from peer.train.script.early_end import NeighbourSteps, apply_bounds, set_bounds
 from peer.train.script.files import ScriptLayout
 from peer.train.script.random_start import RandomStart
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
@@ -191,7 +192,7 @@ class Script(NamedTuple):
     evaluate: Evaluate | None = None
     metric: str = ACCURACY
     has_parts: bool = False  # its optimizer is saved, too
-    by_epochs: bool = False  # its loop ends after a number of epochs, so a small site has fewer steps in all
+    by_epochs: bool | None = None  # its loop ends after a number of epochs, not of steps; None: unknown
     unfreezes: bool | None = None
     original: nn.Module | None = None  # the script's model, if `model` is its twin
     measure: Measure | None = None  # only for a client of Flower, whose round is one step; replaces `evaluate`
@@ -205,6 +206,8 @@ class ScriptLoop(GradientOracle):
         self.num_samples, self.batch_size = script.samples, batch_size
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
         self._evaluate, self._metric, self._measure = script.evaluate, script.metric, script.measure
+        self.stretch = 1.0  # the factor of this round's progress
+        self.progress: Tensor | None = None  # of the last round with steps, bfloat16 [D]
         self.has_exited = False  # the script's last lines may have changed its model and released its data
 
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:  # noqa: ARG002
@@ -217,8 +220,17 @@ class ScriptLoop(GradientOracle):
     def step(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx, direction: Direction | None = None) -> Tensor:  # noqa: ARG002
         """Copy the script's model into `st["x"]` [1, D]. Return the mean loss, float64 [1]."""
         if self.num_steps:
-            self._space.flatten(self._model, out=st["x"][0])
+            self._take_model(st["x"][0])
         return self.sum_of_losses.cpu().double().reshape(1) / max(1, self.num_steps)
+
+    def _take_model(self, x: Tensor) -> None:
+        progress = -x
+        self._space.flatten(self._model, out=x)
+        progress += x
+        if self.stretch > 1:
+            for span in self._space.parameters:
+                x[span].add_(progress[span], alpha=self.stretch - 1)
+        self.progress = progress.mul_(self.stretch).bfloat16()
 
     def begin_at(self, x: Tensor) -> None:
         """Start a round with the model `x` [D]."""
@@ -286,6 +298,9 @@ class ScriptTrainer(Trainer):
         self.on_checkpoint: Callable[[], None] = lambda: None
         self.has_loop_ended = False
         self._script = script
+        self._neighbours = NeighbourSteps()
+        self._has_ended_early = False  # a neighbour has trained in a round in which this script has not
+        self._had_steps = True  # in the newest round
         self._before: TrainerState | None = None  # a copy of the state before the script's steps of this round
         super().__init__(config, **options)
         is_new_client = script.measure is not None and not self._state.round
@@ -307,14 +322,23 @@ class ScriptTrainer(Trainer):
         return self._oracle
 
     @property
-    def _steps_per_round(self) -> int:
+    def _common_steps(self) -> int:
         if self._script.measure is not None:
             return 1
         config, rule = self._config, self._method.step_count
         own = config.local_epochs * -(-self._script.samples // config.batch_size)
         usual = config.local_steps or self._site.common_steps(own, config.local_epochs, config.batch_size)
-        steps = usual if rule is None else rule.steps(usual, 1.0, 0.0)
-        return self._site.share_of(steps, self._script.samples) if self._script.by_epochs else steps
+        return usual if rule is None else rule.steps(usual, 1.0, 0.0)
+
+    @property
+    def _steps_per_round(self) -> int:
+        """Steps follow the rows, unless the loop is known to count steps. So a small site never ends first."""
+        config = self._config
+        follows_rows = self._script.by_epochs
+        if follows_rows is None:
+            is_fixed = config.local_steps or config.site_weights == "equal" or self._script.measure is not None
+            follows_rows = not (is_fixed or self._neighbours.some_have_ended or isinstance(self, EventTrainer))
+        return self._site.share_of(self._common_steps, self._script.samples) if follows_rows else self._common_steps
 
     def begin(self, request: AnyRequest) -> bool:
         """Load the model that the local steps of `request` start from. Return False if it needs no steps."""
@@ -331,12 +355,26 @@ class ScriptTrainer(Trainer):
             case _:
                 return False
         if self.has_loop_ended:
+            if not self._state.trained:
+                self._replace_steps(is_sampled=isinstance(request, TrainFrom))
             self._state.begin(self._state.round, trained=True)
         if self._state.trained:
             return False
         self._before = super()._before_steps()
         self._loop.begin_at(self._x)
+        self._loop.stretch = max(1.0, min(self._site.smallness, self._common_steps / max(1, self._steps_per_round)))
         return True
+
+    def _replace_steps(self, *, is_sampled: bool) -> None:
+        """Defend this site's part of the model in a round without steps. A sampled site cannot see who trains."""
+        self._had_steps = False
+        if self._config.hides_data:  # the last progress has no noise
+            return
+        if self._loop.progress is not None:
+            set_bounds(self._state.store, self._loop.progress)
+            self._loop.progress = None
+        if self._has_ended_early or is_sampled:
+            apply_bounds(self._state.store, self._space.parameters)
 
     def count(self, loss: Tensor | float) -> bool:
         """Count an optimizer step, and return whether the trainer needs the model now. `on_progress` may raise."""
@@ -411,6 +449,9 @@ class ScriptTrainer(Trainer):
     ) -> Mixed:
         """Mix, and warn if the devices seem to have started from different weights, because their mean is useless."""
         mixed = super().mix(round, next_round, degree, slots, site)
+        if round % self._config.gossip_steps == 0:
+            self._neighbours.note(slot.manifest for slot in slots)
+            self._has_ended_early = self._neighbours.some_train and not self._had_steps
         if _is_first(round, slots) and mixed.disagreement > APART and not self._may_choose_start:
             self._on_notice(
                 "models_far_apart",

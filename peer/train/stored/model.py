@@ -106,6 +106,7 @@ class StoredModel(NamedTuple):
     statistics: str = ""
     awaits_merge: bool = False
     version: Version | None = None
+    notes: tuple[str, ...] = ()  # that a user must know, such as the sites that the model lacks
 
     def moved_to(self, name: str) -> StoredModel:
         """Move the model, in place, to the torch device `name` (as in `train.device`)."""
@@ -131,7 +132,7 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
         weights = ScriptWeights(peer.store.folder / "snapshots")
         model = weights.model()
         round = _WeightLoader(peer, swarm, weights, model, weights.space).load(given)
-        return StoredModel(weights, model, weights.space, round)
+        return StoredModel(weights, model, weights.space, round, version=given.version if given else None)
     spec = with_absolute_paths(swarm.task, peer.swarm.file.parent)
     task = as_local(tasks.build(spec.name, spec.params), spec.name)
     task.own_columns = peer.data.column_map
