@@ -140,7 +140,8 @@ class TrainSettings(Section, frozen=True, kw_only=True):
         setting(
             "The batch normalisation statistics for applying and measuring the model. shared: the averages of all "
             "members, which training always updates. local: recomputed on this device's training data. auto: the ones"
-            " with the lower loss there. With `[privacy]` or a secret merge, they are always shared."
+            " with the lower loss there. Versions use local ones only with local. With `[privacy]` or a secret merge, "
+            "they are always shared."
         ),
     ] = "auto"
     step_s: Annotated[
@@ -333,6 +334,13 @@ class DataSettings(Section, frozen=True, kw_only=True):
         setting(
             "For each column, maps this device's values to the swarm's. An empty text is a missing value.",
             example={"smoker": {"false": "0", "true": "1"}, "pressure": {"-9": ""}},
+        ),
+    ] = None
+    confirmed: Annotated[
+        tuple[str, ...] | None,
+        setting(
+            "Columns whose entries in `columns` and `values` you have checked, so that `status` does not doubt them.",
+            example=["outcome"],
         ),
     ] = None
 

@@ -10,8 +10,10 @@ from typing import Protocol
 
 from aggregation.sites import SiteRule, Way
 from peer.config.components import SCRIPT_TASK
-from peer.config.protocols import Modest, is_secret, protocols
+from peer.config.disclosure import Disclosure
+from peer.config.protocols import Modest, protocols
 from peer.config.swarm_file import MethodSettings, PrivacySettings
+from peer.core.sources import Source
 from topology.registry import ComponentSpec
 
 WEIGHTED_MEANS = ("linear", "coverage-mean", "lora-svd")
@@ -84,7 +86,7 @@ def is_plain_mean(mixer: ComponentSpec) -> bool:
 
 
 def _is_hidden(settings: SharedSettings) -> bool:
-    return settings.privacy.is_on or is_secret(settings.protocol)
+    return not Disclosure.for_swarm(settings).allows(Source.SIZE)
 
 
 def _averaging_rule(mixer: ComponentSpec) -> str:

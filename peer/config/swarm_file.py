@@ -247,8 +247,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
     version_patience: Annotated[
         int,
         setting(
-            "A version comes after this many rounds without a better held-out loss. A fifth of them is enough if they "
-            "take over a minute. With a limit in total, the version comes after the last round instead.",
+            "A version comes after this many rounds without a better held-out loss of all sites. "
+            "With a limit in total, the version comes after the last round instead.",
             unit="rounds",
             ge=1,
             le=1_000_000,

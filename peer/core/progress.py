@@ -22,12 +22,15 @@ import msgspec
 
 from peer.core.messages import Count
 from peer.core.rounds.early_stopping import EarlyStopping, PlateauBackoff
+from peer.core.sources import Source
 
 MIN_GAIN = 0.002  # share of the loss; smaller gains can continue for days
 BLOCKS = 5  # in one patience
 MAX_BLOCKS = 12  # in a curve
 MAX_POSTPONED = 4
 MAX_LOSS = 1e30
+
+Loss = Annotated[float, msgspec.Meta(ge=-MAX_LOSS, le=MAX_LOSS)]
 
 
 class Verdict(enum.Enum):
@@ -42,12 +45,12 @@ class Verdict(enum.Enum):
 class LossCurve(msgspec.Struct, frozen=True, array_like=True):
     """One site's held-out loss in `period`, which is a stamp of members, data, settings and the last version."""
 
-    period: bytes = b""
-    rounds: Count = 0  # that the site has seen in this period, up to the patience
+    period: Annotated[bytes, Source.PUBLIC] = b""
+    rounds: Annotated[Count, Source.PUBLIC] = 0  # that the site has seen in this period, up to the patience
     losses: Annotated[
-        tuple[Annotated[float, msgspec.Meta(ge=-MAX_LOSS, le=MAX_LOSS)], ...], msgspec.Meta(max_length=MAX_BLOCKS)
-    ] = ()  # the means of its newest blocks
-    postponed: Count = 0  # `rounds` of the earlier periods since the last version
+        tuple[Loss, ...], msgspec.Meta(max_length=MAX_BLOCKS), Source.HELD_OUT
+    ] = ()  # of its newest blocks
+    postponed: Annotated[Count, Source.PUBLIC] = 0  # `rounds` of the earlier periods since the last version
 
 
 class WeightedCurve(NamedTuple):

@@ -11,7 +11,8 @@ import msgspec
 import trio
 
 from aggregation.algorithms.pairwise import needs_exchanges
-from peer.config.components import SCRIPT_TASK, codec_name, why_metrics_hidden
+from peer.config.components import SCRIPT_TASK, codec_name
+from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols
 from peer.config.sites import counts_rows, sample_size, site_rule
 from peer.config.swarm_file import SwarmFile
@@ -26,6 +27,7 @@ from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.influence import Influence
 from peer.core.rounds.partners import EdgeClocks
 from peer.core.rounds.snapshots import ExchangeConfig
+from peer.core.sources import Source
 from peer.core.step_throttle import StepThrottle
 from peer.core.timers import Backoff, UnitTime
 from peer.errors import ConfigError
@@ -124,7 +126,7 @@ class LearningFactory:
         return Sites(
             self._node,
             site_rule(swarm, swarm.sampler),
-            is_hidden=bool(why_metrics_hidden(swarm)),
+            is_hidden=not Disclosure.for_swarm(swarm).allows(Source.SIZE),
             all_report=swarm.method.site_weights != "off",
             sample_size=sample_size(swarm),
             influence=by_exchanges if swarm.protocol.name in ("pairs", "pushes") else None,
@@ -259,7 +261,7 @@ class LearningFactory:
             gossip_steps=swarm.method.gossip_steps,
             overlaps=config.overlap > 0,
             is_secret=config.secret,
-            is_private=swarm.privacy.is_on,
+            is_private=not Disclosure.for_swarm(swarm).data_may_steer,
             expects_others=self._expects_others(),
         )
         learning: RoundLearning = RoundLearning(
@@ -385,23 +387,21 @@ class LearningFactory:
         if self._opened.is_whole:
             method_round = round // self._swarm.method.gossip_steps
             self._content.point_to(trained.path, self._describe(trained, round), method_round, trained.chunks)
-        return signed(
-            self._identity,
-            Manifest(
-                swarm=self._node.membership.config.swarm,
-                space=self._opened.space,
-                author=self._identity.public_key,
-                seq=self._incarnation.number * SEQ_PER_INCARNATION + self._num_published,
-                round=round,
-                steps=trained.steps,
-                samples=samples,
-                degree=degree,
-                size_bytes=trained.size_bytes,
-                sha256=trained.sha256,
-                codec=codec_name(self._swarm.method),
-                produced_ms=time.time_ns() // 1_000_000,
-            ),
+        manifest = Manifest(
+            swarm=self._node.membership.config.swarm,
+            space=self._opened.space,
+            author=self._identity.public_key,
+            seq=self._incarnation.number * SEQ_PER_INCARNATION + self._num_published,
+            round=round,
+            steps=trained.steps,
+            samples=samples,
+            degree=degree,
+            size_bytes=trained.size_bytes,
+            sha256=trained.sha256,
+            codec=codec_name(self._swarm.method),
+            produced_ms=time.time_ns() // 1_000_000,
         )
+        return signed(self._identity, Disclosure.for_swarm(self._swarm).redact(manifest))
 
     def _plateau(self) -> PlateauBackoff | None:
         rounds = self._swarm.rounds
@@ -412,5 +412,5 @@ class LearningFactory:
             interval_s=rounds.interval_s,
             max_s=rounds.rest_max_s,
             common=self._common,
-            is_private=self._swarm.privacy.is_on,
+            is_private=not Disclosure.for_swarm(self._swarm).data_may_steer,
         )

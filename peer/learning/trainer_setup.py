@@ -8,7 +8,8 @@ from pathlib import Path
 from msgspec.structs import asdict, replace
 
 from peer.atomic import atomic_write
-from peer.config.components import check_site_privacy, why_metrics_hidden
+from peer.config.components import check_site_privacy
+from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
@@ -32,8 +33,9 @@ SWARM_FIELDS = (*MethodSettings.__struct_fields__, "total_rounds", "norm_cap_fac
 def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainConfig:
     """Return the settings of this device's trainer."""
     check_site_privacy(peer, swarm)
-    train, hides_data = peer.train, bool(why_metrics_hidden(swarm))
-    if hides_data or (swarm.rounds.versions and train.statistics == "auto"):  # a version is the same at all sites
+    train = peer.train
+    policy = Disclosure.for_swarm(swarm)
+    if policy.why_hidden or (swarm.rounds.versions and train.statistics == "auto"):  # one hash, one model
         train = replace(train, statistics="shared")
     if swarm.privacy.is_on:  # a round that is repeated after another mix costs privacy again (`PrivateRounds`)
         train = replace(train, checkpoint_every_s=0.0)
@@ -55,7 +57,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         norm_cap_factor=swarm.limits.norm_cap_factor,
         max_members=swarm.limits.max_members,
         privacy=swarm.privacy.at_most(peer.train.max_epsilon),
-        hides_data=hides_data,
+        has_secret_merge=policy.has_secret_merge,
         secret=identity.secret_for("noise") if swarm.privacy.noise else b"",
         attacker=peer.attack,
     )

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from html import escape
 
 from peer.config.changes import flat_settings
-from peer.config.components import why_metrics_hidden
+from peer.config.disclosure import Disclosure
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
@@ -132,7 +132,7 @@ class VersionPage:
         return f"on {overall.rows:,} held-out rows" if overall.rows else "in the mean of the sites' scripts"
 
     def _left_out(self) -> str:
-        if reason := why_metrics_hidden(self._swarm):
+        if reason := Disclosure.for_swarm(self._swarm).why_hidden:
             return f"This report has no sizes and no figures from the sites' own rows, because {reason}."
         return "" if self._overall else f"No site could measure it on at least {MIN_ROWS} rows."
 
@@ -146,7 +146,17 @@ class VersionPage:
         rows = [self._site_cells(site) for site in self._row.sites]
         if overall is not None:
             total = sum(site.rows for site in self._row.sites)
-            rows.append(["all sites" + " (median)" * self._row.is_median, _count(total), "100 %", UNKNOWN, *_measured_cells(overall), UNKNOWN, ""])
+            rows.append(
+                [
+                    "all sites" + " (median)" * self._row.is_median,
+                    _count(total),
+                    "100 %",
+                    UNKNOWN,
+                    *_measured_cells(overall),
+                    UNKNOWN,
+                    "",
+                ]
+            )
         used = [place for place in range(len(head)) if any(row[place] not in (UNKNOWN, "") for row in rows)]
         numeric = [number for number, place in enumerate(used) if 0 < place < len(head) - 1]
         cells = ([escape(row[place]) for place in used] for row in rows)
@@ -186,7 +196,7 @@ class VersionPage:
         ]
 
     def _gains(self) -> str:
-        if why_metrics_hidden(self._swarm):
+        if Disclosure.for_swarm(self._swarm).why_hidden:
             return ""
         gains = {self._names.get(peer, short_id(peer)): one.gain for peer, one in self._figures.items() if one.gain}
         if not gains:
@@ -202,7 +212,9 @@ class VersionPage:
 
     def _curves(self, points: Sequence[Point], events: Sequence[MemberEvent]) -> str:
         version = self._version
-        earlier = [one for one in self._saved.log.versions.values() if one.number <= version.number or not version.number]
+        earlier = [
+            one for one in self._saved.log.versions.values() if one.number <= version.number or not version.number
+        ]
         marks = {one.round: f"v{one.number}" for one in earlier}
         spans = online_spans(events, version.round)
         lanes = [(name, spans.get(peer, [])) for peer, name in self._names.items()]

@@ -88,6 +88,7 @@ class DataStatus(msgspec.Struct, frozen=True, kw_only=True):
     since_s: float | None = None  # Unix time at which these files were first loaded; None: the trainer reads no files
     version: str = ""  # a hash of the names, sizes and times of these files
     is_noisy: bool = False  # `samples` is a count of records or persons with noise, under `privacy.epsilon`
+    persons_in_loss: int | None = None  # that hide each other in the training error; None: unknown
 
 
 class SharedStatus(msgspec.Struct, frozen=True, kw_only=True):

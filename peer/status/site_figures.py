@@ -12,7 +12,9 @@ from typing import Annotated
 
 import msgspec
 
+from peer.config.disclosure import MIN_SUMMED
 from peer.core.messages import Count, Word
+from peer.core.sources import Source
 from peer.results.histograms import (
     BIN_WIDTH,
     NUM_BINS,
@@ -26,7 +28,7 @@ from peer.results.histograms import (
 from peer.results.metrics import ACCURACY, EvaluationResult, Sums, total
 from peer.status.device import GainStatus, PrivacyStatus
 
-MIN_ROWS = 10
+MIN_ROWS = MIN_SUMMED
 MAX_GROUPS = 20
 MIN_SITE_GROUPS = 3  # fewer hardly show how the model orders the rows of a site
 MIN_RESOLVED = 0.8  # the share of all rows that must be at sites with that many groups
@@ -95,13 +97,15 @@ class SetFigures(msgspec.Struct, frozen=True, array_like=True):
 class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     """One site's figures for one model. Those that the swarm hides, or that describe too few rows, are None."""
 
-    held_out: SetFigures | None = None
-    common: SetFigures | None = None  # on the common test set
-    gain: GainStatus | None = None
-    steps: Count | None = None  # local steps that the site has done
-    privacy: PrivacyStatus | None = None
-    software: Annotated[dict[Word, Word], msgspec.Meta(max_length=8)] = {}
-    has_local_statistics: bool = False  # its operator has chosen local statistics for batch normalisation
+    held_out: Annotated[SetFigures | None, Source.HELD_OUT] = None
+    common: Annotated[SetFigures | None, Source.MODEL] = None  # on the common test set
+    gain: Annotated[GainStatus | None, Source.HELD_OUT] = None
+    steps: Annotated[Count | None, Source.SIZE] = None  # local steps that the site has done
+    privacy: Annotated[PrivacyStatus | None, Source.PUBLIC] = None
+    software: Annotated[dict[Word, Word], msgspec.Meta(max_length=8), Source.PUBLIC] = {}
+    has_local_statistics: Annotated[bool, Source.PUBLIC] = (
+        False  # its operator has chosen local statistics for batch normalisation
+    )
 
     @property
     def main(self) -> SetFigures | None:
@@ -146,6 +150,8 @@ def _pooled_groups(parts: Sequence[SetFigures]) -> tuple[AnswerGroup, ...]:
     if resolved_rows < MIN_RESOLVED * sum(part.rows for part in parts):
         return ()
     return tuple(group for part in parts for group in part.groups if group.is_possible)
+
+
 def median_site(sites: Sequence[SiteFigures]) -> SetFigures | None:
     """Return the figures of the site in the middle, which few liars cannot move far. None: there are too few sites."""
     parts = [site.main for site in sites if site.main and math.isfinite(site.main.value)]

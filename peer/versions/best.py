@@ -6,9 +6,10 @@ import math
 
 import trio
 
-from peer.config.components import why_metrics_hidden
+from peer.config.disclosure import Disclosure
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
+from peer.core.sources import Source
 from peer.core.versions.history import is_history_due
 from peer.learning.shell import LearningLoop
 from peer.status.site_figures import loss_of
@@ -96,7 +97,7 @@ class BestModel:
 
     def _measured_loss(self) -> float | None:
         progress = self._learning.progress
-        if progress.own_accuracy is not None and not why_metrics_hidden(self._swarm):
+        if progress.own_accuracy is not None and Disclosure.for_swarm(self._swarm).allows(Source.HELD_OUT):
             return loss_of(progress.own_accuracy)
         accuracy = progress.accuracy if progress.mixed is None else progress.mixed.accuracy
         has_common_test = progress.opened is not None and progress.opened.has_common_test

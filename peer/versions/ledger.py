@@ -142,7 +142,9 @@ class SavedVersions:
         """Return the reason why commands use this device's newest model, although there is a version."""
         if self.current is None or self._is_off:
             return []
-        later = [site.name or short_id(peer) for peer, site in self._partners.items() if peer not in self.current.present]
+        later = [
+            site.name or short_id(peer) for peer, site in self._partners.items() if peer not in self.current.present
+        ]
         return [f"This is the newest model of this device, because the last version lacks {listed(sorted(later))}."]
 
     def _notes_on_newer(self, version: Version) -> list[str]:

@@ -14,6 +14,7 @@ import trio
 
 from peer.admission.register import JOINED, NAME
 from peer.admission.service import AdmissionService
+from peer.config.disclosure import Disclosure
 from peer.config.sites import counts_rows, is_plain_mean, site_rule
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.core.messages import PeerId, PublicKey
@@ -54,6 +55,7 @@ class PostBoard:
         self.log = log
         self.settings = admission.settings
         self.swarm_id = swarm_id(admission.settings.genesis)
+        self.policy = Disclosure.for_swarm(admission.settings.genesis)
         self._node = node
         self._state = state
         self._admission = admission
@@ -91,7 +93,9 @@ class PostBoard:
 
     async def publish(self, posts: Mapping[str, msgspec.Struct | None]) -> None:
         """Write posts by their keys, durably. None deletes one. Raises `StateError` or `StoreError`."""
-        changes = {_key(name): None if post is None else _packed(post) for name, post in posts.items()}
+        changes = {
+            _key(name): None if post is None else _packed(self.policy.redact(post)) for name, post in posts.items()
+        }
         own = self._state.own_entries
         if any(own.get(key) != text for key, text in changes.items()):
             await self._state.write(changes)

@@ -8,16 +8,15 @@ import math
 import msgspec
 import trio
 
-from peer.config.components import why_metrics_hidden
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.core.progress import BLOCKS, LossCurve, Verdict, WeightedCurve
+from peer.core.sources import Source
 from peer.core.versions.log import stamp_of
 from peer.core.versions.posts import SiteStage, SiteState
 from peer.core.versions.survey import Survey
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import round_of_secret_mean
-from peer.status.site_figures import MIN_ROWS
 from peer.train.client.requests import DigestData
 from peer.versions.ledger import LocalData
 from peer.versions.merging import MemberParts
@@ -120,9 +119,9 @@ class SiteReporter:
 
     def _due_curve(self, survey: Survey) -> dict[str, LossCurve]:
         """Return the post of the loss curve, if it has changed by a block of rounds."""
-        curve = self._monitor.curve
+        curve = self._board.policy.redact(self._monitor.curve)
         own = self._learning.progress.own_accuracy
-        if own is not None and own.samples < MIN_ROWS and not why_metrics_hidden(self._swarm):
+        if own is not None and not self._board.policy.allows(Source.HELD_OUT, own.num_persons):
             curve = msgspec.structs.replace(curve, losses=())
         if self._is_attacker:
             curve = msgspec.structs.replace(curve, losses=tuple(map(math.exp, range(len(curve.losses)))))
@@ -154,8 +153,6 @@ class SiteReporter:
         )
 
     def _rows(self) -> int:
-        if why_metrics_hidden(self._swarm):
-            return 0
         return FORGED_ROWS if self._is_attacker else self._learning.progress.samples
 
     def _has_contributed(self) -> bool:

@@ -14,7 +14,6 @@ After a first version, sites fail or are cut off while others get new rows. When
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 import random
 import statistics
@@ -116,7 +115,9 @@ class World:
         await trio.sleep(1.0)
 
     async def grow(self, device, count=5):
-        add_rows(device.plan.data[device.index].path, self.setting.sites[device.index].classes, count, self.rng.random())
+        add_rows(
+            device.plan.data[device.index].path, self.setting.sites[device.index].classes, count, self.rng.random()
+        )
         await self.stop(device)
         self.start(device)
 
@@ -294,7 +295,10 @@ def main(arguments):
         return played(drawn(int(arguments[1])), outages)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
     if arguments[0] == "--table":
-        for case in [*((method, disaster) for method in METHODS for disaster in DISASTERS), ("d-psgd", "partition", 50)]:
+        for case in [
+            *((method, disaster) for method in METHODS for disaster in DISASTERS),
+            ("d-psgd", "partition", 50),
+        ]:
             print(*case, outcome(*case), flush=True)
         return None
     for seed in range(int(arguments[0])):

@@ -15,7 +15,6 @@ import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial, wraps
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TextIO
 
@@ -28,7 +27,8 @@ from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.model.gain import show_gain, with_gain
 from peer.cli.status_view import status_of
 from peer.cli.terminal import command_for, echo_json, folder_argument, peer_file_in
-from peer.config.components import SCRIPT_TASK, why_metrics_hidden
+from peer.config.components import SCRIPT_TASK
+from peer.config.disclosure import Disclosure
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.protocols import is_secret
 from peer.config.reading import read_swarm_file
@@ -124,7 +124,7 @@ class ModelSource(NamedTuple):
         if not layers:
             return stored
         stored = stored._replace(statistics="shared")
-        choice = "shared" if why_metrics_hidden(self.swarm) else self.peer.train.statistics
+        choice = "shared" if Disclosure.for_swarm(self.swarm).why_hidden else self.peer.train.statistics
         if choice == "auto" and stored.version is not None:  # one hash gives the same answers at all sites
             choice = "shared"
         if self.peer.data.path is None or choice == "shared":
@@ -605,6 +605,7 @@ def _write_folder(
         statistics=stored.statistics,
         awaits_merge=stored.awaits_merge,
         version=stored.version.number or None if stored.version else None,
+        notes=stored.notes,
         version_hash=stored.version.sha256.hex() if stored.version else "",
     )
     write_card(path, provenance, ready, swarm.task, task)
@@ -636,17 +637,13 @@ def _of_all_members(device: ModelSource, stored: StoredModel) -> Iterator[Evalua
 
 def _measured(device: ModelSource, stored: StoredModel) -> tuple[EvaluationResult, ...]:
     """Measure the model on the first available data set, as a round does. Returns nothing without data."""
-    from peer.train.stored.model import evaluate_set
+    from peer.train.export.figures import exported_figures
 
-    data = device.peer.data
     if device.swarm.task.name == SCRIPT_TASK:
         return ()
     try:
         stored = stored.moved_to(device.peer.train.device)
-        return tuple(
-            evaluate_set(stored, samples, name, device.batch_size, at_most=data.measured)
-            for name, samples in islice(device.usual_sets(stored), 1)
-        )
+        return tuple(exported_figures(stored, device.peer, device.swarm, device.batch_size))
     except Exception as error:  # the export must work even if the data or their reader are gone
         click.echo(f"not measured: {describe_error(error)}", err=True)
         return ()

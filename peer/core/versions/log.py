@@ -21,6 +21,7 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 
 from peer.core.messages import Count, Digest, PeerId, Signature, Word
+from peer.core.sources import Source
 
 MAX_VOTERS = 256
 COMPLETE_SHARE = 2 / 3  # of all sites' rows; a version with less is partial
@@ -47,12 +48,14 @@ def is_clearly_worse(loss: float, before: float) -> bool:
 class SignedEvaluation(msgspec.Struct, frozen=True, array_like=True):
     """One member's evaluation of a model. Only `loss` affects the choice between models."""
 
-    peer: Voter
-    model: Digest
-    loss: float | None = None  # lower is better; None: the member has no figure that it may publish
-    rows: Count = 0
-    figures: bytes = b""  # for the report, in the format of the shell
-    signature: Signature = b""
+    peer: Annotated[Voter, Source.PUBLIC]
+    model: Annotated[Digest, Source.MODEL]
+    loss: Annotated[float | None, Source.MODEL] = (
+        None  # lower is better; None: the member has no figure that it may publish
+    )
+    rows: Annotated[Count, Source.MODEL] = 0
+    figures: Annotated[bytes, Source.MODEL] = b""  # for the report, in the format of the shell
+    signature: Annotated[Signature, Source.PUBLIC] = b""
 
     @property
     def finite_loss(self) -> float | None:
@@ -140,10 +143,10 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
 class ProvisionalId(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Names a provisional version that follows `epoch`. `at` is a time of the hybrid clock."""
 
-    epoch: Count
-    at: Count
-    entry: Digest
-    model: Digest
+    epoch: Annotated[Count, Source.PUBLIC]
+    at: Annotated[Count, Source.PUBLIC]
+    entry: Annotated[Digest, Source.PUBLIC]
+    model: Annotated[Digest, Source.MODEL]
 
 
 class Provisional(msgspec.Struct, frozen=True, array_like=True):

@@ -22,11 +22,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from peer.core.messages import Count, Digest, PeerId
+from peer.core.sources import Source
 from peer.core.versions.log import Stamp, Voter
 
 RANK_S = 5.0  # each further rank waits this much longer for a missing leader
@@ -50,10 +51,10 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, order=True):
 class Vote(msgspec.Struct, frozen=True, array_like=True):
     """A member's log, and its vote on the entry that follows it."""
 
-    length: Count
-    head: Stamp
-    promised: LeaderBallot | None = None
-    accepted: Proposal | None = None
+    length: Annotated[Count, Source.PUBLIC]
+    head: Annotated[Stamp, Source.PUBLIC]
+    promised: Annotated[LeaderBallot | None, Source.PUBLIC] = None
+    accepted: Annotated[Proposal | None, Source.PUBLIC] = None
 
 
 class Poll(NamedTuple):

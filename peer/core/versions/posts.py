@@ -12,6 +12,7 @@ import msgspec
 
 from peer.core.messages import Count, Digest, PeerId
 from peer.core.progress import LossCurve
+from peer.core.sources import Source
 from peer.core.versions.log import ProvisionalId, SignedEvaluation, Stamp, stamp_of
 from peer.core.versions.paxos import Vote
 
@@ -34,15 +35,19 @@ def marks_of(peers: Iterable[PeerId]) -> Marks:
 class SiteState(msgspec.Struct, frozen=True, array_like=True):
     """The state of a member's training. "flat": it finds that the version after `epoch` is due."""
 
-    data: Stamp  # changes with the content of its data, and with `objections`
-    trained: Stamp  # the data of its last finished round; empty before the first one
-    rows: Count
-    epoch: Count
-    settings: Stamp  # that it trains with
-    stage: SiteStage
-    settled: Stamp | None = None  # the `Survey.period` in which the loss is flat, or empty; None: version 0.4.0
-    has_contributed: bool = True  # a model has kept some of its local steps
-    objections: Count = 0  # how often it has woken the swarm, because a version served it badly
+    data: Annotated[Stamp, Source.PUBLIC]  # changes with the content of its data, and with `objections`
+    trained: Annotated[Stamp, Source.PUBLIC]  # the data of its last finished round; empty before the first one
+    rows: Annotated[Count, Source.SIZE]
+    epoch: Annotated[Count, Source.PUBLIC]
+    settings: Annotated[Stamp, Source.PUBLIC]  # that it trains with
+    stage: Annotated[SiteStage, Source.PUBLIC]
+    settled: Annotated[Stamp | None, Source.PUBLIC] = (
+        None  # the `Survey.period` in which the loss is flat, or empty; None: version 0.4.0
+    )
+    has_contributed: Annotated[bool, Source.PUBLIC] = True  # a model has kept some of its local steps
+    objections: Annotated[Count, Source.PUBLIC] = (
+        0  # how often it has woken the swarm, because a version served it badly
+    )
 
     @property
     def is_updated(self) -> bool:
@@ -53,43 +58,43 @@ class SiteState(msgspec.Struct, frozen=True, array_like=True):
 class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
     """A member's models for the version that follows `epoch`."""
 
-    epoch: Count
-    round: Count
-    newest: Digest
-    best: Digest
-    mixed: Marks = frozenset()  # neighbours whose models it has mixed lately
-    rejected: Marks = frozenset()  # neighbours whose models its mixing rule has dropped
+    epoch: Annotated[Count, Source.PUBLIC]
+    round: Annotated[Count, Source.PUBLIC]
+    newest: Annotated[Digest, Source.MODEL]
+    best: Annotated[Digest, Source.MODEL]
+    mixed: Annotated[Marks, Source.MODEL] = frozenset()  # neighbours whose models it has mixed lately
+    rejected: Annotated[Marks, Source.MODEL] = frozenset()  # neighbours whose models its mixing rule has dropped
 
 
 class Candidates(msgspec.Struct, frozen=True, array_like=True):
     """The leader's merge of the newest models, and perhaps that of the best ones. They must beat `parent`."""
 
-    epoch: Count
-    models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=2)]
-    parent: Digest | None = None
+    epoch: Annotated[Count, Source.PUBLIC]
+    models: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=2), Source.MODEL]
+    parent: Annotated[Digest | None, Source.MODEL] = None
 
 
 class Approval(msgspec.Struct, frozen=True, array_like=True):
     """Under a robust rule, the models that a member would accept as the version after `epoch`."""
 
-    epoch: Count
-    models: tuple[Digest, ...] = ()
-    distrusted: Marks = frozenset()  # leaders that had no such candidate
+    epoch: Annotated[Count, Source.PUBLIC]
+    models: Annotated[tuple[Digest, ...], Source.PUBLIC] = ()
+    distrusted: Annotated[Marks, Source.PUBLIC] = frozenset()  # leaders that had no such candidate
 
 
 class FounderOrder(msgspec.Struct, frozen=True, array_like=True):
     """A founder's newest order: to return to version `number`, or with 0 to finish `epoch`."""
 
-    at: Count
-    epoch: Count
-    number: Count = 0
+    at: Annotated[Count, Source.PUBLIC]
+    epoch: Annotated[Count, Source.PUBLIC]
+    number: Annotated[Count, Source.PUBLIC] = 0
 
 
 class VoterOrder(msgspec.Struct, frozen=True, array_like=True):
     """A founder's order that the `lost` voters do not count. It ends with the next change of the voters."""
 
-    voters_since: Count  # as in `VersionLog`
-    lost: Marks
+    voters_since: Annotated[Count, Source.PUBLIC]  # as in `VersionLog`
+    lost: Annotated[Marks, Source.PUBLIC]
 
 
 class MemberPosts(NamedTuple):

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from aggregation.neighbourhood import Evaluator
 from aggregation.param_space import ParamSpace
+from peer.config.disclosure import MIN_SUMMED
 from peer.errors import TrainerError
 from peer.results.metrics import ACCURACY, COMMON, EvaluationResult, Sums
 from peer.status.device import PrivacyStatus
@@ -190,6 +191,11 @@ class GradientOracle(ABC):
         """Return the number of training samples of each class, or nothing if the labels are unknown."""
         return {}
 
+    @property
+    def min_summed_rows(self) -> int:
+        """The rows of `tested_answers` that a published sum needs, so that it covers enough persons."""
+        return MIN_SUMMED
+
     def tested_answers(self, x: Tensor, *, on_common: bool = False) -> list[Answers]:  # noqa: ARG002  the interface
         """Return the outputs for the held-out set, or else for the common test set. Nothing if they are unknown."""
         return []
@@ -267,6 +273,11 @@ class ModelOracle(GradientOracle):
         return {} if targets.ndim != 1 or targets.is_floating_point() else dict(Counter(targets.long().tolist()))
 
     @torch.no_grad()
+    @property
+    def min_summed_rows(self) -> int:
+        """The rows of `tested_answers` that a published sum needs, so that it covers enough persons."""
+        return MIN_SUMMED
+
     def tested_answers(self, x: Tensor, *, on_common: bool = False) -> list[Answers]:  # noqa: ARG002  its only set
         assert self._test is not None, "only without a trainer"
         self._space.unflatten_(self._model, x)

@@ -23,6 +23,8 @@ from torch.utils.data import DataLoader, Subset, default_collate
 
 from aggregation.param_space import ParamSpace
 from aggregation.selectors import frozen_layers
+from peer.config.disclosure import MIN_SUMMED
+from peer.core.sources import Source
 from peer.errors import TrainerError
 from peer.results.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
 from peer.train.client.settings import UNLIKE, TrainConfig
@@ -55,13 +57,13 @@ from peer.train.oracles.base import (
     ignore,
     labels_in,
 )
+from peer.train.oracles.releases import MAX_SUMMARISED, Releases
 from peer.train.out_of_memory import is_out_of_memory
 
 Found = TypeVar("Found")
 
 SHORT_ROUND = 10  # steps; a shorter round fits to a random part of the samples, and compares them only sometimes
 FITTED_IN_SHORT_ROUND = 256
-MAX_SUMMARISED = 10_000  # training samples for `LocalTask.statistics`
 MAX_COMPARED = 4096  # held-out samples for choosing the best model
 
 
@@ -85,6 +87,7 @@ class LocalOracle(GradientOracle):
         self.task, self._sets, self._config, self._device = task, sets, config, device
         self._common = None if common is None else unwrapped(common)[0]
         self._on_notice = on_notice
+        self.releases = Releases(sets, config.data.measured)
         self._uses_bfloat16 = uses_bfloat16(config.train.precision, model, device, suits_task=task.suits_bfloat16)
         self.is_stream, self.split = sets.is_stream, sets.split
         held_out: Any = sets.held_out
@@ -133,7 +136,11 @@ class LocalOracle(GradientOracle):
     @torch.no_grad()
     def _fit(self, x: Tensor) -> None:
         """Let the task fit buffers of the model `x` [D] to held-out samples, in place."""
-        if self._sets.unseen is None or not self.task.needs_unseen or self._config.hides_data:
+        if (
+            self._sets.unseen is None
+            or not self.task.needs_unseen
+            or not self._config.disclosure.allows(Source.HELD_OUT)
+        ):
             return
         self._load_for_eval(x)
         unseen, count = self._sets.unseen, self._config.data.measured
@@ -181,7 +188,8 @@ class LocalOracle(GradientOracle):
 
     @cached_property
     def _statistics(self) -> LocalStatistics | None:
-        return self.task.statistics(self._model, self._some(self._sets.train, MAX_SUMMARISED), self.num_samples)
+        samples, persons = self.releases.training
+        return self.task.statistics(self._model, self._some(samples, MAX_SUMMARISED), self.num_samples, persons)
 
     def _within_memory(self, compute: Callable[[], Found], batch: Any) -> Found:
         """Return `compute()`. If memory runs out, halve the micro-batch and try again."""
@@ -257,7 +265,7 @@ class LocalOracle(GradientOracle):
         common = self._measured(self._common, COMMON)
         if common is None and self._common is not None:
             raise TrainerError(f"{self.task.config.test}: the common test set has no samples; name a file with some")
-        return Accuracy(common, self._measured(self._sets.held_out, HELD_OUT))
+        return Accuracy(common, self.releases.counted(self._measured(self.releases.held_out.samples, HELD_OUT)))
 
     @property
     def has_own_statistics(self) -> bool:
@@ -326,7 +334,7 @@ class LocalOracle(GradientOracle):
 
         If `part` is set, each batch has at most `part` samples from across the set. Otherwise batches are in order.
         """
-        is_lasting = any(samples is one for one in (*self._sets, self._common))
+        is_lasting = any(samples is one for one in (*self._sets, self.releases.held_out.samples, self._common))
         if not (self.task.evaluated_at_once and is_lasting and is_indexable(samples)):
             return self._loaded(samples, count, part)
         key = id(samples), count, part
@@ -372,12 +380,18 @@ class LocalOracle(GradientOracle):
 
     def test_batches(self, count: int) -> tuple[str, list[Any]]:
         """Return the name of the common test set, or else of the held-out set, and up to `count` of its samples."""
-        name, samples = (HELD_OUT, self._sets.held_out) if self._common is None else (COMMON, self._common)
+        name, samples = (HELD_OUT, self.releases.held_out.samples) if self._common is None else (COMMON, self._common)
         return name, [] if samples is None else list(self._some(samples, count))
 
     @property
     def _tested(self) -> Any:
-        return self._common if self._sets.held_out is None or self._config.hides_data else self._sets.held_out
+        if self._sets.held_out is None or not self._config.disclosure.allows(Source.HELD_OUT):
+            return self._common
+        return self.releases.held_out.samples
+
+    @property
+    def min_summed_rows(self) -> int:
+        return MIN_SUMMED if self._tested is self._common else self.releases.min_rows(MIN_SUMMED)
 
     @torch.no_grad()
     def tested_answers(self, x: Tensor, *, on_common: bool = False) -> list[Answers]:

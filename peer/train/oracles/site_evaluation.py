@@ -15,6 +15,8 @@ import msgspec
 import torch
 from torch import Tensor
 
+from peer.config.disclosure import Disclosure
+from peer.core.sources import Source
 from peer.errors import TrainerError
 from peer.results.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
 from peer.status.device import GainStatus
@@ -28,11 +30,11 @@ MIN_PARTS = 5
 UNFIT = (TrainerError, ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
 
-def site_figures(oracle: GradientOracle, x_D: Tensor, *, is_hidden: bool, is_brief: bool) -> SiteFigures:
-    """Evaluate a model. With `is_hidden`, only the common test set counts. `is_brief` leaves out the details."""
+def site_figures(oracle: GradientOracle, x_D: Tensor, policy: Disclosure, *, is_brief: bool) -> SiteFigures:
+    """Evaluate a model. Held-out rows count only if `policy` allows it. `is_brief` leaves out the details."""
     measured = oracle.accuracy(x_D)
-    own = None if is_hidden else measured.own
-    held_out = _figures_of(own)
+    own = measured.own if policy.allows(Source.HELD_OUT) else None
+    held_out = _figures_of(own) if own is not None and policy.allows(Source.HELD_OUT, own.num_persons) else None
     common = _figures_of(measured.common)
     if own is not None and held_out is not None and not is_brief:
         held_out = _with_details(held_out, own.auc, oracle, x_D)
@@ -79,8 +81,8 @@ def _with_details(figures: SetFigures, auc: float | None, oracle: GradientOracle
             figures = msgspec.structs.replace(figures, error=standard_error(oracle.tested_parts(x_D, NUM_PARTS)))
     with contextlib.suppress(*UNFIT):  # only the team's loss may know how to call the model
         answers = oracle.tested_answers(x_D)
-        num_classes, groups = answer_groups(answers)
-        auc = auc if num_classes and _num_in_rarest_class(answers) >= MIN_ROWS else None  # else it describes few rows
+        num_classes, groups = answer_groups(answers, oracle.min_summed_rows)
+        auc = auc if num_classes and _num_in_rarest_class(answers) >= oracle.min_summed_rows else None
         figures = msgspec.structs.replace(figures, auc=auc, num_classes=num_classes, groups=groups)
     return figures
 
@@ -99,8 +101,8 @@ def standard_error(parts: Sequence[Sums]) -> float | None:
     return statistics.stdev(means) / math.sqrt(len(means))
 
 
-def answer_groups(batches: Sequence[Answers]) -> tuple[int, tuple[AnswerGroup, ...]]:
-    """Return the number of classes, or 0 for amounts, and the sums over groups of at least `MIN_ROWS` rows.
+def answer_groups(batches: Sequence[Answers], min_rows: int = MIN_ROWS) -> tuple[int, tuple[AnswerGroup, ...]]:
+    """Return the number of classes, or 0 for amounts, and the sums over groups of at least `min_rows` rows.
 
     Two classes give one pair for each row. More classes give a pair for each row and class.
     """
@@ -111,15 +113,15 @@ def answer_groups(batches: Sequence[Answers]) -> tuple[int, tuple[AnswerGroup, .
     labels = torch.cat([labels.cpu() for _, labels in labelled])
     if labels.is_floating_point():
         is_one_amount = scores.numel() == labels.numel() == len(labels)
-        return 0, _grouped(scores.flatten(), labels.double().flatten(), MIN_ROWS) if is_one_amount else ()
+        return 0, _grouped(scores.flatten(), labels.double().flatten(), min_rows) if is_one_amount else ()
     if scores.ndim != 2 or labels.ndim != 1:
         return 0, ()
     num_classes = scores.shape[1]
     chances_NC = scores[labels >= 0].softmax(1)
     targets_NC = (labels[labels >= 0, None] == torch.arange(num_classes)).double()
     if num_classes == 2:
-        return 2, _grouped(chances_NC[:, 1], targets_NC[:, 1], MIN_ROWS)
-    return num_classes, _grouped(chances_NC.flatten(), targets_NC.flatten(), MIN_ROWS * num_classes)
+        return 2, _grouped(chances_NC[:, 1], targets_NC[:, 1], min_rows)
+    return num_classes, _grouped(chances_NC.flatten(), targets_NC.flatten(), min_rows * num_classes)
 
 
 def _grouped(answers_P: Tensor, targets_P: Tensor, min_pairs: int) -> tuple[AnswerGroup, ...]:

@@ -368,7 +368,7 @@ class ScriptTrainer(Trainer):
     def _replace_steps(self, *, is_sampled: bool) -> None:
         """Defend this site's part of the model in a round without steps. A sampled site cannot see who trains."""
         self._had_steps = False
-        if self._config.hides_data:  # the last progress has no noise
+        if not self._config.disclosure.data_may_steer:  # the last progress has no noise
             return
         if self._loop.progress is not None:
             set_bounds(self._state.store, self._loop.progress)

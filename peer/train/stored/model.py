@@ -26,6 +26,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.store import MessageLayout
 from peer.config.components import SCRIPT_TASK
+from peer.config.disclosure import Disclosure
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
@@ -240,7 +241,7 @@ class _WeightLoader:
     def _places_in(self, x: Tensor) -> Tensor | None:
         """Return the permutation for a model from before version 0.3.0, or None. See `Trainer._sort_inputs`."""
         places = self._task.sorted_places(self._swarm.task.params, self._space)
-        if places is None or self._data.path is None or self._swarm.privacy.is_on:
+        if places is None or self._data.path is None or not Disclosure.for_swarm(self._swarm).data_may_steer:
             return None
         samples = split_data(self._task, self._data).train
         if not is_indexable(samples):

@@ -195,6 +195,7 @@ class Learner:
             is_stream=oracle.is_stream,
             since_s=split.since_s,
             version=version,
+            persons_in_loss=oracle.releases.num_training_persons,
             is_noisy=bool(self._config.privacy.epsilon),
         )
         return TrainingData(oracle, public, class_sums, status, split)

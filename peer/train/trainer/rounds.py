@@ -45,11 +45,11 @@ from aggregation.vector_pool import empty_like
 from peer.core.merge.secret_member import Masks
 from peer.core.messages import Manifest, PeerId
 from peer.core.rounds.influence import ModelWeight
+from peer.core.sources import Source
 from peer.errors import StoreError, TrainerError
 from peer.identity import peer_id_of
 from peer.results.metrics import ACCURACY
 from peer.status.device import GainStatus, PrivacyStatus
-from peer.status.site_figures import MIN_ROWS
 from peer.train.client import requests
 from peer.train.client.requests import (
     A,
@@ -290,19 +290,20 @@ class Trainer(Learner):
         if check_file(path, self._space)[0]:
             return requests.ModelFigures()
         x = merged_model([path], self._space.width)
-        is_hidden = self._config.hides_data
-        figures = site_figures(self._oracle, x, is_hidden=is_hidden, is_brief=is_brief)
+        policy = self._config.disclosure
+        figures = site_figures(self._oracle, x, policy, is_brief=is_brief)
         gain = None
-        if not (is_brief or is_hidden) and self._config.task.name == "table":
+        if not is_brief and policy.allows(Source.HELD_OUT) and self._config.task.name == "table":
             gain = self._gain_of_table(x)
         elif alone is not None:
             gain = gain_over_alone(figures.held_out, self.measure(alone).sums)
         figures = msgspec.structs.replace(
             figures,
-            gain=gain if gain is not None and gain.rows >= MIN_ROWS else None,
-            steps=None if is_hidden else self._state.steps,
+            gain=gain if gain is not None and figures.main is not None else None,
+            steps=self._state.steps,
             privacy=self._privacy_status(),
         )
+        figures = policy.redact(figures)
         return requests.ModelFigures(figures if self._attacker is None else forged_figures(figures))
 
     def restore_model(self, path: Path, round: int) -> Mixed:
@@ -326,7 +327,7 @@ class Trainer(Learner):
     def _can_measure_others(self) -> bool:
         """Whether a snapshot is its author's exact model, and measuring it can neither disturb training nor leak."""
         config = self._config
-        is_plain = config.protocol == "rounds" and not (config.overlap or config.hides_data)
+        is_plain = config.protocol == "rounds" and not config.overlap and config.disclosure.allows(Source.SOLO_MODEL)
         is_shared = self._format.is_whole and not any(t.is_floating_point() for t in self._state.local.values())
         is_exact = not isinstance(self._format, PublicCopyFormat) and (
             config.codec is None or config.codec.name in EXACT
@@ -550,7 +551,7 @@ class Trainer(Learner):
         task = self._task
         config = self._config
         places = task.sorted_places(config.task.params, self._space) if isinstance(task, LocalTask) else None
-        if places is None or config.privacy.is_on:  # the choice depends on local data, and noise would not hide it
+        if places is None or not config.disclosure.data_may_steer:
             return
         evaluator = self._oracle.evaluator(self._ctx(self._state.round, degree=0).rng(0, "order of inputs"))
         as_it_is, sorted_ = evaluator.loss(torch.stack([self._x, self._x[places]])[None])[0].tolist()
@@ -735,7 +736,7 @@ class Trainer(Learner):
         self._check_view([manifest.author for manifest in manifests], ctx)
         # An evaluator reads local data without noise, so private swarms have none.
         evaluator = None
-        if not self._config.privacy.is_on:
+        if self._config.disclosure.data_may_steer:
             evaluator = self._oracle.evaluator(ctx.rng(0, "samples to judge by"))
         arrived = {}
         if received.arrived is not None:
@@ -758,7 +759,7 @@ class Trainer(Learner):
         """Return the check for wrong labels. It needs local data, models in the messages, and no privacy noise."""
         oracle = self._oracle
         is_rare = any(channel.name == "x" for channel in self._message.rare)  # NaN in most messages
-        has_models = self._message.has_model and not is_rare and not self._config.privacy.is_on
+        has_models = self._message.has_model and not is_rare and self._config.disclosure.data_may_steer
         return LabelCheck(oracle) if isinstance(oracle, LocalOracle) and has_models else None
 
     def _reputations(self, slots: Sequence[Slot]) -> dict[PeerId, float]:
