@@ -222,7 +222,13 @@ def _takes(setting: Setting) -> str:
         return _range(limits)
     if isinstance(setting.kind, msgspec.inspect.StrType) and (setting.kind.max_length or HIGH_LIMIT) < 1000:
         return f"≤ {setting.kind.max_length} characters"
-    kinds = {"StrType": "text", "CustomType": "path", "StructType": "component", "DictType": "table"}
+    kinds = {
+        "StrType": "text",
+        "CustomType": "path",
+        "StructType": "component",
+        "DictType": "table",
+        "VarTupleType": "list",
+    }
     return kinds[type(setting.kind).__name__] if setting.default in (None, msgspec.NODEFAULT) else ""
 
 

@@ -198,8 +198,8 @@ class VersionMerge:
         )
 
     async def _stored_parent(self, survey: Survey) -> Version | None:
-        """Return the default version, unless no online member has its model."""
-        parent = survey.log.default
+        """Return the version to beat, unless no online member has its model."""
+        parent = survey.log.parent_for(survey.offers)
         try:
             if parent is not None:
                 await self._fetch(parent.model, sorted(survey.online))

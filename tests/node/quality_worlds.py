@@ -4,12 +4,14 @@
     python -m tests.node.quality_worlds --seed 17  play one
     python -m tests.node.quality_worlds --table    play each method under each disaster
 
-Sites have unequal sizes, and the settings of `swarm new` for a table. In the random worlds, each has a class of its own.
+Sites have unequal sizes, and the settings of `swarm new` for a table. In random worlds, each has its own class.
 After a first version, sites fail or are cut off while others get new rows. When all are online and the swarm rests:
 
 - no site is clearly worse than under an earlier version that the same sites have made;
 - the stated figure fits the fresh rows.
 """
+
+# ruff: noqa: T201  it is also a command
 
 from __future__ import annotations
 

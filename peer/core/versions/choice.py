@@ -64,11 +64,13 @@ def best_candidate(survey: Survey, models: Sequence[bytes]) -> bytes:
 def is_parent_better(survey: Survey, candidate: Version, parent: Version) -> bool:
     """Return whether the next version should have the model of its parent again.
 
-    The parent never wins at a clear cost to one site, unless that site may be hostile. If the candidate has learned
-    from further sites, the parent must win clearly, because few held-out rows often favour it by chance.
+    The parent loses if the candidate clearly helps one site and clearly harms none, unless that site may be hostile.
+    If the candidate has learned from further sites, the parent must win clearly, because few rows favour it by chance.
     """
     losses = _paired_losses(survey, candidate.model, parent.model)
-    if not losses or (not survey.is_robust and any(is_clearly_worse(old, new) for new, old in losses.values())):
+    helps = any(is_clearly_worse(old, new) for new, old in losses.values())
+    harms = any(is_clearly_worse(new, old) for new, old in losses.values())
+    if not losses or (helps and not harms and not survey.is_robust):
         return False
     gain = _typical_gain(survey, losses)
     newcomers = candidate.learned_from - parent.learned_from

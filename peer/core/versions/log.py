@@ -251,6 +251,15 @@ class VersionLog:
         standing = self._default_after(self.provisionals)
         return standing.served if standing else frozenset()
 
+    def parent_for(self, sites: Collection[PeerId]) -> Version | None:
+        """Return the version that a merge of `sites` must beat: the default, or an earlier one with more of them."""
+        best = standing = self._default_after(self.provisionals)
+        while best is not None and standing is not None:
+            if standing.served.intersection(sites) > best.served.intersection(sites):
+                best = standing
+            standing = self._defaults_before.get(standing.version.number)
+        return best.version if best else None
+
     def _default_after(self, provisionals: Sequence[Provisional]) -> Standing | None:
         default = None
         if self.current is not None:
