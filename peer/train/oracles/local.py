@@ -378,6 +378,12 @@ class LocalOracle(GradientOracle):
         """Yield batches with up to `count` training samples."""
         return self._loaded(self._sets.train, count, 0)
 
+    def all_batches(self) -> Iterator[Any]:
+        """Yield batches with all training samples and all held-out samples. Neither set may be a stream."""
+        for samples in (self._sets.train, self._sets.held_out):
+            if samples is not None:
+                yield from self._loaded(samples, len(samples), 0)
+
     def test_batches(self, count: int) -> tuple[str, list[Any]]:
         """Return the name of the common test set, or else of the held-out set, and up to `count` of its samples."""
         name, samples = (HELD_OUT, self.releases.held_out.samples) if self._common is None else (COMMON, self._common)

@@ -234,7 +234,7 @@ class Learner:
         oracle = self._oracle
         with heartbeats(self._heartbeat, "hashing data"):
             if type(oracle) is LocalOracle and isinstance(self._task, TableTask):
-                return DataDigest(digest_of_rows(oracle.training_batches(oracle.num_samples)))
+                return DataDigest(digest_of_rows(oracle.all_batches()))
             version = self._data.status.version
             digest = digest_of_files(stamps_of(self._config.data.files, self._config.folder.parent))
             return DataDigest(digest if self._files_have(version) else version)

@@ -15,11 +15,20 @@ from sklearn.metrics import roc_auc_score
 from torch import tensor
 
 from peer.cli.main import EXIT_CONFIG
+from peer.cli.model.commands import device_in
 from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings, canonical
 from peer.config.template import change_setting
-from peer.core.versions.log import Contributor, LogEntry, SignedEvaluation, Version
+from peer.core.versions.log import (
+    Contributor,
+    Coverage,
+    LogEntry,
+    Provisional,
+    ProvisionalId,
+    SignedEvaluation,
+    Version,
+)
 from peer.results.metrics import ACCURACY
 from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, pooled
 from peer.store.content import ContentStore
@@ -27,7 +36,7 @@ from peer.store.record import write_record
 from peer.train.local_task import Answers
 from peer.train.oracles.site_evaluation import answer_groups
 from peer.train.trainer.rounds import Trainer
-from peer.versions.ledger import LEDGER_FILE, SavedVersions, read_ledger
+from peer.versions.ledger import LEDGER_FILE, Partner, Partners, SavedVersions, read_ledger
 from tests.cli.conftest import Says
 from tests.cli.trained_device import file_task, make_device, trained
 from tests.wording import mentions
@@ -212,3 +221,32 @@ def test_groups_of_ten_rows_give_about_the_auc_of_all_rows() -> None:
             SiteFigures(SetFigures(ACCURACY, 0.9, 0.3, len(labels[part]), None, None, None, num_classes, groups))
         )
     assert pooled(sites).ranked.auc.value == pytest.approx(roc_auc_score(labels, scores), abs=0.01)
+
+
+@pytest.mark.parametrize(("rows", "uses_newest"), [(20, False), (200, True)])
+def test_commands_name_a_member_that_has_trained_since_the_version(says: Says, rows, uses_newest) -> None:
+    site_of().add_version(("A", "B"))
+    sites = {"A": Partner("a", 100), "B": Partner("b", 100), "C": Partner("late-site", rows)}
+    change_ledger(partners=Partners((1,), sites))
+    assert "late-site" in says("evaluate", "north")
+    assert exported(says) == exported(says, *(["--newest"] if uses_newest else ["--version", "1"]))
+
+
+def test_commands_use_a_provisional_version_and_say_so(says: Says) -> None:
+    version = msgspec.structs.replace(site_of().add_version(), number=0)
+    weights = exported(says)
+    made = Provisional(ProvisionalId(0, 1, version.model, version.model), version, Coverage(b"", {}), ())
+    change_ledger(entries=(), provisionals=(made,))
+    assert exported(says) == weights
+    says("export", "north", "-o", "model")
+    for text in (says("evaluate", "north"), says("models", "north"), report(says), Path("model/README.md").read_text()):
+        assert "provisional" in text
+
+
+def test_version_has_shared_statistics_unless_the_operator_chose_local_ones(says: Says) -> None:
+    site_of(CLASSIFIER.replace("TensorDataset(inputs,", "TensorDataset(inputs / 100,")).add_version()
+    assert device_in(FOLDER, version="newest").load_fitted().statistics == "local"
+    assert device_in(FOLDER).load_fitted().statistics == "shared"
+    change_setting(FOLDER / "peer.toml", "train", "statistics", "local")
+    assert device_in(FOLDER).load_fitted().statistics == "local"
+    assert "uses local statistics" in report(says)

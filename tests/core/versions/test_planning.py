@@ -4,22 +4,16 @@ import dataclasses
 
 import msgspec
 import pytest
-from peer.core.versions.progress import SLOW_S, LossPlateau, is_history_due, least_needed
+from peer.core.versions.progress import is_history_due, least_needed
 
+from aggregation.sites import SiteRule
+from peer.core.versions.choice import best_candidate, contributors, version_entry
+from peer.core.versions.history import is_history_due, least_needed
 from peer.core.versions.log import Coverage, LogEntry, RollbackOrder, SignedEvaluation, Version, VersionLog
 from peer.core.versions.paxos import LeaderBallot, Vote
-from peer.core.versions.planning import (
-    OFFLINE_S,
-    Candidates,
-    FounderOrder,
-    MemberPosts,
-    SiteState,
-    Survey,
-    VersionPlanner,
-    best_candidate,
-    contributors,
-    version_entry,
-)
+from peer.core.versions.planning import OFFLINE_S, VersionPlanner
+from peer.core.versions.posts import Candidates, FounderOrder, MemberPosts, SiteState
+from peer.core.versions.survey import Survey
 
 NEWEST, BEST = b"n" * 32, b"b" * 32
 
@@ -30,11 +24,13 @@ def survey_of(stages, *, online=None, rows=None, has_last_round=False):
     log.append(b"1" * 32, LogEntry(b"", tuple(stages)))
     vote = Vote(1, log.head, LeaderBallot(1, "A"))
     posts = {
-        peer: MemberPosts(peer, vote, SiteState(b"data", b"data", (rows or {}).get(peer, 100), 0, b"settings", stage))
+        peer: MemberPosts(
+            peer, vote, SiteState(b"data", b"data", (rows or {}).get(peer, 100), 0, b"settings", stage, b"")
+        )
         for peer, stage in stages.items()
     }
     online = frozenset(online or stages)
-    return Survey(log, posts, online, online, frozenset(), ["A"], b"settings", has_last_round)
+    return Survey(log, posts, online, online, frozenset(), ["A"], b"settings", has_last_round, SiteRule("mix"))
 
 
 def posting(survey, peer, **posts):
@@ -46,11 +42,12 @@ def with_site(survey, peer, **fields):
     return posting(survey, peer, site=msgspec.structs.replace(survey.posts[peer].site, **fields))
 
 
-def with_version(survey, reason="no progress"):
-    log = survey.log
-    members = contributors(survey, survey.online, lambda _rows: ())
-    version = Version(log.next_number, NEWEST, NEWEST, 4, 10, 0, reason, False, members)
-    log.append(bytes([len(log)]) * 32, version_entry(survey, version))
+def next_version(survey, reason="no progress", model=NEWEST):
+    return Version(survey.log.next_number, model, model, 4, 10, 0, reason, False, contributors(survey, survey.online))
+
+
+def with_version(survey, reason="no progress", model=NEWEST):
+    survey.log.append(bytes([len(survey.log)]) * 32, version_entry(survey, next_version(survey, reason, model)))
     return dataclasses.replace(survey)
 
 
@@ -115,7 +112,7 @@ def test_a_member_that_joins_after_the_last_round_has_no_share():
     survey = with_version(survey_of(dict.fromkeys("AB", "done"), has_last_round=True), "last round")
     survey.log.append(b"v" * 32, LogEntry(survey.log.head, tuple("ABC")))
     survey = posting(survey, "C", site=survey.posts["A"].site)
-    assert [one.share for one in contributors(survey, "ABC", lambda _rows: ())] == [0.5, 0.5, 0.0]
+    assert [one.share for one in contributors(survey, "ABC")] == [0.5, 0.5, 0.0]
 
 
 def test_a_rollback_applies_before_a_majority_has_logged_it():
@@ -149,20 +146,13 @@ def test_an_offline_voter_counts_for_an_hour_and_a_banned_one_not_at_all():
     ],
 )
 def test_the_candidate_with_the_lowest_loss_on_all_rows_wins(losses, winner):
-    survey = posting(survey_of(dict.fromkeys("AB", "flat")), "A", candidates=Candidates(0, (NEWEST, BEST)))
+    survey = posting(
+        survey_of(dict.fromkeys("AB", "flat"), rows={"A": 1000}), "A", candidates=Candidates(0, (NEWEST, BEST))
+    )
     for peer, rows in (("A", 100), ("B", 10)):
         signed = [SignedEvaluation(peer, *pair, rows) for pair in zip((NEWEST, BEST), losses[peer], strict=True)]
         survey = posting(survey, peer, evaluations=tuple(signed))
-    assert best_candidate(survey) == winner
-
-
-def test_tiny_gains_are_no_progress_and_slow_rounds_need_less_patience():
-    plateau = LossPlateau(0, 0.0)
-    for round in range(1, 12):
-        plateau.note(round, 0.0, 1.0 - 1e-5 * round)
-    assert (plateau.rounds_without, plateau.is_flat(50, 1.0), plateau.is_flat(50, SLOW_S)) == (10, False, True)
-    plateau.note(12, SLOW_S, 0.9)
-    assert not plateau.is_flat(50, 2 * SLOW_S)
+    assert best_candidate(survey, survey.candidates) == winner
 
 
 def test_the_history_keeps_the_first_model_and_is_densest_at_its_end():

@@ -8,6 +8,7 @@ import struct
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -58,6 +59,7 @@ class ModestSwarm(MemorySwarm):
             ),
             describe=describer(identity),
             start_members=start_members,
+            interval_s=interval_s,
             restart=Backoff(1.0, 8.0),
             rng=rng,
         )
@@ -260,4 +262,31 @@ async def test_old_models_are_removed_and_scripts_learn_of_the_end(tmp_path, aut
         await trio.sleep(1.0)
         assert len(ended) == 2
         assert all(len(peer.store.objects()) <= KEPT_RELEASED + 3 for peer in peers), "each has made 15 or more"
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("sample_size", [3, 10])
+@pytest.mark.parametrize("victim", range(5))
+async def test_rounds_continue_at_once_when_a_member_dies(tmp_path, autojump_clock, victim, sample_size) -> None:
+    async with trio.open_nursery() as nursery:
+        timeouts = {"ping_timeout_s": 5.0, "aggregation_timeout_s": 20.0, "watchdog_s": 30.0}
+        swarm = ModestSwarm(tmp_path, nursery, sample_size=sample_size, success_fraction=1.0, **timeouts)
+        peers = [await swarm.start(swarm.new(name, 5, train_s=1.0)) for name in "abcde"]
+        await swarm.until(lambda: newest(peers) >= 3)
+        await trio.sleep(0.5)
+        dead = peers.pop(victim)
+        dead.learning.exchange.core.is_member = False  # a killed process sends no goodbye
+        await swarm.kill(dead)
+        began_at, before = trio.current_time(), newest(peers)
+        await swarm.until(lambda: newest(peers) >= before + 3)
+        assert trio.current_time() - began_at < 5.0
+        nursery.cancel_scope.cancel()
+
+
+async def test_rounds_keep_an_interval_that_is_longer_than_the_watchdog(tmp_path, autojump_clock) -> None:
+    async with trio.open_nursery() as nursery:
+        swarm = ModestSwarm(tmp_path, nursery, sample_size=2)
+        peers = [await swarm.start(swarm.make(name, start_members=4, interval_s=40.0)) for name in "abcd"]
+        await trio.sleep(140.0)
+        assert newest(peers) == 3
         nursery.cancel_scope.cancel()

@@ -1,0 +1,91 @@
+"""The default version is right on fresh rows of every site, after outages, disasters and attacks."""
+
+import pytest
+
+from peer.config.peer_file import AttackerSettings
+from tests.node import quality_worlds
+from tests.node.quality_worlds import CLASSES, DISASTERS, MAX_BEHIND, METHODS, Setting, Site, outcome, played
+from tests.wording import mentions
+from topology.registry import ComponentSpec
+
+LINEAR = ("--param", "ridge=0.01", "--param", "embeds=false")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_no_site_is_forgotten_in_a_random_world(seed):
+    played(quality_worlds.drawn(seed), quality_worlds.outages)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "disaster", "members"),
+    [*((method, disaster, 10) for method in METHODS for disaster in DISASTERS), ("d-psgd", "partition", 50)],
+)
+def test_swarm_ends_with_a_version_as_good_as_its_members_models(method, disaster, members):
+    found = outcome(method, disaster, members)
+    assert found.version >= found.own_models - MAX_BEHIND
+
+
+def test_offline_site_keeps_its_class_and_wakes_the_swarm_when_it_returns():
+    async def story(world):
+        north, south, large = world.devices
+        world.start(*world.devices)
+        first = await world.until_rest()
+        await world.stop(large)
+        await world.grow(south)
+        assert await world.until_rest() == first
+        assert mentions(north.versions.status().in_words(), "Version 2 … 2 of 3 members … Commands use version 1")
+        world.start(large)
+        last = await world.until_rest()
+        assert (last.number, len(last.present)) == (3, 3)
+        quality_worlds.check_quality(world, last)
+
+        await north.versions.roll_back(1)
+        await world.until_rest()
+        path = south.plan.data[south.index].path
+        head, *rows = path.read_text().splitlines(keepends=True)
+        await world.stop(south)
+        path.write_text("".join([head, *reversed(rows)]))
+        world.start(south)
+        assert await world.until_rest() == first, "the same rows are no new data"
+
+    played(Setting(1, "d-psgd", [Site("ab", 200), Site("ab", 200), Site("abcc", 400)], 5, LINEAR), story)
+
+
+def test_survivors_get_a_provisional_version_and_a_founder_gives_it_a_number():
+    async def story(world):
+        founder, _, *lost = world.devices
+        world.start(*world.devices)
+        await world.until(lambda: len(founder.saved().log.voters) == 4)
+        await world.stop(*lost)
+        provisional = await world.until_rest()
+        assert (provisional.number, len(provisional.present)) == (0, 2)
+        assert world.accuracy(founder.saved().path(provisional), world.online) > 0.9
+        assert mentions(founder.versions.status().in_words(), "provisional … 3 of 4 … finish --without-offline")
+        await founder.versions.finish(without_offline=True)
+        assert (await world.until_rest()).number == 1
+        world.start(*lost)
+        await world.until_rest()
+        assert len(founder.saved().log.voters) == 4
+
+    played(Setting(1, "d-psgd", [Site("ab", 150)] * 4, 5, LINEAR), story)
+
+
+@pytest.mark.parametrize(
+    "attack", ["sign-flip", *(pytest.param(name, marks=pytest.mark.slow) for name in ("alie", "gaussian"))]
+)
+def test_hostile_leader_changes_neither_the_version_nor_its_figure_under_monna(attack):
+    async def story(world):
+        attacker, *honest = sorted(world.devices, key=lambda device: device.identity.peer_id)
+        assert attacker.index, "it leads first, but is not the founder"
+        attacker.attack = AttackerSettings(attack=ComponentSpec(attack))
+        world.start(*world.devices)
+        version = await world.until_rest(honest)
+        saved = honest[0].saved()
+        truth = world.accuracy(saved.path(version), honest)
+        assert truth > 0.8, "the best possible answers have 87 %"
+        assert saved.row(version).value == pytest.approx(truth, abs=0.1)
+        assert any(one.rows > 10**6 for one in version.contributors)
+
+    played(Setting(2, "monna", [Site(CLASSES, 600)] * 4, 10), story)

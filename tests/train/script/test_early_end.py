@@ -1,0 +1,74 @@
+"""Two scripts with classes of their own give a model for both sites, whichever loop ends first."""
+
+import pytest
+import torch
+from torch import nn
+
+from aggregation.sites import SiteRule
+from peer.core.messages import Manifest
+from peer.train.client.requests import Slot, Train
+from peer.train.client.settings import TrainConfig
+from peer.train.oracles.base import ignore
+from peer.train.script.trainers import Script, new_script_trainer
+from tests.train.samples import SWARM
+from topology.registry import ComponentSpec
+
+
+def rows_of(classes, count):
+    labels = torch.tensor(classes).repeat(count // len(classes))
+    return 3 * torch.eye(8)[labels] + torch.randn(len(labels), 8), labels
+
+
+class Site:
+    def __init__(self, folder, classes, rows, steps, sizes):
+        torch.manual_seed(1)
+        self.model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 4))
+        self.inputs, self.labels = rows_of(classes, rows)
+        self.steps_left = steps
+        self.author = bytes(classes) * 16
+        rule = SiteRule("mix")
+        self.weighting = rule.weighting(rows, rule.sizes(sizes), is_complete=True)
+        config = TrainConfig(swarm=SWARM, seed=1, node="a", task=ComponentSpec("script"), folder=folder, batch_size=32)
+        self.trainer = new_script_trainer(config, Script(self.model, rows), on_progress=ignore, on_notice=ignore)
+
+    def step(self):
+        batch = torch.randint(len(self.labels), [32])
+        loss = nn.functional.cross_entropy(self.model(self.inputs[batch]), self.labels[batch])
+        parameters = list(self.model.parameters())
+        for parameter, gradient in zip(parameters, torch.autograd.grad(loss, parameters), strict=True):
+            parameter.data -= 0.1 * gradient
+        self.steps_left -= 1
+        if not self.steps_left:
+            self.trainer.end_loop()
+        return self.trainer.count(loss)
+
+    def train(self, round):
+        is_done = not self.trainer.begin(Train(round, self.weighting))
+        while not is_done:
+            is_done = self.step()
+        sent = self.trainer.train(round, self.weighting)
+        manifest = Manifest(
+            swarm=SWARM, space=SWARM, author=self.author, seq=round, round=round, steps=sent.steps,
+            samples=len(self.labels), degree=1, size_bytes=sent.size_bytes, sha256=sent.sha256, codec="", produced_ms=0,
+        )  # fmt: skip
+        return Slot(sent.path, manifest, 0)
+
+
+@pytest.mark.parametrize(
+    ("rows", "steps"),
+    [((960, 192), (600, 120)), ((960, 192), (600, 600)), ((640, 640), (1000, 200))],
+    ids=["same epochs", "same steps", "one is shorter"],
+)
+def test_final_model_knows_the_classes_of_both_sites(tmp_path, rows, steps):
+    sites = [Site(tmp_path / str(i), [2 * i, 2 * i + 1], rows[i], steps[i], rows) for i in range(2)]
+    round = quiet = 0
+    while quiet < 3:
+        quiet += not any(site.steps_left for site in sites)
+        slots = [site.train(round) for site in sites]
+        for site, slot in zip(sites, reversed(slots), strict=True):
+            site.trainer.mix(round, round + 1, 1, [slot], site.weighting)
+        round += 1
+    sites[0].trainer.show()
+    for classes in ([0, 1], [2, 3]):
+        inputs, labels = rows_of(classes, 1000)
+        assert (sites[0].model(inputs).argmax(1) == labels).float().mean() > 0.8
