@@ -4,7 +4,6 @@ import dataclasses
 
 import msgspec
 import pytest
-from peer.core.versions.progress import is_history_due, least_needed
 
 from aggregation.sites import SiteRule
 from peer.core.versions.choice import best_candidate, contributors, version_entry
