@@ -115,3 +115,17 @@ def test_an_audit_stays_below_epsilon_unless_the_noise_is_off(tmp_path, monkeypa
     switch_noise_off(monkeypatch)
     bound = audited_epsilon(founder, tmp_path / "plain", table, tmp_path / "all.csv")
     figures.check("the same audit without noise: lower bound", bound, low=3)
+
+
+@pytest.mark.parametrize("method", ["dfedsam-mgs", "monna", "vc-average"])
+def test_named_methods_learn_at_epsilon_3(tmp_path, monkeypatch, figures, method):
+    files = [HEART / f"{name}.csv" for name in ("cleveland", "budapest", "zurich", "long-beach")]
+    founder, accuracies = found(tmp_path / "founder", files[0], 3, "--method", method), []
+    for seed in SEEDS[:3]:
+        seed_noise(monkeypatch, seed)
+        trainer = trained(founder, tmp_path / str(seed), files)
+        assert 2.97 < trainer.open().privacy.epsilon <= 3
+        assert trainer.open().privacy.rounds == 60
+        scores, labels = scores_and_labels(trainer, HEART / "test.csv")
+        accuracies.append(np.mean((scores > 0) == labels))
+    figures.check(f"four hospitals, {method} at ε = 3: accuracy", np.mean(accuracies), low=0.75, seeds=SEEDS[:3])

@@ -68,6 +68,8 @@ def test_the_column_of_persons_is_no_input(heart: Says) -> None:
         ((*NEW, "--public-schema", "--person", "nobody"), "each row needs a value in 'nobody'"),
         ((*NEW, "--param", "with_linear=true"), "with_linear"),
         ((*NEW, "--method", "gradient-tracking"), "may reveal more"),
+        ((*NEW, "--method", "dadao"), "--epsilon excludes --method dadao"),
+        ((*NEW, "--method", "modest"), "--epsilon excludes --method modest"),
         ((*NEW, "--site-weights", "rows"), "leave them out"),
         (("swarm", "new", "ada", "--epsilon", "3", "-y"), "not 'digits-mlp'"),
         (("swarm", "new", "ada", "--epsilon", "3", "--task", "script", "-y"), "not 'script'"),
@@ -78,6 +80,20 @@ def test_the_column_of_persons_is_no_input(heart: Says) -> None:
 def test_what_cannot_be_protected_is_rejected(heart: Says, words: tuple[str, ...], reason: str) -> None:
     assert reason in heart(*words, code=EXIT_CONFIG)
     assert not Path("ada").exists()
+
+
+@pytest.mark.parametrize(
+    ("method", "step", "mixer", "gradients"),
+    [
+        ("dfedsam-mgs", "sam", "linear", 600),
+        ("monna", "momentum", "nna", 300),
+        ("vc-average", "sgd", "variance-corrected", 300),
+    ],
+)
+def test_named_methods_keep_their_parts(heart: Says, method: str, step: str, mixer: str, gradients: int) -> None:
+    assert f"With --epsilon, {method} " in heart(*NEW, "--public-schema", "--method", method)
+    swarm = read_swarm_file(Path("ada/swarm.toml"))
+    assert (swarm.method.step.name, swarm.method.mixer.name, swarm.privacy.steps) == (step, mixer, gradients)
 
 
 def test_no_command_gives_the_same_records_a_second_budget(heart: Says) -> None:
