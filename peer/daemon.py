@@ -62,6 +62,7 @@ from peer.control.server import ControlAddress, serve_control
 from peer.core.membership.duplicate_key import DuplicateKeyDetector
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId
+from peer.core.sources import Source
 from peer.identity import Identity, peer_id_of, verify
 from peer.learning.gain import SoloBaselines
 from peer.learning.pauses import TrainingPauses
@@ -581,10 +582,11 @@ class Daemon:
         policy = Disclosure.for_swarm(self.current.swarm)
         held_out = policy.shareable(learning.progress.own_accuracy)
         mixed = learning.progress.mixed
+        persons_in_loss = None if status.data is None else status.data.persons_in_loss
         report = MemberReport(
             round=status.round,
             accuracy=status.accuracy_mixed if status.has_common_test else None,
-            loss=status.loss,
+            loss=status.loss if policy.allows(Source.TRAINING_ERROR, persons_in_loss) else None,
             device=status.trainer.device,
             snapshot=None if public is None else (public.cid, OfferedModel(public.root.round, public.root.size_bytes)),
             standings=mixed.standings if mixed is not None else {},

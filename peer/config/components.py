@@ -297,13 +297,6 @@ def check_profiles(sampler: ComponentSpec, protocol: ComponentSpec, privacy: Pri
         )
 
 
-def why_metrics_hidden(swarm: SwarmFile) -> str:
-    """Return why a device must not send figures that depend on its data, or "" if it may."""
-    if swarm.privacy.is_on:
-        return "noise hides what each device learns ([privacy])"
-    return "the merge is secret (protocol.secret)" if is_secret(swarm.protocol) else ""
-
-
 def codec_name(method: MethodSettings) -> str:
     """Return the name of the snapshots' encoding, as manifests contain it."""
     return "f32" if method.codec is None else method.codec.name

@@ -281,7 +281,7 @@ class LocalTask(ABC):
         """Fit buffers of the mixed model to held-out samples. This runs before the local steps of each round."""
 
     def statistics(
-        self, model: nn.Module, batches: Iterable[Any], num_samples: int, persons: Any = None
+        self, model: nn.Module, batches: Iterable[Any], num_samples: int, persons: Any
     ) -> LocalStatistics | None:
         """Return the statistics of the training set, if the model uses any.
 

@@ -68,7 +68,6 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     norm_cap_factor: Annotated[float, msgspec.Meta(ge=1.0)] = 10.0  # rejected: ||v|| > factor * max(||x||, 1)
     max_members: Positive = 1000  # also the largest valid push-sum weight, because each member starts with 1
     privacy: PrivacySettings = PrivacySettings()
-    hides_data: bool = False  # only the model itself may depend on local data
     has_secret_merge: bool = False
     secret: bytes = b""  # seeds the privacy noise; an attacker with this value can remove the noise
     attacker: AttackerSettings = AttackerSettings()
@@ -76,7 +75,7 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
 
     @property
     def disclosure(self) -> Disclosure:
-        return Disclosure(self.privacy.is_on, self.has_secret_merge or (self.hides_data and not self.privacy.is_on))
+        return Disclosure(self.privacy.is_on, self.has_secret_merge)
 
     @property
     def may_keep_best(self) -> bool:

@@ -148,7 +148,7 @@ def test_measuring_a_model_changes_no_result(tmp_path: Path) -> None:
     assert trainer.train(1).sha256 == twin.train(1).sha256
 
 
-@pytest.mark.parametrize("changes", [{"hides_data": True}, {"codec": ComponentSpec("block-quant")}])
+@pytest.mark.parametrize("changes", [{"has_secret_merge": True}, {"codec": ComponentSpec("block-quant")}])
 def test_hidden_data_and_lossy_snapshots_are_not_compared(tmp_path: Path, changes: dict[str, object]) -> None:
     trainer = site(tmp_path, 0, **changes)
     trained = trainer.train(0)

@@ -70,3 +70,11 @@ def test_visits_of_one_patient_put_no_fact_into_the_swarm_file(tmp_path: Path, c
     assert max(params["quantiles"]["age"]) < 89
     assert (params["mean"], params["spread"]) == (1200, 200)
     assert "rare" not in "".join(asked)
+
+
+@pytest.mark.parametrize("given", [{}, {"person": ""}])
+def test_a_founder_with_few_persons_is_warned(tmp_path: Path, capsys: pytest.CaptureFixture, given: dict) -> None:
+    (tmp_path / "d.csv").write_text("patient_id,age,ill\n" + "".join(f"p{n % 4},{n % 31},{n % 2}\n" for n in range(99)))
+    params = chosen_task("table", tmp_path / "d.csv", "", given, lambda _, proposed: proposed).piece.params
+    assert bool(params["quantiles"]["age"]) == bool(given)
+    assert ("fewer than 15 persons" in capsys.readouterr().err) != bool(given)

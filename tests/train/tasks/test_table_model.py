@@ -218,7 +218,7 @@ def test_a_device_without_held_out_rows_passes_on_the_shares_that_it_received(tm
 def test_shares_stay_as_they_are_where_only_the_model_may_depend_on_data(tmp_path: Path) -> None:
     data = fruit(tmp_path, "rows.csv", 1)
     config = new_swarm(ComponentSpec("table", {**FRUIT, "with_linear": True}), data, tmp_path / "state")
-    device = Trainer(msgspec.structs.replace(config, hides_data=True))
+    device = Trainer(msgspec.structs.replace(config, has_secret_merge=True))
     device.open()
     device.train(0)
     assert device._model.shares.tolist() == [0.5, 0.5]  # type: ignore[union-attr]

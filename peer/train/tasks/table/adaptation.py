@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from peer.train.local_task import note
 from peer.train.tasks.table.model import ADAPTATION, ColumnEncoder
 from peer.train.tasks.table.network import NetworkBlend, Ranks
 from peer.train.tasks.table.statistics import FilledCells, Persons, masses_at, rounded_moments
@@ -29,15 +30,15 @@ def filled_columns(batches: Iterable[Any], num_numbers: int, persons_N: Persons 
 class ColumnStatistics:
     """`LocalStatistics` of a site with `num_rows`. `batches` has some, and `persons_N` has their persons."""
 
-    def __init__(
-        self, model: nn.Module, batches: Iterable[Any], num_rows: int, persons_N: Persons | None = None
-    ) -> None:
+    def __init__(self, model: nn.Module, batches: Iterable[Any], num_rows: int, persons_N: Persons | None) -> None:
         self._model, self._num_rows = model, num_rows
         layers = list(model.modules())
         self._columns = next(layer for layer in layers if isinstance(layer, ColumnEncoder))
         self._ranks = next((layer for layer in layers if isinstance(layer, Ranks)), None)
         columns = filled_columns(batches, self._columns.missing.start, persons_N)
         self._moments_2K = torch.tensor([rounded_moments(cells) for cells in columns]).reshape(-1, 2).T
+        if columns and self._moments_2K.isnan().all():
+            note("this site has too few persons to share means of its columns, so only other sites can scale them")
         self._masses = None
         if self._ranks is not None:
             knots_KJ = self._ranks.knots

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from peer.config.column_map import category_key, code_of, key, numbered, on_one_line
+from peer.config.disclosure import RULES
+from peer.core.sources import Source
 from peer.errors import ConfigError
 from peer.train.local_task import Ask, WithGiven, note
 from peer.train.readers.files import MOSTLY
@@ -26,6 +28,7 @@ MAX_CATEGORIES = 254
 SPARES, MORE_SPARES = 8, 64
 """A column's inputs for hashed categories: if the named ones cover nearly all rows, and if they do not."""
 
+FEW_PERSONS = RULES[Source.COLUMN_HISTOGRAMS].min_persons
 MAX_SHOWN_CODES = 30
 MAX_EXAMPLE = 40  # the most characters of an example cell
 MAX_CLASSES = 10_000
@@ -54,8 +57,13 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
     if chosen.content == "nothing":
         raise ConfigError(f"{path}: column {target!r} {chosen.fault or 'is empty'}; choose another column to predict")
     others = [column for column in found if column.name != target]
-    person = _given_person(others, ask) or _person(others)
+    person = _chosen_person(others, ask)
     counted = next((one.name for one in others if one.name == person and one.has_ties and one.num_different > 1), "")
+    if any(one.name == counted and one.num_different < FEW_PERSONS for one in others):
+        note(
+            f"warning {listed([counted])} has fewer than {FEW_PERSONS} persons, so the model gets few statistics and may"
+            """ learn badly. If it names no persons, add --param 'person=""'."""
+        )
     what_it_is = _target(chosen, ask, counts_in(test, target))
     if "spread" in what_it_is:
         what_it_is |= _scale_without_extremes(amounts_in(path, counted, target))
@@ -233,8 +241,10 @@ def _is_remarks(column: ColumnProfile) -> bool:
     return column.content == "categories" and column.is_remarks
 
 
-def _given_person(columns: Iterable[ColumnProfile], ask: Ask) -> str:
-    given = str(ask.left.get("person", "")) if isinstance(ask, WithGiven) else ""
+def _chosen_person(columns: Iterable[ColumnProfile], ask: Ask) -> str:
+    if not isinstance(ask, WithGiven) or "person" not in ask.left:
+        return _person(columns)
+    given = str(ask.left["person"])
     return next((column.name for column in columns if key(column.name) == key(given)), "")
 
 
