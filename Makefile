@@ -8,9 +8,10 @@ INTEROP := tests/system/interop
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/pytest
 ALL_EXTRAS := demo,sim,optimal,hpc,formats,pretrained,quantized,onnx,datasets,privacy
 EXTRAS := $(ALL_EXTRAS)
-# `make test`: the cores, the network, settings, graphs, the methods, and one real swarm.
+# `make test`: the cores, the network, settings, graphs, the README's five methods, and one real swarm.
 FIRST_TESTS := tests/core tests/net tests/control tests/config tests/topology/test_graph.py tests/topology/test_matrices.py \
-	$(addprefix tests/aggregation/,algorithms mixers steps test_mixing.py test_recipes.py) tests/processes/test_quick_start.py
+	$(addprefix tests/aggregation/,steps mixers/test_averaging.py mixers/test_selection.py algorithms/test_pairwise.py) \
+	tests/aggregation/test_mixing.py tests/aggregation/test_recipes.py tests/processes/test_quick_start.py
 # Tests and the demo start dozens of Python programs: each would compile all modules anew where this is set.
 export PYTHONDONTWRITEBYTECODE :=
 

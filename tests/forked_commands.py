@@ -7,6 +7,7 @@ trainer that a daemon among them starts. Only the start of a new Python is left 
 
 from __future__ import annotations
 
+import importlib
 import os
 import subprocess
 import sys
@@ -14,13 +15,16 @@ import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import pytest
 
 import peer.daemon  # noqa: F401  imports libp2p, for all processes
 from netsim.namespaces.spaces import entered
 from peer.cli import main
+from peer.cli.daemon_process import PROGRAM
+from peer.train.client.prewarming import WORKER
+from peer.train.trainer import worker
 from tests.forked_program import become
 from tests.train.forked import fork_trainers
 
@@ -34,6 +38,18 @@ def fork_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     fork_trainers(monkeypatch)
 
 
+def fork_setups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also fork the trial of `swarm new --run` and `join`, and let them become the daemon without a new Python."""
+    importlib.import_module("peer.train.oracles.gain")  # scikit-learn, for all trainers
+    fork_commands(monkeypatch)
+    monkeypatch.setattr(subprocess, "Popen", _ForkedWithTrial)
+    monkeypatch.setattr(os, "execve", _continue_as)
+
+
+def _continue_as(_python: str, command: list[str], environment: dict[str, str]) -> NoReturn:
+    os._exit(_command_line(command[len(PROGRAM) :], "", None, environment))
+
+
 class _Forked(subprocess.Popen[Any]):
     def __init__(self, command: Sequence[str], **options: Any) -> None:
         words = list(command)
@@ -44,6 +60,13 @@ class _Forked(subprocess.Popen[Any]):
         if own[:3] == OWN:
             program = partial(_command_line, own[3:], space, options.get("preexec_fn"), options.get("env"))
             options["preexec_fn"] = partial(become, program)
+        super().__init__(command, **options)
+
+
+class _ForkedWithTrial(_Forked):
+    def __init__(self, command: Sequence[str], **options: Any) -> None:
+        if list(command[1:-2]) == list(WORKER):
+            options["preexec_fn"] = partial(become, partial(worker.main, command[-2:]), keeps=options["pass_fds"])
         super().__init__(command, **options)
 
 

@@ -11,13 +11,13 @@ import signal
 import sys
 import traceback
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 MAX_DESCRIPTORS = 4096
 
 
-def become(program: Callable[[], int], *, keeps: int = 2) -> NoReturn:
+def become(program: Callable[[], int], *, keeps: Sequence[int] = ()) -> NoReturn:
     """Run `program` to its end, with its exit code, as Python does with `-u`; of open files 0 to 2 and `keeps` remain.
 
     For `preexec_fn` of a `Popen`: it is called when the descriptors are in place, and as it never returns, no other
@@ -48,14 +48,14 @@ def become(program: Callable[[], int], *, keeps: int = 2) -> NoReturn:
         os._exit(code)
 
 
-def _release_inherited_files(keeps: int) -> None:
+def _release_inherited_files(keeps: Sequence[int]) -> None:
     """Point inherited descriptors at /dev/null, also the pipe that `Popen` waits for.
 
     Their numbers stay taken, because inherited objects and native libraries may still close them.
     """
     null = os.open(os.devnull, os.O_RDWR)
     for fd in _open_descriptors():
-        if fd > 2 and fd not in (keeps, null):
+        if fd > 2 and fd not in (*keeps, null):
             os.dup2(null, fd, inheritable=False)
 
 

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.forked_commands import fork_setups
 from tests.processes.devices import LISTEN, TICKET
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
+pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
 NAMES = ("cleveland", "budapest", "zurich", "long-beach")
@@ -38,11 +39,12 @@ def finish(devices):
     devices.until(lambda: all(one.gain for one in statuses()))
 
 
-def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices):
+def test_four_hospitals_gain_and_are_right_on_81_percent_of_all_patients(devices, monkeypatch):
     """A logistic regression with all data in one place: 83 %. The best hospital alone: 80 %.
 
     Unlike a user, the test listens on loopback, has no pause between rounds, and ends after 50 rounds of all four.
     """
+    fork_setups(monkeypatch)
     (devices.folder / "examples").symlink_to(ROOT / "examples")
     printed = {}
     for words in quick_start():

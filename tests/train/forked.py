@@ -34,7 +34,7 @@ def fork_trainers(monkeypatch: pytest.MonkeyPatch) -> None:
 async def _open_process(start: Any, command: Sequence[str], **options: Any) -> trio.Process:
     if command[1:-1] == ["-P", "-u", "-m", "peer.train.trainer.worker"]:
         connection = int(command[-1])
-        work = partial(become, partial(worker.main, [str(connection)]), keeps=connection)
+        work = partial(become, partial(worker.main, [str(connection)]), keeps=[connection])
     else:
         _, script = command
         work = partial(become, partial(_run_script, script, options["env"]))
