@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from murmuration.commands import ENCODING, error_of, options_for, run_command
-from murmuration.frames import Data, as_file, frame_of, predictions_of, saved_in
+from murmuration.frames import TYPED_TASKS, Data, as_file, frame_of, is_path, predictions_of, saved_in
 from murmuration.progress import progress_bar, progress_of
 from peer.cli.daemon_process import POLL_S, PROGRAM, running_process, status_of_process, stop_process
 from peer.cli.model import commands as model_commands
@@ -22,8 +22,10 @@ from peer.cli.status_view import history_of, status_of
 from peer.cli.swarm import commands as swarm_commands
 from peer.cli.swarm.join import join
 from peer.cli.swarm.new import new
-from peer.cli.terminal import command_for, message_for, peer_file_in
+from peer.cli.terminal import PEER_FILE, command_for, message_for, peer_file_in
 from peer.config.peer_file import PeerFile
+from peer.config.reading import read_swarm_file
+from peer.config.template import change_setting
 from peer.config.toml_text import toml_value
 from peer.control.calls import PEERS
 from peer.control.client import NoAnswerError, NoDaemonError
@@ -76,7 +78,8 @@ class Device:
         such as `target="disease"`.
         """
         path = Path(folder).expanduser().absolute()
-        with as_file(test, "test.csv") as test_file, saved_in(path, data) as data_file:
+        task = _task_in(options)
+        with as_file(test, "test", task) as test_file, saved_in(path, data, task) as data_file:
             keywords = {"data": data_file, "test": test_file, **options}
             run_command("swarm", "new", str(path), "-y", *options_for(new, keywords, reserved=("--run", "--template")))
         return cls(path)
@@ -91,7 +94,13 @@ class Device:
         with saved_in(path, data) as data_file:
             words = options_for(join, {"data": data_file, **options}, reserved=("--no-run",))
             run_command("join", "-", str(path), "-y", "--no-run", *words, given=ticket)  # hidden from other users
-        return cls(path)
+        device = cls(path)
+        if data_file and not is_path(data) and (task := _task_of(path)) not in TYPED_TASKS:  # known only now
+            with saved_in(path, data, task) as suited:
+                if suited != data_file and device._peer.data.path is not None:
+                    change_setting(path / PEER_FILE, "data", "path", str(suited))
+                    Path(data_file).unlink()
+        return device
 
     # The daemon ----------------------------------------------------------------------------------------------------
 
@@ -234,7 +243,7 @@ class Device:
 
         The result's `attrs["version"]` has the number of the version that was used.
         """
-        with as_file(data, "data.csv") as path, self._model_source(version) as source:
+        with as_file(data, "data", _task_of(self.folder)) as path, self._model_source(version) as source:
             from peer.train.stored.predictions import answers_to
 
             stored = source.load_fitted().moved_to(source.peer.train.device)
@@ -247,7 +256,7 @@ class Device:
 
     def evaluate(self, data: Data | None = None, version: int | None = None) -> DataFrame:
         """Measure the model on `data`. The default is one row each for the common test set and the held-out data."""
-        with as_file(data, "data.csv") as path, self._model_source(version) as source:
+        with as_file(data, "data", _task_of(self.folder)) as path, self._model_source(version) as source:
             stored, results = model_commands.evaluated(source, path, self.folder)
         _note_origin(stored)
         return frame_of(results, EvaluationResult, without=("classes", "sums", "ranked", "histograms"))
@@ -284,6 +293,19 @@ class Device:
             source = model_commands.device_in(self.folder, version=version)
             with model_commands.running_user_code():
                 yield source
+
+
+def _task_of(folder: Folder) -> str:
+    """Return the name of the task of the device in `folder`."""
+    return read_swarm_file(peer_file_in(Path(folder)).swarm.file).task.name
+
+
+def _task_in(options: dict[str, Any]) -> str:
+    """Return the task that `swarm new` chooses for a data frame with these options."""
+    old = options.get("from_")
+    if options.get("task") or not old:
+        return str(options.get("task") or "table")
+    return _task_of(old[0] if isinstance(old, list | tuple) else old)
 
 
 def _note_origin(stored: StoredModel) -> None:

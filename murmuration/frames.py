@@ -3,33 +3,47 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import hashlib
+import importlib.util
 import os
 import re
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeGuard
 
 import msgspec
 
 from peer.atomic import atomic_write
+from peer.config.units import DAYS
 from peer.errors import ConfigError, need
 from peer.results.tables import Cells
+from peer.train.readers.formats.declared import Declared, as_metadata, by_name
 
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-Data: TypeAlias = "DataFrame | str | os.PathLike[str]"
+
+class ArrowStream(Protocol):
+    """A table of polars, Arrow or another library with Arrow's interface."""
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any: ...
 
 
-def is_path(data: object) -> bool:
+TYPED_TASKS = ("table", "text")
+"""These tasks get a data frame as Parquet. Others get CSV, because a team's code opens the file itself."""
+
+Data: TypeAlias = "DataFrame | ArrowStream | str | os.PathLike[str]"
+
+
+def is_path(data: object) -> TypeGuard[str | os.PathLike[str]]:
     """Return whether `data` names a file, a folder or a pattern."""
     return isinstance(data, str | os.PathLike)
 
 
 @contextlib.contextmanager
-def saved_in(folder: Path, data: Data | None) -> Iterator[str | None]:
+def saved_in(folder: Path, data: Data | None, task: str = "table") -> Iterator[str | None]:
     """Yield the path of `data`. A data frame is saved in `folder`, and removed again if the block fails.
 
     The file is named by its content, so it never replaces other data.
@@ -37,8 +51,8 @@ def saved_in(folder: Path, data: Data | None) -> Iterator[str | None]:
     if data is None or is_path(data):
         yield None if data is None else os.fspath(data)
         return
-    content = _as_csv(data)
-    path = folder / f"data-{hashlib.sha256(content).hexdigest()[:12]}.csv"
+    content, suffix = _content_of(data, task)
+    path = folder / f"data-{hashlib.sha256(content).hexdigest()[:12]}{suffix}"
     is_new_folder, is_new_file = not folder.exists(), not path.exists()
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -61,25 +75,79 @@ def _is_named_in_settings(path: Path) -> bool:
 
 
 @contextlib.contextmanager
-def as_file(data: Data | None, name: str) -> Iterator[str | None]:
-    """Yield the path of `data`. A data frame gets a temporary file with this name."""
+def as_file(data: Data | None, stem: str, task: str) -> Iterator[str | None]:
+    """Yield the path of `data`. A data frame gets a temporary file whose name begins with `stem`."""
     if data is None or is_path(data):
         yield None if data is None else os.fspath(data)
         return
     with tempfile.TemporaryDirectory(prefix="murmuration-") as folder:
-        path = Path(folder, name)
-        path.write_bytes(_as_csv(data))
+        content, suffix = _content_of(data, task)
+        path = Path(folder, stem + suffix)
+        path.write_bytes(content)
         yield str(path)
 
 
-def _as_csv(frame: Any) -> bytes:
-    """Return a data frame without its index. Whole numbers stay whole, although pandas stores some as floats."""
-    if not hasattr(frame, "convert_dtypes") or getattr(frame, "ndim", 0) != 2:
-        raise TypeError(f"data is a path or a pandas DataFrame, not {type(frame).__name__}")
-    if frame.columns.nlevels > 1:
+def _content_of(frame: Any, task: str) -> tuple[bytes, str]:
+    """Return a data frame without its index as a file for `task`, and the ending of the file's name."""
+    is_pandas = hasattr(frame, "convert_dtypes") and frame.ndim == 2
+    if not (is_pandas or (hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "columns"))):
+        raise TypeError(f"data is a path, or a table of pandas, polars or Arrow, not {type(frame).__name__}")
+    if is_pandas and frame.columns.nlevels > 1:
         raise ConfigError("the data frame has several levels of column names; give each column one name")
-    text: str = frame.convert_dtypes().to_csv(index=False)
-    return text.encode()
+    if is_pandas and not (task in TYPED_TASKS and importlib.util.find_spec("pyarrow")):
+        return frame.convert_dtypes().to_csv(index=False).encode(), ".csv"  # whole numbers stay whole
+    need("pyarrow")
+    import pyarrow
+    from pyarrow import csv, parquet
+
+    if is_pandas:
+        table = pyarrow.table([_arrow_column(cells) for _, cells in frame.items()], names=list(map(str, frame.columns)))
+    else:
+        table = frame.to_arrow() if hasattr(frame, "to_arrow") else pyarrow.table(frame)
+    write, suffix = (parquet.write_table, ".parquet") if task in TYPED_TASKS else (csv.write_csv, ".csv")
+    content = pyarrow.BufferOutputStream()
+    try:
+        write(_with_facts(table), content)
+    except pyarrow.ArrowException as error:
+        raise ConfigError(f"the data frame cannot be saved: {error}") from None
+    return content.getvalue().to_pybytes(), suffix
+
+
+def _arrow_column(series: Any) -> Any:
+    """Convert a column of pandas. Intervals, periods, mixed cells and times of several zones become their texts."""
+    import pyarrow
+
+    with contextlib.suppress(pyarrow.ArrowException, TypeError, OverflowError):
+        column = pyarrow.array(series, from_pandas=True)
+        kind = column.type.value_type if pyarrow.types.is_dictionary(column.type) else column.type
+        may_mix_zones = series.dtype == object and pyarrow.types.is_timestamp(kind)
+        if not (may_mix_zones or isinstance(kind, pyarrow.BaseExtensionType)):
+            return column
+    cells = series.astype(object).where(series.notna(), None)
+    return pyarrow.array([None if cell is None else str(cell) for cell in cells], pyarrow.string())
+
+
+def _with_facts(table: Any) -> Any:
+    """Declare a frame's durations as days and its times as local, which swarms without units and zones expect.
+
+    Truth values get Python's spelling, because classes name the columns of predictions.
+    """
+    import pyarrow
+    import pyarrow.compute as pc
+
+    columns = table.columns
+    facts = {}
+    for place, column in enumerate(columns):
+        if pyarrow.types.is_duration(column.type):
+            ticks = column.cast(pyarrow.int64()).cast(pyarrow.float64(), safe=False)
+            columns[place] = pc.divide(ticks, pyarrow.scalar(datetime.timedelta(days=1), column.type).value)
+            facts[place] = Declared(unit=DAYS)
+        elif pyarrow.types.is_timestamp(column.type):
+            facts[place] = Declared(zone=column.type.tz or "", is_clock=True)
+        elif pyarrow.types.is_boolean(column.type):
+            columns[place] = pc.if_else(column, "True", "False")
+    names = table.column_names
+    return pyarrow.table(columns, names=names, metadata=as_metadata(by_name(names, facts)))
 
 
 def frame_of(rows: Iterable[msgspec.Struct], kind: type[msgspec.Struct], *, without: Sequence[str] = ()) -> DataFrame:

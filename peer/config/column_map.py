@@ -34,6 +34,19 @@ def key(name: object) -> str:
     return on_one_line(unicodedata.normalize("NFKC", str(name))).casefold()
 
 
+def distinct(names: Sequence[str]) -> list[str]:
+    """Number the names that a table has several times, in any case: `dose (1)`, `dose (2)`."""
+    counts, seen = Counter(map(key, names)), Counter[str]()
+    found = []
+    for name in map(on_one_line, names):
+        numbered_name = name
+        while name and counts[key(numbered_name)] > (numbered_name == name):
+            seen[key(name)] += 1
+            numbered_name = f"{name} ({seen[key(name)]})"
+        found.append(numbered_name)
+    return found
+
+
 def category_key(value: object) -> str:
     """Normalise a category for comparison: `1.0` and `01` become `1`, and `Yes ` becomes `yes`. "" means missing."""
     text = str(value)
@@ -54,15 +67,20 @@ def numbered(names: Sequence[str]) -> dict[str, int]:
     """Map the `category_key` of each name to its index. Names with the same key, such as Aa and aa, stay apart."""
     counts = Counter(map(category_key, names))
     return {
-        name.strip() if counts[category_key(name)] > 1 else category_key(name): number
+        _exact_key(name) if counts[category_key(name)] > 1 else category_key(name): number
         for number, name in enumerate(names)
     }
+
+
+def _exact_key(name: str) -> str:
+    """Return a key that only this spelling has. A space keeps `aa` from being the `category_key` of `Aa` too."""
+    return name.strip() + (" " if name.strip() == category_key(name) else "")
 
 
 def code_of(cell: str, known: Mapping[str, int]) -> int:
     """Return the index of a cell in `known` (see `numbered`), `UNKNOWN` or `ABSENT`."""
     name = category_key(cell)
-    return known.get(cell.strip(), known.get(name, UNKNOWN)) if name else ABSENT
+    return known.get(_exact_key(cell), known.get(name, UNKNOWN)) if name else ABSENT
 
 
 def hashed_code(value: str, num_known: int, spares: int) -> int:
@@ -83,12 +101,24 @@ _FORMULA = re.compile(
 )
 
 
+class Meaning(NamedTuple):
+    """The facts that a swarm records about its column `name`."""
+
+    name: str = ""
+    words: Sequence[str] | None = None  # the listed categories or classes; None for any other column
+    missing: Sequence[str] = ()  # further words for a missing value
+    labels: Mapping[str, str] = {}  # by code
+    unit: str = ""
+    zone: str = ""
+
+
 class SwarmColumn(NamedTuple):
     """A column of the swarm."""
 
     words: Sequence[str] | None = None  # its known values; empty for a numeric column; None: any value
     takes_others: bool = True  # a cell may have a value that is not in `words`
     is_optional: bool = False  # a table may lack the column
+    meaning: Meaning = Meaning()
 
 
 class OwnColumn(NamedTuple):
@@ -97,7 +127,9 @@ class OwnColumn(NamedTuple):
     name: str  # empty: the device lacks the column, so all its cells are missing
     factor: float = 1.0
     offset: float = 0.0
-    values: Mapping[str, str] = {}  # `category_key` of a local value -> the swarm's value
+    values: Mapping[str, str] = {}  # the key of a local value -> the swarm's value
+    meaning: Meaning = Meaning()
+    has_formula: bool = False  # the device has chosen factor and offset, so the meaning's unit does not apply
 
     def converted(self, numbers: Any) -> Any:
         """Convert a number or an array of numbers to the swarm's unit."""
@@ -105,7 +137,11 @@ class OwnColumn(NamedTuple):
 
     def replaced(self, cell: str) -> str | None:
         """Return the swarm's value for a local cell, or None if it is missing."""
-        return self.values.get(category_key(cell), cell) or None
+        return self.values.get(_exact_key(cell), self.values.get(category_key(cell), cell)) or None
+
+    def replaces(self, cell: str) -> bool:
+        """Return whether `values` has an entry for a local cell."""
+        return _exact_key(cell) in self.values or category_key(cell) in self.values
 
 
 class ColumnMap(NamedTuple):
@@ -114,14 +150,27 @@ class ColumnMap(NamedTuple):
     columns: Mapping[str, str] = {}
     values: Mapping[str, Mapping[str, str]] = {}
 
+    def meant(self, meaning: Meaning) -> OwnColumn:
+        """Return the device's column for a column of the swarm, with its meaning."""
+        own = self.own(meaning.name, meaning.missing)
+        return own._replace(meaning=meaning, has_formula=self.converts(meaning.name))
+
+    def converts(self, name: str) -> bool:
+        """Return whether the swarm's column `name` has a factor or an offset here, even if it is `* 1`."""
+        return self._formula(name).strip() != self.own(name).name.strip()
+
+    def _formula(self, name: str) -> str:
+        return next((given for column, given in self.columns.items() if key(column) == key(name)), name)
+
     def own(self, name: str, missing: Iterable[str] = ()) -> OwnColumn:
         """Return the device's column for the swarm's column `name`, in which the words `missing` mean no value.
 
         Raises `ValueError` for an invalid formula.
         """
-        formula = next((given for column, given in self.columns.items() if key(column) == key(name)), name)
+        formula = self._formula(name)
         words = next((given for column, given in self.values.items() if key(column) == key(name)), {})
         values = {category_key(own): word for own, word in {**dict.fromkeys(missing, ""), **words}.items()}
+        values |= {_exact_key(own): word for own, word in words.items() if values[category_key(own)] != word}
         if formula in (name, ""):
             return OwnColumn(formula, values=values)
         found = _FORMULA.fullmatch(formula.strip())

@@ -21,6 +21,7 @@ from peer.core.routing.kademlia import ip_of
 from peer.core.routing.proxy import DialObstacle
 from peer.core.routing.reachability import ReachStatus
 from peer.errors import PACKAGES, pip_install
+from peer.monitoring.notices import doubts_about
 from peer.status.device import CORRECTION, Finding, Level, Status
 from peer.train.out_of_memory import SMALLER, reports_shortage
 from peer.version import VERSION, numbers, version_in
@@ -109,6 +110,9 @@ def findings(case: Evidence) -> list[Finding]:
     """Return the findings of all rules in their order, then the daemon's notices."""
     found = [finding for rule in RULES if (finding := rule(case)) is not None]
     notices = case.status.notices if case.status is not None else ()
+    doubts = doubts_about(case.peer.data)
+    if doubts is not None and all(notice.topic != doubts.topic for notice in notices):
+        found.append(doubts)
     return found + [Finding(notice.topic, "problem", notice.says, notice.do) for notice in notices]
 
 

@@ -63,7 +63,10 @@ def test_a_frame_never_replaces_data_and_a_failure_leaves_nothing(tmp_path: Path
     for frame in (first, second):
         with pytest.raises(KeyError), saved_in(tmp_path, frame):
             raise KeyError
-    assert [path.read_text() for path in tmp_path.iterdir()] == [Path(kept).read_text()] == ["code,x\n1,0.1\n,2.0\n"]
+    assert list(tmp_path.iterdir()) == [Path(kept)]
+    assert pd.read_parquet(kept).equals(first)
+    with saved_in(tmp_path, first, "patients.py") as for_own_code:
+        assert Path(for_own_code).read_text() == "code,x\n1,0.1\n,2.0\n"
     with pytest.raises(TypeError, match="not ndarray"), saved_in(tmp_path, np.zeros((2, 2))):
         pass
 

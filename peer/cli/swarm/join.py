@@ -41,6 +41,7 @@ from peer.config.components import check_site_privacy, needs_script, run_command
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import IdentitySettings, LogSettings, PeerFile, SwarmSettings, TrainSettings
 from peer.config.reading import read_swarm_file, read_toml
+from peer.config.spelling import doubtful_matches
 from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.config.toml_text import as_tables
@@ -48,12 +49,14 @@ from peer.core.admission.grants import own_chain_rejection
 from peer.core.admission.messages import JoinAccepted
 from peer.core.admission.ticket import Ticket
 from peer.core.routing.addresses import is_circuit, is_websocket
-from peer.errors import ConfigError, MurmurationError, NetError
+from peer.errors import ConfigError, MurmurationError, NetError, need_to_train
 from peer.identity import Identity, peer_id_of, verify
+from peer.monitoring.notices import doubts_about
 from peer.quoting import escape_unprintable, excerpt
 from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.failures import describe_error
 from peer.train.local_task import LocalTask, note
+from peer.train.readers.meaning import OtherLabelsError, value_options
 from peer.train.task import tasks
 from peer.train.tasks.pretrained.tasks import PretrainedTask
 from peer.train.tasks.prompts import MAX_NAMED
@@ -76,8 +79,10 @@ if TYPE_CHECKING:
 
 
 USABLE = re.compile(r"/[!-~]{1,255}")
-MAX_CLASS = 200  # characters of an unknown class that messages and options quote whole
 """An address that is safe to write into the settings. Addresses come from members, which may send anything."""
+
+MAX_CLASS = 200  # characters of an unknown class that messages and options quote whole
+MAX_ASKED = 12  # unknown categories of a column; more are a site's own names, such as its districts
 
 
 def columns_given(before: ColumnMap, column: tuple[str, ...], value: tuple[str, ...]) -> ColumnMap:
@@ -91,10 +96,10 @@ def columns_given(before: ColumnMap, column: tuple[str, ...], value: tuple[str, 
         columns[name.strip()] = own.strip()
     for given in value:
         name, has_word, words = given.partition(":")
-        own, is_there, word = words.rpartition("=")
-        if not (name.strip() and has_word and is_there):
+        pair = re.fullmatch(r"(?s)(.*)(?<![<>])=(.*)", words) or re.fullmatch(r"(?s)(.*)=(.*)", words)  # not at <=
+        if not (name.strip() and has_word and pair):
             raise click.UsageError(f"--value {given!r}: write COLUMN:OWN=WORD, as in smoker:false=0")
-        values.setdefault(name.strip(), {})[own.strip()] = word.strip()
+        values.setdefault(name.strip(), {})[pair[1].strip()] = pair[2].strip()
     found = ColumnMap(columns, values)
     try:
         for name in columns:
@@ -104,11 +109,11 @@ def columns_given(before: ColumnMap, column: tuple[str, ...], value: tuple[str, 
     return found
 
 
-def map_columns(task: ComponentSpec, data: Path, given: ColumnMap) -> ColumnMap:
+def map_columns(task: ComponentSpec, data: Path, given: ColumnMap, *, yes: bool = False) -> ColumnMap:
     """Map the swarm's columns and values to those of the table in `data`, starting from `given`.
 
-    Obvious matches are added, and a terminal user is asked for the rest. Raises `ConfigError` with the option to add,
-    or with the cell that is wrong.
+    Other spellings are matched, and a terminal user is asked for the rest, with `yes` only for columns. Raises
+    `ConfigError` with the option to add, or with the cell that is wrong.
     """
     kind = tasks.piece(task.name)
     has_columns = issubclass(kind, LocalTask) and kind.columns is not LocalTask.columns
@@ -118,43 +123,128 @@ def map_columns(task: ComponentSpec, data: Path, given: ColumnMap) -> ColumnMap:
         return given
     built = tasks.build(task.name, task.params)
     assert isinstance(built, LocalTask), "its class is one"
+    asks = is_terminal() and not yes
     try:
-        built.own_columns = _matched(built.columns(), data, given) if has_columns else given
+        built.own_columns = _matched(built.columns(), data, given, asks=asks) if has_columns else given
         if isinstance(built, PretrainedTask):
             for line in built.described(str(data), is_new=False):
                 note(line)
         else:
             built.data(str(data))
         if isinstance(built, TableTask):
+            built.own_columns = _with_factors(built, data, asks=asks)
             note(built.described(str(data)))
     except ModuleNotFoundError as error:
-        click.echo(f"note    {data} is not checked: {describe_error(error)}", err=True)
+        click.echo(f"note    {data} is not checked: {_missing_packages(task, error)}", err=True)
     return built.own_columns
 
 
-def _matched(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMap) -> ColumnMap:
-    """Complete the map for the table in `data`, and print the additions."""
-    from peer.train.tasks.table.matching import match
+def _missing_packages(task: ComponentSpec, error: ModuleNotFoundError) -> str:
+    """Name all packages that the task lacks, and not only the first one."""
+    try:
+        need_to_train(task.name)
+    except ConfigError as whole:
+        return str(whole)
+    return describe_error(error)
 
-    found = match(str(data), wanted, given)
+
+def _matched(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMap, *, asks: bool) -> ColumnMap:
+    """Complete the map for the table in `data`, and print the additions."""
+    given = _with_whole_words(given, wanted)
+    found = _match_with_labels(wanted, data, given, asks=asks)
     if found.missing:
         columns = {name: _own_column(name, likely, found, data) for name, likely in found.missing.items()}
-        found = match(str(data), wanted, ColumnMap({**found.map.columns, **columns}, found.map.values))
+        found = _match_with_labels(
+            wanted, data, ColumnMap({**found.map.columns, **columns}, found.map.values), asks=asks
+        )
     values = {name: dict(words) for name, words in found.map.values.items()}
     for name, words in found.strange.items():
-        values.setdefault(name, {}).update(_own_classes(name, words, wanted[name].words or (), data))
+        values.setdefault(name, {}).update(_own_classes(name, words, wanted[name].words or (), data, asks=asks))
+    for name, words in found.unlisted.items():
+        if asks and len(words) <= MAX_ASKED and (answers := _own_categories(name, words, wanted[name].words or ())):
+            values.setdefault(name, {}).update(answers)
     fitting = ColumnMap(found.map.columns, values)
     _report(fitting, given)
     return fitting
 
 
+def _with_whole_words(given: ColumnMap, wanted: Mapping[str, SwarmColumn]) -> ColumnMap:
+    """Split each `--value` again if the swarm's word has an equals sign, as `1=yes` has."""
+    values: dict[str, dict[str, str]] = {name: {} for name in given.values}
+    for name, pairs in given.values.items():
+        known = wanted.get(name, SwarmColumn()).words or ()
+        for own, word in pairs.items():
+            option = f"{own}={word}"
+            whole = next((one for one in known if word not in known and option.endswith(f"={one}")), word)
+            values[name][option.removesuffix(f"={whole}")] = whole
+    return ColumnMap(given.columns, values)
+
+
+def _match_with_labels(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMap, *, asks: bool) -> Match:
+    """Match the table, and settle each column that has the swarm's codes with other labels."""
+    from peer.train.tasks.table.matching import match, respelled
+
+    while True:
+        try:
+            return match(str(data), wanted, given)
+        except OtherLabelsError as error:
+            name = error.column
+            words = wanted[name].words or ()
+            answers = respelled(error.pairs, words)
+            if not (asks or len(answers) == len(error.pairs)):
+                raise
+            for label, word in error.pairs.items():
+                if label not in answers:
+                    click.echo(f"{label!r} has the same code as the swarm's {word!r}.")
+                    answers[label] = _ask_category(name, label, words, word) or label
+            given = ColumnMap(given.columns, {**given.values, name: {**given.values.get(name, {}), **answers}})
+
+
+def _own_categories(name: str, unknown: Sequence[str], words: Sequence[str]) -> dict[str, str]:
+    """Ask which of the swarm's `words` each `unknown` category means. By default, it stays apart."""
+    return {own: word for own in unknown if (word := _ask_category(name, own, words))}
+
+
+def _ask_category(name: str, own: str, words: Sequence[str], likely: str | None = None) -> str:
+    """Return the swarm's word for a local category, or "" if it is another category."""
+    apart = _other_than(words)
+    known = ", ".join(words[:MAX_NAMED]) + (", ..." if len(words) > MAX_NAMED else "")
+    question = escape_unprintable(f"Which category of {name} is {excerpt(own)}: {known}? ({apart} keeps it apart)")
+    answer: str = click.prompt(
+        question, type=click.Choice([*words, apart]), show_choices=False, default=likely or apart
+    )
+    return "" if answer == apart else answer
+
+
+def _other_than(words: Sequence[str]) -> str:
+    """Return the answer that chooses none of `words`. A minus may be one of them."""
+    return next("-" * length for length in range(1, len(words) + 2) if "-" * length not in words)
+
+
+def _with_factors(task: TableTask, data: Path, *, asks: bool) -> ColumnMap:
+    """Return the task's map with a factor for each column that seems to have another unit. Raises `ConfigError`."""
+    columns = dict(task.own_columns.columns)
+    for misfit in task.misfits[str(data)]:
+        if not misfit.needs_factor:
+            continue
+        if not asks:
+            raise ConfigError(escape_unprintable(str(misfit)))
+        question = f"Which factor converts {misfit.column.name!r} to the swarm's unit? (1 if it is the same)"
+        factor = click.prompt(question, type=click.FloatRange(1e-30, 1e30))
+        columns[misfit.column.meaning.name] = f"{misfit.column.name} * {factor:.9g}"
+    return ColumnMap(columns, task.own_columns.values)
+
+
 def _own_column(name: str, likely: list[str], found: Match, data: Path) -> str:
     """Ask for the local name of the swarm's column `name`. Returns "" if the table lacks it."""
+    from peer.train.tasks.table.matching import formula_for
+
+    likely = [formula_for(name, own) for own in likely]
     if is_terminal():
         click.echo(f"{data.name} has the columns {', '.join(found.names)}.")
         question = f"Which of them is {name!r}? (- if there is none)"
         answer: str = click.prompt(question, default=likely[0] if likely else "-")
-        return "" if answer.strip() == "-" else answer.strip()
+        return "" if answer.strip() == "-" else formula_for(name, answer.strip())
     example = shlex.quote(f"{name}={likely[0] if likely else 'YOURS'}")
     raise ConfigError(
         f"{data}: has no column {name!r}; name yours: --column {example}, or --column {shlex.quote(f'{name}=')} if"
@@ -162,7 +252,9 @@ def _own_column(name: str, likely: list[str], found: Match, data: Path) -> str:
     )
 
 
-def _own_classes(name: str, unknown: Sequence[str], classes: Sequence[str], data: Path) -> dict[str, str]:
+def _own_classes(
+    name: str, unknown: Sequence[str], classes: Sequence[str], data: Path, *, asks: bool
+) -> dict[str, str]:
     """Ask which of the swarm's `classes` each `unknown` class in column `name` means. With "", its rows are skipped."""
     if len(longest := max(unknown, key=len)) > MAX_CLASS:
         raise ConfigError(f"{data}: column {name!r} has {excerpt(longest)}, which is too long for a class; correct it")
@@ -174,8 +266,8 @@ def _own_classes(name: str, unknown: Sequence[str], classes: Sequence[str], data
         "You can also join now. This attempt has not used the ticket.",
     ]
     click.echo("\n".join(map(escape_unprintable, lines)), err=True)
-    if not is_terminal():
-        skipped = shlex.join(part for word in named for part in ("--value", f"{name}:{word}="))
+    if not asks:
+        skipped = value_options(name, dict.fromkeys(named, ""))
         same = shlex.quote(f"{name}:{named[0]}={classes[0]}")
         raise ConfigError(
             escape_unprintable(
@@ -183,12 +275,13 @@ def _own_classes(name: str, unknown: Sequence[str], classes: Sequence[str], data
                 f" `{skipped}`; if it is another name for a class, add for example `--value {same}`"
             )
         )
-    choice = click.Choice([*classes, "-"])
+    skip = _other_than(classes)
+    choice = click.Choice([*classes, skip])
     found: dict[str, str] = {}
     for word in unknown:
-        question = f"Which class is {word!r} in the swarm: {known}? (- skips its rows)"
+        question = f"Which class is {word!r} in the swarm: {known}? ({skip} skips its rows)"
         answer: str = click.prompt(question, type=choice, show_choices=False)
-        found[word] = "" if answer == "-" else answer
+        found[word] = "" if answer == skip else answer
     return found
 
 
@@ -199,7 +292,7 @@ def _report(fitting: ColumnMap, given: ColumnMap) -> None:
             click.echo(f"column  {name} is {own!r} here" if own else f"column  {name} is missing here")
     for name, words in fitting.values.items():
         for own, word in words.items():
-            if own not in given.values.get(name, {}):
+            if own != word and own not in given.values.get(name, {}):
                 click.echo(f"word    {own!r} in {name} is {repr(word) if word else 'skipped'}")
 
 
@@ -233,7 +326,7 @@ def _report(fitting: ColumnMap, given: ColumnMap) -> None:
 @device_option
 @click.option("--no-train", is_flag=True, help="Only connect and relay: needs no torch.")
 @click.option("--no-run", is_flag=True, help="Only set up; `murmuration run` starts it later.")
-@click.option("-y", "--yes", is_flag=True, help="Accept the proposed name of this device.")
+@click.option("-y", "--yes", is_flag=True, help="Accept the proposed name of this device, and ask about no values.")
 def join(
     ticket_word: str,
     folder: Path,
@@ -254,8 +347,8 @@ def join(
 ) -> None:
     """Join a swarm with TICKET: set up a device in DIR (default: here) and start training.
 
-    Your table may use other column names, values and units than the swarm. Obvious matches are found and printed. Give
-    the rest with --column and --value. The ticket is only used once your data fit.
+    Your table may use other column names, values and units than the swarm. Other spellings are matched and printed.
+    Give the rest with --column and --value. The ticket is only used once your data fit.
 
     A swarm may train with a Python file from its founder. That file runs only if you agree when asked, or with --trust.
 
@@ -304,7 +397,7 @@ def join(
                 raise ConfigError(f"this swarm trains without a script; leave out `-- {script[0]}` and the rest")
             check_site_privacy(present, offered)
             show_guarantee(offered, present.train.max_epsilon)
-            own = _own_data(offered, folder, data, present.data.path, columns)
+            own = _own_data(offered, folder, data, present.data.path, columns, yes=yes)
         if not (folder / PEER_FILE).exists() or (new_key and "@" in name):  # a copy has the original's FOLDER@HOST
             name = chosen_name(proposed_name(folder), takes_default=yes)
         (welcome, files), swarm = admitted()
@@ -315,7 +408,7 @@ def join(
             raise
         click.echo(f"joined before; {error}", err=True)
         if trains and own is None:
-            own = _own_data(read_swarm_file(folder / SWARM_FILE), folder, data, present.data.path, columns)
+            own = _own_data(read_swarm_file(folder / SWARM_FILE), folder, data, present.data.path, columns, yes=yes)
     else:
         _check_files(folder, swarm)
         _make_settings(folder, ticket, welcome, swarm, listen, trains=not no_train, name=name, is_copy=new_key)
@@ -544,7 +637,7 @@ def _keep_files(folder: Path, swarm: SwarmFile, contents: tuple[bytes, ...]) -> 
 
 
 def _own_data(
-    swarm: SwarmFile, folder: Path, given: str, present: Path | None, columns: ColumnMap
+    swarm: SwarmFile, folder: Path, given: str, present: Path | None, columns: ColumnMap, *, yes: bool
 ) -> tuple[Path, ColumnMap] | None:
     """Return the path and the column map of this device's data, or None if the task reads no local data.
 
@@ -555,7 +648,7 @@ def _own_data(
     path = present
     if given or path is None:
         path = data_given(given, example=f"murmuration join TICKET {quoted(folder)} --data FILE")
-    return path, map_columns(swarm.task, path, columns)
+    return path, map_columns(swarm.task, path, columns, yes=yes)
 
 
 def _settle_data(folder: Path, own: tuple[Path, ColumnMap]) -> None:
@@ -567,6 +660,11 @@ def _settle_data(folder: Path, own: tuple[Path, ColumnMap]) -> None:
     for name, value in columns._asdict().items():
         if value != getattr(present.column_map, name):
             change_setting(folder / PEER_FILE, "data", name, value)
+    chosen = doubtful_matches(columns).keys() - doubtful_matches(present.column_map).keys()  # by the user, just now
+    if chosen:
+        change_setting(folder / PEER_FILE, "data", "confirmed", sorted({*chosen, *(present.confirmed or ())}))
+    if (doubts := doubts_about(peer_file_in(folder).data)) is not None:
+        note(f"warning {doubts.says} {doubts.do}")
 
 
 def _try_data(

@@ -22,7 +22,9 @@ from peer.results.exports import FILES, ONNX
 from peer.results.metrics import short
 from peer.results.tables import Cells, by_column, share_column, write_table
 from peer.train.export.bundle import bundle
-from peer.train.readers.plain import Inputs, encoded_rows, row_ids
+from peer.train.readers.fit import Usual
+from peer.train.readers.meaning import Inputs
+from peer.train.readers.plain import encoded_rows, row_ids
 from peer.train.tasks.table.model import table_model
 from peer.train.tasks.table.network import NetworkBlend
 
@@ -43,6 +45,7 @@ README.md lists the columns. Murmuration wrote this file from its own source (Ap
 COLUMNS: dict[str, str] = {}
 VALUES: dict[str, dict[str, str]] = {}
 INPUTS: dict[str, Any] = {}
+USUAL: dict[str, Any] = {}
 CLASSES: tuple[str, ...] = ()
 EACH_CLASS: bool = True
 ARCHITECTURE: dict[str, Any] = {}
@@ -56,7 +59,8 @@ def program_for(task: TableTask, form: str, *, each_class: bool) -> str:
     constants = {
         "COLUMNS": dict(task.own_columns.columns),
         "VALUES": {name: dict(values) for name, values in task.own_columns.values.items()},
-        "INPUTS": {name: getattr(config, name) for name in Inputs._fields},
+        "INPUTS": config.inputs._asdict(),
+        "USUAL": {name: tuple(sizes) for name, sizes in task.usual.items()},
         "CLASSES": config.classes,
         "EACH_CLASS": each_class,
         **({} if is_onnx else {"ARCHITECTURE": task.architecture}),
@@ -74,7 +78,8 @@ def program_for(task: TableTask, form: str, *, each_class: bool) -> str:
 
 def encode(data: Any) -> list[list[float]]:
     """Return the model's input for each row: numbers, days since 1970, then the codes of categories."""
-    return encoded_rows(data, Inputs(**INPUTS), ColumnMap(COLUMNS, VALUES))
+    usual = {name: Usual(*sizes) for name, sizes in USUAL.items()}
+    return encoded_rows(data, Inputs(**INPUTS), ColumnMap(COLUMNS, VALUES), usual)
 
 
 def predict(data: Any) -> list[dict[str, str | float]]:

@@ -23,19 +23,18 @@ MAX_NAMED = 5  # columns
 
 
 def sharp_changes(before: GradientOracle, after: GradientOracle) -> Iterator[str]:
-    """Yield a phrase for each sharp change: of the number of samples, and of the range of a table's columns."""
+    """Yield a phrase for each sharp change: of the number of samples, and of the range or fit of a table's columns."""
     if not MIN_KEPT * before.num_samples <= after.num_samples <= MAX_GROWTH * before.num_samples:
         yield f"{after.num_samples:,} training samples, {before.num_samples:,} before"
     if isinstance(before, LocalOracle) and isinstance(after, LocalOracle) and isinstance(after.task, TableTask):
         config = after.task.config
         names = (*config.numbers, *([] if config.classes else [config.target]))
         ranges = zip(names, _ranges(before, len(config.numbers)), _ranges(after, len(config.numbers)), strict=False)
-        changed = (
-            f"{on_one_line(name)} {_describe(new)}, {_describe(old)} before"
-            for name, old, new in ranges
-            if _differ(old, new)
-        )
-        yield from islice(changed, MAX_NAMED)
+        changed = {one.column.meaning.name: one.says.partition("; ")[0] for one in after.task.new_misfits()}
+        changed |= {
+            name: f"{_describe(new)}, {_describe(old)} before" for name, old, new in ranges if _differ(old, new)
+        }
+        yield from (f"{on_one_line(name)} {change}" for name, change in islice(changed.items(), MAX_NAMED))
 
 
 def _ranges(oracle: LocalOracle, num_numbers: int) -> NDArray[np.float64]:

@@ -14,17 +14,21 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 from pyarrow import Array, RecordBatch
 
-from peer.config.column_map import UNKNOWN, code_of, command_to_add, numbered
+from peer.config.column_map import UNKNOWN, OwnColumn, code_of, command_to_add, key, numbered
+from peer.config.units import SECONDS, duration_s
 from peer.errors import ConfigError
 from peer.quoting import excerpt
+from peer.train.readers.formats.declared import Declared, declared_in
+from peer.train.readers.meaning import LOCAL_TIME, clock_zone, duration_pattern, offset_days, unit_converter
 from peer.train.readers.numbers import (
+    OFFSET,
     Mark,
     Order,
     date_order,
     is_missing,
     marks_of,
+    parse_amounts,
     parse_dates,
-    parse_numbers,
     unclear,
     unit_of,
     votes_of,
@@ -34,6 +38,7 @@ from peer.train.readers.tables import DELIMITER, cell_location
 MAX_NUMBER = 1e38
 """A larger number is missing, because it overflows single precision. Stata marks missing values so."""
 
+ROUNDING_MINUTES = 1e-5  # a whole minute may be this much early after it was stored in days
 _US_PER_DAY = 86_400_000_000
 
 
@@ -42,6 +47,7 @@ class Parsed(NamedTuple):
 
     values: NDArray[np.float64]
     wrong: Any = ()
+    unit: str = ""  # as the cells or their file state it
 
 
 class Cells:
@@ -52,12 +58,18 @@ class Cells:
         self._mark: Mark | None = None
         self._marks: dict[str, Mark | None] = {}
         self._orders: dict[str, Order] = {}
+        self._declared: dict[str, Declared] = {}
+
+    def declared(self, name: str) -> Declared:
+        """Return the facts that the file states about a column."""
+        return self._declared.get(key(name), Declared())
 
     def look(self, rows: RecordBatch, names: Iterable[str | int]) -> None:
-        """Detect the decimal mark in the columns `names`. Call this for each piece before `numbers`.
+        """Detect the decimal mark in the columns `names`. Call this for each piece before `amounts`.
 
         A column with evidence uses its mark. The other columns use that of the majority.
         """
+        self._declared = declared_in(rows.schema.metadata)
         if self._mark is not None:
             return
         header = rows.schema.names
@@ -75,25 +87,31 @@ class Cells:
         number = unclear(as_text(column))
         return "" if number is None else unclear_number(self.file, name, number)
 
-    def numbers(self, name: str, column: Array) -> NDArray[np.float64]:
-        """Parse a column as numbers, with NaN for missing cells. Raises `ConfigError` for any other cell."""
-        if question := self.question(name, column):
+    def amounts(self, own: OwnColumn, column: Array) -> Parsed:
+        """Parse a column as numbers in the swarm's unit. Raises `ConfigError` for an invalid cell."""
+        if question := self.question(own.name, column):
             raise ConfigError(question)
-        parsed = self.parsed_numbers(column, name)
+        parsed = self.parsed_numbers(column, own.name, own.meaning.unit)
         if len(parsed.wrong):
             unit = unit_of(as_text(column)) if is_text(column) else ""
-            raise ConfigError(no_number(self.file, name, str(parsed.wrong[0]), unit))
-        return parsed.values
+            raise ConfigError(no_number(self.file, own.name, str(parsed.wrong[0]), unit))
+        return parsed._replace(values=unit_converter(own, parsed.unit, self.file)(parsed.values))
 
-    def days(self, name: str, column: Array) -> NDArray[np.float64]:
-        """Parse a column as days since 1970, with NaN for missing cells. Raises `ConfigError` for any other cell."""
+    def days(self, name: str, column: Array, zone: str = "") -> NDArray[np.float64]:
+        """Parse a column as days since 1970 in the swarm's `zone`. Raises `ConfigError` for an invalid cell."""
         days = self.parsed_days(name, column)
         if name not in self._orders and is_text(column) and not np.isnan(days.values).all():
             date = column[int(np.flatnonzero(~np.isnan(days.values))[0])].as_py()
             raise ConfigError(unclear_date(self.file, name, date))
         if len(days.wrong):
             raise ConfigError(no_date(self.file, name, str(days.wrong[0])))
-        return days.values
+        if pyarrow.types.is_temporal(column.type) or self.declared(name).zone:
+            clock = clock_zone(zone, self.declared(name))
+            return _on_clock(days.values, clock) if clock else days.values
+        if zone in ("", LOCAL_TIME):
+            return days.values
+        offsets = written_offsets(as_text(column))
+        return np.where(np.isnan(offsets), days.values, _on_clock(days.values - offsets, zone))
 
     def classes(self, name: str, column: Array, classes: Sequence[str]) -> NDArray[np.int64]:
         """Return each row's class index, or `ABSENT`. Raises `ConfigError` for an unknown class."""
@@ -108,13 +126,20 @@ class Cells:
             )
         return found
 
-    def parsed_numbers(self, column: Array, name: str = "") -> Parsed:
-        """Parse the column `name` as numbers, and collect the invalid cells."""
+    def parsed_numbers(self, column: Array, name: str = "", agreed: str = "") -> Parsed:
+        """Parse the column `name` as numbers, and collect the invalid cells. The swarm's unit is `agreed`."""
         if pyarrow.types.is_temporal(column.type):
             return Parsed(np.full(len(column), np.nan), column.drop_null())
         if not is_text(column):
-            return Parsed(_floats(column))
-        return _parsed(as_text(column), parse_numbers(as_text(column), self._marks.get(name, self._mark) or "."))
+            return Parsed(_floats(column), unit=self.declared(name).unit)
+        text = as_text(column)
+        numbers, unit = parse_amounts(text, self._marks.get(name, self._mark) or ".")
+        parsed = _parsed(text, numbers)
+        if len(parsed.wrong) and pc.any(pc.match_substring_regex(parsed.wrong, duration_pattern(agreed))).as_py():
+            different, places = categories(text)
+            seconds = pyarrow.array(map(duration_s, different), pyarrow.float64()).take(places)
+            return _parsed(text, seconds)._replace(unit=SECONDS)
+        return parsed._replace(unit=unit or self.declared(name).unit)
 
     def parsed_days(self, name: str, column: Array) -> Parsed:
         """Parse the column `name` as dates, and collect the invalid cells. The column's date order is remembered."""
@@ -124,6 +149,23 @@ class Cells:
         if name not in self._orders and (order := date_order(text)):
             self._orders[name] = order
         return _parsed(text, parse_dates(text, self._orders.get(name, "day first")))
+
+
+def written_offsets(text: Array) -> NDArray[np.float64]:
+    """Return how many days each time is ahead of UTC, [N], or NaN if the cell does not state that."""
+    zones = pc.dictionary_encode(pc.struct_field(pc.extract_regex(text, OFFSET), "zone").fill_null(""))
+    offsets = [offset_days(zone) if zone else np.nan for zone in zones.dictionary.to_pylist()]
+    return np.take(np.array(offsets, dtype=np.float64), np.asarray(zones.indices))
+
+
+def _on_clock(utc_days: NDArray[np.float64], zone: str) -> NDArray[np.float64]:
+    """Return times as the clocks of `zone` show them, to the minute. Clocks change only at a quarter of an hour."""
+    minutes = np.floor(utc_days * 1440 + ROUNDING_MINUTES)
+    if zone == "UTC":
+        return minutes / 1440
+    quarters, places = np.unique(np.floor(minutes / 15), return_inverse=True)
+    offsets = np.array([offset_days(zone, quarter / 96) for quarter in quarters.tolist()], dtype=np.float64)
+    return minutes / 1440 + offsets[places]
 
 
 def unclear_number(file: Path, name: str, cell: str) -> str:

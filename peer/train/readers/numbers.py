@@ -35,7 +35,7 @@ ZERO = "^[0.,]+$"
 UNCLEAR = r"^[+-]?[1-9]\d{0,2}[.,]\d{3}$"
 LIST = r"^\d{1,2}([,.] ?\d{1,2}){2,}$"
 UNIT = r"(?:%|\p{Sc}|USD|EUR|GBP|CHF)"
-MEASURE = r"(?:[mμnp]?g/[dm]?[lL]|[mμ]mol/[lL]|mmHg|bpm|years|days|lbs?|[km]g|[ckm]m|m[lL]|°[CF])"
+MEASURE = r"(?:[mμnp]?g/[dm]?[lL]|[mμ]mol/[lL]|mmHg|bpm|years|days|hours|minutes|seconds|lbs?|[km]g|[ckm]m|m[lL]|°[CF])"
 ANY_UNIT = f"(?:{UNIT}|{MEASURE})"
 HAS_UNIT = rf"^[+-]?\s*{UNIT}\s*[+-]?[\d.,]|\d\s*{ANY_UNIT}$"
 LIMIT = r"^[<>≤≥]=? ?(-?[\d.,])"  # a laboratory's detection limit, such as >90
@@ -154,13 +154,20 @@ def unit_of(text: Array) -> str:
 
 def parse_numbers(text: Array, mark: Mark) -> Array:
     """Parse text as float64. A cell that is not a finite number becomes null."""
+    return parse_amounts(text, mark)[0]
+
+
+def parse_amounts(text: Array, mark: Mark) -> tuple[Array, str]:
+    """Return the result of `parse_numbers`, and the unit that the cells state or ""."""
+    unit = ""
     has_thousands = mark == "," and pc.any(pc.match_substring(text, ".")).as_py()
     numbers = None if has_thousands else plain_numbers(text)
     if numbers is None:
         numbers = _usual_numbers(text, mark)
     if numbers is None:
         numbers = pc.cast(_plain(text, mark), pyarrow.float64())
-    return pc.if_else(pc.is_finite(numbers), numbers, None)
+        unit = unit_of(_normalised(text))
+    return pc.if_else(pc.is_finite(numbers), numbers, None), unit
 
 
 def _usual_numbers(text: Array, mark: Mark) -> Array | None:
@@ -187,15 +194,20 @@ def _plain(column: Array, mark: Mark) -> Array:
     return pc.replace_substring(pc.if_else(is_number, text, None), mark, ".")
 
 
-def _amounts(column: Array) -> Array:
-    """Normalise spaces, digits and minus signs, and remove the column's common unit. A limit is its number.
-
-    An amount in another unit does not parse later. In a column with a measure, a number without it becomes null.
-    """
+def _normalised(column: Array) -> Array:
+    """Normalise spaces, digits and minus signs. A limit is its number."""
     text = pc.utf8_trim_whitespace(pc.utf8_normalize(column, "NFKC"))
     text = pc.replace_substring(text, "\u2212", "-")
     text = pc.replace_substring_regex(text, ACCOUNTING, r"-\1")
-    text = pc.replace_substring_regex(text, LIMIT, r"\1")
+    return pc.replace_substring_regex(text, LIMIT, r"\1")
+
+
+def _amounts(column: Array) -> Array:
+    """Normalise the cells, and remove the column's common unit.
+
+    An amount in another unit does not parse later. In a column with a measure, a number without it becomes null.
+    """
+    text = _normalised(column)
     unit = unit_of(text)
     if not unit:
         return text
@@ -215,6 +227,7 @@ _TIME = (
     r"(?:(?:[T:]|,? +)(?P<hour>\d{1,2}):(?P<minute>\d{2})(?::\d{2}(?:[.,]\d+)?)?"
     r"(?: ?(?P<half>[AaPp])\.?[Mm]\.?)?(?: ?Z| UTC| GMT| ?[+-]\d{2}(?::?\d{2})?)?)?$"
 )
+OFFSET = r":\d\d(?:[.,]\d+)?(?: ?[AaPp]\.?[Mm]\.?)? ?(?P<zone>Z|UTC|GMT|[+-][01]\d(?::?\d\d)?)\s*$"
 FORMS: dict[Order, str] = {
     "year first": r"^(?P<year>\d{4})[-/.](?P<month>m?\d{1,2})(?:[-/.](?P<day>\d{1,2}))?" + _TIME,
     "day first": r"^(?P<day>\d{1,2})(?:[-/.]|\.? )(?P<month>m?\d{1,2})[-/. ](?P<year>\d{4})" + _TIME,

@@ -18,8 +18,9 @@ from numpy.typing import NDArray
 from pyarrow import Array
 
 from peer.config.column_map import category_key, key
+from peer.config.disclosure import MIN_GROUP
 from peer.errors import ConfigError
-from peer.train.readers.cells import Cells, as_text
+from peer.train.readers.cells import MAX_NUMBER, Cells, as_text
 from peer.train.readers.files import MOSTLY, note_once
 from peer.train.readers.formats.columnar import why_unusable
 from peer.train.readers.identifiers import MIN_ROWS, Numbering, are_serial_numbers, hint_of
@@ -42,7 +43,7 @@ MAX_DECIMALS = 20
 SEVERAL = 3
 """Repeated cells with this average number of words are texts. Names of categories are shorter."""
 
-COMMON = 5
+COMMON = MIN_GROUP
 """A value in fewer rows may describe a single person."""
 
 _REMARKS = re.compile(r"(.*[\W_])?(remark|comment|note|memo|free[\W_]?text)s?([\W_]*\d+)?", re.IGNORECASE)
@@ -87,11 +88,25 @@ def _differ(spellings: Mapping[str, int]) -> bool:
         return False
     if all(text.isdecimal() for text in spellings):
         return len({text.lstrip("0") for text in spellings}) > 1
+    if all(re.fullmatch(r"\d+\.0*[1-9]\d*", text) for text in spellings):  # the diagnoses 250.1 and 250.10
+        return sum(count >= COMMON for count in spellings.values()) > 1
     first = next(iter(spellings))
     if key(first) in _ANSWERS or sum(count >= COMMON for count in spellings.values()) < 2:
         return False
     is_irregular = any(text not in (text.lower(), text.upper(), text.title(), text.capitalize()) for text in spellings)
     return sum(map(str.isalpha, first)) in (1, 2) or (is_irregular and len(first) <= MAX_CODE_CHARS)
+
+
+def _are_rounded(numbers: NDArray[np.float64], column: Array) -> bool:
+    """Return whether numbers such as 6.02e23 are whole only because they are large. Ids have all their digits."""
+    if not (np.abs(numbers) > 2**53).any():
+        return False
+    return bool(pc.any(pc.match_substring_regex(as_text(column), r"\d[eE]\+?\d")).as_py())
+
+
+def _are_too_large(column: Array) -> bool:
+    """Return whether a column without usable numbers has more different ones than marks for missing values do."""
+    return bool(pc.count_distinct(parse_numbers(as_text(column), ".")).as_py() > FEW)
 
 
 def _plain_name(text: str) -> str:
@@ -140,7 +155,9 @@ class ColumnProfile:
             self.longest = max(self.longest, pc.max(pc.utf8_length(as_text(parsed.wrong))).as_py())
             self.example = self.example or as_text(parsed.wrong)[0].as_py()
             self._words.add(as_text(parsed.wrong), MAX_RARE)
-        self._has_fractions |= bool((numbers % 1).any())
+        self._has_fractions |= bool((numbers % 1).any()) or _are_rounded(numbers, column)
+        if not (self._num_filled or len(numbers) or len(parsed.wrong)) and _are_too_large(column):
+            self.fault = f"has only numbers beyond {MAX_NUMBER:g}, which mark missing values"
         self.numbering.add(cells.file, numbers)
         self.question = self.question or cells.question(self.name, column)
         self._num_filled += len(numbers) + len(parsed.wrong)

@@ -6,7 +6,6 @@ import csv
 import functools
 import io
 import itertools
-from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,12 +16,14 @@ import pyarrow.compute as pc
 from pyarrow import RecordBatch
 from pyarrow import csv as arrow_csv
 
-from peer.config.column_map import key, on_one_line
+from peer.config.column_map import distinct, key
 from peer.errors import ConfigError
 from peer.train.readers.formats.blocks import Block, other_width, without_indents
 from peer.train.readers.formats.columnar import CHUNK_CELLS, CHUNK_ROWS, chooser, columnar_chunks
+from peer.train.readers.formats.declared import as_metadata
 from peer.train.readers.formats.detection import COLUMNAR, delimited, format_of, partition_of, table_files
 from peer.train.readers.formats.json_rows import json_records
+from peer.train.readers.formats.statistics import Uses
 
 MAX_COLUMNS = 50_000
 DELIMITER, LINES = b"delimiter", b"lines"  # keys of a piece's metadata; the lines of a CSV file are counted so far
@@ -36,19 +37,23 @@ class TableChunk(NamedTuple):
 
 
 def read_table(
-    path: str, columns: Sequence[str] | None = None, optional: Sequence[str] = (), amounts: Collection[str] = ()
+    path: str,
+    columns: Sequence[str] | None = None,
+    optional: Sequence[str] = (),
+    amounts: Collection[str] = (),
+    coded: Collection[str] = (),
 ) -> Iterator[TableChunk]:
     """Yield the rows of one or several files in pieces, with all columns or only `columns`.
 
     Columns are matched by name, in any case and order. Empty rows are kept, except at the end. Raises `ConfigError` if
-    a column is missing. The `optional` columns follow the others, and are empty in a file that lacks them. The columns
-    `amounts` get no value labels.
+    a column is missing. The `optional` columns follow the others, and are empty in a file that lacks them. `amounts`
+    and `coded` are as in `Uses`. The metadata of each piece has the facts that its file declares.
     """
     for file in table_files(path):
         partition = partition_of(file, path)
         wanted = None if columns is None else [name for name in columns if key(name) not in map(key, partition)]
         header: list[str] | None = None
-        for chunk in _chunks(file, wanted, optional, amounts):
+        for chunk in _chunks(file, wanted, optional, Uses(amounts, coded)):
             rows = _with_partition(chunk, partition)
             if header != rows.schema.names:
                 header = rows.schema.names
@@ -57,13 +62,11 @@ def read_table(
             yield TableChunk(file, pyarrow.RecordBatch.from_arrays(cells, names=names, metadata=rows.schema.metadata))
 
 
-def _chunks(
-    file: Path, columns: Sequence[str] | None, optional: Sequence[str], amounts: Collection[str]
-) -> Iterator[RecordBatch]:
+def _chunks(file: Path, columns: Sequence[str] | None, optional: Sequence[str], uses: Uses) -> Iterator[RecordBatch]:
     form = format_of(file)
     if form in COLUMNAR:
         return columnar_chunks(file, form, (lambda _: True) if columns is None else chooser([*columns, *optional]))
-    return _read_json(file) if form == "JSON" else _read_delimited(file, form, columns or (), amounts)
+    return _read_json(file) if form == "JSON" else _read_delimited(file, form, columns or (), uses)
 
 
 def _with_partition(rows: RecordBatch, partition: dict[str, str | None]) -> RecordBatch:
@@ -88,19 +91,6 @@ def _choice(
 def _check_width(num_columns: int, file: Path) -> None:
     if num_columns > MAX_COLUMNS:
         raise ConfigError(f"{file}: has {num_columns:,} columns, beyond the limit of {MAX_COLUMNS:,}")
-
-
-def distinct(names: Sequence[str]) -> list[str]:
-    """Number the names that a table has several times, in any case: `dose (1)`, `dose (2)`."""
-    counts, seen = Counter(map(key, names)), Counter[str]()
-    found = []
-    for name in map(on_one_line, names):
-        numbered_name = name
-        while name and counts[key(numbered_name)] > (numbered_name == name):
-            seen[key(name)] += 1
-            numbered_name = f"{name} ({seen[key(name)]})"
-        found.append(numbered_name)
-    return found
 
 
 def column_indices(columns: Sequence[str], names: Sequence[str], file: Path) -> list[int]:
@@ -142,17 +132,17 @@ def _read_json(file: Path) -> Iterator[RecordBatch]:
         yield pyarrow.record_batch(columns, names=list(names))
 
 
-def _read_delimited(file: Path, form: str, wanted: Collection[str], amounts: Collection[str]) -> Iterator[RecordBatch]:
+def _read_delimited(file: Path, form: str, wanted: Collection[str], uses: Uses) -> Iterator[RecordBatch]:
     """Yield the rows of a CSV file in pieces. Every cell is text, or null if it is empty. Unnamed columns are "".
 
     Trailing empty rows, which spreadsheets add, are dropped. Python reads the file and passes whole rows to pyarrow.
     pyarrow's streaming reader uses a thread, which hangs a program that exits before the end of the file.
     """
-    layout, found = delimited(file, form, wanted, amounts)
+    layout, found = delimited(file, form, wanted, uses)
     _check_width(len(layout.names), file)
     empty: list[RecordBatch] = []
     for block in found:
-        about = {DELIMITER: layout.delimiter}
+        about = {DELIMITER: layout.delimiter, **as_metadata(layout.declared)}
         if form == "CSV":
             about[LINES] = str(block.line - 1 + block.text.count("\n"))
         columns = _columns(block, layout.delimiter, len(layout.names), file)

@@ -10,6 +10,7 @@ import pyarrow
 import pytest
 from pyarrow import parquet
 
+from peer.config.column_map import OwnColumn
 from peer.errors import ConfigError
 from peer.train.readers import files as text
 from peer.train.readers.cells import Cells
@@ -38,7 +39,7 @@ def rows(path: Path, columns: tuple[str, str, str] = ("town", "seen", "level")) 
         reader = cells.setdefault(file, Cells(file))
         reader.look(batch, columns[2:])
         town, seen, level = (batch.column(name) for name in columns)
-        numbers = [reader.days(columns[1], seen), reader.numbers(columns[2], level)]
+        numbers = [reader.days(columns[1], seen), reader.amounts(OwnColumn(columns[2]), level).values]
         parts = [[None if value != value else value for value in part.tolist()] for part in numbers]
         found += zip([name.strip() for name in town.to_pylist()], *parts, strict=True)
     return found
@@ -261,7 +262,10 @@ def numbers(path: Path, name: str) -> list[float | None]:
     cells = Cells(path)
     for _, batch in read_table(str(path)):
         cells.look(batch, range(batch.num_columns))
-        found += [None if value != value else value for value in cells.numbers(name, batch.column(name)).tolist()]
+        found += [
+            None if value != value else value
+            for value in cells.amounts(OwnColumn(name), batch.column(name)).values.tolist()
+        ]
     return found
 
 

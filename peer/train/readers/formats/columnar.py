@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from peer.config.column_map import key
+from peer.config.units import SECONDS
 from peer.errors import ConfigError, need
 from peer.train.readers.files import cause_of, seekable
+from peer.train.readers.formats.declared import Declared, as_metadata, by_name, declared_in
 
 if TYPE_CHECKING:
     from pyarrow import Array, RecordBatch
@@ -37,10 +39,24 @@ def columnar_chunks(file: Path, form: str, is_wanted: Callable[[str], bool]) -> 
     try:
         for names, rows in (_parquet if form == "Parquet" else _feather)(seekable(file), is_wanted):
             read = iter(rows.columns)
-            columns = [_simple(next(read)) if is_wanted(name) else pyarrow.nulls(len(rows)) for name in names]
-            yield pyarrow.RecordBatch.from_arrays(columns, names=names)
-    except (pyarrow.ArrowException, OSError, UnicodeDecodeError) as error:
+            columns = [next(read) if is_wanted(name) else pyarrow.nulls(len(rows)) for name in names]
+            facts = {place: one for place, column in enumerate(columns) if any(one := _declared_by(column.type))}
+            metadata = as_metadata(by_name(names, facts) | declared_in(rows.schema.metadata))
+            columns = [_simple(one) if is_wanted(name) else one for name, one in zip(names, columns, strict=True)]
+            yield pyarrow.RecordBatch.from_arrays(columns, names=names, metadata=metadata)
+    except (pyarrow.ArrowException, OSError, ValueError) as error:
         raise ConfigError(f"{file}: cannot be read as {form}: {cause_of(error)}") from None
+
+
+def _declared_by(kind: Any) -> Declared:
+    """Return the facts about a type that `_simple` removes."""
+    from pyarrow import types
+
+    if types.is_dictionary(kind) or types.is_run_end_encoded(kind):
+        return _declared_by(kind.value_type)
+    if types.is_timestamp(kind):
+        return Declared(zone=kind.tz or "")
+    return Declared(unit=SECONDS if types.is_duration(kind) else "")
 
 
 def _chunk_rows(num_columns: int) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import re
 import urllib.parse
 import zipfile
@@ -23,9 +22,10 @@ from peer.train.readers.files import (
     unpacked,
 )
 from peer.train.readers.formats.blocks import Block, blocks
+from peer.train.readers.formats.declared import by_name
 from peer.train.readers.formats.layout import DELIMITERS, CsvLayout, layout_in
 from peer.train.readers.formats.spreadsheets import sheet_chunks
-from peer.train.readers.formats.statistics import READERS, statistics_chunks
+from peer.train.readers.formats.statistics import READERS, UNKNOWN_USES, Uses, statistics_chunks
 
 MORE_SUFFIXES = (
     *(".xlsx", ".xlsm", ".xlsb", ".xls", ".ods", ".sav", ".zsav", ".por", ".dta", ".sas7bdat", ".xpt"),
@@ -131,19 +131,18 @@ def format_of(file: Path) -> str:
 
 
 def delimited(
-    file: Path, form: str, wanted: Collection[str] = (), amounts: Collection[str] = ()
+    file: Path, form: str, wanted: Collection[str] = (), uses: Uses = UNKNOWN_USES
 ) -> tuple[CsvLayout, Iterator[Block]]:
     """Return the layout and the rows of a file that is CSV or is converted to it. Raises `ConfigError`.
 
-    The names `wanted` identify the header line. The columns `amounts` get no value labels.
+    The names `wanted` identify the header line.
     """
     if form in READERS:
-        chunks = statistics_chunks(file, form, amounts)
-        names = next(csv.reader([next(chunks)]))
-        return CsvLayout(",", names, 0), _numbered_blocks(chunks)
-    chunks = text_chunks(file) if form == "CSV" else sheet_chunks(file)
+        names, facts, chunks = statistics_chunks(file, form, uses)
+        return CsvLayout(",", names, 0, declared=by_name(names, facts)), _numbered_blocks(chunks)
+    facts, chunks = ({}, text_chunks(file)) if form == "CSV" else sheet_chunks(file)
     layout, head = layout_in(chunks, file, wanted, DELIMITERS if form == "CSV" else ",")
-    return layout, blocks(head, layout, chunks, file)
+    return layout._replace(declared=by_name(layout.names, facts)), blocks(head, layout, chunks, file)
 
 
 def _numbered_blocks(chunks: Iterator[str]) -> Iterator[Block]:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from peer.config.column_map import key, on_one_line
 from peer.errors import ConfigError
+from peer.train.readers.formats.declared import Declared
 from peer.train.readers.numbers import MISSING
 
 DELIMITERS = "\t;|,"
@@ -37,6 +38,7 @@ class CsvLayout(NamedTuple):
     names: list[str]
     start: int
     header: str = ""
+    declared: Mapping[str, Declared] = {}  # by a file that was converted to CSV
 
 
 class _CsvLine(NamedTuple):

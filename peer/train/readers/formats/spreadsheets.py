@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import datetime
 import io
 import itertools
 import math
-import re
 import shlex
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from peer.config.units import FRACTION, SECONDS
 from peer.errors import ConfigError, need
 from peer.train.readers.changes import split_part
 from peer.train.readers.files import DAMAGED, cause_of, note_once, seekable
+from peer.train.readers.formats.declared import Declared
+from peer.train.readers.formats.sheet_survey import SheetSurvey, ods_surveys, xlsx_surveys
 
-MAX_SHEET_CELLS = 50_000_000  # from A1 to the last filled row and column; each takes 32 bytes or more
 MAX_UNPACKED_BYTES = 1 << 31
 _ROWS_AT_ONCE = 1000
 
@@ -43,23 +45,54 @@ def _written(cell: Any) -> Any:
     return cell
 
 
-def sheet_chunks(path: Path) -> Iterator[str]:
-    """Yield the sheet of `book.xlsx#Sheet`, or the only sheet with a table, as CSV. Raises `ConfigError`."""
+def sheet_chunks(path: Path) -> tuple[dict[int, Declared], Iterator[str]]:
+    """Return the facts about each column by place, and the rows as CSV. Raises `ConfigError`.
+
+    The sheet is that of `book.xlsx#Sheet`, or the only one with a table.
+    """
     need("python_calamine")
-    from python_calamine import CalamineError, load_workbook
+    from python_calamine import load_workbook
 
     file, name = split_part(path)
     if file.suffix.lower() == ".zip":  # the part is the workbook
         file, name = path, ""
-    try:
+    with _reading(file):
         source = seekable(file)
-        _check_size(source, file)
+        surveys = _surveys(source, file)
         with Path(source).open("rb") if isinstance(source, str) else source as opened:
             opened.seek(0)
             book = load_workbook(opened)  # without its name, because the ending may be wrong
-        sheet = _named_sheet(book, file, name) if name else _only_table(book, file)
-        if sheet.start is not None:
-            yield from csv_chunks(sheet.iter_rows())
+
+        def load(title: str) -> Any:
+            surveys.get(title, SheetSurvey()).check_extent(file)  # before the library allocates all its cells
+            return book.get_sheet_by_name(title)
+
+        sheet = load(_sheet_name(book, file, name)) if name else _only_table(book, file, load)
+        if sheet.start is None:
+            return {}, iter(())
+        survey = surveys.get(sheet.name) or _survey_of_loaded(sheet, file)
+        if survey.unsaved:
+            note_once(f"{file}: formulas such as {survey.unsaved} have no saved value, and count as empty cells")
+        return _units_in(sheet, survey), csv_chunks(sheet.iter_rows())
+
+
+def _units_in(sheet: Any, survey: SheetSurvey) -> dict[int, Declared]:
+    """Return the units of percentages and durations. Rows begin with the first column that is used."""
+    first = sheet.start[1] + 1
+    units = {column - first: FRACTION for column, votes in survey.percent_votes.items() if votes > 0}
+    for row in sheet.iter_rows():
+        if datetime.timedelta in map(type, row):
+            units |= {place: SECONDS for place, cell in enumerate(row) if isinstance(cell, datetime.timedelta)}
+    return {place: Declared(unit) for place, unit in units.items()}
+
+
+@contextlib.contextmanager
+def _reading(file: Path) -> Iterator[None]:
+    """Turn the errors of a damaged workbook into `ConfigError`."""
+    from python_calamine import CalamineError
+
+    try:
+        yield
     except BaseException as error:
         is_panic = type(error).__name__ == "PanicException"  # of the library's Rust code, which exports no such class
         if not (is_panic or isinstance(error, (CalamineError, ValueError, OverflowError, *DAMAGED))):
@@ -69,19 +102,19 @@ def sheet_chunks(path: Path) -> Iterator[str]:
         ) from None
 
 
-def _named_sheet(book: Any, file: Path, name: str) -> Any:
+def _sheet_name(book: Any, file: Path, name: str) -> str:
     for other in book.sheet_names:
         if other.strip().casefold() == name.strip().casefold():
-            return book.get_sheet_by_name(other)
+            return str(other)
     raise ConfigError(f"{file}: has no sheet {name!r}; it has: {str(book.sheet_names)[1:-1][:300]}")
 
 
-def _only_table(book: Any, file: Path) -> Any:
+def _only_table(book: Any, file: Path, load: Callable[[str], Any]) -> Any:
     """Return the only visible sheet with several rows and columns, or else the largest one."""
     from python_calamine import SheetTypeEnum, SheetVisibleEnum
 
     shown = (SheetTypeEnum.WorkSheet, SheetVisibleEnum.Visible)
-    sheets = [book.get_sheet_by_name(one.name) for one in book.sheets_metadata if (one.typ, one.visible) == shown]
+    sheets = [load(one.name) for one in book.sheets_metadata if (one.typ, one.visible) == shown]
     sheets.sort(key=lambda sheet: -sheet.height * sheet.width)
     if not sheets:
         raise ConfigError(f"{file}: has no visible sheet")
@@ -95,30 +128,25 @@ def _only_table(book: Any, file: Path) -> Any:
     return tables[0]
 
 
-def _check_size(source: Any, file: Path) -> None:
-    """Raise `ConfigError` for an xlsx file beyond the limits, before the library allocates all its cells."""
+def _surveys(source: Any, file: Path) -> dict[str, SheetSurvey]:
+    """Return the survey of each sheet of an xlsx or ods file. Raises `ConfigError` for a file beyond the limits."""
     if not zipfile.is_zipfile(source):
-        return
+        return {}
     with zipfile.ZipFile(source) as archive:
         if sum(entry.file_size for entry in archive.infolist()) > MAX_UNPACKED_BYTES:
             raise ConfigError(f"{file}: unpacks to more than the limit of 2 GiB; save the table as CSV")
-        for name in archive.namelist():
-            if re.fullmatch(r"xl/worksheets/[^/]+\.xml", name):
-                with archive.open(name) as sheet:
-                    corner, num_cells = _extent(iter(lambda: sheet.read(1 << 22), b""))
-                if num_cells > MAX_SHEET_CELLS:
-                    raise ConfigError(
-                        f"{file}: a sheet reaches {corner}, beyond the limit of {MAX_SHEET_CELLS:,} cells; delete"
-                        " stray cells, or save the table as CSV"
-                    )
+        found = ods_surveys(archive)
+        for survey in found.values():  # the library loads all sheets of this format at once
+            survey.check_extent(file)
+        return found or xlsx_surveys(archive)
 
 
-def _extent(chunks: Iterable[bytes]) -> tuple[str, int]:
-    """Return the corner of the filled cells in the XML of a sheet, and the number of cells up to it."""
-    letters, row = b"A", 1
-    for chunk in chunks:
-        if cells := re.findall(rb'<(?:\w+:)?c r="([A-Z]{1,7})(\d{1,10})"[^>/]*>', chunk):
-            letters = max({letters, *(cell[0] for cell in cells)}, key=lambda name: (len(name), name))
-            row = max(row, *map(int, {cell[1] for cell in cells}))
-    column = sum((letter - 64) * 26**place for place, letter in enumerate(reversed(letters)))
-    return f"{letters.decode()}{row}", column * row
+def _survey_of_loaded(sheet: Any, file: Path) -> SheetSurvey:
+    """Survey and check a sheet of a binary format, whose cells only the library can read."""
+    survey = SheetSurvey()
+    for number, row in enumerate(sheet.iter_rows(), 1):
+        if row.count("") < len(row):
+            for column in (place for place, cell in enumerate(row, sheet.start[1] + 1) if cell != ""):
+                survey.add(number, column)
+    survey.check_extent(file)
+    return survey

@@ -8,12 +8,15 @@ from typing import Annotated
 
 import msgspec
 
-from peer.config.column_map import key
+from peer.config.column_map import Meaning, key
 from peer.train.local_task import LocalConfig
+from peer.train.readers.fit import Usual, usual_by_quantiles, usual_by_scale
+from peer.train.readers.meaning import Inputs
 
 Width = Annotated[int, msgspec.Meta(ge=1, le=65_536)]
-Number = Annotated[float, msgspec.Meta(ge=-1e18, le=1e18)]
-Scale = tuple[Number, Annotated[float, msgspec.Meta(ge=1e-18, le=1e18)]]
+Number = Annotated[float, msgspec.Meta(ge=-1e39, le=1e39)]
+Scale = tuple[Number, Annotated[float, msgspec.Meta(gt=0, le=1e39)]]
+MAX_INPUT = 1e18  # the square of a larger number overflows single precision
 MARGIN = 2.0  # with a ridge, the numbers of a row may be this much longer than usual, in standard deviations
 ROUNDED = "rounded"  # the value of `scales` that `swarm new` replaces
 
@@ -36,6 +39,14 @@ class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
     the same input on all devices."""
     missing: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     """Further words or numbers that mean a missing value, by column: `{ age = ["999"] }`."""
+    labels: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
+    """The category or class that each code means, by column: `{ smoker = { 1 = "never" } }`."""
+    units: dict[str, str] = msgspec.field(default_factory=dict)
+    """The unit of each column that has one, such as `kg`, `%`, `fraction` or `days`. Other units are converted."""
+    time_zones: dict[str, str] = msgspec.field(default_factory=dict)
+    """The zone to which each column's times are converted, such as `Asia/Tokyo`. With `local`, all keep their clock."""
+    factors: dict[str, Annotated[float, msgspec.Meta(gt=0)]] = msgspec.field(default_factory=dict)
+    """The model gets a column's numbers times this factor, if they are too large or too small for single precision."""
     person: str = ""
     """Column that identifies a person. All rows of a person are trained on, or all are held out. The model does not see
     it, and a table may lack it."""
@@ -64,6 +75,31 @@ class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
     ridge: Annotated[float, msgspec.Meta(ge=0, le=1e3)] = 0.0
     """Above 0: a linear model whose loss has the penalty ridge/2 · ‖weights‖², as DADAO needs it. Needs `scales` that
     are not sent. Larger: converges sooner, but predictions stay closer to the middle."""
+
+    @property
+    def inputs(self) -> Inputs:
+        return Inputs(*(getattr(self, name) for name in Inputs._fields))
+
+    @property
+    def target_meaning(self) -> Meaning:
+        return self.inputs.meaning(self.target, self.classes)
+
+    @property
+    def usual(self) -> dict[str, Usual]:
+        """The usual size of the numbers in each column for which the swarm has quantiles or a scale."""
+        found = {
+            name: usual_by_scale(*self.scales[name])
+            if self.scales
+            else usual_by_quantiles(self.quantiles.get(name, ()))
+            for name in self.numbers
+        }
+        found[self.target] = usual_by_scale(self.mean, self.spread)
+        return {name: sizes for name, sizes in found.items() if sizes is not None}
+
+    def as_input(self, name: str, values: Iterable[float]) -> tuple[float, ...]:
+        """Return some numbers of a column as the model gets them."""
+        factor = self.factors.get(name, 1.0)
+        return tuple(min(max(value * factor, -MAX_INPUT), MAX_INPUT) for value in values)
 
     @property
     def radius(self) -> float:
@@ -102,6 +138,8 @@ class TableTaskConfig(LocalConfig, frozen=True, kw_only=True):
             raise ValueError("ridge: write sends_scales = false, because mixed scales would change the loss")
         if scaled and not self.scales and not self.sends_scales:
             raise ValueError("scales: give them, because with sends_scales = false they cannot be learned")
+        if others := [name for name in self.factors if name in self.dates]:
+            raise ValueError(f"factors: {others[0]!r} has dates")
         if self.embeds:
             self._check_network(scaled)
 

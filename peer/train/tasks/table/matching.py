@@ -1,32 +1,30 @@
-"""Matches the names and values of a device's table to the swarm's columns. Imports pyarrow."""
+"""Matches the names and values of a device's table to the swarm's columns. Imports pyarrow.
+
+A match is made without a question only if two spellings differ, and if no other name or value competes for it.
+"""
 
 from __future__ import annotations
 
 import difflib
-import re
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+import itertools
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-from peer.config.column_map import ColumnMap, SwarmColumn, category_key, key
-from peer.train.readers.profile import ColumnProfile, profiles
-
-if TYPE_CHECKING:
-    pass
+from peer.config.column_map import UNKNOWN, ColumnMap, OwnColumn, SwarmColumn, category_key, code_of, key, numbered
+from peer.config.spelling import is_same, spelling_key, stem
+from peer.config.units import Conversion, conversion, split_unit
+from peer.train.readers.cells import categories
+from peer.train.readers.profile import MAX_DIFFERENT, ColumnProfile, profiles
+from peer.train.tasks.table.rows import read_columns
 
 MAX_PIECES = 20  # matching reads this number of pieces, each of about 65,000 rows
-_UNIT = re.compile(
-    "[kmµ]?g|lbs?|oz|[ckm]?m|in|inch(es)?|ft|y|yrs?|years?|months?|d|days?|h|hours?|min|m?s|mmhg|kpa|mmol|[dm]?l|bpm|k?hz"
-    "|c|f|celsius|fahrenheit|percent|pct|eur|usd|gbp"
-)
 
-SIDES = (
-    (
-        ("0", "no", "n", "false", "f", "off", "negative", "absent"),
-        ("1", "yes", "y", "true", "t", "on", "positive", "present"),
-    ),
-    (("f", "female", "woman", "w", "girl"), ("m", "male", "man", "boy")),
+NOTATIONS = (
+    (("no", "yes"), ("false", "true"), ("0", "1"), ("n", "y"), ("f", "t")),
+    (("female", "male"), ("f", "m")),
 )
-"""Pairs of opposite values, and the spellings of each."""
+"""The usual ways to write a truth value, and to write the sex."""
 
 
 class Match(NamedTuple):
@@ -36,77 +34,139 @@ class Match(NamedTuple):
     missing: dict[str, list[str]]  # swarm column that was not found -> candidates in the table
     strange: dict[str, list[str]]  # swarm column that takes no other values -> unknown values in the table
     names: list[str]  # all columns of the table
+    unlisted: dict[str, list[str]]  # other swarm column -> unknown values that may be other words for listed ones
 
 
 def match(path: str, wanted: Mapping[str, SwarmColumn], given: ColumnMap) -> Match:
-    """Match the table in `path` to the swarm's columns. The map `given` has priority. Raises `ConfigError`.
-
-    Certain matches are applied: `Age (years)`, `age_years` or `AGE` for `age`, and `false` or `no` for `0`. A name that
-    only contains or resembles the other one is a candidate, which the operator must confirm.
-    """
+    """Match the table in `path` to the swarm's columns. The map `given` has priority. Raises `ConfigError`."""
     found = {key(profile.name): profile for profile in profiles(path, MAX_PIECES) if profile.name}
-    columns, values = dict(given.columns), dict(given.values)
-    taken = {key(given.own(name).name) for name in wanted}
-    free = [profile.name for name, profile in found.items() if name not in taken]
-    missing: dict[str, list[str]] = {}
-    strange: dict[str, list[str]] = {}
+    names = [profile.name for profile in found.values()]
+    columns, missing = _columns(wanted, names, given)
+    renamed = ColumnMap(columns, given.values)
+    worded = []
     for name, column in wanted.items():
-        own = given.own(name)
-        if own.name and key(own.name) not in found:
-            same = [other for other in free if is_same(name, other)]
-            if len(same) != 1 or own.name != name:
-                if not column.is_optional or own.name != name:
-                    missing[name] = same
-                continue
-            columns[name] = same[0]
-            free.remove(same[0])
-            own = own._replace(name=same[0])
-        if own.name and column.words is not None:
-            replaced, unknown = _words(found[key(own.name)], column.words, own.values)
-            if replaced:
-                values[name] = {**values.get(name, {}), **replaced}
-            if unknown and not column.takes_others:
-                strange[name] = unknown
-    missing = {name: same or alike(name, free) for name, same in missing.items()}
-    return Match(ColumnMap(columns, values), missing, strange, [profile.name for profile in found.values()])
+        own = renamed.meant(column.meaning._replace(name=name, words=column.words or None))
+        profile = found.get(key(own.name))
+        if profile is not None and column.words is not None and (column.words or profile.content == "categories"):
+            worded.append(own)
+    values = dict(given.values)
+    strange, unlisted = {}, {}
+    for own, cells in zip(worded, _values_in(path, worded), strict=True):
+        name, words = own.meaning.name, own.meaning.words or ("0", "1")
+        replaced, unknown = _words(cells, words, given.values.get(name, {}))
+        twins = _twins(found[key(own.name)], own)
+        replaced |= {twin: twin for twin in twins if twin in words}
+        apart = [twin for twin in twins if twin not in words]
+        if wanted[name].takes_others:
+            replaced |= {twin: f"{twin} #{number}" for number, twin in enumerate(apart, 2)}
+            unlisted[name] = _worth_asking(unknown, [*cells, *replaced.values()], own.meaning.words or ())
+        elif own.meaning.words and (unknown or apart):
+            strange[name] = unknown + apart
+        if replaced:
+            values[name] = {**values.get(name, {}), **replaced}
+    return Match(ColumnMap(columns, values), missing, strange, names, unlisted)
 
 
-def is_same(name: str, other: str) -> bool:
-    """Return whether two column names differ only in spelling, or in a unit that only one of them has."""
-    (words, unit), (others, other_unit) = _parts(name), _parts(other)
-    return words == others and (unit == other_unit or not (unit and other_unit))
+def _columns(
+    wanted: Mapping[str, SwarmColumn], names: Sequence[str], given: ColumnMap
+) -> tuple[dict[str, str], dict[str, list[str]]]:
+    """Return the map of columns with the certain matches, and the candidates for each column that is not found."""
+    present = {"", *map(key, names)}
+    taken = {key(given.own(name).name) for name in wanted}
+    free = [name for name in names if key(name) not in taken]
+    lacking = [name for name in wanted if key(given.own(name).name) not in present]
+    same = {name: [other for other in free if is_same(name, other)] for name in lacking}
+    claims = Counter(other for others in same.values() for other in others)
+    columns = dict(given.columns)
+    missing = []
+    for name, others in same.items():
+        is_given = given.own(name).name != name or given.converts(name)
+        if len(others) == 1 and claims[others[0]] == 1 and not is_given:
+            columns[name] = others[0]
+            free.remove(others[0])
+        elif is_given or not wanted[name].is_optional:
+            missing.append(name)
+    return columns, {name: same[name] or alike(name, free) for name in missing}
 
 
 def alike(name: str, others: Iterable[str]) -> list[str]:
     """Return the names in `others` that resemble `name`, the most likely first."""
-    words = {_parts(other)[0]: other for other in others}
-    own = _parts(name)[0]
-    within = [other for text, other in words.items() if own and text and (own in text or text in own)]
-    close = [words[text] for text in difflib.get_close_matches(own, words, cutoff=0.85)]
-    return list(dict.fromkeys([*within, *close]))
+    stems = {other: stem(other) for other in others}
+    own = stem(name)
+    within = [other for other, text in stems.items() if own and text and (own in text or text in own)]
+    close = difflib.get_close_matches(own, list(stems.values()), cutoff=0.85)
+    return list(dict.fromkeys([*within, *(other for other, text in stems.items() if text in close)]))
 
 
-def _parts(name: str) -> tuple[str, str]:
-    """Return a name without case, punctuation and unit, and return the unit."""
-    split = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)
-    bracketed = re.search(r"[(\[](.*?)[)\]]", split)
-    words = re.findall(r"[^\W_]+", key(split.replace(bracketed[0], " ") if bracketed else split))
-    unit = key(bracketed[1]) if bracketed else ""
-    if len(words) > 1 and _UNIT.fullmatch(words[-1]):
-        unit = words.pop()
-    return "".join(words), unit
+def formula_for(name: str, own: str) -> str:
+    """Return the column `own`, with its conversion if both names have units that can be converted."""
+    found = conversion(split_unit(own)[1], split_unit(name)[1]) or Conversion()
+    factor = f" * {found.factor:.9g}" if found.factor != 1 else ""
+    offset = f" {'-' if found.offset < 0 else '+'} {abs(found.offset):.9g}" if found.offset else ""
+    return own + factor + offset
 
 
-def _words(profile: ColumnProfile, words: Sequence[str], given: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+def _values_in(path: str, columns: Sequence[OwnColumn]) -> list[list[str]]:
+    """Return one spelling of each value in each column, after labels and given matches have been applied."""
+    found: list[dict[str, str]] = [{} for _ in columns]
+    amounts = [own.name for own in columns if own.meaning.words is None]
+    for _, rows in itertools.islice(read_columns(path, columns, amounts=amounts), MAX_PIECES if columns else 0):
+        for values, column, own in zip(found, rows.columns, columns, strict=True):
+            known = numbered(own.meaning.words or ())
+            for text in categories(column)[0] if len(values) < MAX_DIFFERENT else ():
+                if category_key(text):
+                    values.setdefault(f"{code_of(text, known)} {category_key(text)}", text.strip())
+    return [list(values.values()) for values in found]
+
+
+def _words(cells: Sequence[str], words: Sequence[str], given: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
     """Return the swarm's value for each local value with another spelling, and the values without a match."""
-    if not words and profile.content != "categories":
-        return {}, []
-    known = {category_key(word): word for word in words or ("0", "1")}
-    strange = [word for word in profile.counts() if category_key(word) not in known.keys() | given.keys()]
-    plain = {_parts(word)[0]: word for word in known.values()}
-    found = {word: plain[_parts(word)[0]] for word in strange if _parts(word)[0] in plain}
-    for sides in () if given else SIDES:
-        of_side = [[known[word] for word in side if word in known] for side in sides]
-        if all(len(one) == 1 for one in of_side) and all(any(key(word) in side for side in sides) for word in strange):
-            found = {word: of_side[key(word) in sides[1]][0] for word in strange}
-    return found, [word for word in strange if word not in found]
+    known = numbered(words)
+    strange = [cell for cell in cells if code_of(cell, known) == UNKNOWN and cell not in given.values()]
+    found = respelled(strange, words)
+    if not given:
+        found |= {cell: word for cell, word in _other_notation(cells, words).items() if cell in strange}
+    return found, [cell for cell in strange if cell not in found]
+
+
+def respelled(cells: Iterable[str], words: Sequence[str]) -> dict[str, str]:
+    """Return the word for each cell that is a spelling of exactly one of `words`."""
+    counts = Counter(map(spelling_key, words))
+    shared = Counter(map(category_key, words))
+    unique = {
+        spelling_key(word): word for word in words if counts[spelling_key(word)] == shared[category_key(word)] == 1
+    }
+    return {cell: unique[spelling_key(cell)] for cell in cells if spelling_key(cell) in unique}
+
+
+def _other_notation(cells: Sequence[str], words: Sequence[str]) -> dict[str, str]:
+    """Match two notations of one pair, such as true and false with yes and no. A third value prevents that."""
+    for notations in NOTATIONS:
+        own, agreed = _sides(cells, notations), _sides(words, notations)
+        if own and len(agreed) == 2:
+            return {cell: agreed[side] for side, cell in own.items()}
+    return {}
+
+
+def _sides(values: Collection[str], notations: Sequence[tuple[str, str]]) -> dict[int, str]:
+    """Return the value of each side of a pair, or nothing. A letter or digit is clear only beside its opposite."""
+    keys = {category_key(value): value for value in values}
+    clear = [pair for pair in notations if len(pair[0]) > 1 or set(pair) == keys.keys()]
+    sides = {side: keys[word] for pair in clear for side, word in enumerate(pair) if word in keys}
+    return sides if len(sides) == len(values) else {}
+
+
+def _twins(profile: ColumnProfile, own: OwnColumn) -> list[str]:
+    """Return the local values, such as Aa and aa, that differ here and would be read as one word of the swarm."""
+    known = numbered(own.meaning.words or ())
+    codes = {value: code_of(value, known) for value in profile.counts() if not own.replaces(value)}
+    counts = Counter(codes.values())
+    return sorted(value for value, code in codes.items() if code >= 0 and counts[code] > 1)
+
+
+def _worth_asking(unknown: Sequence[str], cells: Iterable[str], words: Sequence[str]) -> list[str]:
+    """Return the unknown categories if the table lacks a listed one, and otherwise those that resemble a listed one."""
+    known = numbered(words)
+    lacks_word = bool(set(known.values()) - {code_of(cell, known) for cell in cells})
+    stems = set(map(stem, words))
+    return [cell for cell in unknown if lacks_word or stem(cell) in stems]

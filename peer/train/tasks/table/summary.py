@@ -9,6 +9,7 @@ import numpy as np
 
 from peer.config.column_map import OwnColumn, numbered
 from peer.train.readers.cells import Cells, codes
+from peer.train.readers.meaning import unit_converter
 from peer.train.readers.tables import LINES
 from peer.train.tasks.table.rows import read_columns
 
@@ -31,7 +32,8 @@ def summary(path: str, target: OwnColumn, classes: Sequence[str]) -> str:
             continue
         reader = readers.setdefault(file, Cells(file))
         reader.look(rows, [0])
-        amounts = target.converted(reader.parsed_numbers(rows.column(0), target.name).values)
+        parsed = reader.parsed_numbers(rows.column(0), target.name, target.meaning.unit)
+        amounts = unit_converter(target, parsed.unit, file)(parsed.values)
         num_amounts += int(np.isfinite(amounts).sum())
         least, most = np.fmin.reduce(amounts, initial=least), np.fmax.reduce(amounts, initial=most)
     in_lines = f" in {sum(lines.values()):,} lines" if lines and all(lines.values()) else ""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from peer.config.column_map import SwarmColumn
 from peer.results.metrics import Sums
 from peer.train.local_task import Ask, LocalStatistics, LocalTask, Score, default_loss, note
+from peer.train.readers.fit import Misfit, usual_by_scale
 from peer.train.tasks.table.config import TableTaskConfig
 from topology.registry import ComponentSpec
 
@@ -80,12 +82,17 @@ class TableTask(LocalTask):
         super().__init__(config)
         self.classes = config.classes
         self.metric_name = "accuracy" if config.classes else "R²"
+        self.usual = config.usual
+        self.misfits: dict[str, list[Misfit]] = {}  # by path, when it was last read
+        self._first_misfits: dict[str, set[tuple[str, str]]] = {}  # their columns and kinds, when it was first read
 
     @classmethod
     def propose(cls, path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         from peer.train.tasks.table.defaults import proposed
+        from peer.train.tasks.table.recording import recorded_meanings
 
-        return proposed(path, ask, test)
+        params = proposed(path, ask, test)
+        return params | recorded_meanings(params, path)
 
     @classmethod
     def completed(cls, params: Mapping[str, Any], path: str) -> Mapping[str, Any]:
@@ -100,14 +107,41 @@ class TableTask(LocalTask):
         return bool(config.numbers or config.dates) and not (config.scales or config.start)
 
     def columns(self) -> Mapping[str, SwarmColumn]:
-        config = self.config
+        config, inputs = self.config, self.config.inputs
+        flags = {name for name in config.numbers if set(config.quantiles.get(name, ())) <= {0, 1}}  # yes may be 1
         return {
-            **{name: SwarmColumn(()) for name in config.numbers},
+            **{
+                name: SwarmColumn(() if name in flags else None, meaning=inputs.meaning(name))
+                for name in config.numbers
+            },
             **{name: SwarmColumn() for name in config.dates},
-            **{name: SwarmColumn(words) for name, words in config.categories.items()},
+            **{
+                name: SwarmColumn(words or None, meaning=inputs.meaning(name))
+                for name, words in config.categories.items()
+            },
             **({config.person: SwarmColumn(is_optional=True)} if config.person else {}),
-            config.target: SwarmColumn(self.classes, takes_others=False),
+            config.target: SwarmColumn(self.classes, takes_others=False, meaning=config.target_meaning),
         }
+
+    def compare_with(self, model: nn.Module) -> None:
+        """Take the usual sizes of numbers from a trained model, if the swarm's settings have none."""
+        learned = _learned_scales(model)
+        if learned is None or self.config.quantiles or self.config.scales:
+            return
+        for name, mean, variance in zip(self.config.numbers, *(values.tolist() for values in learned), strict=False):
+            factor = self.config.factors.get(name, 1.0)
+            usual = usual_by_scale(mean / factor, math.sqrt(max(0.0, variance)) / factor)
+            if usual is not None and math.isfinite(usual.high):
+                self.usual[name] = usual
+
+    def new_misfits(self) -> list[Misfit]:
+        """Return the columns that fitted when their files were first read, and no longer do."""
+        return [
+            misfit
+            for path, misfits in self.misfits.items()
+            for misfit in misfits
+            if (misfit.column.name, misfit.kind) not in self._first_misfits[path]
+        ]
 
     def model(self) -> nn.Module:
         from peer.train.tasks.table.model import ColumnEncoder, table_model
@@ -123,7 +157,8 @@ class TableTask(LocalTask):
 
     @property
     def _scales(self) -> list[tuple[float, float]]:
-        scales = (self.config.scales[name] for name in (*self.config.numbers, *self.config.dates))
+        config = self.config
+        scales = (config.as_input(name, config.scales[name]) for name in (*config.numbers, *config.dates))
         return [(mean, spread * self.config.spreads) for mean, spread in scales]
 
     @property
@@ -137,7 +172,7 @@ class TableTask(LocalTask):
             "scale": (config.mean, config.spread),
         }
         if config.embeds:
-            quantiles = [config.quantiles[name] for name in (*config.numbers, *config.dates)]
+            quantiles = [config.as_input(name, config.quantiles[name]) for name in (*config.numbers, *config.dates)]
             return {"quantiles": quantiles, "num_dates": len(config.dates), **common}
         return {
             "num_numbers": len(config.numbers) + len(config.dates),
@@ -156,7 +191,7 @@ class TableTask(LocalTask):
         from peer.train.tasks.table.summary import summary
 
         config = self.config
-        return summary(path, self.own_columns.own(config.target, config.missing.get(config.target, ())), config.classes)
+        return summary(path, self.own_columns.meant(config.target_meaning), config.classes)
 
     def unlabelled(self, path: str) -> Any:
         return self._rows(path, with_targets=False)
@@ -166,7 +201,7 @@ class TableTask(LocalTask):
 
         from peer.train.tasks.table.rows import TableRows
 
-        rows = TableRows(self.config, path, self.own_columns, with_targets=False)
+        rows = TableRows(self.config, path, self.own_columns, with_targets=False, usual=self.usual)
         for chunk in rows:
             yield from torch.split(torch.from_numpy(chunk.inputs), self.evaluated_at_once) if len(chunk.inputs) else ()
         for line in rows.notes():
@@ -176,8 +211,10 @@ class TableTask(LocalTask):
         from peer.train.tasks.table.model import RowSet
         from peer.train.tasks.table.rows import TableRows
 
-        rows = TableRows(self.config, path, self.own_columns, with_targets=with_targets)
+        rows = TableRows(self.config, path, self.own_columns, with_targets=with_targets, usual=self.usual)
         samples = RowSet(rows)
+        self.misfits[path] = rows.misfits
+        self._first_misfits.setdefault(path, {(misfit.column.name, misfit.kind) for misfit in rows.misfits})
         for line in rows.notes():
             note(line)
         return samples
@@ -204,8 +241,9 @@ class TableTask(LocalTask):
 
         if self.classes:
             return default_loss(output, targets)
-        spread = self.config.spread
-        return 2 * functional.huber_loss(output, targets, delta=FAR_ERROR * spread) / spread**2
+        spread, exponent = math.frexp(self.config.spread)
+        unit = 2.0**exponent  # dividing by it changes no digit, and keeps the squares within single precision
+        return 2 * functional.huber_loss(output / unit, targets / unit, delta=FAR_ERROR * spread) / spread**2
 
     def batch_size_for(self, usual: int, num_samples: int) -> int:
         """Give the network of a small site small batches.
@@ -254,14 +292,11 @@ class TableTask(LocalTask):
         """Report the numeric columns whose mean is far from the swarm's."""
         import torch
 
-        from peer.train.tasks.table.model import ColumnEncoder
-
-        names = self.config.numbers
-        norm = next(layer for layer in model.modules() if isinstance(layer, ColumnEncoder)).norm
-        if not names or norm is None or norm.running_mean is None or norm.running_var is None:
+        names, learned = self.config.numbers, _learned_scales(model)
+        if not names or learned is None:
             return ()
         rows = torch.cat([batch[0][:, : len(names)] for batch in batches])
-        return columns_unlike(names, rows, norm.running_mean[: len(names)], norm.running_var[: len(names)])
+        return columns_unlike(names, rows, *(values[: len(names)] for values in learned))
 
     def metric(self, model: nn.Module, batch: Any) -> Score | Sums:
         """Return the accuracy, or R²."""
@@ -273,6 +308,16 @@ class TableTask(LocalTask):
         )
         errors, total, squares = (amounts - given).square().sum(), amounts.sum(), amounts.square().sum()
         return Sums("r2", (float(errors), float(total), float(squares), float(len(amounts))))
+
+
+def _learned_scales(model: nn.Module) -> tuple[Tensor, Tensor] | None:
+    """Return the model's mean and variance of each number and date, or None if it has no such columns."""
+    from peer.train.tasks.table.model import ColumnEncoder
+
+    norm = next(layer for layer in model.modules() if isinstance(layer, ColumnEncoder)).norm
+    if norm is None or norm.running_mean is None or norm.running_var is None:
+        return None
+    return norm.running_mean, norm.running_var
 
 
 def columns_unlike(names: Sequence[str], rows: Tensor, mean: Tensor, variance: Tensor) -> Iterator[str]:

@@ -1,0 +1,176 @@
+"""Finds the columns of a file that do not fit the swarm: empty ones, other categories, or another scale."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from peer.config.column_map import ABSENT, UNKNOWN, OwnColumn, code_of, hashed_code, numbered
+from peer.config.units import FRACTION, SECONDS, Conversion, conversion, quantity_of, split_unit
+from peer.errors import ConfigError
+from peer.quoting import excerpt
+from peer.train.readers.meaning import factor_advice
+
+MIN_EMPTY, MIN_WORDS, MIN_NUMBERS = 2, 5, 20  # rows that show each kind of misfit
+MIN_KNOWN = 0.2  # the share of known categories below which a column is named
+MANY_LISTED = 200  # so long a list has only the most common categories, so it may cover few rows
+OTHER_SCALE = 1.6  # the least ratio of two medians that suggests another unit; kilograms and pounds have 2.2
+OTHER_MAGNITUDE = 20.0  # days and hours have 24
+SAMPLED = 128  # numbers of each piece of a column
+MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
+
+
+class Usual(NamedTuple):
+    """The usual size of a column's numbers in the swarm, without their signs."""
+
+    low: float
+    middle: float
+    high: float
+    counts_zeros: bool = False
+
+
+def usual_by_quantiles(quantiles: Sequence[float]) -> Usual | None:
+    """Return the usual size for a column's distinct quantiles, or None if there are too few."""
+    sizes = sorted(abs(value) for value in quantiles if value)
+    if len(sizes) < 3:
+        return None
+    outer = len(sizes) // 10 if len(sizes) >= 40 else 0  # with fewer, most rows may have the first or last value
+    return Usual(0.9 * sizes[outer], sizes[len(sizes) // 2], 1.1 * sizes[-1 - outer])
+
+
+def usual_by_scale(mean: float, spread: float) -> Usual | None:
+    """Return the usual size for a mean and a standard deviation. 0 and 1 stand for unknown ones."""
+    if (mean, spread) == (0, 1) or not spread > 0:
+        return None
+    return Usual(abs(mean) - 2 * spread, max(abs(mean), spread), abs(mean) + 2 * spread, counts_zeros=True)
+
+
+class Misfit(NamedTuple):
+    """A column that does not fit. `needs_factor`: its unit seems to be another one, and is not converted."""
+
+    file: Path
+    column: OwnColumn
+    kind: str
+    says: str
+    needs_factor: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.file}: column {self.column.name!r} {self.says}"
+
+
+class ColumnFit:
+    """Collects the values of one column of one file, and judges them. `unknown` counts its unlisted categories."""
+
+    def __init__(self, file: Path, own: OwnColumn, usual: Usual | None) -> None:
+        self._file = file
+        self._own = own
+        self._usual = usual
+        self._known = numbered(own.meaning.words or ())
+        self._num_rows = self._num_filled = 0
+        self._sizes: list[float] = []
+        self._unit = ""
+        self.unknown: Counter[str] = Counter()
+        self.seen: set[int] = set()
+
+    def add_numbers(self, filled: Any, num_rows: int, unit: str = "") -> None:
+        """Add a list or array with the converted numbers or dates in `num_rows`. The file states the `unit`."""
+        self._num_rows += num_rows
+        self._num_filled += len(filled)
+        self._unit = self._unit or unit
+        if self._usual is not None and len(self._sizes) < 100 * SAMPLED:
+            self._sizes += map(math.fabs, filled[:: 1 + len(filled) // SAMPLED])
+
+    def add_categories(self, counts: Mapping[str, int], spares: int) -> list[int]:
+        """Add the rows of some categories, and return the model's code for each."""
+        found = []
+        for text, count in counts.items():
+            code = code_of(text, self._known)
+            self._num_rows += count
+            self._num_filled += 0 if code == ABSENT else count
+            if code == UNKNOWN:
+                is_counted = len(self.unknown) < MAX_COUNTED or text in self.unknown
+                self.unknown[text if is_counted else ""] += count
+                code = hashed_code(text, len(self._known), spares)
+            self.seen.add(code)
+            found.append(code)
+        return found
+
+    def misfit(self) -> Misfit | None:
+        """Return why the column does not fit, if so. Raises `ConfigError` for bare numbers of an unclear unit."""
+        if not self._own.name:
+            return None
+        if self._num_filled:
+            return self._other_categories() or self._other_unit() or self._other_scale()
+        says = "has only empty cells; if they are formulas, open the workbook and save it with their values"
+        if self._file.suffix.lower()[:4] not in (".xls", ".ods"):
+            says = says.partition(";")[0]
+        return Misfit(self._file, self._own, "empty", says) if self._num_rows >= MIN_EMPTY else None
+
+    def _other_categories(self) -> Misfit | None:
+        words = self._own.meaning.words
+        num_known = self._num_filled - sum(self.unknown.values())
+        if not words or self._num_filled < MIN_WORDS:
+            return None
+        if num_known >= (MIN_KNOWN * self._num_filled if len(words) < MANY_LISTED else 1):
+            return None
+        here = ", ".join(excerpt(text) for text, _ in self.unknown.most_common(3) if text)
+        says = (
+            f"has a known category in only {num_known:,} of {self._num_filled:,} rows: it has {here}, and the swarm has"
+            f" {', '.join(map(excerpt, words[:3]))}; `join --value` or data.values in peer.toml matches them"
+        )
+        return Misfit(self._file, self._own, "categories", says)
+
+    def _units(self) -> tuple[str, str]:
+        """Return the units that the swarm and the file state, if need be by the column's name."""
+        own = self._own
+        return own.meaning.unit or split_unit(own.meaning.name)[1], self._unit or split_unit(own.name)[1]
+
+    def _other_unit(self) -> Misfit | None:
+        """Compare with a unit that is only in the name of the swarm's column, so that nothing is converted."""
+        own = self._own
+        agreed, stated = self._units()
+        if own.has_formula or own.meaning.unit or not agreed or stated in ("", FRACTION, SECONDS):
+            return None
+        if conversion(stated, agreed) == Conversion():
+            return None
+        says = f"is in {stated}, but the swarm's is in {agreed}; {factor_advice(own)}"
+        return Misfit(self._file, own, "scale", says, needs_factor=True)
+
+    def _other_scale(self) -> Misfit | None:
+        usual, own = self._usual, self._own
+        if usual is None:
+            return None
+        sizes = sorted(size for size in self._sizes if size or usual.counts_zeros)
+        median = sizes[len(sizes) // 2] if sizes else 0.0
+        if not median:
+            return None
+        are_many = len(sizes) >= MIN_NUMBERS
+        are_all_tiny = usual.counts_zeros and are_many and sizes[-1] * OTHER_MAGNITUDE < usual.middle
+        ratio = max(median / usual.middle, usual.middle / median)
+        if ratio < OTHER_SCALE or (usual.low <= median <= usual.high and not are_all_tiny):
+            return None
+        if not are_many and usual.low / OTHER_MAGNITUDE <= median <= usual.high * OTHER_MAGNITUDE:
+            return None
+        agreed, stated = self._units()
+        is_converted = own.has_formula or bool(own.meaning.unit and stated)
+        needs_factor = not is_converted and conversion(stated, agreed) != Conversion()
+        in_swarm = f"{usual.middle:.3g} {'' if agreed == FRACTION else agreed}".strip()
+        says = f"has another scale: about {median:.3g} here, and {in_swarm} in the swarm"
+        if needs_factor:
+            says += f"; {factor_advice(own)}; the factor 1 confirms the numbers"
+        found = Misfit(self._file, own, "scale", says if needs_factor else f"{says}; check its unit", needs_factor)
+        if needs_factor and ratio >= OTHER_MAGNITUDE and quantity_of(own.meaning.unit) in ("share", "time"):
+            raise ConfigError(str(found))  # programs store these as 0.55 or 55, and as days or seconds
+        return found
+
+
+def misfits_of(fits: Iterable[ColumnFit]) -> list[Misfit]:
+    """Return the first misfit of each column and kind. Raises `ConfigError` as `ColumnFit.misfit` does."""
+    found: dict[tuple[str, str], Misfit] = {}
+    for fit in fits:
+        if (one := fit.misfit()) is not None:
+            found.setdefault((one.column.name, one.kind), one)
+    return list(found.values())
