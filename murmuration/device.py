@@ -164,7 +164,8 @@ class Device:
         """Show a progress bar until a version is ready, and return it.
 
         The version has at least `members` members, and at least the number `version`. Raises `TimeoutError` after
-        `timeout` seconds, and `MurmurationError` if this device stops or cannot train.
+        `timeout` seconds, and `MurmurationError` if this device stops or cannot train. Without a majority online,
+        the version is a provisional one, with the number 0.
         """
         began = time.monotonic()
         text = "The daemon does not answer."
@@ -172,8 +173,9 @@ class Device:
             while True:
                 if (status := _status_unless_busy(peer)) is not None:
                     current = self._ready_version(status)
-                    if current is not None and current.members >= members and current.number >= version:
-                        show(1.0, f"Version {current.number} is ready. {current.figure}".strip())
+                    upcoming = status.version.next_number if status.version else 0
+                    if current is not None and current.members >= members and (current.number or upcoming) >= version:
+                        show(1.0, f"{current.title} is ready. {current.figure}".strip())
                         return current
                     share, text = progress_of(status, members)
                     show(share, text)
@@ -192,9 +194,9 @@ class Device:
             raise TrainerError(f"{status.trainer.last_error}; see `{command_for('doctor', self.folder)}`")
         return resting_version(status)
 
-    def finish(self) -> None:
+    def finish(self, *, without_offline: bool = False) -> None:
         """End the training now, as a founder's `murmuration swarm finish` does. `wait` then returns the version."""
-        run_command("swarm", "finish", str(self.folder))
+        run_command("swarm", "finish", str(self.folder), *(["--without-offline"] if without_offline else []))
 
     def rollback(self, version: int) -> None:
         """Take all members back to a version, as a founder's `murmuration swarm rollback` does."""
@@ -309,8 +311,8 @@ def _task_in(options: dict[str, Any]) -> str:
 
 
 def _note_origin(stored: StoredModel) -> None:
-    """Name the model on standard error, unless it is a version. Other sites may have another model."""
-    if stored.version is None:
+    """Name the model on standard error, unless it is a version without notes. Other sites may have another model."""
+    if stored.version is None or stored.notes:
         model_commands.show_origin(stored)
 
 

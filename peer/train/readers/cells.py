@@ -121,8 +121,8 @@ class Cells:
             where = cell_location(self.file, name, strange)
             raise ConfigError(
                 f"{where}: column {excerpt(name)}: {excerpt(strange)} is not a class of the swarm, which has "
-                f"{', '.join(classes)[:200]}; correct the cell, or ask the founder to add the class: "
-                f"{command_to_add([strange[:200]])}"
+                f"{', '.join(classes)[:200]}; correct the cell, match it in data.values of peer.toml, "
+                f"or ask the founder to add the class: {command_to_add([strange[:200]])}"
             )
         return found
 

@@ -89,7 +89,9 @@ class Codebook:
         self._labels = labels
         self._where = f"{file}: column {own.name!r}"
         self._known = numbered(own.meaning.words or ())
-        self._agreed = {category_key(code): label for code, label in own.meaning.labels.items()}
+        self._agreed = {
+            category_key(code): label for code, label in own.meaning.labels.items() if self._is_known(label)
+        }
         self._has_known_labels = any(map(self._is_known, labels.values()))
         self._is_renumbered = any(self._contradicts(code, own.replaced(label) or "") for code, label in labels.items())
         self._are_codes_labels = any(self._contradicts(code, code) for code in self._agreed)

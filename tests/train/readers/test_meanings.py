@@ -67,12 +67,11 @@ def read(swarm: ComponentSpec, path: Path | str, own: ColumnMap = SAME) -> list[
 
 
 def test_codes_match_their_labels_despite_stray_codes(tmp_path: Path) -> None:
-    stray = spss(tmp_path / "a", [*CODES, 7, 9, 4], {**ENGLISH, 4: "a rare habit"})
-    swarm = founded(stray, categories={"x": sorted(ENGLISH.values())}, labels={"x": {"1": "never", "2": "former"}})
-    assert read(swarm, csv(tmp_path / "b", [1, 2])) == read(swarm, stray)[:2] == [2, 1]
-    for labels in (ENGLISH, {**ENGLISH, 4: "rare"}):
-        found = founded(spss(tmp_path / "a", [*CODES, 7, 9, 4], labels)).params["labels"]
-        assert found == {"x": {"1": "never", "2": "former", "3": "current"}}
+    stray = spss(tmp_path / "a", [*CODES, 7, 7, 8, 9, 4], {**ENGLISH, 4: "rare"})
+    swarm = founded(stray)
+    assert swarm.params["labels"] == {"x": {"1": "never", "2": "former", "3": "current"}}
+    assert read(swarm, csv(tmp_path / "b", [1, 2, 3])) == read(swarm, stray)[:3] == [2, 1, 0]
+    assert founded(stray, categories={"x": ["never"]}).params["labels"] == {"x": {"1": "never"}}
     assert read(swarm_with(categories={"x": ["1", "2", "3"]}), stray)[:3] == [0, 1, 2]
 
 
@@ -264,6 +263,15 @@ def test_numbers_of_any_size_can_be_learned(size: float, given: dict[str, Any], 
     assert 0.1 < loss < 100
     assert all(one.grad.isfinite().all() for one in model.parameters() if one.grad is not None)
     read(swarm, tmp_path / "a")
+
+
+def test_a_swarm_without_quantiles_compares_with_its_model(tmp_path: Path) -> None:
+    task = tasks.build("table", swarm_with(numbers=["x"]).params)
+    trained = tasks.build("table", swarm_with(numbers=["x"], scales={"x": [75, 12]}).params).model()
+    task.compare_with(trained)
+    for factor, kinds in ((1, []), (2.2, ["scale"])):
+        task.data(str(csv(tmp_path / "a", SIZES * factor)))
+        assert [misfit.kind for misfit in task.new_misfits()] == kinds
 
 
 def test_all_dates_of_stata_are_read(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from peer.config.column_map import (
     ABSENT,
     SAME,
     ColumnMap,
+    Meaning,
 )
 from peer.train.readers.cells import Cells
 from peer.train.tasks.table.rows import TextChunk, read_columns
@@ -32,7 +33,7 @@ class TextRows:
         self, config: TextTask.Config, path: str, columns: ColumnMap = SAME, *, with_labels: bool = True
     ) -> None:
         self._config, self._path, self._with_labels = config, path, with_labels
-        self._text, self._label = columns.own(config.text), columns.own(config.label)
+        self._text, self._label = columns.own(config.text), columns.meant(Meaning(config.label, config.classes))
         self.num_left_out = 0
 
     def __iter__(self) -> Iterator[TextChunk]:

@@ -6,17 +6,19 @@ import itertools
 import math
 import zoneinfo
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 from pyarrow import Array
 
 from peer.config.column_map import SAME, code_of, numbered
 from peer.train.local_task import note
 from peer.train.readers.cells import Cells, as_text, is_text, written_offsets
-from peer.train.readers.meaning import LOCAL_TIME, offset_days
+from peer.train.readers.meaning import LOCAL_TIME, offset_days, zone_named
+from peer.train.tasks.table.config import TableTaskConfig
 from peer.train.tasks.table.rows import read_columns
 
 MAX_PIECES = 8
@@ -47,7 +49,7 @@ def recorded_meanings(params: Mapping[str, Any], path: str) -> dict[str, Any]:
         for name in dates:
             recorder.add_times(name, next(given), cells)
         for name, listed in words.items():
-            recorder.add_labels(name, numbered(listed), cells)
+            recorder.add_labels(name, listed, cells)
     recorder.show()
     found = {
         "labels": recorder.labels,
@@ -56,6 +58,40 @@ def recorded_meanings(params: Mapping[str, Any], path: str) -> dict[str, Any]:
         "factors": {name: factor for name in numbers if (factor := recorder.factor_of(name)) != 1},
     }
     return {parameter: value for parameter, value in found.items() if value}
+
+
+def without_unused(params: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Remove the meanings of columns and categories that the founder has left out, so that members do not see them.
+
+    Raises `ConfigError` for an unknown time zone.
+    """
+    try:
+        config = msgspec.convert(params, TableTaskConfig)
+    except msgspec.ValidationError:  # the check of the swarm file explains it
+        return params
+    for zone in sorted({*config.time_zones.values()} - {LOCAL_TIME}):
+        zone_named(zone)
+    words = {**config.categories, config.target: config.classes}
+    users = {
+        "labels": words,
+        "units": (*config.numbers, config.target),
+        "time_zones": config.dates,
+        "factors": config.numbers,
+    }
+    kept = {parameter: dict(params[parameter]) for parameter in users if parameter in params}
+    for parameter, entries in kept.items():
+        for name in sorted(entries.keys() - set(users[parameter])):
+            note(f"note    {parameter}: {name!r} is left out, because the swarm has no such column")
+            del entries[name]
+    for name, labels in kept.get("labels", {}).items():
+        kept["labels"][name] = _listed_labels(labels, words[name])
+    return {**params, **kept}
+
+
+def _listed_labels(labels: Mapping[str, str], words: Sequence[str]) -> dict[str, str]:
+    """Return the labels that members see anyway. A rare one may describe a person."""
+    known = numbered(words)
+    return {code: label for code, label in labels.items() if code_of(label, known) >= 0}
 
 
 class _Recorder:
@@ -85,9 +121,8 @@ class _Recorder:
             places = np.flatnonzero(~np.isnan(times))
             self._offsets[name].update((times[at], offsets[at]) for at in places[:: 1 + len(places) // MAX_TIMES])
 
-    def add_labels(self, name: str, known: Mapping[str, int], cells: Cells) -> None:
-        """Keep only the labels that members see anyway, because a rare one may describe a person."""
-        if labels := {code: label for code, label in cells.declared(name).labels.items() if code_of(label, known) >= 0}:
+    def add_labels(self, name: str, words: Sequence[str], cells: Cells) -> None:
+        if labels := _listed_labels(cells.declared(name).labels, words):
             self.labels.setdefault(name, labels)
 
     def zone_of(self, name: str) -> str:

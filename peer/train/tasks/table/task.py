@@ -97,8 +97,9 @@ class TableTask(LocalTask):
     @classmethod
     def completed(cls, params: Mapping[str, Any], path: str) -> Mapping[str, Any]:
         from peer.train.tasks.table.defaults import completed
+        from peer.train.tasks.table.recording import without_unused
 
-        return completed(params, path)
+        return without_unused(completed(params, path))
 
     @property
     def learns_statistics(self) -> bool:
