@@ -216,6 +216,7 @@ class VersionPage:
             one for one in self._saved.log.versions.values() if one.number <= version.number or not version.number
         ]
         marks = {one.round: f"v{one.number}" for one in earlier}
+        marks.setdefault(version.round, "provisional")
         spans = online_spans(events, version.round)
         lanes = [(name, spans.get(peer, [])) for peer, name in self._names.items()]
         joined = (event.round for event in events if (event.peer, event.kind) == (self._own_id, "joined"))

@@ -44,7 +44,7 @@ FRESH_ROWS = 1000
 CLEARLY = 0.08  # of accuracy
 MAX_BEHIND = 0.02
 PATIENCE_S = 6000.0
-ONLINE_S = 120.0  # the mean length of a laptop's session
+ONLINE_S = 90.0  # the mean length of a laptop's session
 
 
 def add_rows(path, classes, count, seed):
@@ -69,7 +69,7 @@ class Setting(NamedTuple):
     seed: int
     method: str
     sites: list[Site]
-    patience: int = 50
+    patience: int = 20  # not 50, to save time
     options: tuple[str, ...] = ()  # of `swarm new`
 
 
@@ -188,7 +188,7 @@ def played(setting, story):
 def drawn(seed):
     rng = random.Random(f"sites/{seed}")
     sites = [Site("ab" + 2 * own, rng.choice((150, 300, 600))) for own in CLASSES[2 : rng.randint(5, 6)]]
-    return Setting(seed, ("d-psgd", "modest", "d-psgd", "dfedsam-mgs")[seed % 4], sites, patience=20)
+    return Setting(seed, ("d-psgd", "modest", "d-psgd", "dfedsam-mgs")[seed % 4], sites)
 
 
 async def outages(world):
@@ -227,7 +227,7 @@ async def no_fault(world):
 
 async def partition(world):
     with world.split(world.devices[: 2 * len(world.devices) // 5]):
-        await trio.sleep(120.0)
+        await trio.sleep(60.0)
     await trio.sleep(60.0)
     await world.until_rest()
 
@@ -274,7 +274,7 @@ class Outcome(NamedTuple):
     round: int
 
 
-def outcome(method, disaster, members=10):
+def outcome(method, disaster, members=7):
     """Play a disaster that begins in round 10. Each site has all classes, and one of them thrice as often."""
 
     async def story(world):

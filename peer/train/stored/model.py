@@ -45,6 +45,7 @@ from peer.train.models.local_state import LocalState
 from peer.train.oracles.base import MAX_EVAL_SAMPLES
 from peer.train.stored.script_model import ScriptWeights
 from peer.train.task import Task, tasks
+from peer.train.tasks.table.task import TableTask
 from peer.train.team.task_files import with_absolute_paths
 from peer.train.trainer.checkpoint import LOCAL, MIXED, SORTED, STORE
 from peer.train.trainer.optimizer_state import moments_of
@@ -146,6 +147,8 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
     if version is not None:  # a site's own counts of batches would make its export differ from the others'
         for name, count in counts.items():
             model.get_buffer(name).copy_(count)
+    if isinstance(task, TableTask):
+        task.compare_with(model)
     return StoredModel(task, model.eval(), space, round, version=version)
 
 

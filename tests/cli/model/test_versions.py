@@ -14,7 +14,7 @@ import pytest
 from sklearn.metrics import roc_auc_score
 from torch import tensor
 
-from peer.cli.main import EXIT_CONFIG
+from peer.cli.main import EXIT_CONFIG, exit_code_of
 from peer.cli.model.commands import device_in
 from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
@@ -115,6 +115,11 @@ def site_of(code: str = LINEAR, rows: int = 400, **swarm: object) -> Site:
 def exported(says: Says, *options: str, folder: str = "north") -> bytes:
     says("export", folder, "-o", "model.safetensors", *options)
     return Path("model.safetensors").read_bytes()
+
+
+def origin(capsys) -> str:
+    assert exit_code_of(["evaluate", "north"]) == 0
+    return capsys.readouterr().err
 
 
 def report(says: Says, *options: str) -> str:
@@ -224,22 +229,22 @@ def test_groups_of_ten_rows_give_about_the_auc_of_all_rows() -> None:
 
 
 @pytest.mark.parametrize(("rows", "uses_newest"), [(20, False), (200, True)])
-def test_commands_name_a_member_that_has_trained_since_the_version(says: Says, rows, uses_newest) -> None:
+def test_commands_name_a_member_that_has_trained_since_the_version(says: Says, capsys, rows, uses_newest) -> None:
     site_of().add_version(("A", "B"))
     sites = {"A": Partner("a", 100), "B": Partner("b", 100), "C": Partner("late-site", rows)}
     change_ledger(partners=Partners((1,), sites))
-    assert "late-site" in says("evaluate", "north")
+    assert "late-site" in origin(capsys)
     assert exported(says) == exported(says, *(["--newest"] if uses_newest else ["--version", "1"]))
 
 
-def test_commands_use_a_provisional_version_and_say_so(says: Says) -> None:
+def test_commands_use_a_provisional_version_and_say_so(says: Says, capsys) -> None:
     version = msgspec.structs.replace(site_of().add_version(), number=0)
     weights = exported(says)
     made = Provisional(ProvisionalId(0, 1, version.model, version.model), version, Coverage(b"", {}), ())
     change_ledger(entries=(), provisionals=(made,))
     assert exported(says) == weights
     says("export", "north", "-o", "model")
-    for text in (says("evaluate", "north"), says("models", "north"), report(says), Path("model/README.md").read_text()):
+    for text in (origin(capsys), says("models", "north"), report(says), Path("model/README.md").read_text()):
         assert "provisional" in text
 
 

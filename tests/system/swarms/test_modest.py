@@ -276,7 +276,7 @@ async def test_rounds_continue_at_once_when_a_member_dies(tmp_path, autojump_clo
         await trio.sleep(0.5)
         dead = peers.pop(victim)
         dead.learning.exchange.core.is_member = False  # a killed process sends no goodbye
-        await swarm.kill(dead)
+        dead.scope.cancel()
         began_at, before = trio.current_time(), newest(peers)
         await swarm.until(lambda: newest(peers) >= before + 3)
         assert trio.current_time() - began_at < 5.0

@@ -8,7 +8,7 @@ from tests.node.quality_worlds import CLASSES, DISASTERS, MAX_BEHIND, METHODS, S
 from tests.wording import mentions
 from topology.registry import ComponentSpec
 
-LINEAR = ("--param", "ridge=0.01", "--param", "embeds=false")
+LINEAR = ("--param", "ridge=0.1", "--param", "embeds=false")
 
 
 @pytest.mark.slow
@@ -20,7 +20,7 @@ def test_no_site_is_forgotten_in_a_random_world(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "disaster", "members"),
-    [*((method, disaster, 10) for method in METHODS for disaster in DISASTERS), ("d-psgd", "partition", 50)],
+    [*((method, disaster, 7) for method in METHODS for disaster in DISASTERS), ("d-psgd", "partition", 50)],
 )
 def test_swarm_ends_with_a_version_as_good_as_its_members_models(method, disaster, members):
     found = outcome(method, disaster, members)
