@@ -69,7 +69,14 @@ from peer.learning.pauses import TrainingPauses
 from peer.learning.trainer_setup import train_config
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.monitoring.metrics_history import LOOK_S, MetricsHistory
-from peer.monitoring.notices import note_damage, note_key_in_use, note_move, note_refusals, note_report
+from peer.monitoring.notices import (
+    note_damage,
+    note_doubtful_matches,
+    note_key_in_use,
+    note_move,
+    note_refusals,
+    note_report,
+)
 from peer.monitoring.reporting import StatusReporter, peer_rows
 from peer.net.content.protocol import TransferDeadlines, Uplink
 from peer.net.libp2p_host import Libp2pTransport
@@ -194,6 +201,7 @@ class Daemon:
         self._address_book = AddressBook(folder / ADDRESS_BOOK_FILE)
         self.notices = Notices()
         self.notices.find_quarantined(folder)
+        note_doubtful_matches(self.notices, peer.data)
         self._access_control = AccessControl(swarm, identity, peer.swarm.card, peer.swarm.file.parent, folder)
         self.store = ContentStore(
             folder / "content",

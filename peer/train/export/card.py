@@ -199,6 +199,10 @@ Set both to `{{}}` for tables in the swarm's form.
 def _table_usage(task: TableTask, form: str) -> list[str]:
     config, own = task.config, task.own_columns
     kinds = {**dict.fromkeys(config.numbers, "a number"), **dict.fromkeys(config.dates, "a date")}
+    kinds |= {name: f"a number ({_literal([unit])})" for name, unit in config.units.items() if name in config.numbers}
+    kinds |= {
+        name: f"a date ({_literal([zone])} time)" for name, zone in config.time_zones.items() if name in config.dates
+    }
     others = ["any other"] if config.spares else []
     kinds |= {name: _literal([*values, *others]) for name, values in config.categories.items()}
     cells = {**dict.fromkeys(config.numbers), **dict.fromkeys(config.dates, "2024-01-31")}

@@ -173,6 +173,7 @@ def test_a_founder_is_proposed_the_columns_and_sees_what_members_will_see(tmp_pa
         "classes": ["0", "1"],
         "numbers": ["age", "cost"],
         "dates": ["seen"],
+        "time_zones": {"seen": "local"},
         "categories": {"town": ["Bonn", "Oslo", "Rome"]},  # Ville is one person's
         "spares": 8,
         "person": "patient_id",
@@ -234,6 +235,7 @@ def test_a_founder_may_say_otherwise(tmp_path: Path) -> None:
         "numbers": ["age", "outcome"],
         "person": "patient_id",
         "dates": ["seen"],
+        "time_zones": {"seen": "local"},
         "with_linear": True,
         "embeds": True,
     }

@@ -61,8 +61,8 @@ def propose_columns(path: str, ask: Ask, test: str = "") -> dict[str, Any]:
     counted = next((one.name for one in others if one.name == person and one.has_ties and one.num_different > 1), "")
     if any(one.name == counted and one.num_different < FEW_PERSONS for one in others):
         note(
-            f"warning {listed([counted])} has fewer than {FEW_PERSONS} persons, so the model gets few statistics and may"
-            """ learn badly. If it names no persons, add --param 'person=""'."""
+            f"warning {listed([counted])} has fewer than {FEW_PERSONS} persons, so the model gets few statistics and"
+            """ may learn badly. If it names no persons, add --param 'person=""'."""
         )
     what_it_is = _target(chosen, ask, counts_in(test, target))
     if "spread" in what_it_is:
