@@ -92,7 +92,7 @@ class ProgressMonitor:
     def __init__(self, patience: int = 0, backoff: PlateauBackoff | None = None) -> None:
         self.patience = patience
         self.backoff = backoff
-        self.alone = EarlyStopping()  # whether a device that is alone should hurry
+        self.alone = EarlyStopping()
         self.curve = LossCurve()
         self.is_measured = True
         self.num_rounds = 0  # that this loop has seen
@@ -115,6 +115,11 @@ class ProgressMonitor:
     def rest_s(self) -> float:
         """The time from the start of one round to the next, or 0 for the normal interval."""
         return self.backoff.rest_s if self.backoff and self.verdict is Verdict.SLOW_DOWN else 0.0
+
+    @property
+    def hurries_alone(self) -> bool:
+        """Whether a device that is alone skips its deadlines. A version undoes any overfitting."""
+        return self.alone.improves or bool(self.patience and self.is_measured and self.verdict is Verdict.TRAIN)
 
     def round_ended(self, metric: float | None, loss: float | None, rounds_without: int | None) -> None:
         """Record the figures by which rounds slow down, as in `PlateauBackoff.round_ended`."""

@@ -16,6 +16,7 @@ from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
 from peer.core.messages import PeerId
+from peer.core.sources import Source
 from peer.core.versions.log import Version
 from peer.quoting import listed, short_id
 from peer.report.html import document, facts_table, table, tiles
@@ -241,7 +242,7 @@ class VersionPage:
     def _may_show_curve(self) -> bool:
         """Return whether this device's metric in each round may be published."""
         own = self._figures.get(self._own_id, SiteFigures())
-        return own.main is not None and not is_secret(self._swarm.protocol)
+        return own.main is not None and Disclosure.for_swarm(self._swarm).allows(Source.LOCAL_MODEL)
 
     def _events(self, events: Sequence[MemberEvent]) -> str:
         rows = [

@@ -18,8 +18,8 @@ import structlog
 import trio
 
 from peer.config.components import SCRIPT_TASK
-from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
+from peer.core.sources import Source
 from peer.core.timers import Backoff, UniformSource
 from peer.core.versions.log import Version
 from peer.errors import NetError, StateError, StoreError, TrainerError
@@ -223,5 +223,5 @@ class VersionedTraining:
         await self.merge.withdraw_outdated()
         site = await self._site.publish()
         is_training = self._site.training_era is not None and self._version_to_restore() is None
-        may_offer = is_training and (site.stage == "done" or not is_secret(self._swarm.protocol))
+        may_offer = is_training and (site.stage == "done" or self._board.policy.allows(Source.LOCAL_MODEL))
         await self.merge.step(may_offer=may_offer, is_late=self._site.is_late)

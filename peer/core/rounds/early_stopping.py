@@ -33,7 +33,7 @@ class IsolationDetector:
 
 
 PATIENCE_ALONE = 5  # rounds
-PATIENCE_SHORT = 50  # short rounds
+PATIENCE_SHORT = 30  # short rounds
 
 
 class EarlyStopping:

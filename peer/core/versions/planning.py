@@ -65,6 +65,8 @@ class VersionPlanner:
             return None
         if self._now < self._majority_at + self.patience_s and not survey.has_majority:  # it may reconnect soon
             return None
+        if survey.has_finish_order and survey.log.newest != survey.log.default:
+            return "finish"
         if len(done) == len(sites) or self._waited_s("done") >= STRAGGLER_FACTOR * self.patience_s:
             return "last round"
         if survey.has_finish_order:

@@ -41,8 +41,10 @@ def is_acceptable(survey: Survey, entry: LogEntry) -> bool:
         return True
     if entry.rollback is not None and not any(order >= entry.rollback for order in survey.rollbacks):
         return False
-    if entry.version is not None and not is_approved(survey, entry.version.model):
-        return False
+    if (version := entry.version) is not None:
+        has_older = not all(site.is_updated for site in survey.sites.values())
+        if not is_approved(survey, version.model) or not (version.is_robust or has_older):
+            return False
     active = survey.voters & survey.training.keys()
     return 3 * len(active.difference(entry.voters)) <= len(active)  # a leader must not remove its critics
 

@@ -372,7 +372,7 @@ class RoundLearning:
         manifest = self._hooks.sign_snapshot(trained, core.round, len(core.neighbours))
         progress.state = "gathering"
         is_alone = isolation.is_alone(trio.current_time())
-        exchange.publish(manifest, is_alone=is_alone and self.monitor.alone.improves and not self._options.is_private)
+        exchange.publish(manifest, is_alone=is_alone and self.monitor.hurries_alone and not self._options.is_private)
         if is_alone and core.phase is Phase.GATHERING:
             self.supervisor.wait_state("other devices to join, and trains slowly until then")
         ready = await self._gather(exchange)

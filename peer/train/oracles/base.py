@@ -273,11 +273,6 @@ class ModelOracle(GradientOracle):
         return {} if targets.ndim != 1 or targets.is_floating_point() else dict(Counter(targets.long().tolist()))
 
     @torch.no_grad()
-    @property
-    def min_summed_rows(self) -> int:
-        """The rows of `tested_answers` that a published sum needs, so that it covers enough persons."""
-        return MIN_SUMMED
-
     def tested_answers(self, x: Tensor, *, on_common: bool = False) -> list[Answers]:  # noqa: ARG002  its only set
         assert self._test is not None, "only without a trainer"
         self._space.unflatten_(self._model, x)

@@ -160,7 +160,7 @@ def test_liar_does_not_choose_the_candidate_under_a_robust_rule():
 def test_voters_reject_unapproved_models_invented_rollbacks_and_their_removal():
     survey = robust("ABCD")
     log = survey.log
-    entry = version_entry(survey, next_version(survey))
+    entry = version_entry(survey, msgspec.structs.replace(next_version(survey), is_robust=True))
     for peer in "ABC":
         assert not is_acceptable(survey, entry)
         survey = posting(survey, peer, approval=Approval(0, (NEWEST,)))

@@ -13,7 +13,9 @@ from pathlib import Path
 import pytest
 
 from peer.status.versions import RESTING, VersionRow
-from tests.processes.devices import COMMAND, LISTEN, Devices
+from tests.node import quality_worlds
+from tests.processes.devices import COMMAND, LISTEN, TICKET, Devices
+from tests.processes.test_quick_start import NAMES, quick_start
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions
 
@@ -106,7 +108,7 @@ def test_hospitals_agree_through_a_kill_a_minority_a_rollback_and_a_new_member(d
     second = agreed(devices, three[:2], lambda row: row.number == 2)
     assert (second.members, len(second.sites)) == (2, 3)
 
-    # A minority waits, and reports that.
+    # A minority gets no number, and reports that.
     end(devices, "budapest")
     add_rows(devices, "cleveland", 21)
     devices.until(lambda: devices.status("cleveland").version.state == "waiting")
@@ -173,3 +175,38 @@ def test_a_founder_ends_the_loops_of_scripts(devices: Devices, monkeypatch: pyte
     assert agreed(devices, names, lambda row: row.is_rollback).hash == version.hash
     does(devices, "report", "south")
     assert not [name for name in names if "trainer_failed" in devices.log(name)]
+
+
+def test_quick_start_ends_with_all_hospitals_although_one_is_killed(devices: Devices) -> None:
+    (devices.folder / "examples").symlink_to(EXAMPLES)
+    for words in quick_start():
+        match words:
+            case ["swarm", "new", name, *_]:
+                devices.starts(name, *words, *LISTEN)
+                ticket = devices.printed(name, TICKET)
+            case ["join", "TICKET", name, *others]:
+                devices.starts(name, "join", ticket, name, *others, *LISTEN)
+    devices.until(lambda: (status := devices.status("budapest")) and status.round >= 10)
+    end(devices, "budapest", signal.SIGKILL)
+    agreed(devices, ("cleveland", "zurich", "long-beach"), lambda row: row.members == 3)
+    assert "made without budapest" in does(devices, "predict", "zurich", TEST_FILE)
+    devices.starts("budapest", "run", "budapest")
+    assert agreed(devices, NAMES, lambda row: row.members == 4).is_current
+    (answers,) = {predicted(devices, name) for name in NAMES}
+    rows = list(zip(answers.splitlines(), Path(TEST_FILE).read_text().splitlines(), strict=True))[1:]
+    assert sum(answer.split(",")[0] == row.split(",")[-1] for answer, row in rows) / len(rows) >= 0.8
+
+
+def test_twenty_daemons_reach_one_hash(devices: Devices) -> None:
+    names = [f"site-{number}" for number in range(20)]
+    for name in names:
+        quality_worlds.add_rows(devices.folder / f"{name}.csv", "abc", 150, seed=1)
+    founder, *others = names
+    linear = ("--param", "ridge=0.1", "--param", "embeds=false")
+    does(devices, "swarm", "new", founder, "--data", f"{founder}.csv", "-y", *linear, *LISTEN)
+    set_before_start(devices, founder, start_members=20, version_patience=5, deadline_s=60.0)
+    devices.starts(founder, "run", founder)
+    for name in others:
+        devices.starts(name, "join", ticket_of(devices, founder), name, "--data", f"{name}.csv", "-y", *LISTEN)
+        devices.until(lambda name=name: devices.status(name))
+    assert agreed(devices, names, lambda row: row.members == 20).value > 0.85
