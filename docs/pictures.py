@@ -118,6 +118,7 @@ def page(folder: Path) -> None:
             for scheme in SCHEMES:
                 browser.open(re.search(r"http://\S+", does("open", founder, "--no-open"))[0], width=1200, scheme=scheme)
                 browser.wait_for(f"document.querySelector('#counts')?.textContent === '{len(HOSPITALS)} online'")
+                browser.wait_for("document.querySelector('#chart polyline') !== null")
                 height = browser.evaluate("document.querySelector('main').getBoundingClientRect().bottom + 24")
                 clip = {"x": 0, "y": 0, "width": 1200, "height": height, "scale": 1}
                 image = browser.call("Page.captureScreenshot", clip=clip, captureBeyondViewport=True)["data"]

@@ -18,7 +18,7 @@ from PIL import Image, ImageColor, ImageDraw, ImageFont
 from rich.console import Console
 from rich.text import Text
 
-COLUMNS, ROWS = 100, 23
+COLUMNS, ROWS = 100, 30
 EVERY_S = 1.0  # between two pictures of the screen
 FRAME_MS, FIRST_MS, LAST_MS = 300, 800, 8000
 QUIET_S = 0.05  # the command has finished a drawing

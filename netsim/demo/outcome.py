@@ -10,7 +10,7 @@ from netsim.demo.results import POLL_S
 from netsim.local_swarm import LocalDaemon, SwarmError
 from peer.cli.model.commands import device_in, running_user_code
 from peer.cli.terminal import peer_file_in
-from peer.control.calls import FINISH
+from peer.control.calls import FINISH, FinishRequest
 from peer.errors import MurmurationError
 from peer.results.histograms import Z_95, wilson_interval
 from peer.results.metrics import ACCURACY, AUC, COMMON, EvaluationResult
@@ -28,7 +28,7 @@ def await_version(daemons: Sequence[LocalDaemon], *, ends_early: bool) -> Versio
     """Return the version once all `daemons` rest with it. The first one is the founder. Raises `SwarmError`."""
     founder = daemons[0]
     if ends_early:
-        FINISH.send(peer_file_in(founder.folder))
+        FINISH.send(peer_file_in(founder.folder), FinishRequest())
     deadline = time.monotonic() + VERSION_LIMIT_S
     while time.monotonic() < deadline and all(daemon.is_running for daemon in daemons):
         first, *others = (_ready_version(daemon.status()) for daemon in daemons)

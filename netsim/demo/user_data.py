@@ -191,9 +191,8 @@ def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = Fa
 
 
 def _version_lines(version: VersionRow, out: Path) -> str:
-    sites = sum(site.share > 0 for site in version.sites)
-    model = f"one model from {sites} of {len(version.sites)} devices, with the hash {version.hash[:HASH_DIGITS]}"
-    return f"Version {version.number} is ready: {model}.\nReport: {out / REPORT_FILE}\n"
+    ready = f"{version.title} is ready: one model from {version.attendance}; hash {version.hash[:HASH_DIGITS]}."
+    return f"{ready}\nReport: {out / REPORT_FILE}\n"
 
 
 def _task_line(params: Mapping[str, Any], columns: Sequence[str]) -> str:
@@ -482,7 +481,8 @@ def verdict(found: DemoComparison) -> str:
     if not together:
         return f"The {found.metric} cannot be measured on this test set"
     if not alone:
-        return f"Together {format_metric(found.metric, float(np.mean(together)))}"
+        figure = format_metric(found.metric, float(np.mean(together)))
+        return f"Together {figure} ({found.metric}), not yet compared with alone"
     form, unit = ("{:.0%}", " %") if found.metric == ACCURACY else ("{:.2f}", "")
     mean, low, high = (form.format(value).rstrip("%") for value in (np.mean(together), min(alone), max(alone)))
     line = f"Together {mean}{unit}, alone {low if low == high else f'{low} to {high}'}{unit}"
