@@ -8,7 +8,7 @@ from peer.core.versions.log import SignedEvaluation
 from peer.identity import Identity
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import TRAINED_ALONE
-from peer.status.site_figures import SiteFigures
+from peer.status.site_figures import SetFigures, SiteFigures
 from peer.store.content_objects import StoredObject
 from peer.train.client.requests import EvaluateModel
 from peer.versions.files import VersionFiles
@@ -23,10 +23,14 @@ class ModelEvaluator:
         self._files = files
         self._supervisor = supervisor
 
-    async def loss(self, stored: StoredObject) -> float | None:
-        """Return a model's loss, or None if this site has none that it may publish."""
+    async def figures(self, stored: StoredObject) -> SetFigures | None:
+        """Return a model's main figures, or None if this site has none that it may publish."""
         figures = (await self._supervisor.call(EvaluateModel(stored.path, is_brief=True))).figures
-        return figures.main.loss if figures and figures.main else None
+        return figures.main if figures else None
+
+    async def loss(self, stored: StoredObject) -> float | None:
+        figures = await self.figures(stored)
+        return figures.loss if figures else None
 
     async def signed(self, stored: StoredObject) -> SignedEvaluation | None:
         """Return a model's evaluation, or None if its file is invalid. After a crash of the trainer, it is empty."""

@@ -9,6 +9,7 @@ import structlog
 
 from peer.core.versions.log import Version, is_clearly_worse
 from peer.core.versions.survey import Survey
+from peer.status.site_figures import SetFigures
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import LastMerge
@@ -46,20 +47,21 @@ class VersionReview:
             await self._files.update_ledger(reviewed=era, last_merge=LastMerge(ledger.data.stamp, loss))
             self._num_in_a_row = 0
             return
-        loss = await evaluator.loss(await self._files.keep_version(version, survey.online))
-        objects = can_train and self._num_in_a_row < MAX_IN_A_ROW and self._is_served_badly(survey, version, loss)
+        found = await evaluator.figures(await self._files.keep_version(version, survey.online))
+        objects = can_train and self._num_in_a_row < MAX_IN_A_ROW and self._is_served_badly(survey, version, found)
         await self._files.update_ledger(reviewed=era, objections=ledger.objections + objects)
         self._num_in_a_row = self._num_in_a_row + 1 if objects else 0
         if objects:
             log.info("version_serves_badly", version=version.number)
 
-    def _is_served_badly(self, survey: Survey, version: Version, loss: float | None) -> bool:
+    def _is_served_badly(self, survey: Survey, version: Version, found: SetFigures | None) -> bool:
         own_id = self._board.own_id
         last = self._files.ledger.last_merge
         has_same_data = last.data == self._files.ledger.data.stamp
-        if version.reason == "no progress" and (loss is None or not has_same_data):
+        if version.reason == "no progress" and (found is None or not has_same_data):
             return True  # nothing shows that the version has learned these rows
         earlier = [self.own_loss]
         if has_same_data and survey.log.default is not None:
             earlier += [last.loss, survey.log.standing(survey.log.default).loss_at(own_id)]
-        return loss is not None and any(is_clearly_worse(loss, one) for one in earlier if one is not None)
+        known = [loss for loss in earlier if loss is not None]
+        return found is not None and any(is_clearly_worse(found.loss, loss, found.rows) for loss in known)

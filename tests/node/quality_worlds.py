@@ -145,7 +145,7 @@ class World:
         devices = devices or self.online
         if not all(one.versions.is_resting and one.versions.status().state != "fetching" for one in devices):
             return False
-        return len({(one.saved().log.head, one.saved().current) for one in devices}) == 1
+        return len({(one.saved().log.head, one.saved().newest) for one in devices}) == 1
 
     async def until_rest(self, devices=None):
         """Return the default version, once the online devices have rested for a while."""

@@ -134,7 +134,6 @@ class ModestCore(QueuedCore[ModestEvent]):
         self._suspicion = ModestSuspects(config.suspicion_s, self.view)
         self._searches = SampleSearches(config, self.view, self._suspicion, rng)
         self._joining = JoinProtocol(config, self.view, self._queue, self.counters, rng, now)
-        self._acknowledged: tuple[PeerId, int] | None = None  # the last aggregator of a local model, and its round
         self._lost_in: dict[PeerId, int] = {}  # unreachable members, and the newest round at that time
         self._results_wanted = 0  # requests for the result so far
         self._may_want_result_at = now  # time of the next one
@@ -180,6 +179,10 @@ class ModestCore(QueuedCore[ModestEvent]):
             self._joining.admit_pending(self.round_estimate)
             self._joining.request_views()
 
+    def check_progress(self, now: float) -> None:
+        """Have the watchdog look soon, because members have come or gone."""
+        self._watchdog.hurry(self.config.ping_timeout_s, now)
+
     def check_member(self, peer: PeerId) -> None:
         """Ping a member whose link has closed. If that cannot be delivered, the shell calls `lose_member`."""
         if self.is_member:
@@ -195,15 +198,13 @@ class ModestCore(QueuedCore[ModestEvent]):
             return
         if peer not in self._suspicion.suspects:
             self._lost_in[peer] = self.round_estimate
+            self.check_progress(now)  # it may have had the only copy of a mean
         self._suspicion.suspect([peer], now)
         for search in self._searches.open.values():
             search.scan.lost(peer)
         for round in reversed(self._pools.rounds()):
             if round > self._pools.completed and len(self._pools.senders(round)) >= self._num_needed(round):
                 self._average(round)
-        if self._acknowledged == (peer, self._newest_round() + 1):  # its mean may have reached no member
-            self._acknowledged = None
-            self._watchdog.hurry(now)
         self._settle(now)
 
     def leave(self, now: float) -> None:
@@ -374,9 +375,7 @@ class ModestCore(QueuedCore[ModestEvent]):
             self._note_work(now)
 
     def _receive_ack(self, ack: AggAck, sender: PeerId) -> None:
-        if ack.success:
-            self.has_contributed = True
-            self._acknowledged = (sender, ack.round)
+        self.has_contributed |= ack.success
         entry = self.view.get(sender)
         if not ack.success and entry is not None:
             self.view.note_membership(sender, entry.last_round, entry.idx, ViewStatus.LEAVE)
@@ -654,6 +653,7 @@ class ModestCore(QueuedCore[ModestEvent]):
         if self.newest is None or self._is_busy(now):
             self._watchdog.arm(now)
             return
+        self._joining.admit_pending(self.round_estimate)  # they may be the only live members
         round = self._watchdog.wake(self.newest.round, now)
         if round is not None and round <= self._last_label():
             self.counters["watchdog_probes"] += 1

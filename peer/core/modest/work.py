@@ -307,6 +307,7 @@ class Watchdog:
         self._period_s = period_s
         self._total_rounds = total_rounds
         self._place = place
+        self._short_period = (period_s, 0.0)  # its length, and until when it applies
         self._known_round = 0
         self._silences = 0
         self._progress_at = 0.0
@@ -322,12 +323,17 @@ class Watchdog:
         is_over = 0 < self._total_rounds < self._known_round
         self.timer = None
         if self._period_s and not is_over:
-            self.timer = now + self._period_s * (1 + _JITTER * self._place(self._known_round + 1))
+            short_s, until = self._short_period
+            period_s = short_s if now < until else self._period_s
+            self.timer = now + period_s * (1 + _JITTER * self._place(self._known_round + 1))
 
-    def hurry(self, now: float) -> None:
-        """End the period now."""
-        if self.timer is not None:
-            self.timer = now
+    def hurry(self, period_s: float, now: float) -> None:
+        """Use shorter periods for twice T_w, because a change of the members may have ended the training."""
+        self._short_period = (min(period_s, self._period_s), now + 2 * self._period_s)
+        before = self.timer
+        self.arm(now)
+        if before is not None and self.timer is not None:
+            self.timer = min(before, self.timer)
 
     def rest(self) -> None:
         self.timer = None

@@ -68,8 +68,9 @@ def is_parent_better(survey: Survey, candidate: Version, parent: Version) -> boo
     If the candidate has learned from further sites, the parent must win clearly, because few rows favour it by chance.
     """
     losses = _paired_losses(survey, candidate.model, parent.model)
-    helps = any(is_clearly_worse(old, new) for new, old in losses.values())
-    harms = any(is_clearly_worse(new, old) for new, old in losses.values())
+    signed = survey.evaluations(candidate.model)
+    helps = any(is_clearly_worse(old, new, signed[peer].rows) for peer, (new, old) in losses.items())
+    harms = any(is_clearly_worse(new, old, signed[peer].rows) for peer, (new, old) in losses.items())
     if not losses or (helps and not harms and not survey.is_robust):
         return False
     gain = _typical_gain(survey, losses)

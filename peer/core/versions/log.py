@@ -27,6 +27,7 @@ MAX_VOTERS = 256
 COMPLETE_SHARE = 2 / 3  # of all sites' rows; a version with less is partial
 KEPT_SHARE = 0.9  # of the rows that the default version serves; a version with less does not replace it
 CLEAR_RISE, CLEAR_MARGIN = 0.1, 0.02  # of a loss
+CHANCE_RISE = 1.5  # over the root of the rows
 
 Voter = Annotated[PeerId, msgspec.Meta(min_length=1, max_length=64)]
 Stamp = Annotated[bytes, msgspec.Meta(max_length=32)]
@@ -40,9 +41,10 @@ def stamp_of(content: bytes) -> bytes:
     return hashlib.sha256(content).digest()[:8]
 
 
-def is_clearly_worse(loss: float, before: float) -> bool:
-    """Compare the losses of two models on the same rows."""
-    return loss > before + CLEAR_RISE * abs(before) + CLEAR_MARGIN
+def is_clearly_worse(loss: float, before: float, rows: int = 0) -> bool:
+    """Compare the losses of two models on the same rows. Few `rows` need a larger rise; 0 means unknown."""
+    rise = max(CLEAR_RISE, CHANCE_RISE / math.sqrt(rows)) if rows else CLEAR_RISE
+    return loss > before + rise * abs(before) + CLEAR_MARGIN
 
 
 class SignedEvaluation(msgspec.Struct, frozen=True, array_like=True):
@@ -184,8 +186,9 @@ class Standing(NamedTuple):
     def _is_as_good(self, other: Standing, peer: PeerId) -> bool:
         loss = self.loss_at(peer)
         before = other.loss_at(peer)
-        is_no_worse = loss is not None and before is not None and not is_clearly_worse(loss, before)
-        return is_no_worse or self.version.model == other.version.model
+        if loss is None or before is None:
+            return self.version.model == other.version.model
+        return not is_clearly_worse(loss, before, self.evaluations[peer].rows)
 
     @property
     def is_partial(self) -> bool:

@@ -137,6 +137,8 @@ class ModestExchange(CoreShell[ModestCore]):
         if self.core.is_member:
             self.core.add_members(sorted(self._members - before))
             self.core.suspect_members(sorted(before - self._members), now)
+            if before != self._members:
+                self.core.check_progress(now)
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
         match message:
@@ -281,6 +283,8 @@ class ModestLearning:
                     await wait_for_learners(self._node, self.sites, self._start_members, self.progress)
                 self._idle()
                 enter = core.start if old is None else core.continue_rounds if self._has_more_rounds else core.join
+                if old is not None:
+                    core.check_progress(trio.current_time())
                 self.exchange.begin(enter, first)
                 await self._keep_newest(core, transfers)
                 await self._finish(core, transfers)
@@ -431,11 +435,13 @@ class ModestLearning:
         self.progress.model_file = transfers.path(newest.digest)
         try:
             await transfers.mark(newest.digest)
+            stored = await self._node.offload(self._node.store.get, newest.digest)  # a watchdog may have relabelled it
         except StoreError as error:
             self.progress.save_error = str(error)
             log.warning("newest_model_not_kept", round=newest.round - 1, error=str(error))
         else:
-            self.progress.saved_round, self.progress.saved_at = newest.round - 1, trio.current_time()
+            self.progress.saved_round = max(0, stored.root.round - 1)
+            self.progress.saved_at = trio.current_time()
             self.progress.save_error = ""
 
     async def _finish(self, core: ModestCore, transfers: ModelTransfers) -> None:
