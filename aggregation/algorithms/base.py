@@ -127,6 +127,9 @@ class Algorithm(ABC):
         """Take back `lost` [B, W], a message of a MASS channel that is known not to have arrived."""
         raise NotImplementedError(f"channel {channel!r} of {type(self).__name__} conserves no mass")
 
+    def on_churn(self, st: Store) -> None:  # noqa: B027  optional
+        """Repair the state after peers have left, returned or restarted. All online peers do so at about one time."""
+
     def on_view(self, st: Store, ctx: Ctx) -> None:  # noqa: B027  optional hook
         """React to a change of neighbours: restart any state that assumes a fixed graph."""
 

@@ -305,6 +305,8 @@ class DadaoFlow:
 
 STATE = ("x", "dadao.x_tilde", "dadao.y", "dadao.y_tilde", "dadao.z", "dadao.z_tilde")
 _, X_TILDE, Y, Y_TILDE, Z, Z_TILDE = STATE
+LEAK = "dadao.leak"  # the logarithm of the factor by which z will still decay, [B]
+LEAK_TOTAL, LEAK_UNITS = 6.0, 15.0
 MOVED_BY = ((0, 1), (0, 1), range(6), range(6), (4, 5), (4, 5))
 """For each vector of `STATE`, the vectors that its flow depends on."""
 
@@ -327,7 +329,8 @@ class Dadao(Algorithm):
 
     The peers converge to the point with Σ_i g_i = −Σ_i z_i, so Σ z must stay 0. A one-sided exchange would shift that
     point permanently. If peers leave, the others still solve the problem of the original set, unless all of them
-    restart (`on_view`: x̃ = x, y = ỹ = z = z̃ = 0).
+    restart (`on_view`: x̃ = x, y = ỹ = z = z̃ = 0). In the middle of training, their z is far from its limit, and the
+    shift can ruin the model. So daemons with versions call `on_churn`, which is ours.
     Channel: q, PAIR. Cost: O(B·D) per event, memory 5 D besides x, and one vector each way per exchange.
     Source: [Nabli & Oyallon 2023, DADAO: Decoupled Accelerated Decentralized Asynchronous Optimization].
     """
@@ -393,6 +396,15 @@ class Dadao(Algorithm):
             for col in columns:
                 after_BD += row_B6[:, col, None].to(v_BD) * v[col]
             st[name] = after_BD
+        if LEAK in st:
+            spent_B = st[LEAK] * -torch.expm1(-dt.clamp_min(0.0).to(st[LEAK]) / LEAK_UNITS)
+            st[LEAK] = st[LEAK] - spent_B
+            for name in (Z, Z_TILDE):
+                st[name] *= torch.exp(-spent_B)[:, None]
+
+    def on_churn(self, st: Store) -> None:
+        """Let z decay for a while, so that Σ z of the online peers returns to 0. They need not start at one moment."""
+        st[LEAK] = st["x"].new_full((len(st["x"]),), LEAK_TOTAL)
 
     def direction(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:
         """Apply a gradient to x̃ and ỹ, and return the direction with which an SGD step applies it to x."""

@@ -234,6 +234,7 @@ class LearningFactory:
             rng=self._rng,
             sites=self._sites,
             meets_evenly=meets_evenly,
+            reports_churn=rounds.versions,
             patience=patience_of(self._swarm),
         )
 

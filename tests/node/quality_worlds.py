@@ -38,7 +38,7 @@ from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import version_worlds, worlds
 from tests.node.version_worlds import VersionedDevice, identity_of
 
-METHODS = ("d-psgd", "dfedsam-mgs", "modest", "variance-corrected", "monna", "dadao")
+METHODS = ("d-psgd", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao")
 CLASSES = "abcdef"
 FRESH_ROWS = 1000
 CLEARLY = 0.08  # of accuracy

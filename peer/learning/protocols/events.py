@@ -225,6 +225,7 @@ class EventSettings:
     rng: UniformSource
     sites: Sites | None = None  # None: sizes are ignored
     meets_evenly: bool = True  # each neighbour in the graph is due the same share of the exchanges
+    reports_churn: bool = False  # to the algorithm, so that it learns from the online members
     patience: int = 0  # as in `ProgressMonitor`
 
 

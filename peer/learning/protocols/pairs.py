@@ -7,6 +7,7 @@ so that the models converge.
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -54,6 +55,7 @@ from peer.train.client.requests import (
     Executor,
     FreezeState,
     KeepExchanges,
+    NoteChurn,
     TrainerOpened,
 )
 from topology.errors import TopologyError
@@ -381,6 +383,7 @@ class PairLearning(EventLearning[PairExchange]):
         self._edge_clocks = meetings
         self._pace = pace
         self._fit = fit
+        self._lives: dict[PeerId, int] | None = None  # the incarnation of each other member in the last round
 
     @property
     def num_exchanges(self) -> int:
@@ -388,6 +391,15 @@ class PairLearning(EventLearning[PairExchange]):
 
     def _run_background(self, nursery: trio.Nursery, changes: TrainerChanges[ExchangeChange]) -> None:
         nursery.start_soon(self._fit.run, changes)
+
+    async def _report_churn(self, changes: TrainerChanges[ExchangeChange]) -> None:
+        membership = self._node.membership
+        known = membership.known()
+        lives = {peer: known[peer].record.incarnation for peer in membership.learners() if peer in known}
+        if lives != self._lives:
+            with contextlib.suppress(TrainerError, StoreError):  # the next round tries again
+                await changes.ask(NoteChurn())
+                self._lives = lives
 
     async def _make_exchange(self, opened: TrainerOpened) -> tuple[TrainerChanges[ExchangeChange], PairExchange]:
         read = partial(load_record, self._terms.record, PairRecord, is_first_life=not opened.resumed)
@@ -420,6 +432,8 @@ class PairLearning(EventLearning[PairExchange]):
             with trio.move_on_after(self._edge_clocks.time.unit_s):  # the graph may have changed
                 await exchange.wait_for_exchange()
             may_begin = self._pace.may_begin(exchange.core.exchanges_since)
+        if self._terms.reports_churn:
+            await self._report_churn(changes)
         began = trio.current_time()
         self._pace.begins(began)
         await super()._round(changes)

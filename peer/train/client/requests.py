@@ -389,6 +389,10 @@ class Evaluate(TrainerRequest[Evaluated], frozen=True, tag=True):
     """Evaluate the current model."""
 
 
+class NoteChurn(TrainerRequest[TrainerAck], frozen=True, tag=True):
+    """Call the algorithm's `on_churn`, unless training has not begun."""
+
+
 class Adapt(TrainerRequest[TrainerAck], frozen=True, tag=True):
     """Change the parameters of the algorithm, and keep its state."""
 

@@ -83,6 +83,7 @@ class EventTrainer(SlicedTrainer):
             requests.ContinueSteps: self._do_steps,
             requests.FinishSteps: self._finish,
             requests.Evaluate: lambda: Evaluated(self._accuracy()),
+            requests.NoteChurn: self._note_churn,
             requests.Adapt: self._adapt,
         }
 
@@ -162,6 +163,11 @@ class EventTrainer(SlicedTrainer):
     @abstractmethod
     def _apply_steps(self, before: Store, after: Store) -> None:
         """Apply the local steps that led from `before` to `after` to the state."""
+
+    def _note_churn(self) -> TrainerAck:
+        if self._state.round:
+            self._method.algorithm.on_churn(self._state.store)
+        return self._ack()
 
     def _adapt(self, algorithm: ComponentSpec) -> TrainerAck:
         self._method = replace(self._method, algorithm=algorithms.build(algorithm.name, algorithm.params))
