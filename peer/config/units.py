@@ -61,7 +61,7 @@ _DURATIONS = (
         r"(?:T(?:(?P<hours>\d+)H)?(?:(?P<minutes>\d+)M)?(?:(?P<seconds>\d+(?:\.\d+)?)S)?)?"
     ),
 )
-CLEAR_DURATION = r"^(-?\d+ days?,? \+?\d+:|-?P(-?\d+D)?T\d)"  # unlike 08:30, which may be a time of day
+CLEAR_DURATION = r"^\s*(-?\d+ days?,? \+?\d+:|-?P(-?\d+D)?T\d)"  # unlike 08:30, which may be a time of day
 
 
 class Conversion(NamedTuple):

@@ -19,6 +19,7 @@ MIN_KNOWN = 0.2  # the share of known categories below which a column is named
 MANY_LISTED = 200  # so long a list has only the most common categories, so it may cover few rows
 OTHER_SCALE = 1.6  # the least ratio of two medians that suggests another unit; kilograms and pounds have 2.2
 OTHER_MAGNITUDE = 20.0  # days and hours have 24
+SHIFTED = 2.5  # numbers around zero may be this much larger, because a small shift multiplies their size
 SAMPLED = 128  # numbers of each piece of a column
 MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
 
@@ -38,14 +39,16 @@ def usual_by_quantiles(quantiles: Sequence[float]) -> Usual | None:
     if len(sizes) < 3:
         return None
     outer = len(sizes) // 10 if len(sizes) >= 40 else 0  # with fewer, most rows may have the first or last value
-    return Usual(0.9 * sizes[outer], sizes[len(sizes) // 2], 1.1 * sizes[-1 - outer])
+    high = SHIFTED * sizes[-1] if quantiles[0] < 0 < quantiles[-1] else 1.1 * sizes[-1 - outer]
+    return Usual(0.9 * sizes[outer], sizes[len(sizes) // 2], high)
 
 
 def usual_by_scale(mean: float, spread: float) -> Usual | None:
     """Return the usual size for a mean and a standard deviation. 0 and 1 stand for unknown ones."""
     if (mean, spread) == (0, 1) or not spread > 0:
         return None
-    return Usual(abs(mean) - 2 * spread, max(abs(mean), spread), abs(mean) + 2 * spread, counts_zeros=True)
+    high = (abs(mean) + 2 * spread) * (SHIFTED if abs(mean) < spread else 1)
+    return Usual(abs(mean) - 2 * spread, max(abs(mean), spread), high, counts_zeros=True)
 
 
 class Misfit(NamedTuple):

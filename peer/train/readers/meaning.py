@@ -208,4 +208,4 @@ def clock_zone(agreed: str, declared: Declared) -> str:
 
 def duration_pattern(agreed: str) -> str:
     """Return the pattern of a cell that shows a column of durations, if the swarm's unit is `agreed`."""
-    return rf"{CLEAR_DURATION}|^-?\d+:\d\d|^P\d+D$|^1 day$" if quantity_of(agreed) == "time" else CLEAR_DURATION
+    return rf"{CLEAR_DURATION}|^\s*(-?\d+:\d\d|P\d+D|1 day\b)" if quantity_of(agreed) == "time" else CLEAR_DURATION

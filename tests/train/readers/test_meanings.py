@@ -146,7 +146,7 @@ def test_doctor_names_guessed_matches_until_they_are_confirmed() -> None:
     [
         ("kg", "100 lbs", 45.359237),
         ("°C", "212 °F", 100),
-        ("days", "36:00:00", 1.5),
+        ("days", " 36:00:00", 1.5),
         ("mg/dL", "2 g/L", 200),
         ("", "9 lbs", 9),
     ],
@@ -243,6 +243,7 @@ def test_fresh_rows_of_any_distribution_fit(given: dict[str, str], tmp_path: Pat
     }
     pd.DataFrame(columns)[:1900].to_csv(tmp_path / "a", index=False)
     task = tasks.build("table", founded(tmp_path / "a", **given).params)
+    columns["signed"] += 15  # other patients, and no other unit
     for count in (1, 3, 100):
         pd.DataFrame(columns)[-count:].to_csv(tmp_path / "b", index=False)
         task.data(str(tmp_path / "b"))
