@@ -135,6 +135,7 @@ soak: dev        ## Thousands of random worlds against the invariants (an hour)
 	$(BIN)/python -m tests.netsim.soak 1000
 	$(BIN)/python -m tests.node.worlds 2000
 	$(BIN)/python -m tests.node.version_worlds 300
+	$(BIN)/python -m tests.node.quality_worlds 20
 
 experiments: dev ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes runs/experiments/ and the manual's plots
 	$(BIN)/python -m netsim.experiments.findings $(if $(MNIST),--mnist $(MNIST)) $(if $(CIFAR),--cifar $(CIFAR))

@@ -49,6 +49,7 @@ class LastMerge(msgspec.Struct, frozen=True, array_like=True):
 
     data: bytes = b""
     loss: float | None = None
+    numbered_data: bytes = b""  # the stamp at the last version with a number
 
 
 class Partner(msgspec.Struct, frozen=True, array_like=True):

@@ -43,8 +43,7 @@ class VersionReview:
         assert version is not None, "the swarm rests"
         ledger = self._files.ledger
         if self._board.own_id in version.present and not self.was_late:
-            loss = survey.log.standing(version).loss_at(self._board.own_id)
-            await self._files.update_ledger(reviewed=era, last_merge=LastMerge(ledger.data.stamp, loss))
+            await self._files.update_ledger(reviewed=era, last_merge=self._merge_in(survey, version))
             self._num_in_a_row = 0
             return
         found = await evaluator.figures(await self._files.keep_version(version, survey.online))
@@ -54,10 +53,19 @@ class VersionReview:
         if objects:
             log.info("version_serves_badly", version=version.number)
 
+    def _merge_in(self, survey: Survey, version: Version) -> LastMerge:
+        ledger = self._files.ledger
+        if not version.number and len(version.present) == 1:  # no other member has learned from this site
+            return ledger.last_merge
+        loss = survey.log.standing(version).loss_at(self._board.own_id)
+        return LastMerge(
+            ledger.data.stamp, loss, ledger.data.stamp if version.number else ledger.last_merge.numbered_data
+        )
+
     def _is_served_badly(self, survey: Survey, version: Version, found: SetFigures | None) -> bool:
         own_id = self._board.own_id
         last = self._files.ledger.last_merge
-        has_same_data = last.data == self._files.ledger.data.stamp
+        has_same_data = (last.numbered_data if version.number else last.data) == self._files.ledger.data.stamp
         if version.reason == "no progress" and (found is None or not has_same_data):
             return True  # nothing shows that the version has learned these rows
         earlier = [self.own_loss]
