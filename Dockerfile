@@ -17,7 +17,7 @@ ENV PIP_FIND_LINKS=/wheels PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 RUN [ -n "$PIP_NO_INDEX" ] || { apt-get update -q && apt-get install -yq --no-install-recommends gcc libc6-dev libgmp-dev; }
 WORKDIR /source
 COPY pyproject.toml constraints.txt README.md LICENSE ./
-COPY peer/version.py peer/
+COPY peer/release.py peer/
 RUN mkdir murmuration topology aggregation netsim examples && python3 -m venv /opt/murmuration
 RUN --mount=type=bind,from=wheels,target=/wheels /opt/murmuration/bin/pip install -c constraints.txt .
 
@@ -36,7 +36,7 @@ COPY . .
 RUN --mount=type=bind,from=wheels,target=/wheels /opt/murmuration/bin/pip install --no-deps --force-reinstall .
 
 # The final image has no compiler, so the C code of mixing is compiled here.
-RUN /opt/murmuration/bin/python -I -c "from peer.native import MIXING; MIXING.compiled()"
+RUN /opt/murmuration/bin/python -I -c "from peer.system.native import MIXING; MIXING.compiled()"
 
 FROM ${BASE} AS runtime
 # `ip` and `nft` are for the containers that are the network between emulated devices.

@@ -47,8 +47,8 @@ from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
 from aggregation.store import Store
 from benchmarks.measuring import forget_peak, peak_bytes, resident_bytes
-from peer.atomic import atomic_write
-from peer.native import speed_up_mixing
+from peer.system.atomic import atomic_write
+from peer.system.native import speed_up_mixing
 from peer.train.tensors import Snapshots, tensor_file
 
 # N vectors, B nodes, K slots, D and W entries of a model

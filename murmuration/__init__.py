@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from murmuration.device import Device
     from netsim.experiments.running import Runs
     from peer.errors import ConfigError, MurmurationError
+    from peer.release import VERSION as __version__  # noqa: N811
     from peer.train.script.flower import Arrays, ClientConfig
     from peer.train.script.session import ScriptSession
     from peer.train.script.trainers import Stateful
-    from peer.version import VERSION as __version__  # noqa: N811
 
 __all__ = [
     "ConfigError",
@@ -58,7 +58,7 @@ _IMPORTED_LATE = {
     "Device": ("murmuration.device", "Device"),
     "ConfigError": ("peer.errors", "ConfigError"),
     "MurmurationError": ("peer.errors", "MurmurationError"),
-    "__version__": ("peer.version", "VERSION"),
+    "__version__": ("peer.release", "VERSION"),
 }
 """Name -> its module and its name there. They are imported on first use, after the check for clashing names."""
 

@@ -30,7 +30,7 @@ from peer.config.toml_text import toml_value
 from peer.control.calls import PEERS
 from peer.control.client import NoAnswerError, NoDaemonError
 from peer.errors import ConfigError, MurmurationError, TrainerError
-from peer.results.metrics import EvaluationResult
+from peer.evaluation.metrics import EvaluationResult
 from peer.status.device import CORRECTION, Status, resting_version
 from peer.status.history import Point
 from peer.status.members import PeerRow

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeGuard
 
 import msgspec
 
-from peer.atomic import atomic_write
 from peer.config.units import DAYS
 from peer.errors import ConfigError, need
-from peer.results.tables import Cells
+from peer.evaluation.tables import Cells
+from peer.system.atomic import atomic_write
 from peer.train.readers.formats.declared import Declared, as_metadata, by_name
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@
     CurrentLearning   peer.runner                 the loop of local steps, exchange and mix
     VersionService    peer.versions               versions of the model, on which all members agree
     Executor          peer.train.client.process   the trainer process, which alone imports torch
-    StatusReporter    peer.monitoring.reporting   the status document and the metrics
+    StatusReporter    peer.monitoring.device_status   the status document and the metrics
     control           peer.control                HTTP for the command line, Prometheus and the status page
 
     Transport ─ Links ─ Node ─ CurrentLearning ─ Executor
@@ -44,7 +44,6 @@ import trio
 from starlette.routing import Route
 
 from peer.admission.settings import check_unchanged, save_file_copy
-from peer.atomic import free_files
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
@@ -67,9 +66,10 @@ from peer.identity import Identity, peer_id_of, verify
 from peer.learning.gain import SoloBaselines
 from peer.learning.pauses import TrainingPauses
 from peer.learning.trainer_setup import train_config
+from peer.monitoring.device_status import StatusReporter, peer_rows
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.monitoring.metrics_history import LOOK_S, MetricsHistory
-from peer.monitoring.notices import (
+from peer.monitoring.notice_texts import (
     note_damage,
     note_doubtful_matches,
     note_key_in_use,
@@ -77,7 +77,6 @@ from peer.monitoring.notices import (
     note_refusals,
     note_report,
 )
-from peer.monitoring.reporting import StatusReporter, peer_rows
 from peer.net.content.protocol import TransferDeadlines, Uplink
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.links import Links
@@ -100,24 +99,25 @@ from peer.node.net_options import (
     websocket_config,
 )
 from peer.node.node import Node, new_membership
-from peer.notices import Notices
+from peer.release import AGENT
 from peer.runner import CurrentLearning
 from peer.state.member_report import MemberReport, publish_report, published_models
 from peer.state.schema import OfferedModel
 from peer.state.shared_state import SharedState
 from peer.status.device import KEY_IN_USE, Finding, Status
 from peer.status.members import PeerList
+from peer.status.notices import Notices
 from peer.store.address_book import ADDRESS_BOOK_FILE, AddressBook
 from peer.store.content import ContentStore
 from peer.store.content_folder import memory_folder
 from peer.store.incarnation import Incarnation
 from peer.store.ownership import Owner, claim, only_one_daemon
 from peer.store.state_files import HISTORY_FILE
+from peer.system.atomic import free_files
 from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor
 from peer.train.team.task_files import consent_needed
-from peer.version import AGENT
 from peer.versions.service import VersionService
 from topology.families import registry as families
 

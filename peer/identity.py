@@ -37,10 +37,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from peer.atomic import Disk, atomic_write, plain_reason
 from peer.core.messages import Manifest, PeerId, PeerRecord
 from peer.core.routing.kademlia_records import SwarmPointer
 from peer.errors import IdentityError, StoreError
+from peer.system.atomic import Disk, atomic_write, plain_reason
 
 MAX_FILE_BYTES = 4096
 # scrypt [Percival 2009]. OWASP's Password Storage Cheat Sheet lists equally strong pairs of n and p. This pair needs

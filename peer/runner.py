@@ -25,7 +25,7 @@ from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import SWARM_FIELDS, newest_checkpoint, saved_round, train_config
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.monitoring.notices import end_column_notices, note_graph
+from peer.monitoring.notice_texts import end_column_notices, note_graph
 from peer.node.device_parts import DeviceParts
 from peer.node.net_options import membership_config
 from peer.state.shared_state import SharedState

@@ -6,7 +6,7 @@ Each line has the place, the kind and the text. The kinds are:
     setting   the description of a setting, a parameter or a table of settings
     method    the description of a component, as `murmuration methods` shows it, or of a bundled scenario
     error     the message of an exception
-    log       a log event, with its fields; the sentences of all events are in `peer/log_events.py`
+    log       a log event, with its fields; the sentences of all events are in `peer/monitoring/log_events.py`
     debug     a log event that only the level `debug` shows
     page      a text of the web page
     text      any other text: status lines, hints, questions and reports

@@ -16,13 +16,13 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("aggregation", "murmuration", "netsim", "peer", "topology")
 
-BELOW_SHELLS = ("peer.atomic", "peer.core", "peer.errors", "peer.identity")
+BELOW_SHELLS = ("peer.system.atomic", "peer.core", "peer.errors", "peer.identity")
 # Layer -> our packages that it may import. The longest prefix decides to which layer a module belongs.
 ARROWS = {
     "topology": ("topology",),
     "aggregation": ("aggregation", "topology"),
     "peer.core": ("peer.core", "aggregation", "topology"),
-    "peer.net": ("peer.net", *BELOW_SHELLS, "peer.version"),
+    "peer.net": ("peer.net", *BELOW_SHELLS, "peer.release"),
     "peer.net.content": ("peer.net", *BELOW_SHELLS, "peer.store"),
     "peer.store": ("peer.store", *BELOW_SHELLS, "topology"),
     "peer": ("peer", "aggregation", "topology"),

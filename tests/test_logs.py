@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 import structlog
 
-from peer.atomic import quarantine
 from peer.config.peer_file import LogSettings, PeerFile
 from peer.errors import ConfigError
-from peer.logs import RotatingFile, RoundLogSampler, configure_logs
 from peer.monitoring.diagnostics import Evidence, findings
-from peer.notices import MAX_NOTICES, Notices
+from peer.monitoring.logs import RotatingFile, RoundLogSampler, configure_logs
 from peer.quoting import escape_unprintable
+from peer.status.notices import MAX_NOTICES, Notices
+from peer.system.atomic import quarantine
 from tests.control.a_status import a_status
 
 
@@ -160,7 +160,7 @@ def test_rounds_every_s_decides_how_many_rounds_are_written(every_s, expected) -
 
 
 def test_a_log_file_begins_anew_when_it_has_grown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.logs.MAX_FILE_BYTES", 1000)
+    monkeypatch.setattr("peer.monitoring.logs.MAX_FILE_BYTES", 1000)
     path = tmp_path / "state" / "log"
     path.parent.mkdir()
     with RotatingFile(path) as stream:

@@ -26,9 +26,9 @@ from peer.config.swarm_file import SwarmFile, example_swarm
 from peer.config.template import swarm_toml
 from peer.planning.checks import check_components
 from peer.planning.fitting import PATIENCE
+from peer.release import VERSION
 from peer.train.client.settings import TrainConfig
 from peer.train.trainer.rounds import Trainer
-from peer.version import VERSION
 from tests.manual import ROOT, USER_PAGES, blocks, lines_of, spans, text_of
 from topology.registry import ComponentSpec
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.log_events import SENTENCES
+from peer.monitoring.log_events import SENTENCES
 from tests.messages import ROOT, main, messages_in
 
 SOURCE = '''\
@@ -89,7 +89,7 @@ def test_each_log_event_has_a_sentence() -> None:
         source for source in sources if re.search(r"log\.|notice\(|FaultLog\(|stalled=|event: str|event=", source)
     )
     events = {one.text.partition("(")[0] for source in logging for one in messages_in(source) if one.kind == "log"}
-    assert events - {"notice"} == set(SENTENCES), "update peer/log_events.py"
+    assert events - {"notice"} == set(SENTENCES), "update peer/monitoring/log_events.py"
     assert [says for says in SENTENCES.values() if not re.fullmatch(r"[A-Z].*\.", says)] == []
 
 

@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 from aggregation.mixers import kernels
-from peer import native
-from peer.native import Library
+from peer.system import native
+from peer.system.native import Library
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import digits
 from tests.train.script.test_script_trainer import Loop

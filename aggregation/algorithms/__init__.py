@@ -16,7 +16,7 @@ registry: Registry[Algorithm] = Registry(
         "cdproxsgt": "aggregation.algorithms.tracking:CDProxSGT",
         "choco": "aggregation.algorithms.tracking:Choco",
         "d2": "aggregation.algorithms.tracking:D2",
-        "dadao": "aggregation.algorithms.pairwise:Dadao",
+        "dadao": "aggregation.algorithms.dadao:Dadao",
         "decoupled-momentum": "aggregation.algorithms.shared_updates:DecoupledMomentum",
         "des-loc": "aggregation.algorithms.local_updates:DesLoc",
         "dilocox": "aggregation.algorithms.progress:DiLoCoX",

@@ -30,7 +30,7 @@ def aggregate(mixer: Mixer, vectors_ND: Tensor, own: int = 0, ctx: Ctx | None = 
     Example: `aggregate(registry.build("krum", {"f": 1}), vectors)`. The weights are 1/N, and no gradient flows back.
     This function is stricter than a swarm. Before any work it raises `ShapeError` unless the input is a floating
     [N, D], and `ConditionError` unless the rule's guarantee holds for N vectors. It raises `NotFiniteError` for NaN or
-    infinity. After `peer.native.speed_up_mixing()`, C code gives the same result faster.
+    infinity. After `peer.system.native.speed_up_mixing()`, C code gives the same result faster.
     """
 
     if not isinstance(vectors_ND, torch.Tensor):

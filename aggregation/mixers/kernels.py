@@ -3,7 +3,7 @@
 Each function returns None or False if C cannot do the work, also for NaN and infinity. The caller then uses torch,
 which gives the same bits. The C code uses as many threads as torch, and their number changes no bit.
 
-This package does no I/O, so a shell compiles the library and passes it to `use`: `peer.native.speed_up_mixing`.
+This package does no I/O, so a shell compiles the library and passes it to `use`: `peer.system.native.speed_up_mixing`.
 """
 
 from __future__ import annotations

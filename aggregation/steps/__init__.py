@@ -17,7 +17,7 @@ registry: Registry[LocalStep] = Registry(
         "lion": "aggregation.steps.optimizers:Lion",
         "momentum": "aggregation.steps.optimizers:Momentum",
         "qh-adam": "aggregation.steps.optimizers:QuasiHyperbolicAdam",
-        "sam": "aggregation.steps.variants:SAM",
+        "sam": "aggregation.steps.sam:SAM",
         "sgd": "aggregation.steps.optimizers:SGD",
         "zeroth-order": "aggregation.steps.variants:ZerothOrder",
     },

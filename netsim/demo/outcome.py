@@ -12,8 +12,8 @@ from peer.cli.model.commands import device_in, running_user_code
 from peer.cli.terminal import peer_file_in
 from peer.control.calls import FINISH, FinishRequest
 from peer.errors import MurmurationError
-from peer.results.histograms import Z_95, wilson_interval
-from peer.results.metrics import ACCURACY, AUC, COMMON, EvaluationResult
+from peer.evaluation.histograms import Z_95, wilson_interval
+from peer.evaluation.metrics import ACCURACY, AUC, COMMON, EvaluationResult
 from peer.status.device import Status, version_line
 from peer.status.versions import VersionRow
 

@@ -21,12 +21,12 @@ from rich.text import Text
 from netsim.demo.baselines import BaselineRequest, Baselines, together, train_without_peers
 from netsim.experiments.report.style import own_settings
 from netsim.local_swarm import log_events, round_lines
-from peer.atomic import atomic_write
 from peer.cli.formatting import bytes_
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.quoting import short_id
+from peer.release import VERSION
 from peer.status.device import Status
-from peer.version import VERSION
+from peer.system.atomic import atomic_write
 from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:

@@ -48,7 +48,6 @@ from netsim.local_swarm import (
     num_attackers,
     round_lines,
 )
-from peer.atomic import atomic_write
 from peer.cli.init import quoted, relative_path
 from peer.cli.swarm.chosen_task import parameters
 from peer.cli.swarm.versions import write_version_report
@@ -58,10 +57,11 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MembershipSettings, SwarmFile
 from peer.config.template import swarm_toml
 from peer.errors import ConfigError
+from peer.evaluation.metrics import ACCURACY, AUC, format_metric, uncertainty
 from peer.quoting import escape_unprintable, without_controls
-from peer.results.metrics import ACCURACY, AUC, format_metric, uncertainty
 from peer.status.device import CORRECTION, Status
 from peer.status.versions import HASH_DIGITS, VersionRow
+from peer.system.atomic import atomic_write
 from topology.registry import ComponentSpec
 
 MAX_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}

@@ -68,7 +68,7 @@ from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
 from peer.identity import create_key_file, seal
 from peer.planning.checks import check_components
-from peer.version import VERSION
+from peer.release import VERSION
 
 
 def make_folders(population: LivePopulation, home: Path) -> list[Path]:

@@ -33,10 +33,10 @@ from netsim.results.run_order import HASH_DIGITS, note_order
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import ADVICE, read_scenario, scenario_hash, with_settings
 from netsim.scenario.scenario_file import Scenario
-from peer.atomic import plain_reason
 from peer.config.reading import read_text
 from peer.config.toml_text import short_toml, toml_value
 from peer.errors import ConfigError, MurmurationError, StoreError
+from peer.system.atomic import plain_reason
 
 FOLDER = Path(str(files("netsim"))) / "scenarios"
 

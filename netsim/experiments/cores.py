@@ -7,7 +7,7 @@ import math
 import os
 from collections.abc import Iterator
 
-from peer.cgroups import read_limits
+from peer.system.cgroups import read_limits
 
 
 def usable_cores() -> int:

@@ -17,8 +17,8 @@ from netsim.experiments.running import print_line
 from peer.cli.swarm.versions import write_version_report
 from peer.cli.terminal import PEER_FILE
 from peer.errors import need
-from peer.imports import long_lived_objects
 from peer.quoting import escape_unprintable
+from peer.system.imports import long_lived_objects
 
 
 @click.command()

@@ -57,8 +57,8 @@ from netsim.virtual.native.plans import why_none
 from peer.cli.formatting import plain_table, print_wide, ratio
 from peer.cli.status import has_desktop
 from peer.errors import ConfigError, MurmurationError, need
-from peer.imports import long_lived_objects
 from peer.quoting import escape_unprintable, excerpt
+from peer.system.imports import long_lived_objects
 from topology.nesting import TooDeepError, parse_toml
 
 if TYPE_CHECKING:

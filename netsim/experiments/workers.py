@@ -18,7 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import ParamSpec, TypeVar
 
-from peer.imports import long_lived_objects
+from peer.system.imports import long_lived_objects
 
 P = ParamSpec("P")
 T = TypeVar("T")

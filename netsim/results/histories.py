@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from netsim.results.run_folder import Run
-from peer.atomic import plain_reason
 from peer.errors import ConfigError, StoreError
+from peer.system.atomic import plain_reason
 from topology.graph import Graph
 
 GRAPHS, METRICS = "graphs.jsonl", "metrics.jsonl"

@@ -31,8 +31,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from peer.atomic import atomic_write, flush_to_disk, plain_reason, sync_file
 from peer.errors import ConfigError, StoreError
+from peer.system.atomic import atomic_write, flush_to_disk, plain_reason, sync_file
 
 if TYPE_CHECKING:
     import pyarrow as pa

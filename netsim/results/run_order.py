@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from netsim.results.run_folder import Run
-from peer.atomic import atomic_write
 from peer.errors import StoreError
+from peer.system.atomic import atomic_write
 
 ORDER = ".order"
 HASH_DIGITS = 12

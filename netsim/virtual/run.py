@@ -55,17 +55,17 @@ from netsim.virtual.population import Population
 from netsim.virtual.protocols import build_fast_protocol, why_slow
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world import World
-from peer.atomic import atomic_path
 from peer.config.protocols import Pairs, protocols
 from peer.config.sites import counts_rows, site_rule
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
-from peer.native import speed_up_mixing
 from peer.planning.checks import has_plain_rounds, overlap_of
+from peer.release import VERSION
+from peer.system.atomic import atomic_path
+from peer.system.native import speed_up_mixing
 from peer.train.failures import describe_error, user_traceback
 from peer.train.tensors import learned_values
 from peer.train.trainer.optimizer_state import mean_moments, moments_of, start_moments
-from peer.version import VERSION
 from topology.errors import TopologyError
 from topology.graph import Graph
 from topology.registry import ComponentSpec

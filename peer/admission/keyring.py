@@ -13,7 +13,6 @@ import structlog
 import trio
 from msgspec import UNSET, UnsetType
 
-from peer.atomic import atomic_write, plain_reason
 from peer.core.admission.discovery_keys import (
     DiscoveryKey,
     DiscoveryKeys,
@@ -28,6 +27,7 @@ from peer.identity import Identity
 from peer.net.admission.joining import ask_again
 from peer.net.transport import Transport
 from peer.store.record import is_intact, with_check
+from peer.system.atomic import atomic_write, plain_reason
 from topology.text import NotTextError, text_of
 
 MAX_CARD_BYTES = 64 * 1024

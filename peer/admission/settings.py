@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from peer.admission.statements import Changes, announce_revision, delete_revisions
-from peer.atomic import atomic_write
 from peer.config.changes import OF_VERSIONS, can_change, changed, differing, effective_settings, needs_new_file
 from peer.config.column_map import command_to_add
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
@@ -25,6 +24,7 @@ from peer.core.messages import PeerId, PublicKey
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
 from peer.state.schema import Entries, read
+from peer.system.atomic import atomic_write
 
 LEAD_S = 90.0  # twice the time for a change to reach all members after a partition (`benchmarks.swarm_life`)
 KEPT_REVISIONS = 32  # per founder, including obsolete ones, for `--history`

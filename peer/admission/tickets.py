@@ -11,7 +11,6 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from peer.atomic import atomic_write
 from peer.config.net_settings import DiscoverySettings
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.admission.grants import AdmissionRules, Invitation
@@ -22,6 +21,7 @@ from peer.core.routing.addresses import is_circuit, is_websocket, split_peer
 from peer.identity import Identity, public_key_of
 from peer.store.record import is_intact, with_check
 from peer.store.state_files import TICKET_BOOK_FILE
+from peer.system.atomic import atomic_write
 
 MAX_TICKET_BOOK_BYTES = 4 * 1024**2
 DAY_S = 86_400

@@ -22,9 +22,9 @@ from peer.config.peer_file import PeerFile
 from peer.control.calls import HISTORY
 from peer.control.client import NoAnswerError
 from peer.errors import MurmurationError, need
+from peer.monitoring.trackers import CurveRow, MLflow, RunName, TensorBoard, Tracker, WeightsAndBiases
 from peer.quoting import escape_unprintable, short_id
 from peer.status.device import Status
-from peer.trackers import CurveRow, MLflow, RunName, TensorBoard, Tracker, WeightsAndBiases
 
 if TYPE_CHECKING:
     from peer.status.history import Point

@@ -34,7 +34,7 @@ try:
 
     from peer.errors import PACKAGES, ConfigError, MurmurationError, first_error, not_installed
     from peer.quoting import PlainTerminal, without_controls
-    from peer.version import VERSION
+    from peer.release import VERSION
 except KeyboardInterrupt:  # Ctrl-C before `main` can catch it
     raise SystemExit(130) from None
 

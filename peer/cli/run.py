@@ -40,9 +40,9 @@ from peer.control.calls import PAUSE, TICKET, PauseRequest, TicketMade
 from peer.control.client import NoDaemonError
 from peer.core.admission.ticket import read_ticket
 from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need_to_train
-from peer.imports import long_lived_objects
 from peer.quoting import escape_unprintable
 from peer.status.device import Status
+from peer.system.imports import long_lived_objects
 from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ def _run_device(
     prewarmed = (
         _prewarm_trainer(peer) if peer.train.enabled and not script and not consent_needed(peer, swarm) else None
     )
-    from peer.logs import configure_logs
+    from peer.monitoring.logs import configure_logs
 
     def serve(show: Callable[[str], None], on_stop: Callable[[], None] = lambda: None) -> None:
         with long_lived_objects():  # after the checks, because trio and libp2p are slow to import

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from peer.atomic import atomic_write
 from peer.cli.advice import for_device
 from peer.cli.formatting import UNKNOWN, bytes_, number, plain_table, print_wide, seconds, share
 from peer.cli.status_view import piped_view, short_view, status_of, swarm_view_of, view
@@ -32,9 +31,10 @@ from peer.cli.terminal import (
     single_keys,
 )
 from peer.control.calls import PAGE, PEERS, STATUS, VIEW
+from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import escape_unprintable, short_id
-from peer.results.metrics import ACCURACY, format_metric
 from peer.status.members import PeerRow
+from peer.system.atomic import atomic_write
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType

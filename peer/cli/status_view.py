@@ -24,9 +24,9 @@ from peer.control.calls import HISTORY, STATUS, VIEW, Call, Empty
 from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
 from peer.core.messages import HARMLESS_FAULTS
 from peer.core.routing.reachability import ReachStatus
+from peer.evaluation.metrics import ACCURACY, AUC, format_metric, uncertainty
 from peer.monitoring.diagnostics import why_alone
 from peer.quoting import escape_unprintable, listed, short_id
-from peer.results.metrics import ACCURACY, AUC, format_metric, uncertainty
 from peer.status.device import (
     SCHEMA,
     DataStatus,

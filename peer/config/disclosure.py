@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from peer.config.protocols import is_secret
 from peer.config.swarm_file import PrivacySettings
 from peer.core.sources import Source, sources_of
-from peer.results.metrics import EvaluationResult
+from peer.evaluation.metrics import EvaluationResult
 from topology.registry import ComponentSpec
 
 Record = TypeVar("Record", bound=msgspec.Struct)

@@ -16,7 +16,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from peer.atomic import atomic_write
 from peer.config.changes import OF_SITES, OF_VERSIONS, IsUnderstood
 from peer.config.declarations import Section, Setting, declared_settings
 from peer.config.peer_file import PeerFile
@@ -25,6 +24,7 @@ from peer.config.recipes import implied_by_recipe
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import toml_value
 from peer.core.routing.proxy import without_password
+from peer.system.atomic import atomic_write
 from topology.text import text_of
 
 WIDTH = 100

@@ -22,7 +22,6 @@ from starlette.types import Send
 
 from peer.admission.settings import LiveSettings, RoundPace
 from peer.admission.tickets import InvitationTerms
-from peer.atomic import plain_reason
 from peer.config.changes import OF_SITES, OF_VERSIONS, differing
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import SwarmFile
@@ -71,6 +70,7 @@ from peer.status.members import PeerList, Register
 from peer.status.versions import VersionStatus
 from peer.store.content import ContentStore, GcReport, VerifyReport
 from peer.store.pause import Pause
+from peer.system.atomic import plain_reason
 
 if TYPE_CHECKING:
     from peer.admission.service import AdmissionService

@@ -21,11 +21,11 @@ from peer.config.protocols import is_secret
 from peer.config.swarm_file import SwarmFile
 from peer.core.membership.view import MembershipCore
 from peer.errors import NetError, StoreError, TrainerError
+from peer.evaluation.metrics import Sums
 from peer.learning.held_out import HeldOutMetric
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import SwarmContent
-from peer.results.metrics import Sums
 from peer.state.held_out import SoloModel
 from peer.state.member_report import MAX_ALONE
 from peer.status.device import GainStatus

@@ -15,9 +15,9 @@ from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId
 from peer.core.rounds.early_stopping import PlateauDetector
 from peer.core.sources import Source
+from peer.evaluation.histograms import RankingMetrics, ranking_metrics
+from peer.evaluation.metrics import Sums
 from peer.quoting import short_id
-from peer.results.histograms import RankingMetrics, ranking_metrics
-from peer.results.metrics import Sums
 from peer.state.held_out import (
     SoloModel,
     common_metric,

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from msgspec.structs import asdict, replace
 
-from peer.atomic import atomic_write
 from peer.config.components import check_site_privacy
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
@@ -16,6 +15,7 @@ from peer.identity import Identity
 from peer.learning.protocols.round_exchange import kept_snapshots
 from peer.planning.checks import overlap_of
 from peer.store.snapshots import committed
+from peer.system.atomic import atomic_write
 from peer.train.client.requests import SavedCheckpoint
 from peer.train.client.settings import TrainConfig
 from peer.train.team.task_files import with_absolute_paths

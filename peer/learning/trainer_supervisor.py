@@ -21,7 +21,7 @@ import trio
 from peer.core.rounds.snapshots import RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
-from peer.results.metrics import EvaluationResult
+from peer.evaluation.metrics import EvaluationResult
 from peer.status.device import CORRECTION, DISK, State
 from peer.train.client import requests
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest

@@ -1,4 +1,4 @@
-"""Tells the operator how a device is doing: status, notices, history, and the findings of `doctor`.
+"""Watches a running daemon for its operator: status, warnings, history, logs, and the findings of `doctor`.
 
-Read `reporting.py` first. It fills the structs of `peer.status`.
+Read `device_status.py` first. It fills the structs of `peer.status`.
 """

@@ -21,10 +21,10 @@ from peer.core.routing.kademlia import ip_of
 from peer.core.routing.proxy import DialObstacle
 from peer.core.routing.reachability import ReachStatus
 from peer.errors import PACKAGES, pip_install
-from peer.monitoring.notices import doubts_about
+from peer.monitoring.notice_texts import doubts_about
+from peer.release import VERSION, numbers, version_in
 from peer.status.device import CORRECTION, Finding, Level, Status
 from peer.train.out_of_memory import SMALLER, reports_shortage
-from peer.version import VERSION, numbers, version_in
 
 SOURCE_NAMES = {
     "bootstrap": "bootstrap list",

@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 import trio
 
+from peer.evaluation.metrics import ACCURACY
 from peer.learning.held_out import HeldOutMetric
-from peer.results.metrics import ACCURACY
 from peer.status.device import Finding, Status
 from peer.status.history import Point, RoundHistory, finite
 from peer.status.members import PeerList

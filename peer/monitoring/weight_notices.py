@@ -15,9 +15,9 @@ from peer.config.sites import why_not_by_rows
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCause
-from peer.notices import Notices
 from peer.planning.checks import min_members
 from peer.quoting import listed
+from peer.status.notices import Notices
 
 UNEQUAL = 4  # the ratio of the largest size to the smallest, from which sizes differ much
 MIN_WAIT_S = 600.0  # the `rounds.max_wait_s` that is advised

@@ -10,7 +10,7 @@ from peer.identity import Identity
 from peer.net.transport import Transport
 from peer.node.content import SwarmContent
 from peer.node.node import Node
-from peer.notices import Notices
+from peer.status.notices import Notices
 from peer.store.incarnation import Incarnation
 
 

@@ -17,8 +17,8 @@ from peer.core.messages import PeerId
 from peer.errors import NetError
 from peer.net.link import MessageReader, send_message
 from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream, Transport
-from peer.notices import Notices
 from peer.quoting import escape_unprintable, short_id
+from peer.status.notices import Notices
 
 LAYOUT_PROTOCOL: Final = "/murmuration/layout/1"
 ANSWER_S = 10.0

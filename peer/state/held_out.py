@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from peer.results.histograms import MAX_CLASSES, Histograms
-from peer.results.metrics import Sums, total
+from peer.evaluation.histograms import MAX_CLASSES, Histograms
+from peer.evaluation.metrics import Sums, total
 from peer.state.documents import Changes
 from peer.state.schema import ALONE, ALONE_HERE, HELD_OUT, Entries, MetricValue, as_text, read
 from peer.status.device import CommonStatus, GainStatus

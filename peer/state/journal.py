@@ -26,13 +26,13 @@ from typing import TypeVar
 import msgspec
 import structlog
 
-from peer.atomic import quarantine
 from peer.core.messages import PublicKey, decoded_in_threads
 from peer.core.replication.chains import Accepted, EntryHeader, Envelope, Forked, Superseded
 from peer.errors import StoreError
 from peer.identity import verify
 from peer.store.database import DamagedError, Database
 from peer.store.record import SIDE_FILES, read_record, repair_bit_flip, write_record
+from peer.system.atomic import quarantine
 
 
 class ChainDeleted(msgspec.Struct, frozen=True):

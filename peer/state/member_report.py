@@ -28,8 +28,8 @@ import trio
 from peer.core.messages import Digest, PeerId, PublicKey
 from peer.core.routing.kademlia_records import SwarmPointer, ranked_pointers
 from peer.core.sources import Source
-from peer.results.histograms import Histograms
-from peer.results.metrics import Sums
+from peer.evaluation.histograms import Histograms
+from peer.evaluation.metrics import Sums
 from peer.state.documents import Changes
 from peer.state.held_out import (
     LOG_LOSS,

@@ -32,7 +32,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from peer.core.messages import Count, Word
-from peer.results.histograms import MAX_CLASSES, Histogram
+from peer.evaluation.histograms import MAX_CLASSES, Histogram
 
 SCHEMA = 1
 MAX_KEY_LENGTH = 128  # characters

@@ -42,12 +42,12 @@ from peer.core.replication.replica import ReplicaCore
 from peer.errors import StateError, StoreError
 from peer.identity import Identity, peer_id_of, verify
 from peer.net.transport import Offload
-from peer.notices import Notices
 from peer.state.documents import Changes, DocumentStore, Key
 from peer.state.journal import ChainDeleted, Change, open_journal
 from peer.state.key_values import KeyValues
 from peer.state.own_chain import WARNING_SHARE, OwnChain, explain_entry_rejection, is_nearly_full
 from peer.state.schema import STATEMENTS, Entries, UserValue, as_text, read
+from peer.status.notices import Notices
 
 MAX_UNSAVED = 65_536  # changes that wait for a slow disk
 TIDY_S = 60.0  # between two searches for documents and values to delete

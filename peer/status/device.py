@@ -13,8 +13,8 @@ from typing import Literal
 import msgspec
 
 from peer.core.routing.reachability import ReachStatus
-from peer.results.histograms import RankingMetrics
-from peer.results.metrics import ACCURACY, format_metric, interval_suffix
+from peer.evaluation.histograms import RankingMetrics
+from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.status.versions import VersionRow, VersionStatus
 
 SCHEMA = 1

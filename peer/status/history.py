@@ -11,9 +11,9 @@ from typing import Annotated
 import msgspec
 import structlog
 
-from peer.atomic import atomic_write, plain_reason
 from peer.errors import StoreError
 from peer.store.daily_totals import DailyTotals
+from peer.system.atomic import atomic_write, plain_reason
 
 MAX_POINTS = 1000
 MAX_NEW_LINES = 32  # about 8 kB, which are two disk blocks

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from peer.results.metrics import ACCURACY, format_metric, interval_suffix
+from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
 from peer.status.device import Status, describe_common_metric, resting_version, version_line
 from peer.status.history import finite
 from peer.status.versions import HASH_DIGITS

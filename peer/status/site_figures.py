@@ -15,7 +15,7 @@ import msgspec
 from peer.config.disclosure import MIN_SUMMED
 from peer.core.messages import Count, Word
 from peer.core.sources import Source
-from peer.results.histograms import (
+from peer.evaluation.histograms import (
     BIN_WIDTH,
     NUM_BINS,
     Z_95,
@@ -25,7 +25,7 @@ from peer.results.histograms import (
     ranking_metrics,
     wilson_interval,
 )
-from peer.results.metrics import ACCURACY, EvaluationResult, Sums, total
+from peer.evaluation.metrics import ACCURACY, EvaluationResult, Sums, total
 from peer.status.device import GainStatus, PrivacyStatus
 
 MIN_ROWS = MIN_SUMMED

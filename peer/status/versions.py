@@ -6,8 +6,8 @@ from typing import Literal
 
 import msgspec
 
-from peer.results.histograms import IntervalEstimate
-from peer.results.metrics import ACCURACY, format_metric
+from peer.evaluation.histograms import IntervalEstimate
+from peer.evaluation.metrics import ACCURACY, format_metric
 
 VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
 """The way to the next version.

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import structlog
 
-from peer.results.metrics import ACCURACY, format_metric
+from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.status.device import PAUSED, Finding, GainStatus, State, Status, describe_common_metric, resting_version
 from peer.status.history import Point, finite
 from peer.status.lead import PageLead, capitalised, lead_of

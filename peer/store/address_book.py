@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from peer.atomic import atomic_write, plain_reason, quarantine
 from peer.core.messages import MAX_ADDRESSES, PeerId
 from peer.core.routing.addresses import split_peer
 from peer.errors import StoreError
 from peer.identity import public_key_of
+from peer.system.atomic import atomic_write, plain_reason, quarantine
 
 ADDRESS_BOOK_FILE = "addresses.json"
 MAX_MEMBERS = 64

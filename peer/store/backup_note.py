@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from peer.atomic import atomic_write
+from peer.system.atomic import atomic_write
 
 BACKUP_NOTE_FILE = "backup.json"  # the date of the newest backup; the backup contains the same note
 

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self
 
-from peer.atomic import Disk, OpenFile, plain_reason, read_exactly, write_all_at
 from peer.errors import IntegrityError, StoreError
 from peer.store.dag import Root
+from peer.system.atomic import Disk, OpenFile, plain_reason, read_exactly, write_all_at
 
 if TYPE_CHECKING:
     from peer.store.content_objects import ContentObjects, StoredObject

@@ -42,7 +42,6 @@ from pathlib import Path
 
 import msgspec
 
-from peer.atomic import Disk, read_exactly, write_all_at
 from peer.errors import IntegrityError, StoreError
 from peer.identity import Identity
 from peer.store.chunks import FileState, IncomingFile, LocalChunks, PartialFile, VerifiedTimes
@@ -60,6 +59,7 @@ from peer.store.dag import (
     sign_root,
 )
 from peer.store.tensor_file import layout_of
+from peer.system.atomic import Disk, read_exactly, write_all_at
 
 MAX_PARTIALS = 16
 PARTIAL_EXPIRES_S = 7 * 86_400.0

@@ -21,9 +21,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from peer.atomic import Disk, atomic_write, is_temporary, plain_reason
 from peer.errors import StoreError
 from peer.store.dag import MAX_ROOT_BYTES, parse_root_cid, root_cid, root_digest
+from peer.system.atomic import Disk, atomic_write, is_temporary, plain_reason
 
 MAX_BYTES = 1024**2  # the largest file that is kept in memory
 MIN_FREE_BYTES = 48 * 1024**2

@@ -35,7 +35,6 @@ from pathlib import Path
 
 import msgspec
 
-from peer.atomic import Disk, OpenFile, quarantine, read_exactly
 from peer.errors import IntegrityError, RootError, StoreError
 from peer.store.chunks import ChangedError, FileState, Reader, VerifiedTimes
 from peer.store.content_folder import ContentFolder, as_store_errors
@@ -43,6 +42,7 @@ from peer.store.content_index import ChunkLocation, ContentIndex, ObjectRow, Par
 from peer.store.dag import Root, decode_root, root_cid
 from peer.store.database import DamagedError
 from peer.store.record import SIDE_FILES
+from peer.system.atomic import Disk, OpenFile, quarantine, read_exactly
 
 INDEX = "index.sqlite"
 PINS = "index.sqlite.pins"

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
-from peer.atomic import DISK_FAILS, DISK_FULL, NO_PERMISSION
 from peer.errors import StoreError
 from peer.store.record import is_flipped, later_version_error
+from peer.system.atomic import DISK_FAILS, DISK_FULL, NO_PERMISSION
 
 _DAMAGE = (
     sqlite3.SQLITE_CORRUPT,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import structlog
 
-from peer.atomic import DAMAGED, atomic_write, plain_reason, quarantine
 from peer.errors import StoreError
+from peer.system.atomic import DAMAGED, atomic_write, plain_reason, quarantine
 
 SEQ_PER_INCARNATION = 2**32
 MAX_INCARNATION = 2**21 - 1  # keeps every seq below 2**53

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
-from peer.atomic import atomic_write, plain_reason
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, LockedError, UnavailableError
 from peer.store.record import is_intact, with_check
+from peer.system.atomic import atomic_write, plain_reason
 
 FILE = "owner.json"
 MAX_OWNER_BYTES = 4096

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from peer.atomic import atomic_write, plain_reason
 from peer.errors import StoreError
+from peer.system.atomic import atomic_write, plain_reason
 
 PAUSE_FILE = "pause.json"
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
-from peer.atomic import plain_reason
 from peer.errors import StoreError
 from peer.store.incarnation import TRACES
 from peer.store.record import read_record, write_record
+from peer.system.atomic import plain_reason
 
 LEDGER_FILE = "privacy-ledger"  # in the state folder
 

@@ -20,8 +20,8 @@ from typing import TypeVar
 import msgspec
 import structlog
 
-from peer.atomic import atomic_write, plain_reason, quarantine
 from peer.errors import ConfigError, StoreError
+from peer.system.atomic import atomic_write, plain_reason, quarantine
 
 R = TypeVar("R", bound=msgspec.Struct)
 

@@ -34,11 +34,20 @@ from typing import Annotated, Literal, NamedTuple, Protocol
 
 import msgspec
 
-from peer.atomic import DAMAGED, Disk, FileDigest, HashingWriter, atomic_write, is_temporary, plain_reason, write_all_at
 from peer.core.messages import Count, decoded_in_threads
 from peer.errors import IntegrityError, StoreError
 from peer.store.content_folder import make_private
 from peer.store.record import is_flipped, is_later, later_version_error
+from peer.system.atomic import (
+    DAMAGED,
+    Disk,
+    FileDigest,
+    HashingWriter,
+    atomic_write,
+    is_temporary,
+    plain_reason,
+    write_all_at,
+)
 
 Kind = Literal["snapshot", "checkpoint"]
 KINDS: tuple[Kind, ...] = ("snapshot", "checkpoint")

@@ -24,10 +24,10 @@ from typing import BinaryIO, NamedTuple, Protocol
 
 import msgspec
 
-from peer.atomic import HashingWriter, plain_reason
 from peer.core.messages import decoded_in_threads
 from peer.errors import StoreError
 from peer.store.dag import MAX_TENSORS, TensorEntry
+from peer.system.atomic import HashingWriter, plain_reason
 
 MAX_RECEIVED_HEADER_BYTES = 256  # an honest one has about 72
 MAX_HEADER_BYTES = 1 << 21  # for `layout_of`: 8192 tensors with names of 100 letters

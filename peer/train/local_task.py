@@ -28,8 +28,8 @@ import msgspec
 
 from peer.config.column_map import SAME, ColumnMap, SwarmColumn
 from peer.errors import TrainerError
+from peer.evaluation.metrics import ACCURACY, Sums
 from peer.quoting import without_controls
-from peer.results.metrics import ACCURACY, Sums
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 

@@ -18,7 +18,6 @@ from typing import Any
 import msgspec
 import trio
 
-from peer.atomic import atomic_write
 from peer.core.messages import PeerId
 from peer.core.versions.history import least_needed
 from peer.core.versions.log import LogEntry, Version, VersionLog
@@ -31,6 +30,7 @@ from peer.store.content_index import PROVISIONAL_VERSION, VERSION_LOG
 from peer.store.content_objects import StoredObject
 from peer.store.dag import Root, root_cid, sign_root
 from peer.store.record import write_record
+from peer.system.atomic import atomic_write
 from peer.train.client.requests import OutgoingFile
 from peer.versions.ledger import LEDGER_FILE, read_ledger
 

@@ -18,9 +18,9 @@ from peer.cli import curves
 from peer.cli.main import exit_code_of
 from peer.control.client import NoDaemonError
 from peer.monitoring.metrics_history import MetricsHistory
+from peer.monitoring.trackers import CurveRow, Tracker
 from peer.status.device import DataStatus, Status
 from peer.status.history import Point, Points, Since
-from peer.trackers import CurveRow, Tracker
 
 STATUS = Status(
     peer="12D3KooWabcdefgh",

@@ -18,7 +18,7 @@ from peer.control.calls import WrittenRow
 from peer.control.client import http_stream
 from peer.control.handlers import state_routes
 from peer.control.server import serve_control
-from peer.monitoring.reporting import peer_rows
+from peer.monitoring.device_status import peer_rows
 from peer.state.shared_state import SharedState
 from peer.status.members import PeerList, PeerRow
 from peer.status.prometheus import DaemonMetrics

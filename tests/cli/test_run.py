@@ -28,7 +28,7 @@ from peer.cli.device.service import _service_for, warn_of_service
 from peer.cli.main import exit_code_of
 from peer.config.reading import read_peer_file
 from peer.errors import ConfigError, UnavailableError
-from peer.logs import configure_logs
+from peer.monitoring.logs import configure_logs
 from peer.store.ownership import only_one_daemon
 from peer.store.pause import Pause, PauseFile
 from tests.control.a_status import a_status
@@ -58,7 +58,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> Started:
     fake = types.ModuleType("peer.daemon")
     fake.run_daemon = run_daemon  # type: ignore[attr-defined]  # a module made up for this test
     monkeypatch.setitem(sys.modules, "peer.daemon", fake)
-    monkeypatch.setattr("peer.logs.configure_logs", lambda _settings: None)
+    monkeypatch.setattr("peer.monitoring.logs.configure_logs", lambda _settings: None)
     monkeypatch.setattr("peer.cli.run.is_foreground", lambda _: False)
     return calls
 
@@ -82,7 +82,7 @@ def watched(started: Started, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
 
     monkeypatch.setattr(sys.modules["peer.daemon"], "run_daemon", run_daemon)
     monkeypatch.setattr("peer.control.client.http_get", ask)
-    monkeypatch.setattr("peer.logs.configure_logs", configure_logs)
+    monkeypatch.setattr("peer.monitoring.logs.configure_logs", configure_logs)
     monkeypatch.setattr("peer.cli.run.is_foreground", lambda _: True)
     monkeypatch.setattr("peer.cli.run.REFRESH_S", 0.001)
     monkeypatch.setattr(Console, "is_terminal", True)
@@ -227,7 +227,7 @@ import trio
 from functools import partial
 from peer.cli.terminal import until_interrupted
 from peer.config.peer_file import LogSettings
-from peer.logs import configure_logs
+from peer.monitoring.logs import configure_logs
 
 async def serve(saving):
     print("serving", flush=True)

@@ -18,6 +18,7 @@ from peer.cli.main import exit_code_of
 from peer.cli.status_view import SwarmView, decode, short_view, view
 from peer.control.client import NoAnswerError
 from peer.core.routing.reachability import ReachStatus
+from peer.release import AGENT
 from peer.status.device import (
     CommonStatus,
     DataStatus,
@@ -33,7 +34,6 @@ from peer.status.device import (
 from peer.status.members import PeerList, PeerRow
 from peer.status.versions import VersionRow, VersionStatus
 from peer.status.view import View, view_of
-from peer.version import AGENT
 from tests.control.a_status import PEER, a_status
 
 

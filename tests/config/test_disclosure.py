@@ -13,7 +13,7 @@ from peer.config.disclosure import RULES, Disclosure
 from peer.core.messages import Manifest
 from peer.core.sources import Source, sources_of
 from peer.core.versions.posts import MemberPosts
-from peer.results.metrics import EvaluationResult, Sums
+from peer.evaluation.metrics import EvaluationResult, Sums
 from peer.state.member_report import MemberReport
 from peer.status.site_figures import SiteFigures
 

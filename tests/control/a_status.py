@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from peer.release import AGENT
 from peer.status.device import NeighbourRow, SavedStatus, Status, TrainerStatus
-from peer.version import AGENT
 
 PEER = "12D3KooWA4Xop1JaT3MHxwYMkCepYsv4iPVopMXwCz5iHYdBfeSB"
 

@@ -13,7 +13,7 @@ from peer.core.messages import PeerId
 from peer.learning.protocols.pairs import PairLearning
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.trainer_supervisor import LearningProgress
-from peer.monitoring.reporting import StatusReporter
+from peer.monitoring.device_status import StatusReporter
 from peer.train.client.requests import Mixed, SnapshotWritten, TrainerOpened
 
 OPENED = TrainerOpened(b"", 1, 4, 10, round=0, steps=0, device="cpu", resumed=False, accuracy=0.1)

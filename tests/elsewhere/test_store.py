@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from peer.atomic import Disk, atomic_write
 from peer.errors import ConfigError, StoreError
 from peer.store.content import ContentStore
 from peer.store.ownership import only_one_daemon
+from peer.system.atomic import Disk, atomic_write
 from tests.store.content_files import CHUNK, GENEROUS, block_of, content, receive
 
 DATA = content(1)

@@ -18,7 +18,7 @@ from peer.core.timers import Backoff
 from peer.learning.new_data import WRITER_S, DataWatcher
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.net.transport import inline
-from peer.notices import Notices
+from peer.status.notices import Notices
 from peer.train.client import requests
 from peer.train.client.settings import TrainConfig
 from peer.train.readers import changes as data_files

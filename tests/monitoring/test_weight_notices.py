@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from peer.config.swarm_file import MethodSettings, example_swarm
 from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCause
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
-from peer.notices import Notices
+from peer.status.notices import Notices
 from tests.wording import mentions
 from topology.registry import ComponentSpec
 

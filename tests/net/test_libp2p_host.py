@@ -13,7 +13,7 @@ from peer.identity import Identity
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.stack.tcp import multiaddr_of, socket_address
 from peer.net.transport import Limits
-from peer.version import AGENT
+from peer.release import AGENT
 from tests.waiting import until
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"

@@ -5,7 +5,7 @@ import trio
 
 from peer.core.layouts import ModelLayout, TensorSpec
 from peer.node.layouts import LayoutChecker
-from peer.notices import Notices
+from peer.status.notices import Notices
 from tests.doubles.memory_transport import MemoryNetwork
 
 

@@ -42,7 +42,6 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from peer.atomic import Disk
 from peer.config.peer_file import AttackerSettings, DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
 from peer.core.merge.group import GroupConfig
@@ -61,12 +60,13 @@ from peer.node.content import SwarmContent
 from peer.node.device_parts import DeviceParts
 from peer.node.net_options import link_settings, membership_config
 from peer.node.node import Node, new_membership
-from peer.notices import Notices
+from peer.status.notices import Notices
 from peer.store import content_objects
 from peer.store.content import ContentStore
 from peer.store.content_index import EXCHANGE, newest_for
 from peer.store.incarnation import Incarnation
 from peer.store.snapshots import SnapshotStore
+from peer.system.atomic import Disk
 from peer.train.client.requests import AnyRequest, ContinueSteps, Mix, Train, TrainFrom, WriteSnapshot
 from peer.train.trainer import checkpoint
 from tests.doubles.inline_executor import InlineExecutor

@@ -15,9 +15,9 @@ from murmuration.commands import error_of, options_for
 from murmuration.frames import predictions_of, saved_in
 from peer.cli.swarm.join import join
 from peer.cli.swarm.new import new
+from peer.release import VERSION
 from peer.status.device import CORRECTION, TrainerStatus
 from peer.status.versions import VersionRow, VersionStatus
-from peer.version import VERSION
 from tests.cli.conftest import Says, says  # noqa: F401  a fixture
 from tests.control.a_status import a_status
 

@@ -17,8 +17,8 @@ from peer.net.link import LinkSettings
 from peer.net.links import Links
 from peer.net.transport import Transport, inline
 from peer.node.node import new_membership
-from peer.notices import Notices
 from peer.state.shared_state import SharedState, WallClock
+from peer.status.notices import Notices
 from peer.store.content import ContentStore
 from tests import waiting
 from tests.doubles.memory_transport import MemoryNetwork

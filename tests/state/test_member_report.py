@@ -15,11 +15,11 @@ from trio.testing import MockClock
 
 from peer.config.disclosure import Disclosure
 from peer.config.swarm_file import MethodSettings, PrivacySettings, example_swarm
+from peer.evaluation.histograms import Histogram
+from peer.evaluation.metrics import Sums, total
 from peer.learning.held_out import HeldOutMetric, _jump
-from peer.monitoring.reporting import peer_rows
+from peer.monitoring.device_status import peer_rows
 from peer.quoting import short_id
-from peer.results.histograms import Histogram
-from peer.results.metrics import Sums, total
 from peer.state.held_out import SoloModel, common_metric, shared_sums, sums_in
 from peer.state.member_report import (
     CAPABILITIES,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from peer.atomic import Disk
+from peer.system.atomic import Disk
 
 Files = dict[str, bytes]
 

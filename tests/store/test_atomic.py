@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from peer.atomic import Disk, HashingWriter, atomic_path, atomic_write, is_temporary
 from peer.errors import StoreError
+from peer.system.atomic import Disk, HashingWriter, atomic_path, atomic_write, is_temporary
 from tests.store.power import FailingPower, FullDisk, names
 
 OLD = b"old " * 100
@@ -109,7 +109,7 @@ def test_a_missing_folder_is_one_plain_line(tmp_path: Path) -> None:
 KILLED = """
 import os, signal, sys
 from pathlib import Path
-from peer.atomic import Disk, atomic_write
+from peer.system.atomic import Disk, atomic_write
 
 calls = int(sys.argv[2])
 class Killed(Disk):

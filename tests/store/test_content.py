@@ -16,13 +16,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from peer.atomic import atomic_write
 from peer.errors import RootError, StoreError
 from peer.identity import Identity
 from peer.store.content import MAX_PARTIALS, PARTIAL_EXPIRES_S, RANK_PER_USE_S, ContentStore
 from peer.store.content_objects import StoredObject
 from peer.store.dag import Root, decode_root, root_digest, sign_root
 from peer.store.tensor_file import TensorData, TensorFile
+from peer.system.atomic import atomic_write
 from tests.store.conftest import Heard
 from tests.store.content_files import (
     CHUNK,

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from peer.atomic import Disk
 from peer.store import content_folder
 from peer.store.content import ContentStore
 from peer.store.content_folder import memory_folder
 from peer.store.snapshots import Origin, SnapshotStore
 from peer.store.tensor_file import TensorFile
+from peer.system.atomic import Disk
 from tests.store.content_files import GENEROUS, add, block_of, content, files_under, receive, sound
 
 FIRST, SECOND = content(1, 3), content(2, 3)

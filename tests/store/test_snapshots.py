@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peer.atomic import Disk, HashingWriter
 from peer.errors import ConfigError, IntegrityError, StoreError
 from peer.store.snapshots import Kind, Origin, SnapshotStore, StoredSnapshot, committed, verify_file
+from peer.system.atomic import Disk, HashingWriter
 from tests.store.power import FailingPower, FullDisk, names, plug_in_again
 
 GENEROUS = 1 << 30

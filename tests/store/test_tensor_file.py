@@ -14,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.numpy import save
 
-from peer.atomic import atomic_write
 from peer.errors import StoreError
 from peer.store.tensor_file import (
     MAX_RECEIVED_HEADER_BYTES,
@@ -26,6 +25,7 @@ from peer.store.tensor_file import (
     layout_of,
     snapshot_size,
 )
+from peer.system.atomic import atomic_write
 
 WIDTH = 10
 VALUES = np.arange(WIDTH, dtype=np.float32)

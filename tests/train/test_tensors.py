@@ -9,8 +9,8 @@ from aggregation.mixers import registry
 from aggregation.mixers.aggregate import aggregate
 from aggregation.neighbourhood import Meta, Neighbourhood, VectorValues
 from benchmarks.measuring import forget_peak, peak_bytes, resident_bytes
-from peer.atomic import atomic_write
 from peer.store.tensor_file import snapshot_size
+from peer.system.atomic import atomic_write
 from peer.train import tensors
 from peer.train.tensors import Snapshots, distances, map_snapshot, tensor_file
 from tests.aggregation.mixers.one_node import NO_CONTEXT

@@ -26,7 +26,7 @@ from netsim.results.run_folder import Run, TotalsRow
 from netsim.results.run_order import is_by_hash, requested_places
 from peer.config.toml_text import toml_key, toml_value
 from peer.errors import ConfigError
-from peer.trackers import CurveRow, RunName, TensorBoard
+from peer.monitoring.trackers import CurveRow, RunName, TensorBoard
 
 Vector = npt.NDArray[np.float64]
 GRID_POINTS = 400

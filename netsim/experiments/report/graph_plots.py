@@ -41,8 +41,8 @@ from netsim.experiments.report.style import (
 )
 from netsim.results.histories import GRAPHS, GraphChange, changes_of, states_at
 from netsim.results.run_folder import Run, RunRecord
-from peer.atomic import plain_reason
 from peer.errors import ConfigError, StoreError
+from peer.system.atomic import plain_reason
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -30,10 +30,10 @@ from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import Plot, own_settings, png, svg
 from netsim.results import influence
 from netsim.results.run_folder import RECORD, Run, read_run
-from peer.atomic import plain_reason
 from peer.cli.formatting import bytes_, number, ratio, seconds, share
 from peer.errors import ConfigError, StoreError
-from peer.report.html import document, facts_table, table, tiles
+from peer.system.atomic import plain_reason
+from peer.versions.report.html import document, facts_table, table, tiles
 
 MAX_LEADING_GRAPHS = 2
 

@@ -18,8 +18,8 @@ from netsim.experiments.report.plots import pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import PlotStyle, pdf, svg, using_style
 from netsim.results.run_folder import Run
-from peer.atomic import plain_reason
 from peer.errors import StoreError
+from peer.system.atomic import plain_reason
 
 MEASURES = ("accuracy_mean", "accuracy_min")
 """Fields of the last row of totals that are compared."""

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from netsim.virtual.model_interface import PushModels, ReceivedSlot, RoundModels, Version
-from peer.native import Library
+from peer.system.native import Library
 
 LIBRARY = Library("native", Path(__file__).parent)
 

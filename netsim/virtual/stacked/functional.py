@@ -17,7 +17,7 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from aggregation.param_space import ParamSpace
 from netsim.virtual.stacked.model import ObjectPool, PairTask, steps_of
-from peer.results.metrics import Sums, total
+from peer.evaluation.metrics import Sums, total
 from peer.train.oracles.base import EVALUATION_BATCH, metric_batch
 from peer.train.oracles.batch_norm import allow_single_samples
 from peer.train.task import Data, Task

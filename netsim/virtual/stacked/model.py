@@ -24,7 +24,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from aggregation.param_space import ParamSpace
-from peer.results.metrics import Sums
+from peer.evaluation.metrics import Sums
 from peer.train.evaluation.measuring import MAX_SAMPLES, sees_whole_set
 from peer.train.local_task import LocalTask, sums_of
 from peer.train.task import Data, Task

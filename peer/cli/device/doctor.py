@@ -14,7 +14,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from peer.atomic import free_files
 from peer.cli.device.doctor_gpu import compared_with_cpu, gpu_findings
 from peer.cli.status_view import status_of, wrapped
 from peer.cli.terminal import PEER_FILE, echo_json, folder_argument, json_option, peer_file_in, with_commands
@@ -30,6 +29,7 @@ from peer.identity import peer_id_of, public_key_in
 from peer.monitoring.diagnostics import Evidence, findings
 from peer.planning.checks import check_attacker, check_components
 from peer.status.device import Finding, Level, Status
+from peer.system.atomic import free_files
 from peer.train.team.task_files import check_local_data, consent_needed
 
 CONNECT_S = 3.0
@@ -125,7 +125,7 @@ def websocket_obstacle(peer: PeerFile, status: Status | None) -> DialObstacle | 
 def _probe(peer: PeerFile) -> DialObstacle | None:
     import trio
 
-    from peer.logs import configure_logs
+    from peer.monitoring.logs import configure_logs
     from peer.net.libp2p_host import Libp2pTransport
     from peer.node.net_options import transport_limits, websocket_config
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from peer.atomic import DAMAGED, is_temporary
 from peer.cli.daemon_process import run_here, stop_process
 from peer.cli.device.service import warn_of_service
 from peer.cli.init import folder_named, make_file, relative_path
@@ -28,6 +27,7 @@ from peer.control.client import process_at
 from peer.core.admission.ticket import Ticket
 from peer.errors import ConfigError, MurmurationError
 from peer.identity import Identity, peer_id_of
+from peer.system.atomic import DAMAGED, is_temporary
 
 STATE_FILES = frozenset(
     [
@@ -111,7 +111,7 @@ def _delete(peer: PeerFile, folder: Path) -> None:
 
 def _state_files(peer: PeerFile) -> Iterator[Path]:
     """Yield the device's files in its state folder. The folder may contain other files too."""
-    from peer.logs import OLD_FILES
+    from peer.monitoring.logs import OLD_FILES
 
     log = peer.log.file
     logs = {log.name, *(f"{log.name}.{number + 1}" for number in range(OLD_FILES))} if log is not None else set()

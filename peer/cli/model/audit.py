@@ -21,9 +21,9 @@ from peer.cli.model.commands import ModelSource, device_in, running_user_code
 from peer.cli.terminal import echo_json, folder_argument
 from peer.config.components import SCRIPT_TASK
 from peer.errors import ConfigError, need
+from peer.evaluation.audits import AuditResult, SharedFigure
 from peer.identity import Identity
 from peer.quoting import escape_unprintable
-from peer.results.audits import AuditResult, SharedFigure
 from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
 from peer.train.client.settings import TrainConfig
 

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TextIO
 import click
 import msgspec
 
-from peer.atomic import atomic_path, is_taken
 from peer.cli.formatting import UNKNOWN, plain_table, print_wide, progress_display
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.model.gain import show_gain, with_gain
@@ -36,13 +35,14 @@ from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.control.calls import CHECKPOINT, FETCH
 from peer.control.client import NoAnswerError, NoDaemonError, RequestRefusedError
 from peer.errors import ConfigError, StoreError, need
+from peer.evaluation.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES
+from peer.evaluation.metrics import ClassRow, EvaluationResult
+from peer.evaluation.tables import Cells, write_table
 from peer.planning.checks import check_components
 from peer.quoting import escape_unprintable
-from peer.results.exports import EXPORT_MARK, FORMS, ONNX, PROVENANCE_FILE, SUFFIXES
-from peer.results.metrics import ClassRow, EvaluationResult
-from peer.results.tables import Cells, write_table
 from peer.status.content import CidRequest
 from peer.status.versions import HASH_DIGITS
+from peer.system.atomic import atomic_path, is_taken
 from peer.train.failures import as_trainer_error, describe_error
 from peer.train.readers.changes import split_part
 from peer.train.team.task_files import MIN_PREFIX, TaskFile, check_file, check_packages, task_files, untrusted_file

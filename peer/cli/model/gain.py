@@ -11,8 +11,8 @@ import msgspec
 
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
-from peer.results.gain import EvaluationWithGain
-from peer.results.metrics import EvaluationResult
+from peer.evaluation.gain import EvaluationWithGain
+from peer.evaluation.metrics import EvaluationResult
 from peer.train.failures import describe_error
 
 if TYPE_CHECKING:

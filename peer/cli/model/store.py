@@ -10,7 +10,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from peer.atomic import HashingWriter, atomic_write
 from peer.cli.formatting import UNKNOWN, bytes_, plain_table, print_wide, seconds
 from peer.cli.model.content import checked_cid, content_of, progress_bar
 from peer.cli.terminal import command_for, echo_json, folder_argument, json_option, peer_file_in
@@ -18,6 +17,7 @@ from peer.errors import IntegrityError
 from peer.quoting import short_id
 from peer.status.content import CidRequest, FetchResult, ModelList, ModelRow
 from peer.status.versions import HASH_DIGITS, VersionRow
+from peer.system.atomic import HashingWriter, atomic_write
 
 cid_argument = click.argument("cid", metavar="CID", callback=checked_cid)
 

@@ -17,8 +17,8 @@ from peer.cli.swarm.chosen_task import ChosenTask
 from peer.config.peer_file import DEVICES, DataSettings, PeerFile, TrainSettings
 from peer.config.swarm_file import PrivacySettings, SwarmFile
 from peer.errors import need_to_train
-from peer.imports import long_lived_objects
 from peer.planning.fitting import ONE_NEIGHBOUR, fit_settings, may_fit_batches, only_embeds, steps_in, with_size_limit
+from peer.system.imports import long_lived_objects
 from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
 from peer.train.client.settings import TrainConfig
 from peer.train.task import tasks

@@ -83,10 +83,10 @@ def _status_when(peer: PeerFile, is_over: Callable[[VersionStatus], bool], most_
 
 def write_version_report(folder: Path, number: int | None, out: Path) -> int:
     """Write the report of a device's version, by default the current one, and return its number."""
-    from peer.atomic import atomic_path
     from peer.identity import peer_id_of, public_key_in
-    from peer.report.version_page import VersionPage
+    from peer.system.atomic import atomic_path
     from peer.versions.ledger import SavedVersions, read_ledger
+    from peer.versions.report.version_page import VersionPage
 
     peer = peer_file_in(folder)
     saved = SavedVersions.of(peer)

@@ -18,7 +18,6 @@ import structlog
 import trio
 
 from aggregation.algorithms.pairwise import Fitted, asks_for_graph, fit_to_graph
-from peer.atomic import sync_file
 from peer.core.messages import Message, PeerId
 from peer.core.pairs.messages import (
     Aborted,
@@ -48,6 +47,7 @@ from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.shell import CoreShell
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.system.atomic import sync_file
 from peer.train.client.requests import (
     ApplyChanges,
     ComputeChange,

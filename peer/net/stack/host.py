@@ -40,7 +40,7 @@ from peer.net.stack.connection import Connection, MuxedStream
 from peer.net.stack.swarm import BoundedSwarm
 from peer.net.stack.upgrader import NegotiationError, choose_protocol, propose_protocols
 from peer.net.transport import expand
-from peer.version import AGENT
+from peer.release import AGENT
 
 MAX_BYTES = 8 * 1024  # the specification's advice is 4 KiB, 8 with a signed record
 MAX_ITEMS = 32  # addresses or protocols kept of one peer

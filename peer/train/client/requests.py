@@ -38,7 +38,7 @@ from peer.core.layouts import ModelLayout
 from peer.core.merge.secret_member import Masks
 from peer.core.messages import Digest, Manifest, PeerId
 from peer.core.rounds.influence import ModelWeight
-from peer.results.metrics import EvaluationResult, Sums
+from peer.evaluation.metrics import EvaluationResult, Sums
 from peer.status.device import DataStatus, GainStatus, PrivacyStatus
 from peer.status.site_figures import SiteFigures
 from topology.registry import ComponentSpec

@@ -17,9 +17,9 @@ from scipy.stats import rankdata  # type: ignore[import-untyped]  # it has no st
 from sklearn import compose, ensemble, impute, linear_model, pipeline, preprocessing
 from threadpoolctl import threadpool_limits
 
-from peer.results.gain import Gain
-from peer.results.histograms import MAX_CLASSES, MIN_CLASS_ROWS, UNEQUAL, Z_95, IntervalEstimate, wilson_interval
-from peer.results.metrics import ACCURACY, AUC, R2
+from peer.evaluation.gain import Gain
+from peer.evaluation.histograms import MAX_CLASSES, MIN_CLASS_ROWS, UNEQUAL, Z_95, IntervalEstimate, wilson_interval
+from peer.evaluation.metrics import ACCURACY, AUC, R2
 from peer.status.device import GainStatus
 from peer.train.tasks.table.statistics import summary_of
 

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from peer.errors import TrainerError
-from peer.results.histograms import ranking_metrics
-from peer.results.metrics import ACCURACY, ClassRow, EvaluationResult, Sums, total
+from peer.evaluation.histograms import ranking_metrics
+from peer.evaluation.metrics import ACCURACY, ClassRow, EvaluationResult, Sums, total
 from peer.train.data.loaders import BatchIndices, bytes_of, even_picks
 from peer.train.evaluation.scores import Scores
 from peer.train.failures import describe_error

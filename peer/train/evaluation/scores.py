@@ -10,7 +10,7 @@ import math
 import torch
 from torch import Tensor
 
-from peer.results.histograms import BIN_WIDTH, MAX_CLASSES, NUM_BINS, Histogram, Histograms
+from peer.evaluation.histograms import BIN_WIDTH, MAX_CLASSES, NUM_BINS, Histogram, Histograms
 
 
 class Scores:

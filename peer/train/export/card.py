@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 
 from peer.config.column_map import ABSENT
+from peer.evaluation.exports import FILES, HUGGINGFACE, ONNX, PROVENANCE_FILE
+from peer.evaluation.metrics import EvaluationResult
 from peer.quoting import in_markdown
-from peer.results.exports import FILES, HUGGINGFACE, ONNX, PROVENANCE_FILE
-from peer.results.metrics import EvaluationResult
 from peer.train.export.bundle import bundle
 from peer.train.export.table_program import PROGRAM
 from peer.train.export.writing import ADAPTERS, PreparedExport, has_adapters, is_sentence_classifier

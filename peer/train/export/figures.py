@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from peer.config.disclosure import MIN_GROUP, Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.swarm_file import SwarmFile
-from peer.results.metrics import COMMON, HELD_OUT, EvaluationResult
+from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult
 from peer.train.data.splits import split_data
 from peer.train.oracles.releases import Releases
 from peer.train.stored.model import StoredModel, evaluate_set

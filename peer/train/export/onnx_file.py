@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.results.exports import EXPORT_MARK
+from peer.evaluation.exports import EXPORT_MARK
 from peer.train.data.splits import is_indexable, unwrapped
 from peer.train.local_task import LABELS, LocalTask
 

@@ -18,9 +18,9 @@ from torch import Tensor, nn
 
 from peer.config.column_map import ColumnMap
 from peer.errors import ConfigError
-from peer.results.exports import FILES, ONNX
-from peer.results.metrics import short
-from peer.results.tables import Cells, by_column, share_column, write_table
+from peer.evaluation.exports import FILES, ONNX
+from peer.evaluation.metrics import short
+from peer.evaluation.tables import Cells, by_column, share_column, write_table
 from peer.train.export.bundle import bundle
 from peer.train.readers.fit import Usual
 from peer.train.readers.meaning import Inputs

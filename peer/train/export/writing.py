@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.results.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX
+from peer.evaluation.exports import EXPORT_MARK, FILES, HUGGINGFACE, ONNX
 from peer.train.export.onnx_file import Batch, example_batches, write_onnx
 from peer.train.export.table_program import PROGRAM, program_for
 from peer.train.local_task import LocalTask

@@ -21,7 +21,7 @@ from aggregation.neighbourhood import Evaluator
 from aggregation.param_space import ParamSpace
 from peer.config.disclosure import MIN_SUMMED
 from peer.errors import TrainerError
-from peer.results.metrics import ACCURACY, COMMON, EvaluationResult, Sums
+from peer.evaluation.metrics import ACCURACY, COMMON, EvaluationResult, Sums
 from peer.status.device import PrivacyStatus
 from peer.train.client.settings import TrainConfig
 from peer.train.data.loaders import to_device

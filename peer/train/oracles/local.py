@@ -26,7 +26,7 @@ from aggregation.selectors import frozen_layers
 from peer.config.disclosure import MIN_SUMMED
 from peer.core.sources import Source
 from peer.errors import TrainerError
-from peer.results.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
+from peer.evaluation.metrics import COMMON, HELD_OUT, EvaluationResult, Sums
 from peer.train.client.settings import UNLIKE, TrainConfig
 from peer.train.data.loaders import (
     BatchIndices,

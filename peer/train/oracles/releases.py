@@ -26,8 +26,8 @@ from torch.utils.data import Subset
 
 from peer.config.disclosure import MIN_GROUP
 from peer.errors import StoreError
-from peer.results.histograms import Histogram
-from peer.results.metrics import EvaluationResult
+from peer.evaluation.histograms import Histogram
+from peer.evaluation.metrics import EvaluationResult
 from peer.store.record import read_record, write_record
 from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
 from peer.train.data.loaders import even_picks

@@ -18,12 +18,12 @@ from torch import Tensor
 from peer.config.disclosure import Disclosure
 from peer.core.sources import Source
 from peer.errors import TrainerError
-from peer.results.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
+from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
+from peer.release import VERSION
 from peer.status.device import GainStatus
 from peer.status.site_figures import MAX_GROUPS, MIN_ROWS, AnswerGroup, SetFigures, SiteFigures, loss_of
 from peer.train.local_task import Answers
 from peer.train.oracles.base import GradientOracle
-from peer.version import VERSION
 
 NUM_PARTS = 10  # of a set, whose spread gives the standard error
 MIN_PARTS = 5

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from peer.cgroups import read_limits
 from peer.errors import ConfigError
+from peer.system.cgroups import read_limits
 
 TABLE_SHARE = 1 / 8  # of the memory; joining the pieces needs as much again
 

@@ -19,9 +19,9 @@ from pathlib import Path
 
 import msgspec
 
-from peer.atomic import atomic_write, is_temporary
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
+from peer.system.atomic import atomic_write, is_temporary
 
 FOLDER = "script"  # inside the trainer's folder
 LAYOUT = "layout"

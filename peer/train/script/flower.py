@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from peer.errors import TrainerError
-from peer.results.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
+from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
 from peer.train.evaluation.measuring import DEFAULT_METRICS
 from peer.train.script.session import LeaderSession, ScriptSession, join_swarm
 

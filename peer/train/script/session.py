@@ -34,7 +34,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from peer.errors import ConfigError, StoreError, TrainerError
-from peer.results.metrics import name_of
+from peer.evaluation.metrics import name_of
 from peer.train.client import protocol
 from peer.train.client.process import SOCKET_VARIABLE
 from peer.train.client.requests import TrainerOpened

@@ -37,8 +37,8 @@ from peer.config.sites import WEIGHTED_MEANS
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import ModelWeight
 from peer.errors import ConfigError, TrainerError
+from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult
 from peer.identity import peer_id_of
-from peer.results.metrics import ACCURACY, HELD_OUT, EvaluationResult
 from peer.train.client.requests import (
     AnyRequest,
     ContinueSteps,

@@ -25,7 +25,7 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import rows_rng
 from peer.errors import TrainerError
-from peer.results.audits import AttackResult, AuditResult
+from peer.evaluation.audits import AttackResult, AuditResult
 from peer.train.data.splits import is_indexable, split_data
 from peer.train.local_task import LocalTask
 from peer.train.oracles.base import Batches

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from peer.config.peer_file import PeerFile
-from peer.results.gain import Gain
+from peer.evaluation.gain import Gain
 from peer.train.data.splits import split_data
 from peer.train.evaluation.alone import MAX_TESTED
 from peer.train.oracles.gain import as_array, baselines_for

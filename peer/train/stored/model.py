@@ -31,7 +31,7 @@ from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
 from peer.errors import IntegrityError, TrainerError
-from peer.results.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
+from peer.evaluation.metrics import ACCURACY, COMMON, HELD_OUT, EvaluationResult
 from peer.store.snapshots import StoredSnapshot, committed, verify_file
 from peer.store.tensor_file import snapshot_layout
 from peer.train.data.loaders import batches_of, even_picks, is_float64, picked_loader, stream_loader, to_device

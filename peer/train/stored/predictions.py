@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from peer.errors import ConfigError, TrainerError
-from peer.results.tables import Cells, by_column, share_column
+from peer.evaluation.tables import Cells, by_column, share_column
 from peer.train.local_task import Answers
 from peer.train.stored.model import StoredModel, in_order
 

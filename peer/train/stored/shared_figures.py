@@ -11,7 +11,7 @@ from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import MIN_GROUP, MIN_SUMMED, RULES, Disclosure
 from peer.config.swarm_file import SwarmFile
 from peer.core.sources import Source
-from peer.results.audits import SharedFigure
+from peer.evaluation.audits import SharedFigure
 from peer.status.site_figures import MAX_GROUPS
 from peer.train.client.settings import TrainConfig
 from peer.train.data.splits import LocalSets, split_data

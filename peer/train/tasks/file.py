@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import msgspec
 
 from peer.errors import TrainerError
-from peer.results.metrics import Sums, name_of
+from peer.evaluation.metrics import Sums, name_of
 from peer.train.failures import describe_error
 from peer.train.local_task import LocalConfig, LocalTask, Score, size_of, targets_of
 from peer.train.team.modules import Modules

@@ -29,11 +29,11 @@ from aggregation.method import ChannelCodec
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, VectorValues
 from aggregation.sites import Weighting
 from aggregation.store import Delivery, Store
-from peer.atomic import FileDigest, atomic_write
 from peer.core.messages import Digest
 from peer.errors import StoreError, TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
+from peer.system.atomic import FileDigest, atomic_write
 from peer.train.client import requests
 from peer.train.client.requests import (
     ComputedChange,

@@ -14,12 +14,12 @@ from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 from torch import Tensor
 
-from peer.atomic import FileDigest, HashingWriter, atomic_write
 from peer.core.merge.group import MAX_GROUP
 from peer.core.merge.secret_member import Masks
 from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
+from peer.system.atomic import FileDigest, HashingWriter, atomic_write
 from peer.train.tensors import PIECE_ENTRIES
 
 ENTRY_BYTES: Final = 8

@@ -47,8 +47,8 @@ from peer.core.messages import Manifest, PeerId
 from peer.core.rounds.influence import ModelWeight
 from peer.core.sources import Source
 from peer.errors import StoreError, TrainerError
+from peer.evaluation.metrics import ACCURACY
 from peer.identity import peer_id_of
-from peer.results.metrics import ACCURACY
 from peer.status.device import GainStatus, PrivacyStatus
 from peer.train.client import requests
 from peer.train.client.requests import (

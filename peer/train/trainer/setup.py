@@ -15,7 +15,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from peer.config.components import BATCHED_TASKS
 from peer.errors import TrainerError
-from peer.native import speed_up_mixing
+from peer.system.native import speed_up_mixing
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import own_share, public_numbers
 from peer.train.data.splits import split_data

@@ -27,10 +27,10 @@ from aggregation.method import ModelCodec
 from aggregation.neighbourhood import Ctx, Values, VectorValues, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, MessageLayout, Store
-from peer.atomic import atomic_write
 from peer.errors import TrainerError
 from peer.store.dag import chunk_bytes_for
 from peer.store.tensor_file import FileLayout, TensorFile, snapshot_layout
+from peer.system.atomic import atomic_write
 from peer.train.client.requests import OutgoingFile
 from peer.train.tensors import (
     PIECE_ENTRIES,

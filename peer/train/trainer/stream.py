@@ -17,10 +17,10 @@ from aggregation.algorithms.base import PublicCopies
 from aggregation.neighbourhood import Ctx
 from aggregation.store import Store, public_copy_alone
 from aggregation.wrappers import contraction_of
-from peer.atomic import Disk, HashingWriter, atomic_write
 from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.tensor_file import TensorFile
+from peer.system.atomic import Disk, HashingWriter, atomic_write
 from peer.train.client import requests
 from peer.train.client.requests import CopyUpdated, DifferenceFile, Handlers, SnapshotWritten, TrainerAck, TrainerOpened
 from peer.train.client.settings import TrainConfig

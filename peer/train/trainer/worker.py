@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Generic, NoReturn, TypeVar
 import msgspec
 
 from peer.errors import ConfigError, StoreError
-from peer.imports import long_lived_objects
+from peer.system.imports import long_lived_objects
 from peer.train.client import protocol
 from peer.train.client.prewarming import environment_for
 from peer.train.client.trial import TrialRequest

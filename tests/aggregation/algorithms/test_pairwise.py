@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from aggregation.algorithms import registry
 from aggregation.algorithms.base import Pattern
-from aggregation.algorithms.pairwise import STATE, asks_for_graph, fit_to_graph
+from aggregation.algorithms.dadao import STATE
+from aggregation.algorithms.pairwise import asks_for_graph, fit_to_graph
 from aggregation.mixers import registry as mixers
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta
 from aggregation.store import Delivery, Store

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from aggregation.errors import ConditionError, SpaceError
 from aggregation.mixers import registry
-from aggregation.mixers.averaging import VarianceCorrected
+from aggregation.mixers.variance_correction import VarianceCorrected
 from aggregation.neighbourhood import Ctx, Meta, Neighbourhood
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.weights import registry as weights_registry

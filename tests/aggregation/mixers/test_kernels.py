@@ -12,7 +12,7 @@ from aggregation.mixers.base import combine
 from aggregation.mixers.coordinates import Median
 from aggregation.mixers.stats import BLOCK, stats_of
 from aggregation.neighbourhood import Dense, Gathered, Meta, Neighbourhood, VectorValues
-from peer.native import MIXING
+from peer.system.native import MIXING
 from tests.aggregation.mixers.one_node import NO_CONTEXT
 
 pytestmark = pytest.mark.skipif(bool(MIXING.why_none()), reason=MIXING.why_none())

@@ -11,7 +11,7 @@ from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rng, rows_rng
 from aggregation.steps import registry
-from aggregation.steps.variants import ascent_point
+from aggregation.steps.sam import ascent_point
 from aggregation.store import Store
 from tests.aggregation.steps.rounds import START, TARGETS, Quartics, assert_close, ctx, decayed, gradient, run, twin
 from topology.errors import BadParameterError

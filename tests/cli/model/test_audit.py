@@ -10,7 +10,7 @@ import pytest
 from peer.cli.model.audit import meaning
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.core.sources import Source
-from peer.results.audits import AuditResult
+from peer.evaluation.audits import AuditResult
 from tests.cli.trained_device import file_task, make_device, trained
 from tests.wording import mentions
 from topology.registry import ComponentSpec

@@ -19,8 +19,8 @@ from torch import nn
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
 from peer.cli.model.commands import device_in
 from peer.config.swarm_file import MethodSettings, RoundSettings
+from peer.evaluation.metrics import ClassRow, EvaluationResult
 from peer.learning.trainer_setup import note_secret_mean
-from peer.results.metrics import ClassRow, EvaluationResult
 from peer.status.device import CommonStatus
 from peer.store.content_index import EXCHANGE, newest_for
 from peer.train.export.card import Provenance, _readme

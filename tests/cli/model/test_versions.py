@@ -29,7 +29,7 @@ from peer.core.versions.log import (
     SignedEvaluation,
     Version,
 )
-from peer.results.metrics import ACCURACY
+from peer.evaluation.metrics import ACCURACY
 from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, pooled
 from peer.store.content import ContentStore
 from peer.store.record import write_record

@@ -36,7 +36,7 @@ from peer.cli.main import exit_code_of
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
-from peer.results.metrics import ClassRow, EvaluationResult, interval
+from peer.evaluation.metrics import ClassRow, EvaluationResult, interval
 from peer.train.readers.profile import profiles
 from tests.control.a_status import a_status
 from tests.processes.test_quick_start import NAMES, quick_start

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from netsim.experiments.cores import usable_cores
-from peer import cgroups
+from peer.system import cgroups
 
 QUOTA_1 = {"cpu,cpuacct/job/cpu.cfs_quota_us": "300000", "cpu,cpuacct/job/cpu.cfs_period_us": "100000"}
 

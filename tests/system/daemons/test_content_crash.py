@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from peer.atomic import Disk
 from peer.errors import StoreError
 from peer.store import content_objects
 from peer.store.content import ContentStore
 from peer.store.content_index import ContentIndex
 from peer.store.dag import root_digest
+from peer.system.atomic import Disk
 from tests.store.content_files import CHUNK, GENEROUS, add, block_of, content, files_under, receive, sound
 
 FIRST, SECOND, THIRD, FOURTH = (content(number, 3) for number in range(4))

@@ -28,7 +28,7 @@ from peer.net.nat.reachability import Reachability, ReachConfig
 from peer.net.public.dht import PublicDht
 from peer.net.public.network import PublicNetwork
 from peer.net.websocket.tls import self_signed_pem
-from peer.version import AGENT
+from peer.release import AGENT
 from tests.system.interop.javascript import Javascript, why_not
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from tests.waiting import until

@@ -23,9 +23,9 @@ from netsim.results.run_folder import PART, TOTALS, digest, read_run, unpack
 from netsim.scenario.reading import read_scenario, scenario_hash
 from netsim.virtual.invariants import InvariantChecker, InvariantError
 from netsim.virtual.world import World
-from peer.atomic import Disk
 from peer.cli.main import exit_code_of
 from peer.errors import ConfigError, StoreError
+from peer.system.atomic import Disk
 from tests.netsim.experiments.inline import Inline, inline_executor, leave_out_plots
 from tests.waiting import OTHERS_GUARD_S
 from tests.wording import mentions

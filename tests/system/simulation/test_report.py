@@ -39,7 +39,7 @@ from netsim.experiments.report.style import (
 from netsim.experiments.report_command import report
 from netsim.results.run_folder import EventRecord, Run, RunPeer, RunWriter, read_run
 from peer.errors import ConfigError, StoreError
-from peer.report.html import STYLE
+from peer.versions.report.html import STYLE
 from tests.netsim.experiments.synthetic import TIMING, scenario, write_synthetic
 from tests.wording import mentions
 

@@ -10,7 +10,7 @@ import torch
 import trio
 from trio.testing import MockClock
 
-from peer.atomic import atomic_write
+from peer.system.atomic import atomic_write
 from peer.train.client.requests import AnyRequest, SplitShares
 from peer.train.client.settings import TrainConfig
 from peer.train.tensors import tensor_file

@@ -5,9 +5,9 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
-from peer.atomic import atomic_write
 from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.store import snapshots
+from peer.system.atomic import atomic_write
 from tests.node import version_worlds, worlds
 
 SEEDS = range(40)

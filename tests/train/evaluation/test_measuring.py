@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from peer.errors import TrainerError
-from peer.results.metrics import EvaluationResult, Sums, name_of, total
+from peer.evaluation.metrics import EvaluationResult, Sums, name_of, total
 from peer.train.evaluation import measuring
 from peer.train.evaluation.measuring import auc_of
 from peer.train.evaluation.micro_batches import micro_batches, micro_batching, terms_of

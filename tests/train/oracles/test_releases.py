@@ -8,7 +8,7 @@ import pytest
 
 from peer.cli.swarm.chosen_task import chosen_task
 from peer.config.disclosure import MIN_GROUP
-from peer.results.histograms import Histogram
+from peer.evaluation.histograms import Histogram
 from peer.train.oracles.releases import ReleaseHistory, merged_bins
 from peer.train.tasks.table.statistics import FilledCells, masses_at, rounded_moments
 

@@ -15,8 +15,8 @@ import torch
 from aggregation.param_space import ParamSpace
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.monitoring.notices import note_report
-from peer.notices import Notices
+from peer.monitoring.notice_texts import note_report
+from peer.status.notices import Notices
 from peer.train.client.settings import UNLIKE, TrainConfig
 from peer.train.stored.model import load_model
 from peer.train.task import tasks

@@ -286,8 +286,8 @@ def test_the_limit_of_a_container_counts_as_its_memory(
     for name, content in {**limits, "own": own}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{content}\n")
-    monkeypatch.setattr("peer.cgroups.CGROUPS", tmp_path)
-    monkeypatch.setattr("peer.cgroups.OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr("peer.system.cgroups.CGROUPS", tmp_path)
+    monkeypatch.setattr("peer.system.cgroups.OWN_CGROUPS", tmp_path / "own")
     assert spill.memory_bytes() == 4096
 
 

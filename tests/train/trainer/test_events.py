@@ -13,8 +13,8 @@ import torch
 
 from aggregation.method import Composition
 from netsim.virtual.models.events import PlannedPairs
-from peer.atomic import atomic_write
 from peer.errors import TrainerError
+from peer.system.atomic import atomic_write
 from peer.train.client.requests import (
     ApplyChanges,
     ApplyHandovers,

@@ -17,11 +17,11 @@ import safetensors.numpy
 import torch
 
 from aggregation.neighbourhood import VectorValues
-from peer import atomic
 from peer.config.peer_file import DataSettings
 from peer.core.merge.secret_member import Masks
 from peer.errors import TrainerError
 from peer.store.snapshots import SnapshotStore
+from peer.system import atomic
 from peer.train.client.requests import Mask, SavedCheckpoint, Slot, Unmask
 from peer.train.client.settings import TrainConfig
 from peer.train.failures import describe_error

@@ -19,11 +19,11 @@ from aggregation.method import SENT
 from aggregation.neighbourhood import Ctx, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import MessageLayout, Store
-from peer.atomic import Disk, HashingWriter
 from peer.config.swarm_file import MethodSettings, example_swarm
 from peer.errors import ConfigError, TrainerError
 from peer.planning.checks import check_components
 from peer.store.tensor_file import snapshot_size
+from peer.system.atomic import Disk, HashingWriter
 from peer.train.client.requests import Slot
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.snapshots import snapshot_form

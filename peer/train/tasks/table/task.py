@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from peer.config.column_map import SwarmColumn
-from peer.results.metrics import Sums
+from peer.evaluation.metrics import Sums
 from peer.train.local_task import Ask, LocalStatistics, LocalTask, Score, default_loss, note
 from peer.train.readers.fit import Misfit, usual_by_scale
 from peer.train.tasks.table.config import TableTaskConfig

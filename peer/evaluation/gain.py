@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from peer.results.histograms import IntervalEstimate
-from peer.results.metrics import ACCURACY, EvaluationResult
+from peer.evaluation.histograms import IntervalEstimate
+from peer.evaluation.metrics import ACCURACY, EvaluationResult
 
 
 class Gain(msgspec.Struct, frozen=True, kw_only=True):

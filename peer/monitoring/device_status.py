@@ -21,6 +21,7 @@ from peer.core.rounds.influence import RecentWeights
 from peer.core.rounds.snapshots import MixSlot
 from peer.core.routing.discovery import SOURCES
 from peer.core.routing.reachability import ReachStatus
+from peer.evaluation.metrics import ACCURACY
 from peer.identity import public_key_of
 from peer.learning.gain import SiteGain
 from peer.learning.held_out import HeldOutMetric
@@ -30,14 +31,14 @@ from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import LearningProgress
 from peer.monitoring.metrics_history import LOOK_S
-from peer.monitoring.notices import note_labels, why_labels_are_unchecked
+from peer.monitoring.notice_texts import note_labels, why_labels_are_unchecked
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
 from peer.net.dht.dht import Dht
 from peer.net.libp2p_host import Libp2pTransport
 from peer.node.device_parts import DeviceParts
 from peer.node.discovery import Discovery
 from peer.quoting import short_id
-from peer.results.metrics import ACCURACY
+from peer.release import AGENT, version_in
 from peer.state.held_out import sums_in
 from peer.state.member_report import samples_in
 from peer.state.schema import CONTRIBUTION_PREFIX, read
@@ -51,7 +52,6 @@ from peer.status.versions import VersionStatus
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor
 from peer.train.team.task_files import consent_needed
-from peer.version import AGENT, version_in
 
 MAX_VERSIONS = 8  # in the status; a limit is needed because members can claim any version
 MAX_WEIGHTS = 256  # rows in the status

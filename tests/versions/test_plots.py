@@ -2,8 +2,8 @@
 
 import pytest
 
-from peer.report.plots import answer_plots
 from peer.status.site_figures import AnswerGroup, SetFigures, SiteFigures, pooled
+from peer.versions.report.plots import answer_plots
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from peer.results.histograms import MIN_CLASS_ROWS, Histograms, RankingMetrics, wilson_interval
+from peer.evaluation.histograms import MIN_CLASS_ROWS, Histograms, RankingMetrics, wilson_interval
 
 ACCURACY = "accuracy"  # the default metric of classification tasks
 AUC, R2 = "AUC", "R²"

@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
-from peer.atomic import atomic_write
 from peer.errors import need
+from peer.system.atomic import atomic_write
 
 ROUND = "round"
 

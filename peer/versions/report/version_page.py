@@ -18,15 +18,15 @@ from peer.config.toml_text import toml_value
 from peer.core.messages import PeerId
 from peer.core.sources import Source
 from peer.core.versions.log import Version
+from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import listed, short_id
-from peer.report.html import document, facts_table, table, tiles
-from peer.report.plots import answer_plots, learning_curve, online_spans
-from peer.results.metrics import ACCURACY, format_metric
 from peer.status.device import GainStatus
 from peer.status.history import Point
 from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, pooled
 from peer.status.versions import SiteRow
 from peer.versions.ledger import CATCH_UP_ROUNDS, MemberEvent, SavedVersions
+from peer.versions.report.html import document, facts_table, table, tiles
+from peer.versions.report.plots import answer_plots, learning_curve, online_spans
 
 UNKNOWN = "-"
 MAX_EVENTS = 60

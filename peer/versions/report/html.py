@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from html import escape
 
-from peer.version import VERSION
+from peer.release import VERSION
 
 STYLE = """
 :root { --paper: #eef2f4; --sheet: #fbfcfd; --ink: #16232e; --soft: #566775; --line: #d3dce2; --all: #0a716d; }

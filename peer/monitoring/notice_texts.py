@@ -18,8 +18,8 @@ from peer.config.toml_text import toml_key, toml_value
 from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.membership.duplicate_key import OtherDevice
 from peer.core.messages import PeerId
-from peer.notices import Notices
 from peer.status.device import Finding
+from peer.status.notices import Notices
 from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
 from peer.train.client.settings import UNLIKE

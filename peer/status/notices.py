@@ -10,8 +10,8 @@ from pathlib import Path
 
 import structlog
 
-from peer.atomic import quarantined_in
 from peer.status.device import Notice
+from peer.system.atomic import quarantined_in
 
 MAX_NOTICES = 32
 

@@ -1,6 +1,6 @@
-"""Logs, and notices for the operator.
+"""Configures the logs of a device.
 
-A log event is a `snake_case` name with fields (structlog), and a sentence from `peer.log_events`. It is written as text
+A log event is a `snake_case` name with fields (structlog), and a sentence from `log_events.py`. It is written as text
 on a terminal, and otherwise as one JSON object a line. Warnings and errors of libraries take the same path. A field may
 contain text from a remote peer, so control characters are escaped on a terminal.
 """
@@ -22,11 +22,11 @@ from typing import Any, TextIO, cast
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
-from peer.atomic import plain_reason
 from peer.config.peer_file import LogSettings
 from peer.errors import UnavailableError
-from peer.log_events import SENTENCES
+from peer.monitoring.log_events import SENTENCES
 from peer.quoting import escape_unprintable
+from peer.system.atomic import plain_reason
 
 MAX_FIELD_CHARACTERS = 2000
 MAX_FILE_BYTES = 10_000_000

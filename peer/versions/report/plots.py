@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-from peer.report.charts import ALL, LOCAL, XY, SvgChart, span
-from peer.results.histograms import MIN_CLASS_ROWS, wilson_interval
+from peer.evaluation.histograms import MIN_CLASS_ROWS, wilson_interval
 from peer.status.history import Point
 from peer.status.site_figures import MIN_ROWS, AnswerGroup, SetFigures
 from peer.versions.ledger import MemberEvent
+from peer.versions.report.charts import ALL, LOCAL, XY, SvgChart, span
 
 MIN_GROUPS = 4
 MAX_DOTS = 12

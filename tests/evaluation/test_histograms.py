@@ -6,7 +6,7 @@ import pytest
 import torch
 from sklearn import metrics
 
-from peer.results.histograms import Histogram, ranking_metrics
+from peer.evaluation.histograms import Histogram, ranking_metrics
 from peer.train.evaluation.scores import Scores
 
 

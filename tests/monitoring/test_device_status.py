@@ -8,7 +8,6 @@ import msgspec
 import pytest
 import trio
 
-from peer.atomic import HashingWriter
 from peer.config.net_settings import DiscoverySettings, NetSettings
 from peer.config.peer_file import ControlSettings, DataSettings, PeerFile, StoreSettings, SwarmSettings
 from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings, SwarmFile, example_swarm
@@ -19,10 +18,11 @@ from peer.learning import gain as node_gain
 from peer.learning import held_out
 from peer.learning.trainer_setup import SNAPSHOTS, train_config
 from peer.monitoring import metrics_history
-from peer.monitoring.notices import note_damage, note_labels, why_labels_are_unchecked
-from peer.notices import Notices
+from peer.monitoring.notice_texts import note_damage, note_labels, why_labels_are_unchecked
 from peer.state import member_report, own_chain
+from peer.status.notices import Notices
 from peer.store.snapshots import Origin, SnapshotStore
+from peer.system.atomic import HashingWriter
 from peer.train.client.requests import LabelSuspects
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork

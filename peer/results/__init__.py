@@ -1,4 +1,0 @@
-"""What the trainer finds out about a model, in a form that daemon and commands use without torch.
-
-Read `metrics.py` first.
-"""
