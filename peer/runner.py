@@ -14,6 +14,7 @@ import trio
 
 from peer.admission.settings import LiveSettings, RoundPace, median_round
 from peer.config.changes import differing
+from peer.config.protocols import traits_of, warnings_of_unused
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.layouts import ModelLayout
 from peer.learning.factory import LearningFactory
@@ -82,6 +83,8 @@ class CurrentLearning:
             self.learning.supervisor.note_saved(newest_checkpoint(peer))
 
     def _new_learning(self, executor: Executor, *, has_more_rounds: bool = False) -> LearningLoop:
+        for warning in warnings_of_unused(self.swarm, self.swarm.protocol):
+            log.warning("setting_unused", reason=warning)
         factory = LearningFactory(
             self._parts,
             self.swarm,
@@ -177,7 +180,7 @@ class CurrentLearning:
             newest,
             round_s,
             pause_s=round_s - busy_s,
-            counts_rounds=self.swarm.protocol.name == "rounds"
+            counts_rounds=traits_of(self.swarm.protocol.name).mixes_in_rounds
             and others_learn
             and measured_s > 0
             and not self._versions.is_resting,

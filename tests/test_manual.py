@@ -18,8 +18,7 @@ from netsim.scenario.reading import read_scenario
 from netsim.scenario.scenario_file import Scenario
 from peer.cli import main
 from peer.cli.init import PORTS
-from peer.config.changes import IN_PLACE
-from peer.config.declarations import declared_settings
+from peer.config.declarations import declared_settings, settings_by_path
 from peer.config.peer_file import DataSettings, PeerFile, TrainSettings
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, example_swarm
@@ -196,7 +195,8 @@ def test_settings_exist(page: str) -> None:
 def test_the_table_of_changeable_settings_is_complete() -> None:
     rows = [row for row in text_of("docs/swarms.md").splitlines() if "| yes" in row]
     named = {word.strip("[]") for row in rows for word in re.findall("`(.+?)`", row)}
-    assert set(IN_PLACE) <= named
+    changeable = [path for path, one in settings_by_path(SwarmFile).items() if one.change != "never"]
+    assert [path for path in changeable if named.isdisjoint({path, path.partition(".")[0]})] == []
 
 
 def test_ports_and_figures_are_those_of_the_code() -> None:

@@ -30,13 +30,20 @@ from netsim.scenario.mixing_matrix import check_matrix
 from netsim.scenario.peers import chosen, names_of, seed_for
 from netsim.scenario.reading import content_hash, graph_file, names_in_trace, warn_about_graph_file
 from netsim.scenario.scenario_file import Scenario
-from peer.config.components import check_codec, check_privacy, check_profiles
+from peer.config.components import check_codec, check_profiles
 from peer.config.peer_file import check_attack
 from peer.config.protocols import Rounds, check_channels, check_secret, protocols, unused_setting
 from peer.core.merge.group import MAX_GROUP
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
-from peer.planning.checks import check_algorithm, check_contribution, check_first_weights, check_overlap, check_selector
+from peer.planning.checks import (
+    check_algorithm,
+    check_contribution,
+    check_first_weights,
+    check_overlap,
+    check_privacy,
+    check_selector,
+)
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
 from peer.train.team.task_files import task_files

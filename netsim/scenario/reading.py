@@ -17,7 +17,7 @@ from netsim.churn.base import Churn
 from netsim.churn.trace import Trace, peer_key
 from netsim.scenario.mixing_matrix import unused_matrix, usual_weights, with_usual_weights
 from netsim.scenario.scenario_file import MAX_PEERS, Scenario
-from peer.config.declarations import Section
+from peer.config.declarations import Section, settings_by_path, value_at
 from peer.config.reading import read_toml, settings_of
 from peer.config.recipes import without_recipe
 from peer.config.toml_text import as_tables
@@ -175,26 +175,6 @@ DATA_FILES = ("path", "test", "partition")
 DURATIONS = ("over_s", "for_s")
 """Parameters of events that shrink with `stop.time_s`."""
 
-ADDED = {
-    "data": ("path", "test", "holdout", "partition"),
-    "measure": ("metrics", "save_model", "trained"),
-    "method": (
-        "contribution",
-        "contribution_every",
-        "first_weights",
-        "layout",
-        "step_count",
-        "site_weights",
-        "max_share",
-        "max_stretch",
-        "evaluate_local_every",
-    ),
-    "peers": ("goodbyes",),
-    "privacy": ("noise", "clip", "delta", "epsilon", "unit", "steps"),
-    "rounds": ("patience", "rest_max_s", "max_wait_s", "versions", "version_patience"),
-}
-"""Settings added after the first release, by table. At their defaults they do not change a scenario's hash."""
-
 
 def read_scenario(path: Path) -> Scenario:
     """Read a scenario file, and make the paths in it absolute. Raises `ConfigError`.
@@ -256,11 +236,12 @@ def _hashed_settings(scenario: Scenario) -> dict[str, Any]:
     """Return the settings without those that came after the first release and are at their defaults."""
     tables = recorded(_with_files(scenario, _name_of))
     del tables["world"]["backend"], tables["world"]["device"]  # results are the same up to rounding
-    for table, added in ADDED.items():
-        default = msgspec.to_builtins(type(getattr(scenario, table))())
-        tables[table] = {k: v for k, v in tables[table].items() if k not in added or v != default[k]}
-        if not tables[table]:
-            del tables[table]
+    for path, setting in settings_by_path(Scenario).items():
+        if setting.is_newer and value_at(scenario, path) == setting.default:
+            table, _, name = path.rpartition(".")
+            (tables[table] if table else tables).pop(name, None)
+            if table and not tables[table]:
+                del tables[table]
     return tables
 
 

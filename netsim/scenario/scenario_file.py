@@ -99,6 +99,7 @@ class PeerSettings(Section, frozen=True, kw_only=True):
             "Share of the sessions of `churn` that end as in the event `leave`. The others end as in `crash`.",
             ge=0.0,
             le=1.0,
+            since="0.2.0",
         ),
     ] = 0.5
 
@@ -120,6 +121,7 @@ class SplitSettings(Section, frozen=True, kw_only=True):
             "scenario. Samples without labels are dealt out at random.",
             example="patients.csv",
             max_length=4096,
+            since="0.2.0",
         ),
     ] = ""
     test: Annotated[
@@ -128,11 +130,14 @@ class SplitSettings(Section, frozen=True, kw_only=True):
             "Other data of that kind, to measure on. Empty: the share `holdout` of `path`.",
             example="held-out.csv",
             max_length=4096,
+            since="0.2.0",
         ),
     ] = ""
     holdout: Annotated[
         float,
-        setting("Share of `path` that is held out from training, to evaluate all models.", ge=0.0, le=0.9),
+        setting(
+            "Share of `path` that is held out from training, to evaluate all models.", ge=0.0, le=0.9, since="0.2.0"
+        ),
     ] = 0.1
     how: Annotated[
         Literal["iid", "dirichlet", "shards", "groups"],
@@ -150,6 +155,7 @@ class SplitSettings(Section, frozen=True, kw_only=True):
             "replaces `how`. Peers that it does not list hold no data.",
             example="partition.json",
             max_length=4096,
+            since="0.3.0",
         ),
     ] = ""
     alpha: Annotated[
@@ -390,14 +396,26 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
         int, setting("Test samples that are used, drawn once; 0: all.", unit="samples", ge=0, le=10_000_000)
     ] = 0
     save_model: Annotated[
-        bool, setting("Whether a simulation saves the mean model as `model.safetensors`, for the `start` of any swarm.")
+        bool,
+        setting(
+            "Whether a simulation saves the mean model as `model.safetensors`, for the `start` of any swarm.",
+            since="0.3.0",
+        ),
     ] = False
     merged: Annotated[bool, setting("Whether the mean of all models is evaluated too.")] = True
     metrics: Annotated[
-        str, setting("A Python file. Each of its functions `f(model, batch)` is measured too, on the whole test set.")
+        str,
+        setting(
+            "A Python file. Each of its functions `f(model, batch)` is measured too, on the whole test set.",
+            since="0.3.0",
+        ),
     ] = ""
     trained: Annotated[
-        bool, setting("Whether models are also evaluated after their local steps, as the column `accuracy_trained`.")
+        bool,
+        setting(
+            "Whether models are also evaluated after their local steps, as the column `accuracy_trained`.",
+            since="0.3.0",
+        ),
     ] = False
 
 
@@ -435,7 +453,7 @@ class Scenario(Section, frozen=True, kw_only=True):
     links: ScenarioLinks = ScenarioLinks()
     membership: MembershipSettings = MembershipSettings()
     limits: LimitSettings = LimitSettings()
-    privacy: PrivacySettings = PrivacySettings()
+    privacy: Annotated[PrivacySettings, setting(since="0.2.0")] = PrivacySettings()
     world: WorldSettings = WorldSettings()
     churn: Annotated[
         ComponentSpec | None,

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from peer.admission.statements import Changes, announce_revision, delete_revisions
-from peer.config.changes import OF_VERSIONS, can_change, changed, differing, effective_settings, needs_new_file
+from peer.config.changes import can_change, change_of, changed, differing, effective_settings, needs_new_file
 from peer.config.column_map import command_to_add
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
@@ -151,7 +151,7 @@ class LiveSettings:
 
     def _begins(self, pace: RoundPace, paths: Collection[str]) -> int:
         """Return the round in which a change takes effect. 0 means at once, as when training would end before it."""
-        if set(paths) <= {"limits.max_members", *OF_VERSIONS}:  # a user waits, and rounds do not depend on them
+        if all(change_of(path) == "at once" for path in paths):  # a user waits, and rounds do not depend on them
             return 0
         begins = _from_round(pace)
         total = effective_settings(self.genesis, self._documents.revisions(), begins).rounds.total

@@ -2,67 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from peer.config.declarations import Section, Setting, declared_settings
+from peer.config.declarations import Change, Section, Setting, declared_settings, settings_by_path
 from peer.config.reading import settings_of, unknown_key
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
 from peer.core.admission.revisions import DatedRevision, Table, in_force, revised, with_settings
 from peer.errors import ConfigError
 
-OF_SITES = frozenset(
-    {
-        "method.site_weights",
-        "method.max_share",
-        "method.max_stretch",
-        "method.evaluate_local_every",
-        "rounds.max_wait_s",
-    }
-)
-"""Settings that versions before 0.4.0 do not know."""
 
-OF_VERSIONS = frozenset({"rounds.versions", "rounds.version_patience"})
-"""The same, for versions of the model."""
+def setting_at(path: str) -> Setting | None:
+    """Return the setting of `swarm.toml` that a path belongs to: that of "method.step" for "method.step.lr"."""
+    settings = settings_by_path(SwarmFile)
+    return next((setting for name, setting in settings.items() if f"{path}.".startswith(f"{name}.")), None)
 
-IN_PLACE = (
-    "topology",
-    "method.step",
-    "method.mixer",
-    "method.weights",
-    "method.contribution",
-    "method.contribution_every",
-    "method.step_count",
-    "method.local_epochs",
-    "method.local_steps",
-    "method.batch_size",
-    *sorted(OF_SITES),
-    "rounds",
-    "limits.norm_cap_factor",
-    "limits.max_members",
-    "membership.probe_interval_s",
-    "membership.probe_timeout_s",
-    "membership.indirect_probes",
-    "membership.suspicion_mult",
-)
-"""Settings that can change in a running swarm, including their parts: "method.step" covers "method.step.lr".
 
-Devices can work together while they briefly disagree on these. All other settings determine messages or admission.
-"""
-
-PARAMETERS_IN_PLACE = ("method.outer",)
-"""Components that can change only their parameters. Another outer optimizer would not find its state in checkpoints."""
-
-IsUnderstood = Callable[[str, Setting, object], bool]
-"""Returns whether the setting at a path would have this value if it were omitted."""
+def change_of(path: str) -> Change:
+    """Return how the setting at this path can change."""
+    setting = setting_at(path)
+    return "never" if setting is None else setting.change
 
 
 def can_change(path: str) -> bool:
     """Return whether the setting at this path can change in a running swarm."""
-    within = any(path.startswith(f"{spec}.") for spec in PARAMETERS_IN_PLACE) and not path.endswith(".name")
-    return within or any(path == setting or path.startswith(f"{setting}.") for setting in IN_PLACE)
+    change = change_of(path)
+    if change == "parameters only":  # another component would not find its state in checkpoints
+        return path not in settings_by_path(SwarmFile) and not path.endswith(".name")
+    return change != "never"
 
 
 def effective_settings(genesis: SwarmFile, revisions: Iterable[DatedRevision], round: int) -> SwarmFile:

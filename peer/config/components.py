@@ -20,12 +20,12 @@ from aggregation.contribution import registry as contribution
 from aggregation.method import needs_memory_message
 from aggregation.mixers import registry as mixers
 from aggregation.mixers.base import FullMixer
-from aggregation.store import fits_one_row, model_alone, public_copy_alone
+from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone
 from aggregation.wrappers import Hat
 from aggregation.wrappers import registry as wrappers
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
-from peer.config.protocols import is_secret
+from peer.config.protocols import is_secret, protocols, traits_of
 from peer.config.swarm_file import MIN_EPSILON, MethodSettings, PrivacySettings, SwarmFile
 from peer.core.sources import Source
 from peer.errors import ConfigError
@@ -40,16 +40,13 @@ _Component = TypeVar("_Component")
 SCRIPT_TASK = "script"
 COUNT_FILE = "privacy"  # in the folder of snapshots; counts the rounds that have spent privacy
 
-BATCHED_TASKS = ("images", "table", "text")
-"""Built-in tasks that work with `privacy.epsilon`. Their losses keep the records of a batch apart."""
-
 SEND_NO_MODELS = ("decoupled-momentum", "dgc", "distributed-lion", "frl", "one-bit-adam", "one-byte-zo", "prototypes")
 """Algorithms that send updates, masks or embeddings of a common model, but not the model."""
 
 TAKES_PARTS = ("gossip", "streaming-diloco")
 """Algorithms that can mix partial models. The others compute corrections that assume a full mix."""
 
-PRIVATE_PROTOCOLS = ("modest", "rounds")
+PRIVATE_PROTOCOLS = tuple(name for name in protocols.builtin_names() if traits_of(name).allows_noise)
 PRIVATE_ALGORITHMS = ("accelerated-gossip", "choco", "gossip", "qgm")
 """Algorithms whose state and messages depend only on the model after noise is added."""
 
@@ -123,7 +120,9 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
     },
     "own first weights": {
         "a script brings its own model": lambda c: c.task == SCRIPT_TASK,
-        "protocol 'modest' needs one initial model for all members": lambda c: c.protocol == "modest",
+        "protocol {protocol!r} needs one initial model for all members": lambda c: (
+            not traits_of(c.protocol).all_members_train
+        ),
         "algorithm {algorithm!r} sends no models, so different initial models never converge": (
             lambda c: c.method.algorithm.name in SEND_NO_MODELS
         ),
@@ -156,7 +155,7 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
     },
     "changing neighbours": {
         "protocol {protocol!r} chooses partners itself: leave the sampler out": (
-            lambda c: c.protocol not in ("rounds", "pushes")
+            lambda c: not traits_of(c.protocol).follows_sampler
         ),
         "algorithm {algorithm!r} keeps copies of its neighbours' models, so it needs fixed neighbours": lambda c: (
             c.sends(public_copy_alone)
@@ -167,12 +166,12 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
         "algorithm {algorithm!r} sends more than models: leave the codec out": (
             lambda c: c.sends(fits_one_row) and not c.sends(model_alone)
         ),
-        "codec {codec!r} may write a share in two ways; protocol 'pushes' takes 'half'": (
-            lambda c: c.protocol == "pushes" and c.codec is not None and not c.codec.by_piece
+        "codec {codec!r} may write a share in two ways; protocol {protocol!r} takes 'half'": (
+            lambda c: traits_of(c.protocol).delivery is Delivery.MASS and c.codec is not None and not c.codec.by_piece
         ),
     },
     "partial models": {
-        "protocol {protocol!r} needs whole ones": lambda c: c.protocol != "rounds",
+        "protocol {protocol!r} needs whole ones": lambda c: not traits_of(c.protocol).mixes_in_rounds,
         "algorithm {algorithm!r} corrects by what whole models would have given"
         " (codecs that send all: block-quant, identity)": (
             lambda c: c.algorithm is not None and c.method.algorithm.name not in TAKES_PARTS
@@ -184,7 +183,7 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
     "privacy": {
         "noise cannot be added to a script's training loop; choose another task": lambda c: c.task == SCRIPT_TASK,
         "protocol {protocol!r} sends models in the middle of a round, before they are hidden; choose one of "
-        + ", ".join(PRIVATE_PROTOCOLS): lambda c: c.protocol not in PRIVATE_PROTOCOLS,
+        + ", ".join(PRIVATE_PROTOCOLS): lambda c: not traits_of(c.protocol).allows_noise,
         "algorithm {algorithm!r} may reveal more of the data than its model does; choose one of "
         + ", ".join(PRIVATE_ALGORITHMS): lambda c: c.method.algorithm.name not in PRIVATE_ALGORITHMS,
         # Mixers from other packages pass, because the trainer gives them no access to the data.
@@ -221,45 +220,6 @@ def check_codec(method: MethodSettings, protocol: str = "rounds") -> None:
         check_conflicts("partial models", choice, f"codec {name!r} sends a part of each model; {{}}")
 
 
-def check_privacy(
-    privacy: PrivacySettings, task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings
-) -> None:
-    """Raise `BadParameterError` if a device would send something that the noise does not protect."""
-    if privacy.is_on:
-        check_conflicts("privacy", ComponentChoice(method, protocol.name, task.name))
-        if privacy.epsilon and (reason := _why_no_epsilon(privacy, task, protocol, method)):
-            raise BadParameterError(f"with epsilon, {reason}")
-        given = {name for name, value in task.params.items() if value}
-        if task.name == "table" and given & {"numbers", "dates"} and not given & {"scales", "start"}:
-            raise BadParameterError(
-                "under noise, a table cannot learn the mean and spread of its columns; set `scales` in the task, or"
-                " create the swarm with `murmuration swarm new --param scales=rounded`"
-            )
-
-
-def _why_no_epsilon(
-    privacy: PrivacySettings, task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings
-) -> str:
-    """Return why these settings cannot give each record a guarantee, or ""."""
-    params = task.params
-    trained = params.get("train", "head" if task.name == "images" else "lora")
-    if protocol.name != "rounds":
-        return f"the protocol must be 'rounds', not {protocol.name!r}"
-    if not method.local_steps:
-        return "set method.local_steps, because epochs would reveal the number of records"
-    if params.get("start"):
-        return "a swarm cannot start from a trained model, which the guarantee does not cover"
-    if privacy.unit == "person" and not (task.name == "table" and params.get("person")):
-        return "only a table with a column for persons can protect persons"
-    if task.name == "table" and any(params.get(name) for name in ("with_linear", "embeds", "ridge")):
-        return "a table cannot have with_linear, embeds or ridge; leave them out"
-    if task.name == "table" and params.get("scales") and params.get("sends_scales", True):
-        return "a table needs sends_scales = false"
-    if task.name == "language" or (task.name in ("images", "text") and trained not in ("head", "sentence")):
-        return "only the last layer of a pretrained classifier can be trained; use --param train=head"
-    return ""
-
-
 def check_site_privacy(peer: PeerFile, swarm: SwarmFile) -> None:
     """Raise `ConfigError` if a training device would not get the guarantee that it demands, or that the swarm has."""
     demand, data = peer.train.max_epsilon, peer.data
@@ -289,7 +249,7 @@ def check_profiles(sampler: ComponentSpec, protocol: ComponentSpec, privacy: Pri
     """Raise `BadParameterError` if the sampler needs the members' classes, but they cannot be published."""
     if sampler.name != "affinity":
         return
-    if protocol.name != "rounds":
+    if not traits_of(protocol.name).mixes_in_rounds:
         raise BadParameterError(f"'affinity' needs protocol 'rounds', not {protocol.name!r}; choose another sampler")
     if not Disclosure(privacy.is_on, is_secret(protocol)).allows(Source.MAIN_CLASSES):
         raise BadParameterError(

@@ -517,7 +517,7 @@ class PeerFile(Section, frozen=True, kw_only=True):
     discovery: DiscoverySettings = DiscoverySettings()
     store: StoreSettings = StoreSettings()
     train: TrainSettings = TrainSettings()
-    when: WhenSettings = WhenSettings()
+    when: Annotated[WhenSettings, setting(since="0.2.0")] = WhenSettings()
     data: DataSettings = DataSettings()
     control: ControlSettings = ControlSettings()
     log: LogSettings = LogSettings()

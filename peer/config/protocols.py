@@ -7,6 +7,8 @@ Each protocol has a core in `peer/core/`, a driver for the daemon in `peer/learn
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -15,6 +17,7 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.codecs import registry as codecs
 from aggregation.errors import build_nested
 from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone
+from peer.config.declarations import Section, Setting, settings_by_path, value_at
 from peer.config.net_settings import PROFILES
 from peer.config.swarm_file import MethodSettings
 from peer.core.merge.secret_member import MIN_MEMBERS
@@ -32,7 +35,7 @@ from peer.core.modest.messages import (
 )
 from peer.core.pairs.messages import PairConfig
 from peer.core.push_sum import MassConfig
-from topology.errors import BadParameterError
+from topology.errors import BadParameterError, ComponentError
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec, Registry
 from topology.schedules import Schedule
@@ -42,6 +45,36 @@ TRANSFER_S = PROFILES["wan"].request_timeout_s + PROFILES["wan"].stall_s
 """An upper bound for the time that one transfer of a model takes."""
 
 MANY_ROUNDS = 1_000_000  # a schedule is checked for this many rounds at most
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProtocolTraits:
+    """What other code may ask about a protocol. No trait has a default, so a new protocol must decide each."""
+
+    delivery: Delivery | None  # that all channels must have; None: the protocol sends snapshots
+    mixes_in_rounds: bool  # after its local steps, each device waits for its neighbours and mixes their models
+    all_members_train: bool  # and mix, each with its own model; otherwise a sample trains one common model
+    has_checkpoints: bool  # otherwise the newest model is in the content store
+    follows_sampler: bool
+    weighs_neighbours: bool  # by `method.weights`
+    allows_noise: bool  # models leave a device only after the noise of a whole round
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether exchanges happen at any time, also during local steps."""
+        return self.delivery is not None
+
+
+UNDECLARED = ProtocolTraits(
+    delivery=None,
+    mixes_in_rounds=False,
+    all_members_train=True,
+    has_checkpoints=True,
+    follows_sampler=False,
+    weighs_neighbours=True,
+    allows_noise=False,
+)
+"""The traits of a protocol from another package that declares none. It runs only in the simulator."""
 
 
 class Never:
@@ -61,6 +94,16 @@ class Rounds:
     Source: `peer/core/rounds/exchange.py`; schedules and merge as in [Zhu, Zhang, Wang, Zhou & Wang 2025, A Single
     Merging Suffices: Recovering Server-based Learning Performance in Decentralized Learning, arXiv 2507.06542].
     """
+
+    traits = ProtocolTraits(
+        delivery=None,
+        mixes_in_rounds=True,
+        all_members_train=True,
+        has_checkpoints=True,
+        follows_sampler=True,
+        weighs_neighbours=True,
+        allows_noise=True,
+    )
 
     class Config(Parameters, frozen=True):
         """When peers exchange. Deadlines and quorum are in the table `rounds`."""
@@ -132,6 +175,16 @@ class Pairs:
     edges as in [Boyd, Ghosh, Prabhakar & Shah 2006, Randomized gossip algorithms].
     """
 
+    traits = ProtocolTraits(
+        delivery=Delivery.PAIR,
+        mixes_in_rounds=False,
+        all_members_train=True,
+        has_checkpoints=True,
+        follows_sampler=False,
+        weighs_neighbours=False,
+        allows_noise=False,
+    )
+
     class Config(Parameters, frozen=True):
         """How often neighbours exchange."""
 
@@ -182,6 +235,16 @@ class Pushes:
     asynchronous form; exactly once, or refunded, is ours.
     """
 
+    traits = ProtocolTraits(
+        delivery=Delivery.MASS,
+        mixes_in_rounds=False,
+        all_members_train=True,
+        has_checkpoints=True,
+        follows_sampler=True,
+        weighs_neighbours=True,
+        allows_noise=False,
+    )
+
     class Config(Parameters, frozen=True):
         """The number of receivers, and of unconfirmed shares."""
 
@@ -212,6 +275,16 @@ class Modest:
     Source: [de Vos et al. 2023, MoDeST: Bridging the Gap between Federated and Decentralized Learning with
     Decentralized Sampling]; watchdog, suspicion and hedging are ours, see `peer/core/modest/protocol.py`.
     """
+
+    traits = ProtocolTraits(
+        delivery=None,
+        mixes_in_rounds=False,
+        all_members_train=False,
+        has_checkpoints=False,
+        follows_sampler=False,
+        weighs_neighbours=False,
+        allows_noise=True,
+    )
 
     class Config(Parameters, frozen=True):
         """The parameters of `peer.core.modest.messages.ModestConfig`."""
@@ -257,16 +330,36 @@ protocols: Registry[Any] = Registry(
 )
 
 
-_UNUSED = {
-    "modest": ("mixer", "weights", "outer", "gossip_steps", "step_count", "contribution"),
-    "pairs": ("outer", "gossip_steps", "step_count", "contribution"),
-    "pushes": ("outer", "gossip_steps", "step_count", "contribution"),
-}
+def traits_of(name: str) -> ProtocolTraits:
+    """Return the traits of the protocol with this name."""
+    try:
+        return getattr(protocols.piece(name), "traits", UNDECLARED)
+    except ComponentError:  # a relay need not know the protocol, and other devices report it in their checks
+        return UNDECLARED
 
 
-def unused_setting(protocol: ComponentSpec, method: msgspec.Struct) -> str:
-    """Return the name of a setting in `method` that is set although the protocol ignores it, or ""."""
-    return _first_set(method, _UNUSED.get(protocol.name, ()))
+def unused_setting(protocol: ComponentSpec, method: MethodSettings) -> str:
+    """Return the name of a setting in `method` that is set although it requires another protocol, or ""."""
+    return next((name for name, setting in _set_in(method) if _lacks(protocol, setting.requires)), "")
+
+
+def warnings_of_unused(settings: Section, protocol: ComponentSpec) -> list[str]:
+    """Return a warning for each setting of a swarm or scenario that has no effect under its protocol."""
+    unused = [path for path, setting in _set_in(settings) if _lacks(protocol, setting.used_if)]
+    if value_at(settings, "rounds.versions") and "rounds.deadline_s" in unused:
+        unused.remove("rounds.deadline_s")  # it also bounds the wait for votes
+    return [f"{path} has no effect, because protocol {protocol.name!r} does not use it" for path in unused]
+
+
+def _set_in(settings: Section) -> Iterator[tuple[str, Setting]]:
+    for path, setting in settings_by_path(type(settings)).items():
+        if (setting.requires or setting.used_if) and value_at(settings, path) != setting.default:
+            yield path, setting
+
+
+def _lacks(protocol: ComponentSpec, trait: str) -> bool:
+    traits = traits_of(protocol.name)
+    return bool(trait) and traits is not UNDECLARED and not getattr(traits, trait)
 
 
 def _first_set(method: msgspec.Struct, names: tuple[str, ...]) -> str:
@@ -307,12 +400,14 @@ def protocol_for(algorithm: ComponentSpec) -> ComponentSpec:
 def check_channels(protocol: ComponentSpec, algorithm: ComponentSpec) -> None:
     """Raise `BadParameterError` if the protocol cannot carry the algorithm's messages."""
     channels = algorithms.build(algorithm.name, algorithm.params).channels
-    carried = {
-        "pairs": all(channel.delivery is Delivery.PAIR for channel in channels),
-        "pushes": all(channel.delivery is Delivery.MASS for channel in channels),
-        "modest": model_alone(channels) and algorithm.name == "gossip",
-    }
-    if not carried.get(protocol.name, fits_one_row(channels) or public_copy_alone(channels)):
+    traits = traits_of(protocol.name)
+    if traits.is_asynchronous:
+        is_carried = all(channel.delivery is traits.delivery for channel in channels)
+    elif traits.all_members_train:
+        is_carried = fits_one_row(channels) or public_copy_alone(channels)
+    else:
+        is_carried = model_alone(channels) and algorithm.name == "gossip"
+    if not is_carried:
         sent = ", ".join(f"{channel.name} ({channel.delivery.value})" for channel in channels)
         raise BadParameterError(
             f"algorithm {algorithm.name!r} sends {sent}, which protocol {protocol.name!r} does not carry"

@@ -11,7 +11,7 @@ from typing import Protocol
 from aggregation.sites import SiteRule, Way
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
-from peer.config.protocols import Modest, protocols
+from peer.config.protocols import Modest, protocols, traits_of
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.core.sources import Source
 from topology.registry import ComponentSpec
@@ -52,7 +52,7 @@ def site_rule(settings: SharedSettings, sampler: ComponentSpec) -> SiteRule | No
         return None
     if method.site_weights == "equal" or why_not_by_rows(settings):
         return SiteRule("equal")
-    has_plain_rounds = settings.protocol.name == "rounds" and method.algorithm.name == "gossip"
+    has_plain_rounds = traits_of(settings.protocol.name).mixes_in_rounds and method.algorithm.name == "gossip"
     may_stretch = has_plain_rounds and method.step.name in BOUNDED_STEPS and settings.task.name != SCRIPT_TASK
     return SiteRule(_way(settings, sampler), method.max_share, method.max_stretch if may_stretch else 1.0)
 
@@ -101,5 +101,5 @@ def _way(settings: SharedSettings, sampler: ComponentSpec) -> Way:
     if method.algorithm.name in BY_GRADIENT:
         return "gradient"
     is_mean = method.algorithm.name == "gossip" and method.mixer.name in WEIGHTED_MEANS
-    takes_all = settings.protocol.name in ("rounds", "modest") and sampler.name == "static"
+    takes_all = not traits_of(settings.protocol.name).is_asynchronous and sampler.name == "static"
     return "mix" if is_mean and takes_all and method.weights.name != "matrix" else "progress"

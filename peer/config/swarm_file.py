@@ -38,15 +38,26 @@ SiteWeights = Literal["off", "rows", "equal"]
 class MethodSettings(Section, frozen=True, kw_only=True):
     """How models are trained and mixed."""
 
-    step: Annotated[ComponentSpec, setting("The local step: the optimizer and its learning rate.")] = ComponentSpec(
-        "sgd", {"lr": 0.1}
-    )
-    mixer: Annotated[ComponentSpec, setting("The mixing rule: combines received models with the local one.")] = (
-        ComponentSpec("linear")
-    )
-    weights: Annotated[ComponentSpec, setting("The weight of each neighbour's model in the mix.")] = ComponentSpec(
-        "metropolis"
-    )
+    step: Annotated[
+        ComponentSpec, setting("The local step: the optimizer and its learning rate.", change="between rounds")
+    ] = ComponentSpec("sgd", {"lr": 0.1})
+    mixer: Annotated[
+        ComponentSpec,
+        setting(
+            "The mixing rule: combines received models with the local one.",
+            change="between rounds",
+            requires="all_members_train",
+        ),
+    ] = ComponentSpec("linear")
+    weights: Annotated[
+        ComponentSpec,
+        setting(
+            "The weight of each neighbour's model in the mix.",
+            change="between rounds",
+            requires="all_members_train",
+            used_if="weighs_neighbours",
+        ),
+    ] = ComponentSpec("metropolis")
     algorithm: Annotated[ComponentSpec, setting("The state that a device keeps and sends besides its model.")] = (
         ComponentSpec("gossip")
     )
@@ -55,6 +66,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         setting(
             "Outer optimizer, applied to the change of each round. Not set: the mix is the next model.",
             example={"name": "diloco"},
+            change="parameters only",
+            requires="mixes_in_rounds",
         ),
     ] = None
     selector: Annotated[
@@ -66,7 +79,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         setting(
             "How the tensors of a team's model are laid out. written: by their names in the model. canonical: by their "
             "names without wrappers such as DataParallel and torch.compile, and with the small frozen layers of a "
-            "script, which it may unfreeze later."
+            "script, which it may unfreeze later.",
+            since="0.4.0",
         ),
     ] = "written"
     codec: Annotated[
@@ -84,6 +98,9 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             "The score that each device gives its neighbours' models (`murmuration peers`). The weights "
             "`contribution` use it. Not set: no scores.",
             example={"name": "fedce"},
+            since="0.2.0",
+            change="between rounds",
+            requires="mixes_in_rounds",
         ),
     ] = None
     contribution_every: Annotated[
@@ -95,6 +112,9 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1_000_000,
             larger="less work, but scores react later",
             smaller="more work, because each neighbour's model is tested on up to 512 samples",
+            since="0.2.0",
+            change="between rounds",
+            used_if="mixes_in_rounds",
         ),
     ] = 5
     local_epochs: Annotated[
@@ -105,6 +125,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1000,
             larger="fewer bytes per step of training; models drift further apart between two mixings",
             smaller="more bytes; closer to training on all data in one place",
+            change="with a new trainer",
         ),
     ] = 1
     local_steps: Annotated[
@@ -116,6 +137,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1_000_000,
             larger="as for local_epochs",
             smaller="as for local_epochs",
+            change="with a new trainer",
         ),
     ] = 0
     step_count: Annotated[
@@ -124,6 +146,9 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             "Varies the number of local steps by round or by device. between: the usual number, within bounds. Not "
             "set: always the same.",
             example={"name": "qsr"},
+            since="0.2.0",
+            change="between rounds",
+            requires="mixes_in_rounds",
         ),
     ] = None
     gossip_steps: Annotated[
@@ -135,13 +160,15 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1000,
             larger="models agree better before training continues, and traffic grows in proportion",
             smaller="fewer bytes",
+            requires="mixes_in_rounds",
         ),
     ] = 1
     first_weights: Annotated[
         Literal["common", "own"],
         setting(
             "The initial model. common: the same on all devices. own: each device draws its weights at random. Use own "
-            "with mixer variance-corrected, because plain means of different initial models learn slowly."
+            "with mixer variance-corrected, because plain means of different initial models learn slowly.",
+            since="0.2.0",
         ),
     ] = "common"
     batch_size: Annotated[
@@ -153,6 +180,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1_000_000,
             larger="faster passes, more memory, fewer steps",
             smaller="noisier gradients, slower passes",
+            change="with a new trainer",
         ),
     ] = 32
     site_weights: Annotated[
@@ -160,7 +188,9 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         setting(
             "How much each site counts. rows: by its number of training samples. equal: all the same. With both, "
             "all sites do the same number of local steps. off: all models have the same weight, and each site's "
-            "steps follow its own samples. Robust mixing rules treat rows as equal."
+            "steps follow its own samples. Robust mixing rules treat rows as equal.",
+            since="0.4.0",
+            change="between rounds",
         ),
     ] = "off"
     max_share: Annotated[
@@ -171,6 +201,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1.0,
             larger="closer to training on all rows in one place",
             smaller="small sites count more, and a false size does less harm",
+            since="0.4.0",
+            change="between rounds",
         ),
     ] = 1.0
     max_stretch: Annotated[
@@ -182,6 +214,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=100,
             larger="less work at small sites",
             smaller="small sites train more exactly; 1: all sites do the same steps",
+            since="0.4.0",
+            change="between rounds",
         ),
     ] = 1.0
     evaluate_local_every: Annotated[
@@ -194,6 +228,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1_000_000,
             larger="less work, and accuracy_local repeats its last value",
             smaller="1: two evaluations in each round",
+            since="0.4.0",
+            change="between rounds",
         ),
     ] = 1
 
@@ -201,7 +237,9 @@ class MethodSettings(Section, frozen=True, kw_only=True):
 class RoundSettings(Section, frozen=True, kw_only=True):
     """When a round ends."""
 
-    total: Annotated[int, setting("Number of rounds to train. 0: no limit.", unit="rounds", ge=0, le=2**31)] = 0
+    total: Annotated[
+        int, setting("Number of rounds to train. 0: no limit.", unit="rounds", ge=0, le=2**31, change="between rounds")
+    ] = 0
     start_members: Annotated[
         int,
         setting(
@@ -212,6 +250,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=100_000,
             larger="the first rounds mix more models, but nothing happens until enough members are online",
             smaller="early devices train alone at first, and the others catch up",
+            change="between rounds",
         ),
     ] = 1
     interval_s: Annotated[
@@ -223,6 +262,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=86_400 * 7,
             larger="less traffic, work and wear of the disk; learning takes longer",
             smaller="a small model keeps its devices busy without a pause",
+            change="between rounds",
         ),
     ] = 0.0
     patience: Annotated[
@@ -235,13 +275,18 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=100_000,
             larger="slower progress is still noticed",
             smaller="devices rest earlier, and may mistake slow progress for none",
+            since="0.2.0",
+            change="between rounds",
+            used_if="mixes_in_rounds",
         ),
     ] = 0
     versions: Annotated[
         bool,
         setting(
             "Whether the members agree on versions: one model for all, after which they rest until there is new data "
-            "or a new member. It needs a founder. Simulations ignore it."
+            "or a new member. It needs a founder. Simulations ignore it.",
+            since="0.4.0",
+            change="at once",
         ),
     ] = False
     version_patience: Annotated[
@@ -254,6 +299,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=1_000_000,
             larger="training outlasts longer stretches without progress",
             smaller="the version comes sooner, and may be worse",
+            since="0.4.0",
+            change="at once",
         ),
     ] = 50
     rest_max_s: Annotated[
@@ -265,6 +312,9 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=86_400 * 7,
             larger="less power, traffic and wear of the disk",
             smaller="new data on a running device are learned sooner",
+            since="0.2.0",
+            change="between rounds",
+            used_if="mixes_in_rounds",
         ),
     ] = 600.0
     quorum: Annotated[
@@ -276,6 +326,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=1.0,
             larger="slow neighbours are waited for, up to the deadline",
             smaller="fewer models in each mix; 0 never waits",
+            change="between rounds",
+            used_if="mixes_in_rounds",
         ),
     ] = 0.75
     deadline_s: Annotated[
@@ -288,6 +340,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=86_400,
             larger="a round with dead neighbours takes longer",
             smaller="slow neighbours are left out",
+            change="between rounds",
+            used_if="mixes_in_rounds",
         ),
     ] = 10.0
     max_wait_s: Annotated[
@@ -301,6 +355,9 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=86_400 * 7,
             larger="slow sites stay in the model, and set the pace of all",
             smaller="slow sites are left out",
+            since="0.4.0",
+            change="between rounds",
+            used_if="mixes_in_rounds",
         ),
     ] = 0.0
     max_age_rounds: Annotated[
@@ -312,6 +369,8 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             le=1_000_000,
             larger="slow devices contribute, with old models",
             smaller="slow devices are left out",
+            change="between rounds",
+            used_if="mixes_in_rounds",
         ),
     ] = 3
 
@@ -338,6 +397,7 @@ class LimitSettings(Section, frozen=True, kw_only=True):
             le=1e6,
             larger="a hostile model may move the mix further",
             smaller="honest models that are far ahead are rejected",
+            change="between rounds",
         ),
     ] = 10.0
     max_members: Annotated[
@@ -349,6 +409,7 @@ class LimitSettings(Section, frozen=True, kw_only=True):
             le=100_000,
             larger="more memory and traffic if an attacker invents members",
             smaller="the whole swarm must fit",
+            change="at once",
         ),
     ] = 1024
 
@@ -387,6 +448,7 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
             le=3600,
             larger="offline members are noticed later",
             smaller="more traffic, and radios that never sleep",
+            change="between rounds",
         ),
     ] = 2.0
     probe_timeout_s: Annotated[
@@ -399,6 +461,7 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
             le=3600,
             larger="offline members are noticed later",
             smaller="more indirect pings, and online members are suspected more often",
+            change="between rounds",
         ),
     ] = 1.0
     indirect_probes: Annotated[
@@ -410,6 +473,7 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
             le=16,
             larger="fewer false suspicions where messages get lost",
             smaller="fewer messages for each member that goes offline",
+            change="between rounds",
         ),
     ] = 3
     suspicion_mult: Annotated[
@@ -422,6 +486,7 @@ class MembershipSettings(Section, frozen=True, kw_only=True):
             le=1000,
             larger="rounds wait longer for offline neighbours",
             smaller="a member with a bad line leaves and rejoins repeatedly",
+            change="between rounds",
         ),
     ] = 4.0
 
@@ -480,11 +545,14 @@ class PrivacySettings(Section, frozen=True, kw_only=True):
             le=MAX_EPSILON,
             larger="better models, which reveal more",
             smaller="more noise",
+            since="0.4.0",
         ),
     ] = 0.0
     unit: Annotated[
         Literal["record", "person"],
-        setting("The unit that epsilon protects. person: all rows of a table with one value in task.person."),
+        setting(
+            "The unit that epsilon protects. person: all rows of a table with one value in task.person.", since="0.4.0"
+        ),
     ] = "record"
     steps: Annotated[
         int,
@@ -495,6 +563,7 @@ class PrivacySettings(Section, frozen=True, kw_only=True):
             le=100_000,
             larger="more noise in each step",
             smaller="training ends sooner",
+            since="0.4.0",
         ),
     ] = 300
 
@@ -521,12 +590,15 @@ class SwarmFile(Section, frozen=True, kw_only=True):
     name: Annotated[str, setting("Name of the swarm, for people.", example="digits", min_length=1, max_length=64)]
     seed: Annotated[int, setting("Seed of the initial model and the graph.", ge=0, le=2**53)] = 1
     task: Annotated[ComponentSpec, setting("The model, data and loss.", example={"name": "digits-mlp"})]
-    topology: Annotated[ComponentSpec, setting("The graph of neighbours.")] = ComponentSpec("regular", {"degree": 4})
+    topology: Annotated[ComponentSpec, setting("The graph of neighbours.", change="between rounds")] = ComponentSpec(
+        "regular", {"degree": 4}
+    )
     sampler: Annotated[
         ComponentSpec,
         setting(
             "Chooses a device's neighbours for each round. static: all in the graph. graph-matching: one of them, "
-            "which suits large models. Samplers that draw from all members may need a link between any two."
+            "which suits large models. Samplers that draw from all members may need a link between any two.",
+            since="0.2.0",
         ),
     ] = ComponentSpec("static")
     protocol: Annotated[
@@ -541,7 +613,7 @@ class SwarmFile(Section, frozen=True, kw_only=True):
     rounds: RoundSettings = RoundSettings()
     limits: LimitSettings = LimitSettings()
     membership: MembershipSettings = MembershipSettings()
-    privacy: PrivacySettings = PrivacySettings()
+    privacy: Annotated[PrivacySettings, setting(since="0.2.0")] = PrivacySettings()
 
 
 def canonical(swarm: SwarmFile) -> bytes:

@@ -4,7 +4,7 @@ The comments in a new file come from the declarations of its settings. In `peer.
 that a later version can improve them. In `swarm.toml` they are spelled out, because all versions must agree on them.
 A recipe's settings are commented out, so that editing the line `recipe` changes the method.
 
-Version 0.1.0 rejects a file with settings that it does not know (`NEWER`). At their defaults these are comments in
+Version 0.1.0 rejects a file with settings that it does not know (`since`). At their defaults these are comments in
 both files, so that a device can go back to that version.
 """
 
@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from peer.config.changes import OF_SITES, OF_VERSIONS, IsUnderstood
-from peer.config.declarations import Section, Setting, declared_settings
+from peer.config.declarations import Section, Setting, declared_settings, settings_by_path
 from peer.config.peer_file import PeerFile
 from peer.config.reading import expected_values
 from peer.config.recipes import implied_by_recipe
@@ -31,23 +30,8 @@ WIDTH = 100
 _COMMENTED_PASSWORD = re.compile(r"""(#.*?(?:https?://|proxy\s*=\s*["'](?!https?://))[^:\s]+):\S*@""")
 
 
-NEWER = frozenset(
-    {
-        "when",
-        "privacy",
-        "sampler",
-        "method.contribution",
-        "method.contribution_every",
-        "method.first_weights",
-        "method.layout",
-        "method.step_count",
-        *OF_SITES,
-        *OF_VERSIONS,
-        "rounds.patience",
-        "rounds.rest_max_s",
-    }
-)
-"""Tables and settings that version 0.1.0 does not know, except those of `peer.toml` that are comments anyway."""
+IsUnderstood = Callable[[str, Setting, object], bool]
+"""Returns whether the setting at a path would have this value if it were omitted."""
 
 FOR_TESTS = frozenset({"attack"})
 """Tables that only experiments need. A new file has them only if they differ from their defaults."""
@@ -70,7 +54,7 @@ def swarm_toml(swarm: SwarmFile) -> str:
     implied = implied_by_recipe(swarm)
 
     def is_understood(path: str, setting: Setting, value: object) -> bool:
-        return path in implied or (value == setting.default and not NEWER.isdisjoint({path, path.partition(".")[0]}))
+        return path in implied or (value == setting.default and settings_by_path(SwarmFile)[path].is_newer)
 
     return _file(SWARM_HEAD, swarm, is_understood)
 
@@ -83,13 +67,15 @@ def _file(head: str, settings: Section, is_understood: IsUnderstood) -> str:
             lines += _setting(setting, value, is_understood(name, setting, value))
     for name, setting in declared_settings(type(settings)).items():
         if setting.section is not None and not (name in FOR_TESTS and getattr(settings, name) == setting.default):
-            lines += _table(name, setting.section, getattr(settings, name), is_understood)
+            lines += _table(setting, getattr(settings, name), is_understood)
     return "\n".join(lines).rstrip() + "\n"
 
 
-def _table(name: str, section: type[Section], settings: Section, is_understood: IsUnderstood) -> list[str]:
-    lines, is_used = [*_comment((section.__doc__ or "").strip()), ""], name not in NEWER
-    for key, setting in declared_settings(section).items():
+def _table(table: Setting, settings: Section, is_understood: IsUnderstood) -> list[str]:
+    name = table.name
+    lines = [*_comment(table.meaning), ""]
+    is_used = not table.is_newer
+    for key, setting in declared_settings(type(settings)).items():
         value = getattr(settings, key)
         is_comment = is_understood(f"{name}.{key}", setting, value)
         is_used |= not is_comment

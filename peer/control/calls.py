@@ -170,6 +170,7 @@ class Changed(msgspec.Struct, frozen=True, kw_only=True):
     in_s: float = 0.0  # estimated time until that round
     num_devices: int = 1  # online devices that will apply the change, this one included
     unaware: tuple[str, ...] = ()  # online members whose version cannot change settings
+    warnings: tuple[str, ...] = ()
 
 
 class SettingsView(msgspec.Struct, frozen=True, kw_only=True):

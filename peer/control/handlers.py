@@ -22,8 +22,9 @@ from starlette.types import Send
 
 from peer.admission.settings import LiveSettings, RoundPace
 from peer.admission.tickets import InvitationTerms
-from peer.config.changes import OF_SITES, OF_VERSIONS, differing
+from peer.config.changes import differing, setting_at
 from peer.config.components import SCRIPT_TASK
+from peer.config.protocols import warnings_of_unused
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
 from peer.control import calls
@@ -52,7 +53,7 @@ from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import peer_id_of
 from peer.state.key_values import CurrentValue
-from peer.state.member_report import KNOWS_SETTINGS, KNOWS_SITES
+from peer.state.member_report import capability_for
 from peer.state.shared_state import SharedState
 from peer.status.content import (
     CallProgress,
@@ -212,8 +213,8 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
 
     def outcome(written: DatedRevision, paths: dict[str, Any]) -> Changed:
         now, rows = pace(), [row for row in members().peers if row.state in ("here", "alive", "suspected")]
-        needed = KNOWS_SETTINGS if (OF_SITES | OF_VERSIONS).isdisjoint(paths) else KNOWS_SITES
-        unaware = [row.peer for row in rows if row.state != "here" and needed not in row.capabilities]
+        needed = {capability_for(setting) for path in paths if (setting := setting_at(path))}
+        unaware = [row.peer for row in rows if row.state != "here" and not needed.issubset(row.capabilities)]
         from_round = written.revision.from_round
         return Changed(
             set=paths,
@@ -221,6 +222,7 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
             in_s=max(0, from_round - now.round) * now.round_s,
             num_devices=len(rows) - len(unaware),
             unaware=tuple(unaware),
+            warnings=tuple(warnings_of_unused(settings.coming(), settings.coming().protocol)),
         )
 
     @routes.handle(calls.SETTINGS)

@@ -13,7 +13,7 @@ import trio
 from aggregation.algorithms.pairwise import needs_exchanges
 from peer.config.components import SCRIPT_TASK, codec_name
 from peer.config.disclosure import Disclosure
-from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols
+from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
 from peer.config.sites import counts_rows, sample_size, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.core.merge.group import GroupConfig
@@ -129,7 +129,7 @@ class LearningFactory:
             is_hidden=not Disclosure.for_swarm(swarm).allows(Source.SIZE),
             all_report=swarm.method.site_weights != "off",
             sample_size=sample_size(swarm),
-            influence=by_exchanges if swarm.protocol.name in ("pairs", "pushes") else None,
+            influence=by_exchanges if traits_of(swarm.protocol.name).is_asynchronous else None,
         )
 
     def _modest(self, protocol: Modest, *, has_more_rounds: bool) -> ModestLearning:
@@ -154,9 +154,8 @@ class LearningFactory:
             make_core=make_core,
             make_transfers=self._transfers,
             describe=self._describe,
-            start_members=swarm.rounds.start_members,
+            rounds=swarm.rounds,
             has_more_rounds=has_more_rounds,
-            interval_s=swarm.rounds.interval_s,
             monitor=ProgressMonitor(patience_of(swarm)),
             sites=self._sites,
             restart=self._restart,
@@ -224,17 +223,13 @@ class LearningFactory:
         )
 
     def _event_terms(self, record: str, *, meets_evenly: bool) -> EventSettings:
-        rounds = self._swarm.rounds
         return EventSettings(
             self._peer.store.folder / record,
-            total_rounds=rounds.total,
-            start_members=rounds.start_members,
-            interval_s=rounds.interval_s,
+            rounds=self._swarm.rounds,
             restart=self._restart,
             rng=self._rng,
             sites=self._sites,
             meets_evenly=meets_evenly,
-            reports_churn=rounds.versions,
             patience=patience_of(self._swarm),
         )
 
@@ -257,8 +252,7 @@ class LearningFactory:
             on_adopted=partial(note_secret_mean, self._peer.store.folder, swarm) if config.secret else None,
         )
         options = RoundOptions(
-            start_members=swarm.rounds.start_members,
-            interval_s=swarm.rounds.interval_s,
+            rounds=swarm.rounds,
             gossip_steps=swarm.method.gossip_steps,
             overlaps=config.overlap > 0,
             is_secret=config.secret,

@@ -17,7 +17,7 @@ from functools import partial
 import structlog
 import trio
 
-from peer.config.protocols import is_secret
+from peer.config.protocols import is_secret, traits_of
 from peer.config.swarm_file import SwarmFile
 from peer.core.membership.view import MembershipCore
 from peer.errors import NetError, StoreError, TrainerError
@@ -31,6 +31,7 @@ from peer.state.member_report import MAX_ALONE
 from peer.status.device import GainStatus
 from peer.store.content_objects import StoredObject
 from peer.train.client.requests import CompareWithAlone, Measure, TrainerOpened
+from peer.train.task import task_traits
 
 LOOK_S = 2.0
 COMPARE_S = 10.0  # between two comparisons while the rounds go on
@@ -46,8 +47,10 @@ class SiteGain:
     """Keeps the gain of a table up to date, once this device has trained with others."""
 
     def __init__(self, swarm: SwarmFile, membership: MembershipCore) -> None:
-        has_swarms_model = swarm.protocol.name != "modest" and not is_secret(swarm.protocol)  # in each trainer
-        self._is_on = swarm.task.name == "table" and has_swarms_model
+        has_swarms_model = traits_of(swarm.protocol.name).all_members_train and not is_secret(
+            swarm.protocol
+        )  # in each trainer
+        self._is_on = task_traits(swarm.task.name).has_gain and has_swarms_model
         self._membership = membership
         self.newest: GainStatus | None = None
 

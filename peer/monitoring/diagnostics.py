@@ -13,7 +13,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from peer.config.peer_file import PeerFile
+from peer.config.column_map import key
+from peer.config.peer_file import DataSettings, PeerFile
+from peer.config.spelling import doubtful_matches
+from peer.config.toml_text import toml_value
 from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.messages import PeerId
 from peer.core.routing.addresses import endpoint_of, is_websocket, scope_of
@@ -21,7 +24,6 @@ from peer.core.routing.kademlia import ip_of
 from peer.core.routing.proxy import DialObstacle
 from peer.core.routing.reachability import ReachStatus
 from peer.errors import PACKAGES, pip_install
-from peer.monitoring.notice_texts import doubts_about
 from peer.release import VERSION, numbers, version_in
 from peer.status.device import CORRECTION, Finding, Level, Status
 from peer.train.out_of_memory import SMALLER, reports_shortage
@@ -573,3 +575,19 @@ RULES: tuple[Rule, ...] = (
     swarm_file,
     version,
 )
+
+
+def doubts_about(data: DataSettings) -> Finding | None:
+    """Return the saved matches of columns and values that may be wrong guesses, unless the user has confirmed them."""
+    confirmed = data.confirmed or ()
+    found = doubtful_matches(data.column_map)
+    names = [name for name in found if key(name) not in map(key, confirmed)]
+    if not names:
+        return None
+    matches = "; ".join(f"{', '.join(found[name])} in {name!r}" for name in names)
+    says = f"This device reads {matches}. Versions up to 0.4.0 guessed such matches, so they may be wrong."
+    do = (
+        "Correct `columns` and `values` under [data] in peer.toml, and restart the device. If they are right, add"
+        f" confirmed = {toml_value([*confirmed, *names])} there."
+    )
+    return Finding("matches", "problem", says, do)

@@ -10,15 +10,13 @@ from pathlib import Path
 
 import structlog
 
-from peer.config.column_map import key
 from peer.config.peer_file import DataSettings
-from peer.config.spelling import doubtful_matches
 from peer.config.swarm_file import SwarmFile
-from peer.config.toml_text import toml_key, toml_value
+from peer.config.toml_text import toml_key
 from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.membership.duplicate_key import OtherDevice
 from peer.core.messages import PeerId
-from peer.status.device import Finding
+from peer.monitoring.diagnostics import doubts_about
 from peer.status.notices import Notices
 from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
@@ -109,22 +107,6 @@ def note_key_in_use(notices: Notices, other: OtherDevice, folder: Path) -> None:
         "gives it a new key. "
         "Otherwise, stop the other device.",
     )
-
-
-def doubts_about(data: DataSettings) -> Finding | None:
-    """Return the saved matches of columns and values that may be wrong guesses, unless the user has confirmed them."""
-    confirmed = data.confirmed or ()
-    found = doubtful_matches(data.column_map)
-    names = [name for name in found if key(name) not in map(key, confirmed)]
-    if not names:
-        return None
-    matches = "; ".join(f"{', '.join(found[name])} in {name!r}" for name in names)
-    says = f"This device reads {matches}. Versions up to 0.4.0 guessed such matches, so they may be wrong."
-    do = (
-        "Correct `columns` and `values` under [data] in peer.toml, and restart the device. If they are right, add"
-        f" confirmed = {toml_value([*confirmed, *names])} there."
-    )
-    return Finding("matches", "problem", says, do)
 
 
 def note_doubtful_matches(notices: Notices, data: DataSettings) -> None:

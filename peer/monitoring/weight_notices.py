@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
+from peer.config.protocols import traits_of
 from peer.config.sites import why_not_by_rows
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import PeerId
@@ -116,7 +117,7 @@ def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
 
 def _waiting_longer(swarm: SwarmFile) -> str:
     """Return how a founder makes the swarm wait for a slow member."""
-    if swarm.protocol.name != "rounds":
+    if not traits_of(swarm.protocol.name).mixes_in_rounds:
         return f"Protocol {swarm.protocol.name!r} does not wait for slow devices; a swarm with the default method does."
     wait_s = max(MIN_WAIT_S, 4 * swarm.rounds.max_wait_s)
     commands = [f"`murmuration swarm set rounds.max_wait_s {wait_s:.0f}`"]

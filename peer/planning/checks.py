@@ -29,23 +29,29 @@ from peer.config.components import (
     ComponentChoice,
     check_codec,
     check_conflicts,
-    check_privacy,
     check_profiles,
     check_versions,
 )
 from peer.config.peer_file import AttackerSettings, check_attack
-from peer.config.protocols import Pairs, Rounds, check_channels, check_secret, protocols, unused_setting
+from peer.config.protocols import (
+    Modest,
+    Pairs,
+    Pushes,
+    Rounds,
+    check_channels,
+    check_secret,
+    protocols,
+    traits_of,
+    unused_setting,
+)
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.errors import ConfigError, need, not_installed
 from peer.train.local_task import LocalTask
-from peer.train.task import tasks
+from peer.train.task import task_traits, tasks
 from topology.errors import BadParameterError, ComponentError
 from topology.families import registry as families
 from topology.registry import ComponentSpec, Registry
 from topology.samplers import registry as samplers
-
-LIVE = ("modest", "pairs", "pushes", "rounds")
-"""The protocols that the daemon implements."""
 
 MANY_MEMBERS = 65
 """The size of the swarm for checks of the graph. A degree that grows with the swarm is large at this size."""
@@ -96,7 +102,7 @@ def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[
     yield "method.contribution", lambda: check_contribution(method)
     if unused := unused_setting(protocol, method):
         yield f"method.{unused}", lambda: _reject(f"protocol {protocol.name!r} makes no use of it: leave it out")
-    if swarm.rounds.patience and protocol.name != "rounds":
+    if swarm.rounds.patience and not traits_of(protocol.name).mixes_in_rounds:
         yield (
             "rounds.patience",
             lambda: _reject(f"only protocol 'rounds' can rest, not {protocol.name!r}: leave it out"),
@@ -123,12 +129,12 @@ def check_first_weights(task: ComponentSpec, protocol: ComponentSpec, method: Me
 
 def overlap_of(protocol: ComponentSpec) -> float:
     """Return the parameter `overlap` of protocol `rounds`, or 0 for other protocols."""
-    return float(protocol.params.get("overlap", 0.0)) if protocol.name == "rounds" else 0.0
+    return float(protocol.params.get("overlap", 0.0)) if traits_of(protocol.name).mixes_in_rounds else 0.0
 
 
 def has_plain_rounds(protocol: ComponentSpec) -> bool:
     """Return whether local steps and the mixing of visible models take turns."""
-    return protocol.name == "rounds" and not (overlap_of(protocol) or protocol.params.get("secret"))
+    return traits_of(protocol.name).mixes_in_rounds and not (overlap_of(protocol) or protocol.params.get("secret"))
 
 
 def check_overlap(
@@ -167,8 +173,9 @@ def _check_protocol(swarm: SwarmFile) -> None:
     built = protocols.build(protocol.name, protocol.params)
     if isinstance(built, Rounds):
         built.check(swarm.method.codec, swarm.rounds.total)
-    if protocol.name not in LIVE:
-        raise BadParameterError(f"protocol {protocol.name!r} runs in simulation only so far; write one of {LIVE}")
+    if not isinstance(built, Modest | Pairs | Pushes | Rounds):
+        live = protocols.builtin_names()
+        raise BadParameterError(f"protocol {protocol.name!r} runs in simulation only so far; write one of {live}")
     if isinstance(built, Pairs):
         _check_pairs(built, swarm.method)
 
@@ -234,7 +241,7 @@ def check_algorithm(method: MethodSettings, task: ComponentSpec) -> None:
     algorithm.require(method.step, method.outer)
     if method.gossip_steps > 1 and name in ("dgc", "one-bit-adam", "vra-dgt"):
         raise BadParameterError(f"algorithm {name!r} sends one message in each round: leave method.gossip_steps out")
-    if name == "dadao" and task.name == "table" and (ridge := task.params.get("ridge")):
+    if name == "dadao" and task_traits(task.name).has_columns and (ridge := task.params.get("ridge")):
         convexity = ridge + method.step.params.get("weight_decay", 0.0)
         if method.algorithm.params["mu"] > convexity:
             raise BadParameterError(f"mu must be at most {convexity:g} with this ridge; `--method dadao` derives it")
@@ -250,3 +257,42 @@ def check_algorithm(method: MethodSettings, task: ComponentSpec) -> None:
         raise BadParameterError(
             f"algorithm {name!r}: the task has {len(classes)} classes: set classes = {len(classes)}"
         )
+
+
+def check_privacy(
+    privacy: PrivacySettings, task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings
+) -> None:
+    """Raise `BadParameterError` if a device would send something that the noise does not protect."""
+    if privacy.is_on:
+        check_conflicts("privacy", ComponentChoice(method, protocol.name, task.name))
+        if privacy.epsilon and (reason := _why_no_epsilon(privacy, task, protocol, method)):
+            raise BadParameterError(f"with epsilon, {reason}")
+        given = {name for name, value in task.params.items() if value}
+        if task_traits(task.name).has_columns and given & {"numbers", "dates"} and not given & {"scales", "start"}:
+            raise BadParameterError(
+                "under noise, a table cannot learn the mean and spread of its columns; set `scales` in the task, or"
+                " create the swarm with `murmuration swarm new --param scales=rounded`"
+            )
+
+
+def _why_no_epsilon(
+    privacy: PrivacySettings, task: ComponentSpec, protocol: ComponentSpec, method: MethodSettings
+) -> str:
+    """Return why these settings cannot give each record a guarantee, or ""."""
+    params = task.params
+    trained = params.get("train", "head" if task.name == "images" else "lora")
+    if not traits_of(protocol.name).mixes_in_rounds:
+        return f"the protocol must be 'rounds', not {protocol.name!r}"
+    if not method.local_steps:
+        return "set method.local_steps, because epochs would reveal the number of records"
+    if params.get("start"):
+        return "a swarm cannot start from a trained model, which the guarantee does not cover"
+    if privacy.unit == "person" and not (task_traits(task.name).has_columns and params.get("person")):
+        return "only a table with a column for persons can protect persons"
+    if task_traits(task.name).has_columns and any(params.get(name) for name in ("with_linear", "embeds", "ridge")):
+        return "a table cannot have with_linear, embeds or ridge; leave them out"
+    if task_traits(task.name).has_columns and params.get("scales") and params.get("sends_scales", True):
+        return "a table needs sends_scales = false"
+    if task.name == "language" or (task.name in ("images", "text") and trained not in ("head", "sentence")):
+        return "only the last layer of a pretrained classifier can be trained; use --param train=head"
+    return ""

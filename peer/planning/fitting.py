@@ -14,6 +14,7 @@ import msgspec
 from aggregation.algorithms import registry as algorithms
 from aggregation.step_counts.rules import Between
 from peer.config.components import SCRIPT_TASK
+from peer.config.protocols import traits_of
 from peer.config.reading import settings_of
 from peer.config.recipes import IN_SWARM, PLAIN
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
@@ -23,7 +24,7 @@ from peer.planning.recipe_fits import fit
 from peer.planning.site_fits import BOUNDED, counted_by_rows, with_every_site
 from peer.train.client.trial import MIN_STEPS, Trial, batch_size_for
 from peer.train.local_task import LocalTask
-from peer.train.task import tasks
+from peer.train.task import task_traits, tasks
 from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
 
@@ -68,7 +69,7 @@ def with_method(name: str, task: ComponentSpec) -> SwarmFile:
         "rounds": {"interval_s": example.rounds.interval_s, **fits.get("rounds", {})},
     }
     swarm = settings_of(table, SwarmFile, "--method", places=IN_SWARM)
-    if swarm.protocol.name != "rounds" or swarm.rounds.patience:
+    if not traits_of(swarm.protocol.name).mixes_in_rounds or swarm.rounds.patience:
         return swarm
     return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, patience=PATIENCE))
 
@@ -85,7 +86,7 @@ def adapt_defaults(swarm: SwarmFile, task: ComponentSpec) -> SwarmFile:
     if issubclass(kind, LocalTask) and method.step == plain.step and method.algorithm == plain.algorithm:
         step = kind.step_for(task.params)  # other algorithms assume plain SGD
         method = msgspec.structs.replace(method, step=step)
-    if task.name == "table" and task.params.get("embeds") and _takes_step_count(swarm):
+    if task_traits(task.name).has_columns and task.params.get("embeds") and _takes_step_count(swarm):
         method = msgspec.structs.replace(method, local_steps=SHORT_STEPS, batch_size=SHORT_BATCH)
         rounds = msgspec.structs.replace(swarm.rounds, interval_s=SHORT_ROUND_S, rest_max_s=SHORT_REST_S)
         swarm = msgspec.structs.replace(swarm, rounds=rounds)
@@ -110,7 +111,7 @@ def with_classes_of(swarm: SwarmFile, task: ComponentSpec) -> SwarmFile:
 def _takes_step_count(swarm: SwarmFile) -> bool:
     """Return whether the number of local steps is still free to choose, without side effects on the method."""
     method = swarm.method
-    is_plain = swarm.protocol.name == "rounds" and method.algorithm == MethodSettings().algorithm
+    is_plain = traits_of(swarm.protocol.name).mixes_in_rounds and method.algorithm == MethodSettings().algorithm
     return is_plain and method.step_count is None and _is_open(method)
 
 

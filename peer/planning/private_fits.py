@@ -11,10 +11,12 @@ from msgspec.structs import replace
 from aggregation.recipes import RECIPES
 from peer.config.column_map import key
 from peer.config.components import ComponentChoice, check_conflicts
+from peer.config.protocols import traits_of
 from peer.config.recipes import PLAIN
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.errors import ConfigError
 from peer.planning.site_fits import with_every_site
+from peer.train.task import task_traits
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
 
@@ -57,7 +59,9 @@ def check_recipe(name: str) -> None:
     recipe = RECIPES[name]
     method = MethodSettings(algorithm=recipe.composition.algorithm, mixer=recipe.composition.mixer)
     reason = ""
-    if recipe.protocol is not None and (recipe.protocol.name != "rounds" or recipe.protocol.params.get("overlap")):
+    if recipe.protocol is not None and (
+        not traits_of(recipe.protocol.name).mixes_in_rounds or recipe.protocol.params.get("overlap")
+    ):
         reason = "the noise is planned for rounds in which all sites train and then mix"
     try:
         check_conflicts("privacy", ComponentChoice(method))
@@ -117,7 +121,7 @@ def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> Swa
 
 def _step_sizes(task: ComponentSpec) -> StepSizes:
     """The sizes for a table follow the usual squared length of a row. The loss of an amount is steeper."""
-    if task.name != "table":
+    if not task_traits(task.name).has_columns:
         return OF_LAST_LAYER if task.name in ("images", "text") else OF_OWN_MODEL
     params = task.params
     num_numbers = len(params.get("numbers", ())) + len(params.get("dates", ()))

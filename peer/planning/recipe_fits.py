@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 from peer.errors import ConfigError
-from peer.train.task import tasks
+from peer.train.task import task_traits, tasks
 from peer.train.tasks.table.config import ROUNDED, TableTaskConfig
 from topology.errors import ComponentError
 from topology.registry import ComponentSpec
@@ -70,9 +70,13 @@ def limits_of(recipe: str, task: ComponentSpec) -> Iterator[str]:
         yield "MoNNA withstands 1 attacker among 4 members, 2 among 7, and so on, if the honest ones have similar data."
     if recipe == "modest":
         yield "Training begins when a second device has joined."
-    if task.name == "table" and any(task.params.get("quantiles", {}).values()) and not task.params.get("start"):
+    if (
+        task_traits(task.name).has_columns
+        and any(task.params.get("quantiles", {}).values())
+        and not task.params.get("start")
+    ):
         yield "Members see rounded quantiles of numbers, unless --param embeds=false."
-    if task.name == "table" and task.params.get("ridge"):
+    if task_traits(task.name).has_columns and task.params.get("ridge"):
         yield "The model is linear. Its ridge draws predictions to the middle, so rare classes seem too likely."
         if recipe == "monna":
             yield "For a large table, --param ridge=0 adds a perceptron."
@@ -80,7 +84,7 @@ def limits_of(recipe: str, task: ComponentSpec) -> Iterator[str]:
 
 def needed_of_task(recipe: str, task: ComponentSpec, given: Settings) -> Settings:
     """Return the parameters that `task` needs for the recipe. Those that the founder has `given` take precedence."""
-    if task.name != "table" or task.params.get("start"):  # a model that exists already cannot change
+    if not task_traits(task.name).has_columns or task.params.get("start"):  # a model that exists already cannot change
         return {}
     settled = {*given, "ridge"} if given.get("hidden") or given.get("with_linear") else set(given)
     needed = {**({} if recipe in WITH_NETWORK else {"embeds": False}), **TABLE_MODELS.get(recipe, {})}
@@ -93,7 +97,7 @@ def fit(recipe: str, task: ComponentSpec) -> Settings:
         return _dadao(task)
     method = {"mixer": FOLLOWING_F} if recipe == "monna" else {}
     rounds = {"start_members": 2} if recipe == "modest" else {}  # its rounds have no pause, so one device would overfit
-    if task.name != "table":
+    if not task_traits(task.name).has_columns:
         return {"method": method, "rounds": rounds}
     if recipe in NOT_FOR_TABLES:
         raise ConfigError(f"--method {recipe} {NOT_FOR_TABLES[recipe]}")
@@ -104,7 +108,7 @@ def fit(recipe: str, task: ComponentSpec) -> Settings:
 
 def _dadao(task: ComponentSpec) -> Settings:
     """Derive μ and L. Both are valid for the data of every device, because the model bounds its inputs."""
-    if task.name != "table" or not task.params.get("ridge"):
+    if not task_traits(task.name).has_columns or not task.params.get("ridge"):
         raise ConfigError(
             "--method dadao needs a strongly convex loss, which only the linear model of a table with `ridge` has. "
             "Use --method a2cid2, which trains any model in random pairs"

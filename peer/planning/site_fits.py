@@ -5,16 +5,17 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from aggregation.algorithms import registry as algorithms
+from peer.config.protocols import traits_of
 from peer.config.sites import WEIGHTED_MEANS, site_rule, why_not_by_rows
 from peer.config.swarm_file import RoundSettings, SiteWeights, SwarmFile
 from peer.errors import ConfigError
+from peer.train.task import task_traits
 from topology.registry import ComponentSpec
 
 BOUNDED = ComponentSpec(
     "between", {"least": 1, "most": 200}
 )  # steps of a round, if neither task nor recipe bounds them
 MAX_STRETCH = 8.0
-FROM_SCRATCH = ("file", "table")  # tasks that may stretch steps; a higher rate would make a pretrained model forget
 EVALUATE_LOCAL_EVERY = 10
 MIN_WAIT_S, WAIT_DEADLINES = 600.0, 10
 
@@ -26,12 +27,12 @@ COMPLETE_BYTES = 16e6  # that a device may send in one round of a complete graph
 def counted_by_rows(swarm: SwarmFile) -> SwarmFile:
     """Return the settings with sites that count by their rows. The trial does not depend on these."""
     method = replace(swarm.method, site_weights="rows", evaluate_local_every=EVALUATE_LOCAL_EVERY)
-    if swarm.task.name in FROM_SCRATCH and method.step.name == "adam":
+    if task_traits(swarm.task.name).trains_from_scratch and method.step.name == "adam":
         method = replace(method, max_stretch=MAX_STRETCH)
     if _has_unbounded_steps(swarm):
         method = replace(method, step_count=BOUNDED)
     protocol = swarm.protocol
-    if protocol.name == "modest":  # the default would always drop the slowest fifth of a sample
+    if not traits_of(protocol.name).all_members_train:  # the default would always drop the slowest fifth of a sample
         protocol = ComponentSpec(protocol.name, {"success_fraction": 1.0, **protocol.params})
     return replace(swarm, method=method, protocol=protocol)
 
@@ -40,7 +41,12 @@ def _has_unbounded_steps(swarm: SwarmFile) -> bool:
     """Return whether the local steps of a round grow with a site's rows, and a step count could bound them."""
     method = swarm.method
     trains = not algorithms.build(method.algorithm.name, method.algorithm.params).embeds
-    return swarm.protocol.name == "rounds" and trains and not method.local_steps and method.step_count is None
+    return (
+        traits_of(swarm.protocol.name).mixes_in_rounds
+        and trains
+        and not method.local_steps
+        and method.step_count is None
+    )
 
 
 def with_choice(swarm: SwarmFile, weights: SiteWeights | None, max_share: float | None) -> SwarmFile:
@@ -63,7 +69,7 @@ def with_every_site(swarm: SwarmFile, model_bytes: int | None) -> SwarmFile:
     """Return the settings with a complete graph for few members, and with rounds that wait for slow ones."""
     rule, usual = site_rule(swarm, swarm.sampler), SwarmFile(name=swarm.name, task=swarm.task).topology
     most = UNTRIED_COMPLETE if model_bytes is None else min(MAX_COMPLETE, 1 + int(COMPLETE_BYTES / model_bytes))
-    is_mixed_by_rows = rule is not None and rule.way == "mix" and swarm.protocol.name == "rounds"
+    is_mixed_by_rows = rule is not None and rule.way == "mix" and traits_of(swarm.protocol.name).mixes_in_rounds
     if is_mixed_by_rows and swarm.topology == usual and most > usual.params["degree"] + 1:
         swarm = replace(swarm, topology=ComponentSpec(usual.name, {**usual.params, "complete_up_to": most}))
     if not _may_wait(swarm):
@@ -77,4 +83,4 @@ def _may_wait(swarm: SwarmFile) -> bool:
     usual, method = RoundSettings(), swarm.method
     expects_late = swarm.rounds.quorum < usual.quorum or swarm.rounds.max_age_rounds > usual.max_age_rounds
     is_trusting = method.mixer.name in (*WEIGHTED_MEANS, "variance-corrected", "sign-vote")
-    return swarm.protocol.name == "rounds" and is_trusting and not expects_late
+    return traits_of(swarm.protocol.name).mixes_in_rounds and is_trusting and not expects_late

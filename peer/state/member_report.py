@@ -25,6 +25,8 @@ from typing import Annotated
 import msgspec
 import trio
 
+from peer.config.declarations import Setting, settings_by_path
+from peer.config.swarm_file import SwarmFile
 from peer.core.messages import Digest, PeerId, PublicKey
 from peer.core.routing.kademlia_records import SwarmPointer, ranked_pointers
 from peer.core.sources import Source
@@ -61,7 +63,16 @@ SETTLE_S = 0.5  # after the first document with a model, because the others arri
 KNOWS_SETTINGS = "can:settings"  # a capability: the member follows changed settings, unlike the first release
 KNOWS_LIMIT = "can:limit"  # a capability since 0.4.0: the member follows a changed `limits.max_members`
 KNOWS_SITES = "can:sites"  # a capability since 0.4.0: the member weighs sites, and waits for slow ones
-CAPABILITIES = (KNOWS_SETTINGS, KNOWS_LIMIT, KNOWS_SITES)
+_OF_RELEASE = {"0.1.0": KNOWS_SETTINGS, "0.2.0": KNOWS_SETTINGS, "0.4.0": KNOWS_SITES}
+
+
+def capability_for(setting: Setting) -> str:
+    """Return the capability of the members that follow a change of `setting`."""
+    return _OF_RELEASE.get(setting.since, f"can:{setting.since}")
+
+
+_FOR_CHANGES = [capability_for(one) for one in settings_by_path(SwarmFile).values() if one.change != "never"]
+CAPABILITIES = tuple(dict.fromkeys([KNOWS_SETTINGS, KNOWS_LIMIT, *_FOR_CHANGES]))
 SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it is hidden
 APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
 MAX_SAMPLES = 2**53

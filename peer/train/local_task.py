@@ -20,7 +20,8 @@ from __future__ import annotations
 import hashlib
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, Protocol, runtime_checkable
 
@@ -110,6 +111,17 @@ class RunningMetric(Protocol):
         """Forget all batches."""
 
 
+@dataclass(frozen=True)
+class PersonBatches:
+    """Batches, with a key for the person of each of their samples. `persons` is None if each sample is a person."""
+
+    batches: Iterable[Any]
+    persons: Any
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.batches)
+
+
 class LocalStatistics(Protocol):
     """Statistics of a device's training samples, which a task applies to its model in each round."""
 
@@ -120,8 +132,19 @@ class LocalStatistics(Protocol):
         """Move buffers of the model towards the statistics. Mixing then averages them."""
 
 
+class TaskTraits(NamedTuple):
+    """What other code may ask about a kind of task. The defaults are safe for any task."""
+
+    has_columns: bool = False  # its parameters are those of `TableTaskConfig`
+    has_gain: bool = False  # a site can quickly fit a model alone, to compare the swarm's model with
+    keeps_records_apart: bool = False  # in the loss of a batch, so one pass gives the gradient of each record
+    trains_from_scratch: bool = False  # so steps may be stretched; a higher rate makes a pretrained model forget
+
+
 class LocalTask(ABC):
     """A model, and a way to load each device's data. Draw all random numbers from torch's default generator."""
+
+    traits: ClassVar[TaskTraits] = TaskTraits()
 
     metric_name = ACCURACY
     """The display name of `metric`."""
@@ -280,14 +303,8 @@ class LocalTask(ABC):
     def fit(self, model: nn.Module, batches: Iterable[Any]) -> None:  # noqa: B027  optional
         """Fit buffers of the mixed model to held-out samples. This runs before the local steps of each round."""
 
-    def statistics(
-        self, model: nn.Module, batches: Iterable[Any], num_samples: int, persons: Any
-    ) -> LocalStatistics | None:
-        """Return the statistics of the training set, if the model uses any.
-
-        `batches` has some of its samples. `persons` has a key for the person of each of those, or is None.
-        """
-        del model, batches, num_samples, persons
+    def statistics(self, model: nn.Module, batches: Iterable[Any], num_samples: int) -> LocalStatistics | None:  # noqa: ARG002
+        """Return the statistics of the training set, if the model uses any. `batches` has some of its samples."""
         return None
 
     def batch_size_for(self, usual: int, num_samples: int) -> int:  # noqa: ARG002  the interface

@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from peer.errors import ConfigError
-from peer.train.local_task import LocalTask
+from peer.train.local_task import LocalTask, TaskTraits
+from topology.errors import ComponentError
 from topology.registry import ComponentSpec, Registry
 
 if TYPE_CHECKING:
@@ -61,6 +62,15 @@ tasks: Registry[Task | LocalTask] = Registry(
         "text": "peer.train.tasks.pretrained.tasks:TextTask",
     },
 )
+
+
+def task_traits(name: str) -> TaskTraits:
+    """Return the traits that a task declares itself. A subclass inherits none, because it may change model and loss."""
+    try:
+        traits = vars(tasks.piece(name)).get("traits")
+    except ComponentError:  # the checks report an unknown task
+        return TaskTraits()
+    return traits if isinstance(traits, TaskTraits) else TaskTraits()
 
 
 def public_task(spec: ComponentSpec) -> Task:

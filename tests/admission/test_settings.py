@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 from peer.admission.service import AdmissionService
 from peer.admission.settings import KEPT_REVISIONS, RoundPace, check_unchanged, median_round, save_file_copy
 from peer.admission.statements import announce_revision, statements_in
-from peer.config.changes import IN_PLACE, PARAMETERS_IN_PLACE, changed, effective_settings
-from peer.config.swarm_file import example_swarm, swarm_id
+from peer.config.changes import changed, effective_settings
+from peer.config.declarations import settings_by_path
+from peer.config.swarm_file import SwarmFile, example_swarm, swarm_id
 from peer.core.admission.revisions import MAX_SETTINGS, DatedRevision, Revision
 from peer.errors import ConfigError
 from peer.state.schema import read
@@ -242,7 +243,7 @@ ANYTHING = st.recursive(
     lambda inner: st.dictionaries(st.sampled_from(["name", "params", "lr", ""]), inner, max_size=3),
     max_leaves=4,
 )
-PATHS = st.sampled_from([*IN_PLACE, *PARAMETERS_IN_PLACE])
+PATHS = st.sampled_from([path for path, one in settings_by_path(SwarmFile).items() if one.change != "never"])
 ANYWHERE = st.tuples(PATHS, st.sampled_from(["", ".", ".lr", "..a", ".total"]))
 
 

@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from aggregation.sites import UNWEIGHTED, Weighting
+from peer.config.swarm_file import RoundSettings
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, Manifest
 from peer.core.rounds.exchange import ExchangeCore
@@ -253,7 +254,10 @@ class MemorySwarm:
                 describe=describer(identity),
                 sign_snapshot=_signer(identity, incarnation),
             ),
-            RoundOptions(start_members=start_members, interval_s=interval_s, expects_others=bool(self.peers)),
+            RoundOptions(
+                rounds=RoundSettings(start_members=start_members, interval_s=interval_s),
+                expects_others=bool(self.peers),
+            ),
             restart=Backoff(1.0, 8.0),
             rng=rng,
         )

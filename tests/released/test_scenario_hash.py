@@ -13,7 +13,7 @@ timeline = [{ at_round = 2, event = { name = "crash", who = { name = "random", s
 
 
 def test_a_scenario_has_the_hash_that_it_had_in_the_first_release(tmp_path):
-    """If this fails, add the new setting to `ADDED` in `netsim/scenario/reading.py`."""
+    """If this fails, declare the new setting with `since`."""
     path = tmp_path / "small.toml"
     path.write_text(SMALL)
     assert scenario_hash(read_scenario(path)).startswith("99d99335ea3f")

@@ -20,6 +20,7 @@ from peer.cli.formatting import plain_table, print_wide, progress_display
 from peer.cli.model.commands import ModelSource, device_in, running_user_code
 from peer.cli.terminal import echo_json, folder_argument
 from peer.config.components import SCRIPT_TASK
+from peer.config.protocols import traits_of
 from peer.errors import ConfigError, need
 from peer.evaluation.audits import AuditResult, SharedFigure
 from peer.identity import Identity
@@ -203,8 +204,9 @@ def _why_no_attack(config: TrainConfig) -> str:
         return "only the training script can read the data"
     channels = algorithms.build(config.algorithm.name, config.algorithm.params).channels
     has_model = any(channel.name == "x" for channel in channels)
-    if config.protocol != "rounds" or trainer_kind(config) is not Trainer or not has_model:
-        by = f"protocol {config.protocol!r}" if config.protocol != "rounds" else f"algorithm {config.algorithm.name!r}"
+    has_rounds = traits_of(config.protocol).mixes_in_rounds
+    if not has_rounds or trainer_kind(config) is not Trainer or not has_model:
+        by = f"algorithm {config.algorithm.name!r}" if has_rounds else f"protocol {config.protocol!r}"
         return f"it needs a model that is sent after a round, but {by} sends something else"
     return ""
 

@@ -29,7 +29,7 @@ from peer.cli.terminal import command_for, echo_json, folder_argument, peer_file
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import DataSettings, PeerFile
-from peer.config.protocols import is_secret
+from peer.config.protocols import is_secret, traits_of
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.control.calls import CHECKPOINT, FETCH
@@ -155,7 +155,7 @@ class ModelSource(NamedTuple):
 
         if self.snapshot is not None:
             return GivenSnapshot(self.snapshot)
-        is_kept = self.swarm.protocol.name == "modest"  # it has no checkpoints; the newest model is in the store
+        is_kept = not traits_of(self.swarm.protocol.name).has_checkpoints
         if not self.cid and not is_kept:
             return None
         with content_of(self.peer) as content:

@@ -14,6 +14,7 @@ from peer.config.swarm_file import SwarmFile
 from peer.evaluation.gain import EvaluationWithGain
 from peer.evaluation.metrics import EvaluationResult
 from peer.train.failures import describe_error
+from peer.train.task import task_traits
 
 if TYPE_CHECKING:
     from peer.train.stored.model import StoredModel
@@ -24,7 +25,7 @@ def with_gain(
 ) -> EvaluationResult:
     """Add the gain to the result on a test file, if the device trains on another table."""
     own = peer.data.path
-    if swarm.task.name != "table" or own is None or own.resolve() == Path(result.data).resolve():
+    if not task_traits(swarm.task.name).has_gain or own is None or own.resolve() == Path(result.data).resolve():
         return result
     if swarm.privacy.epsilon:  # its guarantee would not cover the figure of the model alone
         return result

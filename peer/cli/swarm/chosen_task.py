@@ -16,6 +16,7 @@ from peer.cli.model.commands import ModelSource, running_user_code
 from peer.config.column_map import category_key, code_of, key, numbered
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
+from peer.config.protocols import traits_of
 from peer.config.reading import settings_of
 from peer.config.swarm_file import SwarmFile, swarm_id, whole_numbers_as_int
 from peer.control.calls import SETTINGS
@@ -24,7 +25,7 @@ from peer.errors import ConfigError
 from peer.quoting import escape_unprintable
 from peer.train.failures import describe_error
 from peer.train.local_task import Ask, note
-from peer.train.task import tasks
+from peer.train.task import task_traits, tasks
 from peer.train.tasks.prompts import for_other_classes, listed
 from peer.train.team.modules import MAX_MODULES, hashes_of, modules_beside
 from peer.train.team.task_files import (
@@ -274,7 +275,7 @@ def show_data(chosen: ChosenTask, *, is_successor: bool) -> None:
         task: Any = tasks.build(spec.name, spec.params)
         for line in task.described(str(chosen.data), is_new=True):
             note(line)
-    elif chosen.data is not None and spec.name == "table" and not is_successor:
+    elif chosen.data is not None and task_traits(spec.name).has_columns and not is_successor:
         task = tasks.build(spec.name, spec.params)
         note(task.described(str(chosen.data)))
 
@@ -410,7 +411,9 @@ def settings_now(peer: PeerFile) -> SwarmFile | None:
 def successor_settings(old: SwarmFile, task: ComponentSpec, method: SwarmFile | None) -> SwarmFile:
     """Return the old settings with another task, and with the method of `method` if that is given."""
     if method is not None:
-        patience = old.rounds.patience if method.protocol.name == "rounds" else 0  # other protocols have no pauses
+        patience = (
+            old.rounds.patience if traits_of(method.protocol.name).mixes_in_rounds else 0
+        )  # other protocols have no pauses
         rounds = msgspec.structs.replace(old.rounds, patience=patience, versions=False)  # `swarm new` decides again
         old = msgspec.structs.replace(
             old, recipe=method.recipe, method=method.method, protocol=method.protocol, rounds=rounds

@@ -263,6 +263,8 @@ def _report_change(peer: PeerFile, changed: Changed) -> None:
     when = "at once" if not changed.from_round else f"in round {changed.from_round:,}"
     soon = f", in about {seconds(changed.in_s)}" if changed.in_s >= 1 else ""
     click.echo(f"{devices} to {settings} {when}{soon}.")
+    for warning in changed.warnings:
+        click.echo(f"warning {warning}", err=True)
     if changed.unaware:
         names = names_of(peer)
         old = ", ".join(display_name(one, names) for one in changed.unaware)

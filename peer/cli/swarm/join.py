@@ -51,7 +51,7 @@ from peer.core.admission.ticket import Ticket
 from peer.core.routing.addresses import is_circuit, is_websocket
 from peer.errors import ConfigError, MurmurationError, NetError, need_to_train
 from peer.identity import Identity, peer_id_of, verify
-from peer.monitoring.notice_texts import doubts_about
+from peer.monitoring.diagnostics import doubts_about
 from peer.quoting import escape_unprintable, excerpt
 from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.failures import describe_error

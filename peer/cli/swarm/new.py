@@ -64,7 +64,7 @@ from peer.planning.fitting import draft_settings, fit_settings, with_classes_of,
 from peer.planning.private_fits import LINEAR_TABLE, change_to_recipe, check_recipe, with_guarantee, with_person
 from peer.planning.recipe_fits import limits_of, needed_of_task
 from peer.planning.site_fits import with_choice
-from peer.train.task import tasks
+from peer.train.task import task_traits, tasks
 from peer.train.team.task_files import reads_local_data
 from topology.errors import ComponentError
 from topology.registry import ComponentSpec
@@ -221,7 +221,7 @@ def new(
         if data and not no_train:
             need_to_train(task, with_noise=bool(epsilon))
         suits = _suited_parameters(task, method)
-        if epsilon and task == "table":
+        if epsilon and task_traits(task).has_columns:
             given = {**LINEAR_TABLE, **given, **({"person": person} if person else {})}
         chosen = _chosen(task, data, test, given, added, suits, takes_default=yes, trains=not no_train)
         chosen = chosen if start is None else starting_from(chosen, start)
@@ -234,7 +234,7 @@ def new(
             check_recipe(method)
         else:
             chosen = _fit_for(method, chosen, given)
-        if person and task == "table":
+        if person and task_traits(task).has_columns:
             chosen = chosen._replace(piece=ComponentSpec(task, with_person(chosen.piece.params, person)))
         follows = draft_settings(method, chosen.piece)
         if epsilon:

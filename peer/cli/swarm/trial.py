@@ -15,6 +15,7 @@ from peer.cli.formatting import bytes_, seconds
 from peer.cli.init import relative_path
 from peer.cli.swarm.chosen_task import ChosenTask
 from peer.config.peer_file import DEVICES, DataSettings, PeerFile, TrainSettings
+from peer.config.protocols import traits_of
 from peer.config.swarm_file import PrivacySettings, SwarmFile
 from peer.errors import need_to_train
 from peer.planning.fitting import ONE_NEIGHBOUR, fit_settings, may_fit_batches, only_embeds, steps_in, with_size_limit
@@ -163,7 +164,9 @@ def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:
 
 def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
     """Return the bytes of the models that a device sends and receives. Only a swarm without end trains for a month."""
-    if swarm.protocol.name != "rounds":  # in other protocols, chance decides how often a device exchanges
+    if not traits_of(
+        swarm.protocol.name
+    ).mixes_in_rounds:  # in other protocols, chance decides how often a device exchanges
         return []
     rounds = swarm.rounds
     round_s = max(rounds.interval_s, steps_in(swarm, trial) * trial.step_s)

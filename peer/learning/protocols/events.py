@@ -25,6 +25,7 @@ import msgspec
 import structlog
 import trio
 
+from peer.config.swarm_file import RoundSettings
 from peer.core.messages import Digest, PeerId, decoded_in_threads
 from peer.core.pairs.messages import PairJournal
 from peer.core.progress import ProgressMonitor
@@ -218,14 +219,11 @@ class EventSettings:
     """The settings of an `EventLearning`. `record` is the file of its `PairRecord` or `PushRecord`."""
 
     record: Path
-    total_rounds: int
-    start_members: int
-    interval_s: float
+    rounds: RoundSettings
     restart: Backoff
     rng: UniformSource
     sites: Sites | None = None  # None: sizes are ignored
     meets_evenly: bool = True  # each neighbour in the graph is due the same share of the exchanges
-    reports_churn: bool = False  # to the algorithm, so that it learns from the online members
     patience: int = 0  # as in `ProgressMonitor`
 
 
@@ -320,15 +318,15 @@ class EventLearning(ABC, Generic[E]):
     async def _learn(self, changes: TrainerChanges[Any], *, resumed: bool) -> None:
         self.sites.publish(self.progress.samples)
         if not resumed:
-            await wait_for_learners(self._node, self.sites, self._terms.start_members, self.progress)
-        while not self._terms.total_rounds or self.round < self._terms.total_rounds:
+            await wait_for_learners(self._node, self.sites, self._terms.rounds.start_members, self.progress)
+        while not self._terms.rounds.total or self.round < self._terms.rounds.total:
             if self.supervisor.has_script_ended:
                 return
             await self._round(changes)
 
     async def _round(self, changes: TrainerChanges[Any]) -> None:
         progress, now = self.progress, trio.current_time()
-        if (next_round_at := progress.round_began + self._terms.interval_s) > now:
+        if (next_round_at := progress.round_began + self._terms.rounds.interval_s) > now:
             self.supervisor.wait_state("the time of the next round")
             await trio.sleep_until(next_round_at)
         progress.round_began = trio.current_time()
@@ -341,7 +339,7 @@ class EventLearning(ABC, Generic[E]):
                 continue  # already logged; the next try opens a new trainer
         now = trio.current_time()
         progress.round_s = now - progress.round_began
-        self._time.measured(max(progress.round_s, self._terms.interval_s), now)
+        self._time.measured(max(progress.round_s, self._terms.rounds.interval_s), now)
         self._note_weights(now)
         self._note(finished)
 

@@ -24,6 +24,7 @@ import msgspec
 import structlog
 import trio
 
+from peer.config.swarm_file import RoundSettings
 from peer.core.messages import Message, PeerId
 from peer.core.modest.messages import (
     AggregateModels,
@@ -232,9 +233,8 @@ class ModestLearning:
         make_core: Callable[[], ModestCore],
         make_transfers: Callable[[TrainerSupervisor, TrainerOpened], ModelTransfers],
         describe: Callable[[SnapshotWritten, int], Describe],
-        start_members: int,
+        rounds: RoundSettings,
         has_more_rounds: bool = False,
-        interval_s: float = 0.0,
         monitor: ProgressMonitor | None = None,
         sites: Sites | None = None,
         restart: Backoff,
@@ -249,8 +249,7 @@ class ModestLearning:
         self._executor = executor
         self._make_core, self._make_transfers = make_core, make_transfers
         self._describe = describe
-        self._start_members = start_members
-        self._interval_s = interval_s
+        self._rounds = rounds
         self._has_more_rounds = has_more_rounds
         self._nursery: trio.Nursery | None = None
         self._news = trio.Event()
@@ -280,7 +279,7 @@ class ModestLearning:
                 self.exchange = ModestExchange(self._node, core, transfers, self._do, lambda: self._steps.cancel())
                 self.sites.publish(opened.samples)
                 if old is None:
-                    await wait_for_learners(self._node, self.sites, self._start_members, self.progress)
+                    await wait_for_learners(self._node, self.sites, self._rounds.start_members, self.progress)
                 self._idle()
                 enter = core.start if old is None else core.continue_rounds if self._has_more_rounds else core.join
                 if old is not None:
@@ -364,9 +363,9 @@ class ModestLearning:
                     model = await self._write_model(transfers, TrainFrom(start, round, site), round, "trained")
             self.progress.round_s = trio.current_time() - began_at
             self._log_training(round)
-            if self.progress.round_s < self._interval_s:
+            if self.progress.round_s < self._rounds.interval_s:
                 self.supervisor.wait_state("the time of the next round")
-                await trio.sleep_until(began_at + self._interval_s)
+                await trio.sleep_until(began_at + self._rounds.interval_s)
             trained_s = int(self.progress.round_s + 0.5)
             self.exchange.trained(round, msgspec.structs.replace(model, trained_s=trained_s, rows=site.rows))
         if scope is self._training:

@@ -432,13 +432,13 @@ class PairLearning(EventLearning[PairExchange]):
             with trio.move_on_after(self._edge_clocks.time.unit_s):  # the graph may have changed
                 await exchange.wait_for_exchange()
             may_begin = self._pace.may_begin(exchange.core.exchanges_since)
-        if self._terms.reports_churn:
+        if self._terms.rounds.versions:  # a version must learn from the members that are online
             await self._report_churn(changes)
         began = trio.current_time()
         self._pace.begins(began)
         await super()._round(changes)
         # A gradient counts as a whole interval, also if the wait for exchanges has used up the pause before it.
-        self._pace.trained(max(trio.current_time(), began + self._terms.interval_s))
+        self._pace.trained(max(trio.current_time(), began + self._terms.rounds.interval_s))
 
     def _at(self) -> float:
         return self._pace.at(trio.current_time())

@@ -272,7 +272,7 @@ class PushLearning(EventLearning[PushExchange]):
     async def _agree(self, changes: TrainerChanges[Any], exchange: PushExchange) -> None:
         for turn in itertools.count(self.round):
             await exchange.gather()
-            await trio.sleep(max(self._time.unit_s, self._terms.interval_s))
+            await trio.sleep(max(self._time.unit_s, self._terms.rounds.interval_s))
             await self._give(exchange, turn)
             if (turn + 1 - self.round) % AGREE_UNITS == 0:
                 await self._evaluate(changes)

@@ -33,6 +33,7 @@ import structlog
 import trio
 
 from aggregation.sites import Weighting
+from peer.config.swarm_file import RoundSettings
 from peer.core.messages import Manifest
 from peer.core.progress import ProgressMonitor
 from peer.core.rounds.early_stopping import IsolationDetector
@@ -156,8 +157,7 @@ def _is_awaited(core: ExchangeCore) -> bool:
 class RoundOptions:
     """The settings that the loop of rounds follows."""
 
-    start_members: int
-    interval_s: float
+    rounds: RoundSettings
     gossip_steps: int = 1
     overlaps: bool = False  # the next local steps start while models are still being transferred
     is_secret: bool = False  # this device never publishes its local model
@@ -220,7 +220,7 @@ class RoundLearning:
         self._hooks = hooks
         self._options = options
         self._partners = partners
-        self._pause = RoundPause(node, self.supervisor, options.interval_s, self.monitor)
+        self._pause = RoundPause(node, self.supervisor, options.rounds.interval_s, self.monitor)
         self._script_end = ScriptEnd(
             self.supervisor, needs_last_round=hooks.make_merge is not None, has_partners=partners is not None
         )
@@ -253,7 +253,7 @@ class RoundLearning:
                 await self._publish_profile()
                 self._weighting(core)  # publishes the size, also if no round is left
                 if not opened.resumed:
-                    await wait_for_learners(self._node, self.sites, self._options.start_members, self.progress)
+                    await wait_for_learners(self._node, self.sites, self._options.rounds.start_members, self.progress)
                 while core.phase is not Phase.DONE:
                     await self._round(exchange, isolation)
                 await self._finish(exchange, opened, started_at, nursery)
@@ -285,7 +285,7 @@ class RoundLearning:
             exchange.publish_final(self._hooks.sign_snapshot(final, core.round, len(core.neighbours)))
         if self._hooks.make_merge is None or has_mean:
             return
-        await wait_before_merge(self._node, self._options.start_members, started_at, self.progress)
+        await wait_before_merge(self._node, self._options.rounds.start_members, started_at, self.progress)
         exchange.merge = self._hooks.make_merge(self.supervisor, opened, partial(self._freeze, round=core.round))
         await nursery.start(exchange.merge.run)
         self.supervisor.wait_state("all others, for the last exchange")

@@ -7,38 +7,16 @@ from typing import Annotated, Final
 
 import msgspec
 
+from peer.config.changes import change_of
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import AttackerSettings, DataSettings, TrainSettings
+from peer.config.protocols import traits_of
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.core.messages import Digest
 from peer.core.sources import Source
 from topology.registry import ComponentSpec
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
-
-
-TAKEN_ON = frozenset(
-    {
-        "step",
-        "mixer",
-        "weights",
-        "outer",
-        "contribution",
-        "contribution_every",
-        "step_count",
-        "site_weights",
-        "max_share",
-        "max_stretch",
-        "evaluate_local_every",
-        "total_rounds",
-        "norm_cap_factor",
-        "max_members",
-    }
-)
-"""Settings that can change between two rounds. A change of any other setting reopens the trainer."""
-
-GOES_ON = ("rounds", "modest")
-"""Protocols that leave no unfinished work in the trainer when the learning loop ends, unless local steps overlap."""
 
 
 class TrainConfig(MethodSettings, frozen=True, kw_only=True):
@@ -78,15 +56,23 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
         return Disclosure(self.privacy.is_on, self.has_secret_merge)
 
     @property
+    def takes_turns(self) -> bool:
+        """Whether local steps and mixing take turns."""
+        return traits_of(self.protocol).mixes_in_rounds and not self.overlap
+
+    @property
     def may_keep_best(self) -> bool:
-        """Whether local steps and mixing take turns, and held-out losses may leave the device."""
-        return self.protocol == "rounds" and not self.overlap and self.disclosure.allows(Source.VOTES)
+        """Whether the members can vote on their best model by held-out losses."""
+        return self.takes_turns and self.disclosure.allows(Source.VOTES)
 
 
 def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:
     """Return whether an open trainer can switch from the settings `before` to `after` without reopening."""
     different = {name for name in TrainConfig.__struct_fields__ if getattr(before, name) != getattr(after, name)}
-    return different <= TAKEN_ON and after.protocol in GOES_ON and not after.overlap
+    different -= {"total_rounds", "norm_cap_factor", "max_members"}  # the trainer's copies from other tables
+    needs_new_trainer = any(change_of(f"method.{name}") in ("never", "with a new trainer") for name in different)
+    has_unfinished_work = traits_of(after.protocol).is_asynchronous or after.overlap
+    return not needs_new_trainer and not has_unfinished_work
 
 
 UNLIKE: Final = "column_unlike_others"

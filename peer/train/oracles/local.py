@@ -43,7 +43,7 @@ from peer.train.data.splits import LocalSets, is_indexable, unwrapped
 from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
 from peer.train.evaluation.micro_batches import micro_batches, micro_batching, terms_of
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
-from peer.train.local_task import Answers, LocalStatistics, LocalTask, size_of, targets_of
+from peer.train.local_task import Answers, LocalStatistics, LocalTask, PersonBatches, size_of, targets_of
 from peer.train.oracles import batch_norm
 from peer.train.oracles.base import (
     MAX_EVAL_SAMPLES,
@@ -189,7 +189,8 @@ class LocalOracle(GradientOracle):
     @cached_property
     def _statistics(self) -> LocalStatistics | None:
         samples, persons = self.releases.training
-        return self.task.statistics(self._model, self._some(samples, MAX_SUMMARISED), self.num_samples, persons)
+        batches = PersonBatches(self._some(samples, MAX_SUMMARISED), persons)
+        return self.task.statistics(self._model, batches, self.num_samples)
 
     def _within_memory(self, compute: Callable[[], Found], batch: Any) -> Found:
         """Return `compute()`. If memory runs out, halve the micro-batch and try again."""

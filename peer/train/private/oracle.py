@@ -26,7 +26,6 @@ from torch.utils.data import Subset
 from aggregation.param_space import ParamSpace
 from aggregation.privacy import normal, uniform
 from aggregation.seeding import torch_seeded
-from peer.config.components import BATCHED_TASKS
 from peer.errors import TrainerError
 from peer.status.device import PrivacyStatus
 from peer.store.privacy_ledger import NoisePlan
@@ -38,6 +37,7 @@ from peer.train.oracles.base import Count, NoticeHook, ProgressHook
 from peer.train.oracles.local import LocalOracle
 from peer.train.private import budget
 from peer.train.private.gradients import BatchGradients, SingleGradients, clipped_sum
+from peer.train.task import task_traits
 
 DAMPING = 2.0
 MAX_READ = 32  # images or texts that pass a pretrained model at once
@@ -59,7 +59,7 @@ class PrivateOracle(LocalOracle):
         on_progress: ProgressHook,
         on_notice: NoticeHook,
     ) -> None:
-        kind = BatchGradients if config.task.name in BATCHED_TASKS else SingleGradients
+        kind = BatchGradients if task_traits(config.task.name).keeps_records_apart else SingleGradients
         self._gradients = kind(model, space, task)
         self._records, self._collate_records = _records_of(task, config)
         self._unit_N = _units_of(self._records, config)
@@ -118,7 +118,7 @@ class PrivateOracle(LocalOracle):
         places_N = places_N[self._unit_N[places_N].argsort(kind="stable")]
         _, unit_N, size_U = np.unique(self._unit_N[places_N], return_inverse=True, return_counts=True)
         at_once = self._gradients.at_once
-        if self._config.task.name != "table":
+        if not task_traits(self._config.task.name).has_columns:
             at_once = min(at_once, MAX_READ)
         for first in range(0, len(size_U), at_once):
             sizes = torch.from_numpy(size_U[first : first + at_once])

@@ -33,6 +33,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from peer.config.protocols import traits_of
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.evaluation.metrics import name_of
 from peer.train.client import protocol
@@ -195,7 +196,7 @@ class LeaderSession(ScriptSession):
         trainer.end_loop()
         self._channel.send(protocol.LoopEnded(self.steps))
         # Without a last round, this protocol never has a final model to wait for.
-        self._is_over = trainer.config.protocol == "modest" and not trainer.config.total_rounds
+        self._is_over = not traits_of(trainer.config.protocol).all_members_train and not trainer.config.total_rounds
 
     def _release(self) -> None:
         """Give all processes of the script the final model, which discards any step since the last round."""

@@ -14,7 +14,7 @@ import msgspec
 from peer.errors import TrainerError
 from peer.evaluation.metrics import Sums, name_of
 from peer.train.failures import describe_error
-from peer.train.local_task import LocalConfig, LocalTask, Score, size_of, targets_of
+from peer.train.local_task import LocalConfig, LocalTask, Score, TaskTraits, size_of, targets_of
 from peer.train.team.modules import Modules
 from peer.train.team.running import UserFile, task_module
 from topology.parameters import Parameters
@@ -45,6 +45,8 @@ class FileTask(LocalTask):
         classes                  names of the classes, a list
         tokenizer, processor     converts text or images to numbers; `murmuration export` includes it
     """
+
+    traits = TaskTraits(trains_from_scratch=True)
 
     class Config(LocalConfig, frozen=True, kw_only=True):
         """The file, and the arguments of `model`."""

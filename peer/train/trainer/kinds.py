@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from aggregation.algorithms import registry as algorithms
-from aggregation.store import public_copy_alone
+from aggregation.store import Delivery, public_copy_alone
+from peer.config.protocols import traits_of
 from peer.train.client.settings import TrainConfig
 from peer.train.oracles.base import NoticeHook, ProgressHook, ignore
 from peer.train.trainer.events import PairTrainer, PushTrainer
@@ -13,7 +14,7 @@ from peer.train.trainer.stream import StreamTrainer
 from topology.errors import ComponentError
 from topology.registry import ComponentSpec
 
-_BY_EVENTS: dict[str, type[Trainer]] = {"pairs": PairTrainer, "pushes": PushTrainer}
+_BY_EVENTS: dict[Delivery, type[Trainer]] = {Delivery.PAIR: PairTrainer, Delivery.MASS: PushTrainer}
 
 
 def new_trainer(config: TrainConfig, *, on_progress: ProgressHook = ignore, on_notice: NoticeHook = ignore) -> Trainer:
@@ -23,8 +24,8 @@ def new_trainer(config: TrainConfig, *, on_progress: ProgressHook = ignore, on_n
 
 def trainer_kind(config: TrainConfig) -> type[Trainer]:
     """Return the trainer class for the protocol and the algorithm of `config`."""
-    if config.protocol in _BY_EVENTS:
-        return _BY_EVENTS[config.protocol]
+    if (delivery := traits_of(config.protocol).delivery) is not None:
+        return _BY_EVENTS[delivery]
     if config.overlap:
         return OverlapTrainer
     return StreamTrainer if _sends_differences(config.algorithm) else Trainer

@@ -72,6 +72,7 @@ from peer.train.models.layout import described
 from peer.train.models.watch import named
 from peer.train.oracles.local import LocalOracle
 from peer.train.oracles.site_evaluation import gain_over_alone, site_figures
+from peer.train.task import task_traits
 from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
 from peer.train.trainer.attacker import forged_figures
 from peer.train.trainer.checkpoint import CheckpointId, CheckpointWriter, TrainerState, heartbeats, load_checkpoint
@@ -236,7 +237,9 @@ class Trainer(Learner):
             chunks=snapshot.chunks,
             own_accuracy=self._measured.own,
             privacy=self._privacy_status(),
-            is_alone=self._state.is_alone and self._can_measure_others and self._config.task.name != "table",
+            is_alone=self._state.is_alone
+            and self._can_measure_others
+            and not task_traits(self._config.task.name).has_gain,
             learning_rate=self._rate,
         )
 
@@ -293,7 +296,7 @@ class Trainer(Learner):
         policy = self._config.disclosure
         figures = site_figures(self._oracle, x, policy, is_brief=is_brief)
         gain = None
-        if not is_brief and policy.allows(Source.HELD_OUT) and self._config.task.name == "table":
+        if not is_brief and policy.allows(Source.HELD_OUT) and task_traits(self._config.task.name).has_gain:
             gain = self._gain_of_table(x)
         elif alone is not None:
             gain = gain_over_alone(figures.held_out, self.measure(alone).sums)
@@ -327,7 +330,7 @@ class Trainer(Learner):
     def _can_measure_others(self) -> bool:
         """Whether a snapshot is its author's exact model, and measuring it can neither disturb training nor leak."""
         config = self._config
-        is_plain = config.protocol == "rounds" and not config.overlap and config.disclosure.allows(Source.SOLO_MODEL)
+        is_plain = config.takes_turns and config.disclosure.allows(Source.SOLO_MODEL)
         is_shared = self._format.is_whole and not any(t.is_floating_point() for t in self._state.local.values())
         is_exact = not isinstance(self._format, PublicCopyFormat) and (
             config.codec is None or config.codec.name in EXACT

@@ -13,7 +13,6 @@ from aggregation.contribution import with_scoring
 from aggregation.method import Composition, Method
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
-from peer.config.components import BATCHED_TASKS
 from peer.errors import TrainerError
 from peer.system.native import speed_up_mixing
 from peer.train.client.settings import TrainConfig
@@ -35,7 +34,7 @@ from peer.train.oracles.base import (
     shares_of_labels,
 )
 from peer.train.oracles.local import LocalOracle
-from peer.train.task import Data, Task, tasks
+from peer.train.task import Data, Task, task_traits, tasks
 from peer.train.team.plugins import run_plugins
 from peer.train.trainer.attacker import Attacker
 
@@ -73,7 +72,7 @@ def task_setup(config: TrainConfig, on_progress: ProgressHook, on_notice: Notice
     on_progress("building the model", 0, 0)
     with seeded(config, device, "model", node=""):  # the same on every device
         model = initial_model(task)
-    if config.privacy.epsilon and config.task.name in BATCHED_TASKS:
+    if config.privacy.epsilon and task_traits(config.task.name).keeps_records_apart:
         _zero_single_layer(model)
     space = space_of(model, config)
     device = device_for(model, device, config.train.device, on_notice)

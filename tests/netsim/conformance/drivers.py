@@ -31,6 +31,7 @@ from netsim.virtual.world import World
 from peer.config.components import codec_name
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import Rounds, mixes_in_step, protocols
+from peer.config.swarm_file import RoundSettings
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, Manifest, PeerId
 from peer.core.rounds.exchange import ExchangeCore
@@ -334,8 +335,7 @@ async def _start_peer(
             make_merge=make_merge if setting.protocol.config.group else None,
         ),
         RoundOptions(
-            start_members=len(setting.identities),
-            interval_s=0.0,
+            rounds=RoundSettings(start_members=len(setting.identities), interval_s=0.0),
             gossip_steps=setting.scenario.method.gossip_steps,
             overlaps=setting.protocol.config.overlap > 0,
         ),

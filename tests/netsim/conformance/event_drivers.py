@@ -19,6 +19,7 @@ from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.events import PlannedEvents
 from netsim.virtual.run import BY_EVENTS, fitted_to_graph
 from netsim.virtual.world import World
+from peer.config.swarm_file import RoundSettings
 from peer.core.timers import Backoff, UnitTime
 from peer.learning.protocols.events import EventLearning, EventSettings, TrainerChanges
 from peer.train.client.requests import Executor
@@ -92,9 +93,7 @@ def terms(setting: Setting, index: int, rng: random.Random, total_rounds: int = 
     """What the learning loop of a peer goes by."""
     return EventSettings(
         setting.folder / f"record-{index}",
-        total_rounds=total_rounds,
-        start_members=len(setting.identities),
-        interval_s=0.0,
+        rounds=RoundSettings(total=total_rounds, start_members=len(setting.identities), interval_s=0.0),
         restart=Backoff(1.0, 8.0),
         rng=rng,
     )

@@ -18,6 +18,7 @@ import trio
 from netsim.virtual.model_interface import Version
 from netsim.virtual.world import World
 from peer.config.protocols import Modest, protocols
+from peer.config.swarm_file import RoundSettings
 from peer.core.modest.messages import ModestConfig
 from peer.core.modest.protocol import ModestCore
 from peer.core.timers import Backoff
@@ -101,7 +102,7 @@ def _learning(setting: Setting, index: int, node, transcript: list[str]) -> Mode
         describe=lambda trained, round: (
             lambda outline: sign_root(identity, msgspec.structs.replace(outline, kind="snapshot", round=round))
         ),
-        start_members=len(setting.identities),
+        rounds=RoundSettings(start_members=len(setting.identities)),
         restart=Backoff(1.0, 8.0),
         rng=rng,
     )

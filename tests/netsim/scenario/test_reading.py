@@ -170,7 +170,7 @@ def test_settings_that_cannot_be(write, path, value, complaint):
 
 
 def test_a_scenario_of_the_first_release_keeps_its_hash_and_its_swarm(write):
-    """A setting that came later belongs into `reading.ADDED`, or all results of before look like others'."""
+    """A setting that came later needs `since`, or all results of before look like others'."""
     scenario = read_scenario(write('name = "x"\n'))
     assert scenario_hash(scenario) == "488cef2fa046d49e79e844b5ef5ffeb3de106bce5c34a925e99395c3f93f4a64"
     assert swarm_of(scenario).hex() == "b77f94524762c77194184420a7cd24fb48b02e3afc452793ca1e9467513ee409"

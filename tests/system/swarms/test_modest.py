@@ -12,6 +12,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from peer.config.swarm_file import RoundSettings
 from peer.core.modest.messages import AggregateModels, ModelHeader, ModelRef, ModestConfig
 from peer.core.modest.protocol import ModestCore
 from peer.core.timers import Backoff
@@ -58,8 +59,7 @@ class ModestSwarm(MemorySwarm):
                 node, supervisor, size_bytes=opened.model_bytes, rng=rng
             ),
             describe=describer(identity),
-            start_members=start_members,
-            interval_s=interval_s,
+            rounds=RoundSettings(start_members=start_members, interval_s=interval_s),
             restart=Backoff(1.0, 8.0),
             rng=rng,
         )

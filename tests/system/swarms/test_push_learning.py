@@ -15,6 +15,7 @@ import msgspec
 import trio
 from trio.testing import MockClock
 
+from peer.config.swarm_file import RoundSettings
 from peer.core.messages import Digest, Message, PeerId
 from peer.core.push_sum import Cancel, MassConfig, Parcel, ParcelTaken, ParcelVoided, PushSumCore, ShareBudget
 from peer.core.timers import Backoff, UnitTime
@@ -151,9 +152,7 @@ class PushSwarm(MemorySwarm):
             executor,  # type: ignore[arg-type]  # it answers requests
             EventSettings(
                 executor.folder / "shares",
-                total_rounds=ROUNDS,
-                start_members=start_members,
-                interval_s=interval_s,
+                rounds=RoundSettings(total=ROUNDS, start_members=start_members, interval_s=interval_s),
                 restart=Backoff(0.5, 2.0),
                 rng=rng,
             ),

@@ -15,6 +15,7 @@ import torch
 import trio
 from trio.testing import MockClock
 
+from peer.config.swarm_file import RoundSettings
 from peer.core.merge.group import GroupJournal
 from peer.core.merge.secret_member import ForwardedShares, Masks, MergeReply, MergeRequest
 from peer.core.messages import PeerId
@@ -111,7 +112,7 @@ class SecretSwarm(MemorySwarm):
                 sign_snapshot=_signer(identity, incarnation),
                 make_merge=make_merge,
             ),
-            RoundOptions(start_members=start_members, interval_s=interval_s, is_secret=True),
+            RoundOptions(rounds=RoundSettings(start_members=start_members, interval_s=interval_s), is_secret=True),
             restart=Backoff(1.0, 8.0),
             rng=rng,
         )

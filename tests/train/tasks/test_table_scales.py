@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.config.components import check_privacy
 from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import MethodSettings, PrivacySettings
+from peer.planning.checks import check_privacy
 from peer.train.task import tasks
 from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.rounds import Trainer

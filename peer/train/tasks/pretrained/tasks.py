@@ -11,7 +11,17 @@ import msgspec
 
 from peer.config.column_map import SwarmColumn
 from peer.errors import ConfigError
-from peer.train.local_task import FEATURES, LABELS, Answers, Ask, LocalConfig, LocalTask, default_loss, note
+from peer.train.local_task import (
+    FEATURES,
+    LABELS,
+    Answers,
+    Ask,
+    LocalConfig,
+    LocalTask,
+    TaskTraits,
+    default_loss,
+    note,
+)
 from peer.train.tasks.prompts import ask_column, ask_texts
 from topology.registry import ComponentSpec
 
@@ -179,6 +189,8 @@ class ImageTask(PretrainedTask):
     trained and sent: 82 kB of 94 MB for ten classes. The outputs of the frozen layers are cached, so the first epoch
     takes nearly all of the time. The metric is accuracy.
     """
+
+    traits = TaskTraits(keeps_records_apart=True)
 
     class Config(PretrainedConfig, frozen=True, kw_only=True):
         """The classes on which members agree, and the model."""
@@ -351,6 +363,8 @@ class TextTask(PretrainedTask):
     classes. Each text is embedded once. With `train = "lora"`, adapters and last layers are trained and sent: 3 MB of
     268. Each row of a device's files has a text and a label. Rows without a label are skipped. The metric is accuracy.
     """
+
+    traits = TaskTraits(keeps_records_apart=True)
 
     class Config(PretrainedConfig, frozen=True, kw_only=True):
         """The classes on which members agree, and the model."""

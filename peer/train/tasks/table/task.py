@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from peer.config.column_map import SwarmColumn
 from peer.evaluation.metrics import Sums
-from peer.train.local_task import Ask, LocalStatistics, LocalTask, Score, default_loss, note
+from peer.train.local_task import Ask, LocalStatistics, LocalTask, PersonBatches, Score, TaskTraits, default_loss, note
 from peer.train.readers.fit import Misfit, usual_by_scale
 from peer.train.tasks.table.config import TableTaskConfig
 from topology.registry import ComponentSpec
@@ -59,6 +59,8 @@ class TableTask(LocalTask):
     """
 
     Config = TableTaskConfig
+
+    traits = TaskTraits(has_columns=True, has_gain=True, keeps_records_apart=True, trains_from_scratch=True)
 
     step = ComponentSpec("adam", {"lr": 0.005})
 
@@ -259,11 +261,10 @@ class TableTask(LocalTask):
         width = 64 * (len(config.numbers) + len(config.dates)) + sum(map(len, config.categories.values()))
         return max(32, min(2048, 2**23 // (1 + width + len(self.classes))))
 
-    def statistics(
-        self, model: nn.Module, batches: Iterable[Any], num_samples: int, persons: Any = None
-    ) -> LocalStatistics:
+    def statistics(self, model: nn.Module, batches: Iterable[Any], num_samples: int) -> LocalStatistics:
         from peer.train.tasks.table.adaptation import ColumnStatistics
 
+        persons = batches.persons if isinstance(batches, PersonBatches) else None
         return ColumnStatistics(model, batches, num_samples, persons)
 
     @property
