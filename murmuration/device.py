@@ -17,7 +17,9 @@ from murmuration.commands import ENCODING, error_of, options_for, run_command
 from murmuration.frames import TYPED_TASKS, Data, as_file, frame_of, is_path, predictions_of, saved_in
 from murmuration.progress import progress_bar, progress_of
 from peer.cli.daemon_process import POLL_S, PROGRAM, running_process, status_of_process, stop_process
-from peer.cli.model import commands as model_commands
+from peer.cli.model.commands import evaluated
+from peer.cli.model.export import export as export_command
+from peer.cli.model.source import ModelSource, device_in, running_user_code, show_origin
 from peer.cli.status_view import history_of, status_of
 from peer.cli.swarm import commands as swarm_commands
 from peer.cli.swarm.join import join
@@ -259,14 +261,14 @@ class Device:
     def evaluate(self, data: Data | None = None, version: int | None = None) -> DataFrame:
         """Measure the model on `data`. The default is one row each for the common test set and the held-out data."""
         with as_file(data, "data", _task_of(self.folder)) as path, self._model_source(version) as source:
-            stored, results = model_commands.evaluated(source, path, self.folder)
+            stored, results = evaluated(source, path, self.folder)
         _note_origin(stored)
         return frame_of(results, EvaluationResult, without=("classes", "sums", "ranked", "histograms"))
 
     def export(self, output: Folder, version: int | None = None, **options: Any) -> None:
         """Write the model for other programs. `options` are those of `murmuration export`, such as `as_="onnx"`."""
         keywords = {"output": os.fspath(output), "version": version, **options}
-        run_command("export", str(self.folder), *options_for(model_commands.export, keywords))
+        run_command("export", str(self.folder), *options_for(export_command, keywords))
 
     def report(self, output: Folder, version: int | None = None) -> None:
         """Write the HTML report of a version, as `murmuration report` does."""
@@ -290,10 +292,10 @@ class Device:
             raise
 
     @contextlib.contextmanager
-    def _model_source(self, version: int | None) -> Iterator[model_commands.ModelSource]:
+    def _model_source(self, version: int | None) -> Iterator[ModelSource]:
         with self._messages():
-            source = model_commands.device_in(self.folder, version=version)
-            with model_commands.running_user_code():
+            source = device_in(self.folder, version=version)
+            with running_user_code():
                 yield source
 
 
@@ -313,7 +315,7 @@ def _task_in(options: dict[str, Any]) -> str:
 def _note_origin(stored: StoredModel) -> None:
     """Name the model on standard error, unless it is a version without notes. Other sites may have another model."""
     if stored.version is None or stored.notes:
-        model_commands.show_origin(stored)
+        show_origin(stored)
 
 
 def _status_unless_busy(peer: PeerFile) -> Status | None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from netsim.demo.results import POLL_S
 from netsim.local_swarm import LocalDaemon, SwarmError
-from peer.cli.model.commands import device_in, running_user_code
+from peer.cli.model.source import device_in, running_user_code
 from peer.cli.terminal import peer_file_in
 from peer.control.calls import FINISH, FinishRequest
 from peer.errors import MurmurationError

@@ -62,6 +62,7 @@ from peer.quoting import escape_unprintable, without_controls
 from peer.status.device import CORRECTION, Status
 from peer.status.versions import HASH_DIGITS, VersionRow
 from peer.system.atomic import atomic_write
+from peer.train.client.requests import CompareWithAlone
 from topology.registry import ComponentSpec
 
 MAX_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}
@@ -387,7 +388,7 @@ def train_alone(scratch: Path, settings: Path, test: Path, folders: Sequence[Pat
         trainers.append(Trainer(replace(config, folder=scratch / folder.name, data=replace(peer.data, test=test))))
         trainers[-1].open()
     if swarm.task.name == "table":
-        gains = [trainer.compare_with_alone().found for trainer in trainers]
+        gains = [trainer.do(CompareWithAlone()).found for trainer in trainers]
         values = [gain and gain.alone for gain in gains]
         kinds = [gain.alternative if gain else "" for gain in gains]
         is_auc = any(gain and gain.metric == AUC for gain in gains)

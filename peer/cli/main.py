@@ -90,7 +90,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Use models and files": {
         "evaluate": ("peer.cli.model.commands:evaluate", "Measure the trained model."),
         "predict": ("peer.cli.model.commands:predict", "Apply the trained model to new data."),
-        "export": ("peer.cli.model.commands:export", "Write the trained model so that other programs can use it."),
+        "export": ("peer.cli.model.export:export", "Write the trained model so that other programs can use it."),
         "models": ("peer.cli.model.store:models", "List the models that a device holds."),
         "fetch": ("peer.cli.model.store:fetch", "Download a file from other peers."),
         "provide": ("peer.cli.model.store:provide", "Offer a file to other peers."),

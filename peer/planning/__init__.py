@@ -1,4 +1,4 @@
 """Checks a swarm's settings against its task, and chooses the settings of a new swarm.
 
-Read `checks.py` first, then `fitting.py`.
+Read `plan.py` first, then `fitting.py` and `checks.py`.
 """

@@ -1,4 +1,4 @@
 """The commands that use models: `evaluate`, `predict`, `export`, `audit`, and those of the content store.
 
-Read `commands.py` first.
+Read `source.py` first, then `commands.py`.
 """

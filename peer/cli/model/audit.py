@@ -17,7 +17,7 @@ import msgspec
 
 from aggregation.algorithms import registry as algorithms
 from peer.cli.formatting import plain_table, print_wide, progress_display
-from peer.cli.model.commands import ModelSource, device_in, running_user_code
+from peer.cli.model.source import ModelSource, device_in, running_user_code
 from peer.cli.terminal import echo_json, folder_argument
 from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import traits_of

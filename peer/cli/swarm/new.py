@@ -1,82 +1,88 @@
-"""The command `swarm new`: asks for task and method, tries them, and writes the founder's device."""
+"""The command `swarm new`: asks the founder, and prints the results. `peer.planning.plan` makes the decisions."""
 
 from __future__ import annotations
 
-import os
 import shlex
-from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
-import msgspec
 
-from aggregation.algorithms import registry as algorithms
-from aggregation.recipes import recipe_name
-from peer.cli.brief import answered, is_brief, note_made, one_line_for_files
+from peer.cli.brief import answered, is_brief, one_line_for_files
 from peer.cli.daemon_process import run_here, with_script
 from peer.cli.init import (
     DATA_HELP,
     SWARM_FILE,
-    chosen_name,
     data_given,
     key_in,
-    listen_addresses,
     make_file,
     make_key,
-    proposed_name,
     quoted,
     relative_path,
-    store_for,
 )
-from peer.cli.model.commands import device_in
+from peer.cli.model.source import device_in
 from peer.cli.passphrases import passphrase_for
 from peer.cli.scripts import SetupWithScript, with_program_found
-from peer.cli.swarm.chosen_task import (
-    ChosenTask,
-    agree_to_copies,
-    chosen_task,
-    is_file,
-    parameters,
-    settings_now,
-    show_data,
-    starting_from,
-    successor_settings,
-    successor_task,
+from peer.cli.swarm.chosen_task import agree_to_copies, parameters, show_data
+from peer.cli.swarm.founder import (
+    DeviceOptions,
+    choose_device,
+    write_device,
 )
-from peer.cli.swarm.guarantee import checked_epsilon, declare_public, settle_budget, show_guarantee
-from peer.cli.swarm.trial import after_trial, device_option, prepare_trial, wants_trial
-from peer.cli.terminal import PEER_FILE, command_for, folder_argument, is_terminal, peer_file_in
-from peer.cli.tickets import agrees_to_public_network, public_network_option
+from peer.cli.swarm.guarantee import checked_epsilon, declare_public, show_guarantee
+from peer.cli.swarm.successor import settings_now, successor_task
+from peer.cli.swarm.trial import after_trial, device_option, prepare_trial
+from peer.cli.terminal import command_for, folder_argument, is_terminal, peer_file_in
+from peer.cli.tickets import public_network_option
 from peer.config.column_map import command_to_add
-from peer.config.components import SCRIPT_TASK, check_versions, run_command
-from peer.config.net_settings import DiscoverySettings, NetSettings
-from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
-from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
-from peer.config.template import change_setting, peer_toml, swarm_toml
-from peer.core.admission.messages import MAX_SWARM_FILE_BYTES
+from peer.config.components import SCRIPT_TASK, run_command
+from peer.config.recipes import PLAIN
+from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, need_to_train
 from peer.identity import Identity
-from peer.planning.checks import check_components, min_members
-from peer.planning.fitting import draft_settings, fit_settings, with_classes_of, with_method
-from peer.planning.private_fits import LINEAR_TABLE, change_to_recipe, check_recipe, with_guarantee, with_person
-from peer.planning.recipe_fits import limits_of, needed_of_task
-from peer.planning.site_fits import with_choice
-from peer.train.task import task_traits, tasks
+from peer.planning.checks import min_members
+from peer.planning.chosen_task import is_file
+from peer.planning.plan import (
+    PRIVATE_MEMBERS,
+    Admission,
+    SwarmPlan,
+    SwarmRequest,
+    choose_task,
+    default_task,
+    draft_plan,
+)
+from peer.planning.private_fits import change_to_recipe
+from peer.planning.recipe_fits import limits_of
+from peer.planning.trial import wants_trial
+from peer.train.task import tasks
 from peer.train.team.task_files import reads_local_data
-from topology.errors import ComponentError
 from topology.registry import ComponentSpec
 
-DEFAULT_METHOD = "d-psgd"
 TEMPLATES = ["table", "images", "text", "language"]
 COMPLETE_CLASSES = ({"yes", "no"}, {"y", "n"}, {"true", "false"}, {"t", "f"}, {"0", "1"})  # no site has a third one
-ADMISSIONS = {
+ADMISSIONS: dict[Admission, str] = {
     "invite": "devices with a ticket from you",
     "allow-list": "only devices that you name",
     "open": "every device that has the swarm file",
 }
+
+
+class Invocation(NamedTuple):
+    """The options that steer the command itself. The others are a `SwarmRequest` and `DeviceOptions`."""
+
+    folder: Path
+    data: str
+    param: tuple[str, ...]
+    template: str | None
+    origins: tuple[Path, ...]
+    keep_optimizer: bool
+    public_schema: bool
+    runs: bool
+    yes: bool
+    script: tuple[str, ...]
 
 
 @click.command(cls=SetupWithScript)
@@ -108,7 +114,7 @@ ADMISSIONS = {
 @click.option(
     "--start", type=click.Path(path_type=Path), metavar="FILE", help="Start from a model that a simulation has saved."
 )
-@click.option("--method", help=f"A published method (`murmuration methods recipes`); default: {DEFAULT_METHOD}.")
+@click.option("--method", help=f"A published method (`murmuration methods recipes`); default: {PLAIN}.")
 @click.option(
     "--site-weights",
     type=click.Choice(["rows", "equal"]),
@@ -145,36 +151,7 @@ ADMISSIONS = {
 @click.option("--no-train", is_flag=True, help="This device only connects and relays: needs no torch.")
 @click.option("--run", "runs", is_flag=True, help="Also start the device, and print a ticket for the other members.")
 @click.option("-y", "--yes", is_flag=True, help="Accept all defaults.")
-def new(
-    folder: Path,
-    name: str | None,
-    task: str | None,
-    data: str,
-    test: str,
-    param: tuple[str, ...],
-    added: tuple[str, ...],
-    template: str | None,
-    origins: tuple[Path, ...],
-    keep_optimizer: bool,
-    start: Path | None,
-    method: str | None,
-    site_weights: SiteWeights | None,
-    max_share: float | None,
-    start_members: int | None,
-    epsilon: float | None,
-    person: str | None,
-    public_schema: bool,
-    admission: str | None,
-    members_invite: bool,
-    listen: tuple[str, ...],
-    public_network: bool | None,
-    passphrase: bool,
-    torch_device: str | None,
-    no_train: bool,
-    runs: bool,
-    yes: bool,
-    script: tuple[str, ...],
-) -> None:
+def new(**options: Any) -> None:
     """Create a swarm, with the device in DIR (default: here) as its founder.
 
     To train your own model on your own data, write a Python file with the functions model() and data(path):
@@ -188,151 +165,150 @@ def new(
     The task is tried before anything is written. Edit swarm.toml before the first start. After that, `murmuration swarm
     set` changes settings.
     """
-    if keep_optimizer and not origins:
-        raise click.UsageError("--keep-optimizer needs --from")
-    if start is not None and origins:
-        raise click.UsageError("--start and --from name two models; leave one out")
-    if script:
-        task = _script_task(script, task, data, has_model=bool(origins or start), trains=not no_train)
-    if runs and template is not None:
-        raise click.UsageError("--template only writes a file; leave out --run")
-    if runs and task == SCRIPT_TASK and not script and not no_train:
-        raise click.UsageError("--run needs the script's command at the end, such as: -- python train.py")
-    if epsilon is None and (person or public_schema):
-        raise click.UsageError("--person and --public-schema need --epsilon")
-    if epsilon and (origins or start or site_weights or max_share):
-        raise click.UsageError(
-            "--epsilon does not cover --from, --start, --site-weights or --max-share; leave them out"
-        )
-    if template is not None:
-        _write_template(folder / f"{template}.py")
+    call = Invocation._make(map(options.pop, Invocation._fields))
+    device = DeviceOptions._make(map(options.pop, DeviceOptions._fields))
+    request = SwarmRequest(**options, params=parameters(call.param))
+    folder = call.folder
+    _check_options(call, request, trains=not device.no_train)
+    if call.template is not None:
+        _write_template(folder / f"{call.template}.py")
         return
     if (folder / SWARM_FILE).exists():
-        start_it = f", or start this device: {with_script(command_for('run', folder), script)}" if runs else ""
-        raise ConfigError(f"{folder / SWARM_FILE}: exists already; name another folder for a new swarm{start_it}")
-    name = name or _asked("Name of the swarm", folder.resolve().name[:64] or "swarm", yes)
-    given, origin = parameters(param), next(iter(origins), None)
-    method = method and recipe_name(method)
-    if data and not no_train:
-        prepare_trial()
-    if origin is None:
-        question = f"Task (table suits a CSV file): a Python file, or {_names()}"
-        task = task or _asked(question, "table" if data else "digits-mlp", yes)
-        if data and not no_train:
-            need_to_train(task, with_noise=bool(epsilon))
-        suits = _suited_parameters(task, method)
-        if epsilon and task_traits(task).has_columns:
-            given = {**LINEAR_TABLE, **given, **({"person": person} if person else {})}
-        chosen = _chosen(task, data, test, given, added, suits, takes_default=yes, trains=not no_train)
-        chosen = chosen if start is None else starting_from(chosen, start)
-        if method is None:
-            method = _asked("Method (if unsure, press Enter; see `murmuration methods recipes`)", DEFAULT_METHOD, yes)
-            method = recipe_name(method)
-            params = {**_suited_parameters(task, method), **chosen.piece.params}
-            chosen = chosen._replace(piece=ComponentSpec(chosen.piece.name, params))
-        if epsilon:  # it determines the model
-            check_recipe(method)
-        else:
-            chosen = _fit_for(method, chosen, given)
-        if person and task_traits(task).has_columns:
-            chosen = chosen._replace(piece=ComponentSpec(task, with_person(chosen.piece.params, person)))
-        follows = draft_settings(method, chosen.piece)
-        if epsilon:
-            follows = with_guarantee(follows, epsilon, per_person=bool(person))
-            start_members = start_members or _asked_members(takes_default=yes)
-    else:
-        chosen, follows = _successor(
-            origins, task, data, test, given, added, method, takes_default=yes, keeps_optimizer=keep_optimizer
+        start_it = (
+            f", or start this device: {with_script(command_for('run', folder), call.script)}" if call.runs else ""
         )
-        admission = admission or follows.membership.admission
-        members_invite = members_invite or follows.membership.inviters == "members"
-    follows = _starting_with(with_choice(follows, site_weights, max_share), start_members)
-    if admission is None and not yes:
-        click.echo("\n".join(f"  {word:<11} {meaning}" for word, meaning in ADMISSIONS.items()))
-    admission = admission or _asked("Who may join", "invite", yes, list(ADMISSIONS))
-    _check_size(follows)
-    check_components(follows, folder / SWARM_FILE)
-    show_data(chosen, is_successor=origin is not None)
-    agree_to_copies(chosen, asks=is_terminal() and not yes)
-    if epsilon:
-        declare_public(chosen.piece, is_declared=public_schema, asks=is_terminal() and not yes)
-    identity = _identity(folder, origin, takes_default=yes)
-    discovery = _discovery(folder, origin, public_network, takes_default=yes)
-    present = peer_file_in(folder) if (folder / PEER_FILE).exists() else PeerFile()
-    train = TrainSettings(enabled=not no_train, device=torch_device or present.train.device)
-    is_settled = origin is not None or bool(epsilon)  # a trial would fit the settings to the secret number of records
-    if wants_trial(chosen) and not no_train:
-        follows = after_trial(follows, chosen, is_settled=is_settled, device=train.device)
-    elif not is_settled:
-        follows = fit_settings(follows, None)
+        raise ConfigError(f"{folder / SWARM_FILE}: exists already; name another folder for a new swarm{start_it}")
 
+    request, plan = _ask_and_draft(call, request, trains=not device.no_train)
+    _ask_for_consent(call, plan)
+    peer = choose_device(folder, next(iter(call.origins), None), device, takes_default=call.yes)
+    tries = peer.train.enabled and wants_trial(plan.task)
+    plan = after_trial(plan, peer.train.device) if tries else plan.fitted(None)
     with one_line_for_files(relative_path(folder)):
         key = key_in(folder)
-        secret = make_key(key, passphrase=passphrase) or passphrase_for(key)
-        founder = Identity.load(key, secret)
-        swarm = _with_versions(_swarm(name, follows, admission, members_invite, founder))
-        net = NetSettings(listen=listen or listen_addresses())
-        device = PeerFile(identity=identity, net=net, discovery=discovery, train=train, store=store_for(swarm))
-        make_file(folder / PEER_FILE, peer_toml(device))
-        if peer_file_in(folder).discovery.public_network != discovery.public_network:
-            change_setting(folder / PEER_FILE, "discovery", "public_network", discovery.public_network)
-        if peer_file_in(folder).train.device != train.device:
-            change_setting(folder / PEER_FILE, "train", "device", train.device)
-        _settle(folder, chosen)
-        _make_card(folder, swarm)
-        settle_budget(peer_file_in(folder), swarm)
-        make_file(folder / SWARM_FILE, swarm_toml(swarm))
-    _show_privacy(swarm, peer_file_in(folder).train.max_epsilon)
+        secret = make_key(key, passphrase=device.passphrase) or passphrase_for(key)
+        plan = plan.founded_by(Identity.load(key, secret).peer_id, request)
+        write_device(folder, peer, plan)
+
+    _show_notes(call, request, plan)
+    _show_next_steps(call, plan.swarm)
+    if call.runs:
+        others = max(1, plan.swarm.rounds.start_members - peer.train.enabled)
+        click.get_current_context().close()  # ends the trial's process, and removes temporary files
+        run_here(folder, secret, script=call.script, options=("--invites", str(others)))
+
+
+def _check_options(call: Invocation, request: SwarmRequest, *, trains: bool) -> None:
+    """Raise `click.UsageError` for options that contradict each other."""
+    has_model = bool(call.origins or request.start)
+    no_script = "a script trains with its own model and data; leave out"
+    conflicts = {
+        "--keep-optimizer needs --from": call.keep_optimizer and not call.origins,
+        "--start and --from name two models; leave one out": request.start and call.origins,
+        f"{no_script} --task {request.task}": call.script and request.task not in (None, SCRIPT_TASK),
+        f"{no_script} --data": call.script and call.data,
+        f"{no_script} --from and --start": call.script and has_model,
+        f"{no_script} --no-train": call.script and not trains,
+        "--template only writes a file; leave out --run": call.runs and call.template,
+        "--run needs the script's command at the end, such as: -- python train.py": (
+            call.runs and request.task == SCRIPT_TASK and not call.script and trains
+        ),
+        "--person and --public-schema need --epsilon": not request.epsilon and (request.person or call.public_schema),
+        "--epsilon does not cover --from, --start, --site-weights or --max-share; leave them out": (
+            request.epsilon and (has_model or request.site_weights or request.max_share)
+        ),
+    }
+    for message, applies in conflicts.items():
+        if applies:
+            raise click.UsageError(message)
+    with_program_found(call.script)
+
+
+def _ask_and_draft(call: Invocation, request: SwarmRequest, *, trains: bool) -> tuple[SwarmRequest, SwarmPlan]:
+    """Ask for what the options leave open. Return the complete request, and the plan before the trial."""
+    name = request.name or _ask("Name of the swarm", call.folder.resolve().name[:64] or "swarm", call.yes)
+    request = replace(request, name=name, task=SCRIPT_TASK if call.script else request.task)
+    if call.data and trains:
+        prepare_trial()
+    if call.origins:
+        return _draft_successor(call, request)
+    request = _ask_for_task(call, request, trains=trains)
+    task = choose_task(request, partial(_ask_about_data, takes_default=call.yes))
+    if request.method is None:
+        question = "Method (if unsure, press Enter; see `murmuration methods recipes`)"
+        request = replace(request, method=_ask(question, PLAIN, call.yes))
+    if request.epsilon and not request.start_members and is_terminal() and not call.yes:
+        members = click.prompt("Number of sites to wait for", default=PRIVATE_MEMBERS, type=click.IntRange(1, 10_000))
+        request = replace(request, start_members=members)
+    plan = draft_plan(request, task, path=call.folder / SWARM_FILE)
+    if request.admission is None and not call.yes:
+        click.echo("\n".join(f"  {word:<11} {meaning}" for word, meaning in ADMISSIONS.items()))
+        admission = click.prompt("Who may join", default="invite", type=click.Choice(list(ADMISSIONS)))
+        request = replace(request, admission=admission)
+    return request, plan
+
+
+def _ask_for_task(call: Invocation, request: SwarmRequest, *, trains: bool) -> SwarmRequest:
+    """Ask for the task, and for this device's data if the task reads local data."""
+    names = ", ".join(name for name in tasks.names() if name != "file")
+    question = f"Task (table suits a CSV file): a Python file, or {names}"
+    task = request.task or _ask(question, default_task(has_data=bool(call.data)), call.yes)
+    if call.data and trains:
+        need_to_train(task, with_noise=bool(request.epsilon))
+    needs_data = is_file(task) or reads_local_data(ComponentSpec(task))
+    data = None
+    if call.data or (needs_data and trains):
+        data = data_given(call.data, example=f"murmuration swarm new DIR --task {shlex.quote(task)} --data FILE")
+    return replace(request, task=task, data=data)
+
+
+def _draft_successor(call: Invocation, request: SwarmRequest) -> tuple[SwarmRequest, SwarmPlan]:
+    devices = [device_in(origin) for origin in call.origins]
+    if call.data:
+        request = replace(request, data=data_given(call.data, example=""))
+    temporary = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))
+    ask = partial(_ask_about_data, takes_default=call.yes)
+    task = successor_task(devices, request, ask, temporary, keeps_optimizer=call.keep_optimizer)
+    old = settings_now(devices[0].peer) or devices[0].swarm
+    request = replace(
+        request,
+        admission=request.admission or old.membership.admission,
+        members_invite=request.members_invite or old.membership.inviters == "members",
+    )
+    return request, draft_plan(request, task, old, call.folder / SWARM_FILE)
+
+
+def _ask_for_consent(call: Invocation, plan: SwarmPlan) -> None:
+    """Show what all members will see. Raises `ConfigError` unless the founder agrees."""
+    asks = is_terminal() and not call.yes
+    show_data(plan.task, is_successor=bool(call.origins))
+    agree_to_copies(plan.task, asks=asks)
+    if plan.swarm.privacy.epsilon:
+        declare_public(plan.task.piece, is_declared=call.public_schema, asks=asks)
+
+
+def _show_notes(call: Invocation, request: SwarmRequest, plan: SwarmPlan) -> None:
+    swarm = plan.swarm
+    _show_privacy(swarm, peer_file_in(call.folder).train.max_epsilon)
     if (least := min_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
-    for limit in limits_of(swarm.recipe, swarm.task):
-        click.echo(f"note    {limit}")
-    if yes and chosen.classes and not is_settled and not added and "classes" not in given and not is_brief():
-        _warn_of_other_classes(folder, chosen.classes)
-    click.echo("\nNext, in another terminal:" if runs else "\nNext:")
-    if not runs:
+    for note in (*plan.notes, *limits_of(swarm.recipe, swarm.task)):
+        click.echo(f"note    {note}")
+    has_chosen_classes = not call.yes or plan.is_settled or request.added or "classes" in request.params
+    if plan.task.classes and not has_chosen_classes and not is_brief():
+        _warn_of_other_classes(call.folder, plan.task.classes)
+
+
+def _show_next_steps(call: Invocation, swarm: SwarmFile) -> None:
+    folder = quoted(call.folder)
+    click.echo("\nNext, in another terminal:" if call.runs else "\nNext:")
+    if not call.runs:
         invite = "invite" if is_brief() else "swarm ticket"  # programs may read the line of earlier versions
-        click.echo(f"  {run_command(folder, peer_file_in(folder), swarm, script)}")
-        click.echo(f"  murmuration {invite} {quoted(folder)}    in another terminal, to invite a device")
-    if origin is not None:
-        click.echo(f"  murmuration swarm move {quoted(origin)} {quoted(folder)}    for the members of the old swarm")
-    click.echo(f"  murmuration backup {quoted(folder)} FILE     only this device can manage the swarm")
-    if runs:
-        others = max(1, swarm.rounds.start_members - (not no_train))
-        click.get_current_context().close()  # ends the trial's process, and removes temporary files
-        run_here(folder, secret, script=script, options=("--invites", str(others)))
-
-
-def _script_task(script: tuple[str, ...], task: str | None, data: str, *, has_model: bool, trains: bool) -> str:
-    """Return the task of a swarm that trains with `script`. Raises an error if the other options contradict it."""
-    conflicts = {
-        f"--task {task}": task not in (None, SCRIPT_TASK),
-        "--data": bool(data),
-        "--from and --start": has_model,
-        "--no-train": not trains,
-    }
-    for option, is_given in conflicts.items():
-        if is_given:
-            raise click.UsageError(f"a script trains with its own model and data; leave out {option}")
-    with_program_found(script)
-    return SCRIPT_TASK
-
-
-def _starting_with(swarm: SwarmFile, members: int | None) -> SwarmFile:
-    """Return the settings with `rounds.start_members`. Raises `ConfigError` if the swarm could never start."""
-    if members is None:
-        return swarm
-    if members > swarm.limits.max_members:
-        raise ConfigError(f"--start-members {members}: a swarm has at most {swarm.limits.max_members} members")
-    return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, start_members=members))
-
-
-def _asked_members(*, takes_default: bool) -> int:
-    """Ask for the number of sites, because a site that joins after the last round adds nothing."""
-    if takes_default or not is_terminal():
-        return 2
-    answer: int = click.prompt("Number of sites to wait for", default=2, type=click.IntRange(1, 10_000))
-    return answer
+        click.echo(f"  {run_command(call.folder, peer_file_in(call.folder), swarm, call.script)}")
+        click.echo(f"  murmuration {invite} {folder}    in another terminal, to invite a device")
+    if call.origins:
+        click.echo(f"  murmuration swarm move {quoted(call.origins[0])} {folder}    for the members of the old swarm")
+    click.echo(f"  murmuration backup {folder} FILE     only this device can manage the swarm")
 
 
 def _show_privacy(swarm: SwarmFile, max_epsilon: float) -> None:
@@ -360,24 +336,6 @@ def _warn_of_other_classes(folder: Path, classes: list[str]) -> None:
     )
 
 
-def _identity(folder: Path, origin: Path | None, *, takes_default: bool) -> IdentitySettings:
-    """Return the founder's name. An existing device keeps its name, also in a swarm that continues its old one."""
-    if (folder / PEER_FILE).exists():
-        return peer_file_in(folder).identity
-    before = "" if origin is None else peer_file_in(origin).identity.name
-    return IdentitySettings(name=chosen_name(before or proposed_name(folder), takes_default=takes_default))
-
-
-def _discovery(folder: Path, origin: Path | None, given: bool | None, *, takes_default: bool) -> DiscoverySettings:
-    """Return the use of the public network. An existing device keeps its answer, also with `--from`."""
-    known = folder if (folder / PEER_FILE).exists() else origin
-    before = DiscoverySettings() if known is None else peer_file_in(known).discovery
-    if given is None and before.public_network:
-        given = True
-    agrees = agrees_to_public_network(given, takes_default=takes_default or origin is not None)
-    return DiscoverySettings(public_network=agrees, public_nodes=before.public_nodes)
-
-
 def _write_template(path: Path) -> None:
     """Write an example task file. Raises `ConfigError` if the file exists."""
     if path.exists():
@@ -389,143 +347,16 @@ def _write_template(path: Path) -> None:
     )
 
 
-def _asked(question: str, default: str, takes_default: bool, choices: list[str] | None = None) -> str:
+def _ask(question: str, default: str, takes_default: bool) -> str:
     if takes_default:
         return default
-    kind = click.Choice(choices) if choices else None
-    answer: str = click.prompt(question, default=default, type=kind)
+    answer: str = click.prompt(question, default=default)
     return answer
 
 
-def _asked_of_data(question: str, proposed: str, *, takes_default: bool) -> str:
+def _ask_about_data(question: str, proposed: str, *, takes_default: bool) -> str:
     """Ask a question that the data leave open, or print the default that is used."""
     is_shown_later = is_brief() and question == "Column to predict"  # with what was read
     if takes_default and proposed and not is_shown_later:
         click.echo("\n".join(answered(question, proposed)) if is_brief() else f"{question}: {proposed}")
-    return _asked(question, proposed, takes_default)
-
-
-def _check_size(swarm: SwarmFile) -> None:
-    """Raise `ConfigError` if newcomers could not receive the swarm file."""
-    if (size_bytes := len(swarm_toml(swarm).encode())) > MAX_SWARM_FILE_BYTES:
-        raise ConfigError(
-            f"the swarm's settings, with all columns, categories and classes, take {size_bytes:,} bytes, beyond the"
-            f" limit of {MAX_SWARM_FILE_BYTES:,}; use fewer columns or shorter names"
-        )
-
-
-def _names() -> str:
-    return ", ".join(name for name in tasks.names() if name != "file")
-
-
-def _successor(
-    origins: tuple[Path, ...],
-    task: str | None,
-    data: str,
-    test: str,
-    given: Mapping[str, Any],
-    added: tuple[str, ...],
-    method: str | None,
-    *,
-    takes_default: bool,
-    keeps_optimizer: bool,
-) -> tuple[ChosenTask, SwarmFile]:
-    """Return the task and the settings of a swarm that continues the swarm of the devices in `origins`."""
-    devices = [device_in(origin, None, None) for origin in origins]
-    old = devices[0]
-    if old.swarm.privacy.epsilon:
-        raise ConfigError("--from: a second swarm would spend the ε of the same records again; leave it out")
-    path = data_given(data, example="") if data else None
-    folder = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))
-    ask = partial(_asked_of_data, takes_default=takes_default)
-    chosen = successor_task(devices, task, path, test, given, added, ask, folder, keeps_optimizer=keeps_optimizer)
-    named = None if method is None else draft_settings(method, chosen.piece)
-    return chosen, with_classes_of(
-        successor_settings(settings_now(old.peer) or old.swarm, chosen.piece, named), chosen.piece
-    )
-
-
-def _suited_parameters(task: str, method: str | None) -> Mapping[str, str]:
-    """Return the task parameters that the method needs. `method` is None if it is not chosen yet."""
-    from peer.train.tasks.pretrained.tasks import PretrainedTask
-
-    if method is None or is_file(task) or task not in tasks.names():
-        return {}
-    kind = tasks.piece(task)
-    if not issubclass(kind, PretrainedTask):
-        return {}
-    algorithm = with_method(method, ComponentSpec(task)).method.algorithm
-    return kind.embedding if algorithms.build(algorithm.name, algorithm.params).embeds else {}
-
-
-def _fit_for(method: str, chosen: ChosenTask, given: Mapping[str, Any]) -> ChosenTask:
-    """Return the task with the model that the method needs. The parameters `given` stay."""
-    name, params = chosen.piece.name, chosen.piece.params
-    needed = needed_of_task(method, chosen.piece, given)
-    if chosen.data is None or not needed:
-        return chosen
-    kind: Any = tasks.piece(name)
-    return chosen._replace(piece=ComponentSpec(name, dict(kind.completed({**params, **needed}, str(chosen.data)))))
-
-
-def _chosen(
-    task: str,
-    data: str,
-    test: str,
-    given: Mapping[str, Any],
-    added: tuple[str, ...],
-    suits: Mapping[str, str],
-    *,
-    takes_default: bool,
-    trains: bool,
-) -> ChosenTask:
-    """Return the task, and ask for this device's data if the task reads local data. Raises `ConfigError`."""
-    needs_data = is_file(task) or reads_local_data(ComponentSpec(task))
-    path = None
-    if data or (needs_data and trains):
-        path = data_given(data, example=f"murmuration swarm new DIR --task {shlex.quote(task)} --data FILE")
-    return chosen_task(task, path, test, given, partial(_asked_of_data, takes_default=takes_default), suits, added)
-
-
-def _settle(folder: Path, chosen: ChosenTask) -> None:
-    """Write the task's files beside the swarm file, and the data path and consent into `peer.toml`."""
-    for file in chosen.files.values():
-        make_file(folder / file.path.name, file.content)
-    for name, content in chosen.modules.items():
-        make_file(folder / name, content)
-    if chosen.data is not None:
-        change_setting(folder / PEER_FILE, "data", "path", str(chosen.data))
-    if chosen.code_sha256:
-        change_setting(folder / PEER_FILE, "train", "trusts", [chosen.code_sha256])
-
-
-def _swarm(name: str, follows: SwarmFile, admission: str, members_invite: bool, founder: Identity) -> SwarmFile:
-
-    membership = MembershipSettings(
-        admission=admission,  # type: ignore[arg-type]  # click has checked it
-        founder=founder.peer_id,
-        inviters="members" if members_invite else "founder",
-    )
-    chosen: SwarmFile = msgspec.structs.replace(follows, name=name, membership=membership)
-    return chosen
-
-
-def _with_versions(swarm: SwarmFile) -> SwarmFile:
-    """Turn versions on, unless the method has no common model."""
-    try:
-        check_versions(swarm)
-    except ComponentError as error:
-        click.echo(f"note    {error}")
-        return swarm
-    return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, versions=True))
-
-
-def _make_card(folder: Path, swarm: SwarmFile) -> None:
-    """Make the founder's membership card with a new discovery key, unless the swarm is open."""
-
-    from peer.admission.keyring import MembershipCard, write_card
-
-    if swarm.membership.admission != "open":
-        path = peer_file_in(folder).swarm.card
-        write_card(path, MembershipCard(door_key=os.urandom(32)))
-        note_made(relative_path(path))
+    return _ask(question, proposed, takes_default)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,17 +12,16 @@ import msgspec
 from peer.cli.brief import is_brief
 from peer.cli.formatting import bytes_, seconds
 from peer.cli.init import relative_path
-from peer.cli.swarm.chosen_task import ChosenTask
-from peer.config.peer_file import DEVICES, DataSettings, PeerFile, TrainSettings
+from peer.config.peer_file import DEVICES, PeerFile, TrainSettings
 from peer.config.protocols import traits_of
-from peer.config.swarm_file import PrivacySettings, SwarmFile
+from peer.config.swarm_file import SwarmFile
 from peer.errors import need_to_train
-from peer.planning.fitting import ONE_NEIGHBOUR, fit_settings, may_fit_batches, only_embeds, steps_in, with_size_limit
+from peer.planning.fitting import ONE_NEIGHBOUR, only_embeds, steps_in
+from peer.planning.plan import SwarmPlan
+from peer.planning.trial import try_task
 from peer.system.imports import long_lived_objects
 from peer.train.client.prewarming import PrewarmedTrainer, is_worth_starting
-from peer.train.client.settings import TrainConfig
-from peer.train.task import tasks
-from peer.train.team.task_files import check_packages, with_absolute_paths
+from peer.train.team.task_files import with_absolute_paths
 from topology.registry import ComponentSpec
 
 if TYPE_CHECKING:
@@ -48,25 +46,15 @@ device_option = click.option(
 )
 
 
-def after_trial(swarm: SwarmFile, chosen: ChosenTask, *, is_settled: bool = False, device: str = "auto") -> SwarmFile:
-    """Try the task on the founder's data, print the results, and return the adapted settings.
-
-    With `is_settled`, the settings are those of an old swarm and stay as they are. Raises `ConfigError` with the cause
-    if the task does not train.
-    """
-    if "file" in chosen.files:
-        check_packages(chosen.in_place, Path())
-    fits_batches = not is_settled and may_fit_batches(swarm)
-    trial = _tried(
-        swarm, chosen.in_place, DataSettings(path=chosen.data), TrainSettings(device=device), fits_batches=fits_batches
-    )
-    found = swarm if is_settled else fit_settings(swarm, trial)
-    if trial.model_bytes > found.limits.model_max_bytes:  # further classes have enlarged an old swarm's model
-        found = with_size_limit(found, trial)
-    if found.method.codec != swarm.method.codec:
+def after_trial(plan: SwarmPlan, device: str = "auto") -> SwarmPlan:
+    """Try the task on the founder's data, print the results, and return the fitted plan. Raises `ConfigError`."""
+    _announce(plan.task.piece, plan.task.data)
+    trial = plan.try_on(device)
+    fitted = plan.fitted(trial)
+    if fitted.swarm.method.codec != plan.swarm.method.codec:
         trial = msgspec.structs.replace(trial, model_bytes=trial.model_bytes // 2)  # it was tried in float32
-    click.echo("\n".join(_facts(found, trial)))
-    return found
+    _show(fitted.swarm, trial)
+    return fitted
 
 
 def prepare_trial(threads: int = 1) -> PrewarmedTrainer | None:
@@ -85,45 +73,20 @@ def try_here(swarm: SwarmFile, peer: PeerFile) -> None:
     assert peer.data.path is not None, "it was asked for"
     need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
     train = TrainSettings(device=peer.train.device, precision=peer.train.precision, micro_batch=peer.train.micro_batch)
-    trial = _tried(swarm, with_absolute_paths(swarm.task, peer.swarm.file.parent), peer.data, train)
-    click.echo("\n".join(_facts(swarm, trial)))
+    _announce(swarm.task, peer.data.path)
+    trial = try_task(swarm, with_absolute_paths(swarm.task, peer.swarm.file.parent), peer.data, train)
+    _show(swarm, trial)
 
 
-def wants_trial(chosen: ChosenTask) -> bool:
-    """Return whether a task must be tried, because it reads local data or the size of its model is unknown."""
-    return chosen.data is not None or not tasks.is_builtin(chosen.piece.name) or bool(chosen.piece.params)
-
-
-def _tried(
-    swarm: SwarmFile, task: ComponentSpec, data: DataSettings, train: TrainSettings, *, fits_batches: bool = False
-) -> Trial:
-    from peer.train.client.trial import STEPS, run_trial
-
-    path = relative_path(data.path) if data.path and is_brief() else data.path
+def _announce(task: ComponentSpec, data: Path | None) -> None:
+    path = relative_path(data) if data and is_brief() else data
     click.echo(f"trying  {Path(task.params.get('file', task.name)).name}{f' on {path}' if path else ''}", err=True)
-    with tempfile.TemporaryDirectory(prefix="murmuration-") as folder:
-        config = TrainConfig(
-            swarm=bytes(32),
-            seed=swarm.seed,
-            node="trial",
-            task=task,
-            step=swarm.method.step,
-            total_rounds=swarm.rounds.total,
-            selector=swarm.method.selector,
-            codec=swarm.method.codec,
-            algorithm=swarm.method.algorithm,
-            batch_size=swarm.method.batch_size,
-            local_steps=STEPS,
-            data=msgspec.structs.replace(data, measured=swarm.method.batch_size),
-            train=train,
-            folder=Path(folder, "snapshots"),
-            max_bytes=2**60,
-            privacy=swarm.privacy if swarm.privacy.epsilon else PrivacySettings(),
-        )
-        trial = run_trial(config, fits_batches=fits_batches, temporary=Path(folder))
+
+
+def _show(swarm: SwarmFile, trial: Trial) -> None:
     for reason in trial.skipped_gpus:
         click.echo(f"note    training uses {trial.device}, because {reason}", err=True)
-    return trial
+    click.echo("\n".join(_facts(swarm, trial)))
 
 
 def _facts(swarm: SwarmFile, trial: Trial) -> list[str]:

@@ -242,7 +242,7 @@ class _WeightLoader:
             raise IntegrityError(f"{path.name}: {error}") from error
 
     def _places_in(self, x: Tensor) -> Tensor | None:
-        """Return the permutation for a model from before version 0.3.0, or None. See `Trainer._sort_inputs`."""
+        """Return the permutation for a model from before version 0.3.0, or None. See `trainer/migration.py`."""
         places = self._task.sorted_places(self._swarm.task.params, self._space)
         if places is None or self._data.path is None or not Disclosure.for_swarm(self._swarm).data_may_steer:
             return None

@@ -91,7 +91,7 @@ class EventTrainer(SlicedTrainer):
         self._drop_slices()
         self._save()
 
-    def _verdict(self, path: Path) -> SnapshotVerdict:
+    def _check_snapshot(self, path: Path) -> SnapshotVerdict:
         if reason := self._layout.check(path):
             return SnapshotVerdict(reason)
         try:

@@ -17,6 +17,10 @@ from peer.config.swarm_file import PrivacySettings
 from peer.errors import TrainerError
 from peer.status.device import PrivacyStatus
 from peer.store.record import read_record, write_record
+from peer.train.client.settings import TrainConfig
+from peer.train.local_task import LocalTask
+from peer.train.trainer.checkpoint import TrainerState
+from peer.train.trainer.setup import Setup
 
 
 class _PrivateRoundCount(msgspec.Struct, frozen=True, array_like=True):
@@ -54,6 +58,18 @@ class PrivateRounds:
         settings, rounds = self._settings, self._count.rounds
         spent = epsilon(NOISE_PER_DISTANCE * settings.noise, rounds, settings.delta)
         return PrivacyStatus(epsilon=spent, delta=settings.delta, rounds=rounds)
+
+
+def private_rounds(config: TrainConfig, setup: Setup, state: TrainerState) -> PrivateRounds | None:
+    """Return the noise of a trainer that has reached `state`, or None if the swarm has no noise on models."""
+    if not config.privacy.noise:
+        return None
+    task = setup.task
+    learns_statistics = task.learns_statistics if isinstance(task, LocalTask) else not config.task.params.get("start")
+    if learns_statistics:
+        check_statistics(setup.model, setup.space)
+    num_done = math.ceil(state.round / config.gossip_steps) if state.steps else 0
+    return PrivateRounds(config.privacy, config.secret, config.folder, at_least=num_done)
 
 
 def check_statistics(model: nn.Module, space: ParamSpace) -> None:

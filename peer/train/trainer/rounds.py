@@ -6,7 +6,7 @@
 
 The trainer is synchronous and knows nothing about processes or the network. Its public methods answer the requests in
 `peer.train.client.requests`. `setup.py` builds the model, the data and the method, and `kinds.py` lists the subclasses
-for other protocols.
+for other protocols. `merges/` has the parts that answer requests about versions and secret merges.
 
 If a round has several exchanges (`gossip_steps`), r counts exchanges. The local steps precede the first of them.
 
@@ -25,7 +25,7 @@ import weakref
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Unpack
+from typing import NamedTuple, Unpack
 
 import msgspec
 import torch
@@ -42,19 +42,17 @@ from aggregation.steps import registry as step_registry
 from aggregation.steps.gradient_step import LocalStep
 from aggregation.store import Store
 from aggregation.vector_pool import empty_like
-from peer.core.merge.secret_member import Masks
 from peer.core.messages import Manifest, PeerId
 from peer.core.rounds.influence import ModelWeight
 from peer.core.sources import Source
 from peer.errors import StoreError, TrainerError
 from peer.evaluation.metrics import ACCURACY
 from peer.identity import peer_id_of
-from peer.status.device import GainStatus, PrivacyStatus
+from peer.status.device import PrivacyStatus
 from peer.train.client import requests
 from peer.train.client.requests import (
     A,
     Handlers,
-    Masked,
     Mixed,
     OutgoingFile,
     SavedCheckpoint,
@@ -71,20 +69,18 @@ from peer.train.local_task import LocalTask
 from peer.train.models.layout import described
 from peer.train.models.watch import named
 from peer.train.oracles.local import LocalOracle
-from peer.train.oracles.site_evaluation import gain_over_alone, site_figures
 from peer.train.task import task_traits
 from peer.train.tensors import PIECE_ENTRIES, distances, mean_of, norm, trim_heap
-from peer.train.trainer.attacker import forged_figures
 from peer.train.trainer.checkpoint import CheckpointId, CheckpointWriter, TrainerState, heartbeats, load_checkpoint
 from peer.train.trainer.label_check import LabelCheck
 from peer.train.trainer.learner import Learner, TrainerOptions
-from peer.train.trainer.masking import mean_without, write_masked
-from peer.train.trainer.privacy import PrivateRounds, check_statistics
+from peer.train.trainer.merges.figures import SiteAlone, VersionFigures
+from peer.train.trainer.merges.masking import MaskedFiles
+from peer.train.trainer.merges.versions import VersionFiles
+from peer.train.trainer.migration import sort_inputs
+from peer.train.trainer.privacy import private_rounds
 from peer.train.trainer.setup import build_method
-from peer.train.trainer.snapshots import PublicCopyFormat, ReceivedMessages, check_file, merged_model, write_model
-
-if TYPE_CHECKING:
-    from peer.train.oracles.gain import TableGain
+from peer.train.trainer.snapshots import PublicCopyFormat, ReceivedMessages, check_file, merged_model
 
 VIEW = "trainer.view"  # store key: a hash of the neighbours in the previous exchange, int64 [1]
 STEP_S = "trainer.step_s"
@@ -125,10 +121,9 @@ class Trainer(Learner):
         self._state_copy: TrainerState | None = None  # a copy of the current state, if one was made for a checkpoint
         self._reusable_buffer: TrainerState | None = None  # an outdated copy whose memory can be reused
         self._rate: float | None = None  # the learning rate of the last local steps
-        self._unmixed: tuple[int, float] | None = (
-            None  # the round and the accuracy of the last evaluation before mixing
-        )
-        self._table_gain: TableGain | None = None
+        self._unmixed: tuple[int, float] | None = None  # round and accuracy of the last evaluation before mixing
+        self._site_alone = SiteAlone(self._oracle, self._heartbeat)
+        self._has_gain = task_traits(config.task.name).has_gain
         self._is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
         self._state.is_alone = self._can_measure_others  # a checkpoint overrides this
         try:
@@ -138,7 +133,7 @@ class Trainer(Learner):
             self._has_resumed = self._resume()
         except StoreError as error:
             raise TrainerError(str(error)) from error
-        self._privacy = self._private_rounds()
+        self._privacy = private_rounds(config, self._setup, self._state)
         self._labels = self._label_check()
         self._save_split()
 
@@ -152,7 +147,7 @@ class Trainer(Learner):
         answer = self._reload(version)
         if self._data is not before:
             self._labels = self._label_check()
-            self._table_gain = None
+            self._site_alone = SiteAlone(self._oracle, self._heartbeat)
             gc.collect()  # frees the earlier samples, and ends their loader processes
         return answer
 
@@ -197,7 +192,7 @@ class Trainer(Learner):
         """
         self._site = site
         self._train_once(round)
-        trained = self._written(*self._outgoing(), self._unmixed_accuracy(round // self._config.gossip_steps))
+        trained = self._write_snapshot(*self._outgoing(), self._unmixed_accuracy(round // self._config.gossip_steps))
         return msgspec.structs.replace(trained, saved=self._checkpoints.settled())
 
     def _unmixed_accuracy(self, round: int) -> float:
@@ -217,15 +212,15 @@ class Trainer(Learner):
     def average(self, paths: Sequence[Path], weights: Sequence[float] = ()) -> SnapshotWritten:
         """Write the mean of the models in `paths` as a snapshot. Without `weights` it is uniform."""
         mean = self._mean(paths, weights)
-        return self._written(mean.unsqueeze(0), self._ctx(self._state.round, 0), self._accuracy(mean))
+        return self._write_snapshot(mean.unsqueeze(0), self._ctx(self._state.round, 0), self._accuracy(mean))
 
     def snapshot(self) -> SnapshotWritten:
         """Write a snapshot of the current model."""
-        return self._written(*self._outgoing(), self._accuracy())
+        return self._write_snapshot(*self._outgoing(), self._accuracy())
 
-    def _written(self, x: Tensor, ctx: Ctx, accuracy: float) -> SnapshotWritten:
+    def _write_snapshot(self, x: Tensor, ctx: Ctx, accuracy: float) -> SnapshotWritten:
         """Write the message `x` [1, W] as a snapshot."""
-        x = self._forged(x, ctx)
+        x = self._apply_attack(x, ctx)
         snapshot = self._checkpoints.write_snapshot(self._format.written(self._state.store, x, ctx), self._state)
         return SnapshotWritten(
             path=snapshot.path,
@@ -237,9 +232,7 @@ class Trainer(Learner):
             chunks=snapshot.chunks,
             own_accuracy=self._measured.own,
             privacy=self._privacy_status(),
-            is_alone=self._state.is_alone
-            and self._can_measure_others
-            and not task_traits(self._config.task.name).has_gain,
+            is_alone=self._state.is_alone and self._can_measure_others and not self._has_gain,
             learning_rate=self._rate,
         )
 
@@ -249,65 +242,6 @@ class Trainer(Learner):
             return requests.SnapshotScore()
         own = self._oracle.accuracy(self._mean([path])).own
         return requests.SnapshotScore(None if own is None else own.sums)
-
-    def compare_with_alone(self) -> requests.Gain:
-        """Compare the table model of the last mix with the best one that this site could train alone."""
-        return requests.Gain(self._gain_of_table(self._mixed_x))
-
-    def _gain_of_table(self, x: Tensor) -> GainStatus | None:
-        from peer.train.oracles.gain import TableGain
-
-        assert isinstance(self._oracle, LocalOracle), "the task is a table"
-        if self._table_gain is None:
-            with heartbeats(self._heartbeat, "training the model alone"):
-                self._table_gain = TableGain.of(self._oracle)
-        return None if self._table_gain is None else self._table_gain.gain(x)
-
-    @property
-    def _mixed_x(self) -> Tensor:
-        """The model [D] without the local steps since the last mix."""
-        return self._x if self._state.mixed is None else self._state.mixed[0]
-
-    def write_model(self, snapshot: Path | None) -> OutgoingFile:
-        with heartbeats(self._heartbeat, "writing"):
-            return self._write_for_version(self._mixed_x if snapshot is None else self._mean([snapshot]))
-
-    def _write_for_version(self, x: Tensor) -> OutgoingFile:
-        """Write an offer or a merge `x` [D]. A simulated attacker forges it."""
-        if self._attacker is not None:
-            x = self._attacker.sent("x", x[None], self._ctx(self._state.round, 0))[0]
-        return write_model(self._config.folder, x)
-
-    def admit_model(self, path: Path) -> SnapshotVerdict:
-        with heartbeats(self._heartbeat, "looking at a model"):
-            reason, received = check_file(path, self._space)
-        return SnapshotVerdict(reason or ("norm_too_large" if received > self._norm_cap else ""))
-
-    def merge_models(self, paths: Sequence[Path], weights: Sequence[float], is_robust: bool) -> OutgoingFile:
-        with heartbeats(self._heartbeat, "merging"):
-            x = merged_model(paths, self._space.width, weights, is_robust=is_robust)
-            return self._write_for_version(x if self._attacker is None else self._mixed_x)
-
-    def evaluate_model(self, path: Path, is_brief: bool, alone: Path | None) -> requests.ModelFigures:
-        """Compute the figures of a version that may leave this site."""
-        if check_file(path, self._space)[0]:
-            return requests.ModelFigures()
-        x = merged_model([path], self._space.width)
-        policy = self._config.disclosure
-        figures = site_figures(self._oracle, x, policy, is_brief=is_brief)
-        gain = None
-        if not is_brief and policy.allows(Source.HELD_OUT) and task_traits(self._config.task.name).has_gain:
-            gain = self._gain_of_table(x)
-        elif alone is not None:
-            gain = gain_over_alone(figures.held_out, self.measure(alone).sums)
-        figures = msgspec.structs.replace(
-            figures,
-            gain=gain if gain is not None and figures.main is not None else None,
-            steps=self._state.steps,
-            privacy=self._privacy_status(),
-        )
-        figures = policy.redact(figures)
-        return requests.ModelFigures(figures if self._attacker is None else forged_figures(figures))
 
     def restore_model(self, path: Path, round: int) -> Mixed:
         """Continue from a version, as if it were the initial model. Rounds never go back."""
@@ -337,25 +271,15 @@ class Trainer(Learner):
         )
         return is_plain and is_shared and is_exact and self._has_own_model and isinstance(self._oracle, LocalOracle)
 
-    def _forged(self, x: Tensor, ctx: Ctx) -> Tensor:
+    def _apply_attack(self, x: Tensor, ctx: Ctx) -> Tensor:
         """Return the message `x` [1, W]. A simulated attacker returns a forged one."""
         if self._attacker is None:
             return x
         parts = {name: self._attacker.sent(name, x[:, span], ctx) for name, span in self._message.spans.items()}
         return self._message.pack(parts)
 
-    def mask(self, masks: Masks) -> Masked:
-        """Write the current model with masks, for a secret merge."""
-        path = self._config.folder / "model-under-masks"
-        with heartbeats(self._heartbeat, "masking"):
-            written = write_masked(path, self._forged(*self._outgoing())[0], masks)
-        return Masked(None) if written is None else Masked(path, written.chunks)
-
-    def unmask(self, paths: Sequence[Path], masks: Masks) -> OutgoingFile:
-        """Write the mean of masked models as a snapshot."""
-        mean = torch.empty(self._space.width)
-        with heartbeats(self._heartbeat, "unmasking"):
-            mean_without(paths, masks, mean)
+    def _write_mean(self, mean: Tensor) -> OutgoingFile:
+        """Write the model `mean` [D] as a snapshot, without an evaluation."""
         content = self._format.written(self._state.store, mean.unsqueeze(0), self._ctx(self._state.round, 0))
         snapshot = self._checkpoints.write_snapshot(content, self._state)
         return OutgoingFile(snapshot.path, snapshot.header.size_bytes, snapshot.chunks)
@@ -364,9 +288,9 @@ class Trainer(Learner):
         """Check a received file. Invalid content gives a `SnapshotVerdict` with a reason, never an exception."""
         del manifest  # the daemon has checked its signature, swarm, space, age and hash
         with heartbeats(self._heartbeat, "looking at a model"):
-            return self._verdict(path)
+            return self._check_snapshot(path)
 
-    def _verdict(self, path: Path) -> SnapshotVerdict:
+    def _check_snapshot(self, path: Path) -> SnapshotVerdict:
         reason, received = self._format.look(path, self._space)
         if not reason and received > self._norm_cap:
             reason = "norm_too_large"
@@ -394,7 +318,7 @@ class Trainer(Learner):
         trainer is already at `next_round`, the previous answer was lost in a pause, and it only answers again.
         """
         if self._state.round == next_round:
-            return self._mixed(slots)
+            return self._finish_mix(slots)
         self._site = site
         self._train_once(round)  # does nothing, unless the trainer has crashed since `train`
         slots = sorted(slots, key=lambda slot: slot.manifest.author)  # the sum must not depend on the order of arrival
@@ -412,7 +336,7 @@ class Trainer(Learner):
             self._is_behind = False
             self._state.is_alone = False
         self._begin(next_round)
-        mixed = self._mixed(slots, disagreement, heard_enough=heard_enough)
+        mixed = self._finish_mix(slots, disagreement, heard_enough=heard_enough)
         return msgspec.structs.replace(mixed, weights=weights)
 
     def _disagreement(self, received: ReceivedMessages) -> float:
@@ -423,7 +347,7 @@ class Trainer(Learner):
             distance = _mean_distance(self._x, received, self._space.parameters)
         return distance / max(self._own_norm, torch.finfo(self._x.dtype).tiny)
 
-    def _mixed(self, slots: Sequence[Slot], disagreement: float = 0.0, *, heard_enough: bool = True) -> Mixed:
+    def _finish_mix(self, slots: Sequence[Slot], disagreement: float = 0.0, *, heard_enough: bool = True) -> Mixed:
         """Evaluate the mixed model, start a due checkpoint, and return the answer to `Mix`."""
         return Mixed(
             round=self._state.round,
@@ -463,7 +387,7 @@ class Trainer(Learner):
 
     def do(self, request: requests.TrainerRequest[A]) -> A:
         """Answer `request`. Raises `TrainerError` if this protocol does not use such requests."""
-        handler = self.handlers().get(type(request))
+        handler = self.handlers().get(type(request)) or self._merge_handlers().get(type(request))
         if handler is None:
             raise TrainerError(f"protocol {self._config.protocol!r} does not use the request {type(request).__name__}")
         answer: A = handler(*msgspec.structs.astuple(request))
@@ -480,19 +404,46 @@ class Trainer(Learner):
             requests.AverageModels: self.average,
             requests.WriteSnapshot: self.snapshot,
             requests.Measure: self.measure,
-            requests.CompareWithAlone: self.compare_with_alone,
             requests.CountLabels: lambda: requests.LabelCounts(self._oracle.label_counts()),
             requests.DigestData: self.digest_data,
-            requests.WriteModel: self.write_model,
-            requests.AdmitModel: self.admit_model,
-            requests.MergeModels: self.merge_models,
-            requests.EvaluateModel: self.evaluate_model,
             requests.RestoreModel: self.restore_model,
-            requests.Mask: self.mask,
-            requests.Unmask: self.unmask,
             requests.Save: self.save,
             requests.Reload: self.reload,
         }
+
+    def _merge_handlers(self) -> Handlers:
+        """Return the handlers of the parts in `merges/`, for the current state."""
+        state = self._state
+        attacker = self._attacker
+        mixed = self._x if state.mixed is None else state.mixed[0]
+        files = VersionFiles(
+            folder=self._config.folder,
+            space=self._space,
+            heartbeat=self._heartbeat,
+            mixed=mixed,
+            read_snapshot=lambda path: self._mean([path]),
+            norm_cap=lambda: self._norm_cap,
+            forge=None if attacker is None else lambda x: attacker.sent("x", x[None], self._ctx(state.round, 0))[0],
+        )
+        figures = VersionFigures(
+            oracle=self._oracle,
+            space=self._space,
+            disclosure=self._config.disclosure,
+            steps=state.steps,
+            privacy=self._privacy_status,
+            measure=self.measure,
+            site_alone=self._site_alone if self._has_gain else None,
+            is_attacker=attacker is not None,
+        )
+        masked = MaskedFiles(
+            folder=self._config.folder,
+            width=self._space.width,
+            heartbeat=self._heartbeat,
+            outgoing=lambda: self._apply_attack(*self._outgoing())[0],
+            write_snapshot=self._write_mean,
+        )
+        gain: Handlers = {requests.CompareWithAlone: lambda: requests.Gain(self._site_alone.gain_of(mixed))}
+        return files.handlers() | figures.handlers() | masked.handlers() | gain
 
     def save(self) -> TrainerAck:
         """Write a checkpoint now. The trainer stays usable."""
@@ -521,48 +472,20 @@ class Trainer(Learner):
     def _resume(self) -> bool:
         """Load the newest valid checkpoint. Return whether there is one."""
         snapshot = self._checkpoints.newest()
-        if snapshot is not None and not load_checkpoint(snapshot, self._state):
-            self._sort_inputs()
-        return snapshot is not None
-
-    def _private_rounds(self) -> PrivateRounds | None:
-        config = self._config
-        if not config.privacy.noise:
-            return None
-        if isinstance(self._task, LocalTask):
-            learns_statistics = self._task.learns_statistics
-        else:
-            learns_statistics = not config.task.params.get("start")
-        if learns_statistics:
-            check_statistics(self._model, self._space)
-        num_done = 0
-        if self._state.steps:
-            num_done = math.ceil(self._state.round / config.gossip_steps)
-        return PrivateRounds(config.privacy, config.secret, config.folder, at_least=num_done)
+        if snapshot is None:
+            return False
+        has_sorted_inputs = load_checkpoint(snapshot, self._state)
+        if not has_sorted_inputs and isinstance(self._task, LocalTask) and self._config.disclosure.data_may_steer:
+            places = self._task.sorted_places(self._config.task.params, self._space)
+            if places is not None:
+                evaluator = self._oracle.evaluator(self._ctx(self._state.round, degree=0).rng(0, "order of inputs"))
+                sort_inputs(self._state.store, places, evaluator.loss)
+        return True
 
     def _privacy_status(self) -> PrivacyStatus | None:
         if self._privacy is None:
             return self._oracle.privacy_status()
         return self._privacy.status()
-
-    def _sort_inputs(self) -> None:
-        """Reorder the inputs of a model from before version 0.3.0.
-
-        In those versions the founder used the order in swarm.toml, and other members sorted the inputs. A mixed model
-        may have either order, so the order with the lower loss on local samples wins.
-        """
-        task = self._task
-        config = self._config
-        places = task.sorted_places(config.task.params, self._space) if isinstance(task, LocalTask) else None
-        if places is None or not config.disclosure.data_may_steer:
-            return
-        evaluator = self._oracle.evaluator(self._ctx(self._state.round, degree=0).rng(0, "order of inputs"))
-        as_it_is, sorted_ = evaluator.loss(torch.stack([self._x, self._x[places]])[None])[0].tolist()
-        if as_it_is <= sorted_:
-            return
-        for name, tensor in self._state.store.items():
-            if tensor.shape[-1:] == places.shape:
-                self._state.store[name] = tensor[..., places]
 
     def _save(self) -> None:
         """Write a checkpoint and wait for it. Raises `StoreError`."""
@@ -711,11 +634,11 @@ class Trainer(Learner):
         config = self._config
         number = self._state.round
         ctx = self._ctx(number, degree=0)
-        sent = self._sent(ctx)
+        sent = self._pack_message(ctx)
         drawn = rows_rng(config.seed, config.swarm, [config.node], [number])
         return sent, replace(ctx, t=torch.tensor([number]), rng=drawn)
 
-    def _sent(self, ctx: Ctx) -> Tensor:
+    def _pack_message(self, ctx: Ctx) -> Tensor:
         sent = self._message.pack(self._method.outbox(self._state.store, ctx, torch.tensor([1])))
         level = self._message.level(self._state.round, self._config.total_rounds * self._config.gossip_steps)
         self._message.shorten(sent, torch.tensor([level]))

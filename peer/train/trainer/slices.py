@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Unpack
 
 import torch
@@ -107,10 +106,11 @@ class SlicedTrainer(Trainer):
         self._drop_slices()
         return super().reload(version)
 
-    def evaluate_model(self, path: Path, is_brief: bool, alone: Path | None) -> requests.ModelFigures:
-        """Drop unfinished local steps, because the evaluation needs their module."""
-        self._drop_slices()
-        return super().evaluate_model(path, is_brief, alone)
+    def do(self, request: requests.TrainerRequest[requests.A]) -> requests.A:
+        """Drop unfinished local steps before the evaluation of a version, because it needs their module."""
+        if type(request) is requests.EvaluateModel:
+            self._drop_slices()
+        return super().do(request)
 
     def _begin_slices(self, round: int) -> None:
         """Begin the local steps of `round` on a copy of the state."""

@@ -84,17 +84,17 @@ class StreamTrainer(Trainer):
                     path.unlink()
         return TrainerAck()
 
-    def _written(self, x: Tensor, ctx: Ctx, accuracy: float) -> SnapshotWritten:
+    def _write_snapshot(self, x: Tensor, ctx: Ctx, accuracy: float) -> SnapshotWritten:
         hat, _ = self._algorithm.snapshot(self._state.store)
         base = _content_hash(self._format.file_of(hat, ctx))
-        trained = super()._written(x, ctx, accuracy)
+        trained = super()._write_snapshot(x, ctx, accuracy)
         assert self._format.difference is not None
         path = self._folder / "own.difference"
         atomic_write(path, self._format.difference.write, durable=False)
         difference = DifferenceFile(path, self._format.difference.size_bytes, base, _file_hash(trained.path))
         return msgspec.structs.replace(trained, difference=difference)
 
-    def _sent(self, ctx: Ctx) -> Tensor:  # noqa: ARG002  `PublicCopyFormat` encodes it
+    def _pack_message(self, ctx: Ctx) -> Tensor:  # noqa: ARG002  `PublicCopyFormat` encodes it
         return self._algorithm.followed(self._state.store)
 
     def _new_format(self) -> PublicCopyFormat:

@@ -15,7 +15,7 @@ from sklearn.metrics import roc_auc_score
 from torch import tensor
 
 from peer.cli.main import EXIT_CONFIG, exit_code_of
-from peer.cli.model.commands import device_in
+from peer.cli.model.source import device_in
 from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings, canonical
@@ -33,6 +33,7 @@ from peer.evaluation.metrics import ACCURACY
 from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, pooled
 from peer.store.content import ContentStore
 from peer.store.record import write_record
+from peer.train.client.requests import EvaluateModel, WriteModel
 from peer.train.local_task import Answers
 from peer.train.oracles.site_evaluation import answer_groups
 from peer.train.trainer.rounds import Trainer
@@ -74,10 +75,10 @@ class Site:
     def add_version(self, members: tuple[str, ...] = ("A",)) -> Version:
         """Save the trainer's model as a version, as a daemon does. Then train for another round."""
         peer = peer_file_in(FOLDER)
-        written = self.trainer.write_model(None)
+        written = self.trainer.do(WriteModel(None))
         with closing(ContentStore(STATE / "content", max_bytes=peer.store.content_bytes)) as store:
             stored = store.add_file(written.path, in_place=False, pinned="version")
-        figures = msgspec.msgpack.encode(self.trainer.evaluate_model(stored.path, False, None).figures)
+        figures = msgspec.msgpack.encode(self.trainer.do(EvaluateModel(stored.path, False, None)).figures)
         log = SavedVersions.of(peer).log
         version = Version(
             number=log.next_number,

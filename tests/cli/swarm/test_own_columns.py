@@ -9,8 +9,8 @@ import click
 import pytest
 from PIL import Image
 
-from peer.cli.swarm import join
-from peer.cli.swarm.join import _settle_data, columns_given, map_columns
+from peer.cli.swarm.columns import columns_given, map_columns
+from peer.cli.swarm.member import save_data_settings
 from peer.cli.terminal import peer_file_in
 from peer.config.column_map import SAME, ColumnMap
 from peer.config.peer_file import DataSettings, PeerFile
@@ -78,7 +78,7 @@ def test_on_a_terminal_the_owner_is_asked(tmp_path: Path, monkeypatch: pytest.Mo
         questions.append(question)
         return default
 
-    monkeypatch.setattr(join, "is_terminal", lambda: True)
+    monkeypatch.setattr("peer.cli.swarm.columns.is_terminal", lambda: True)
     monkeypatch.setattr(click, "prompt", answer)
     found = map_columns(TASK, table(tmp_path, "patient age,kilos,ill", "maybe"), SAME)
     assert found == ColumnMap({"age": "patient age", "weight": ""}, {"ill": {"maybe": "yes"}})
@@ -89,11 +89,11 @@ def test_a_newcomer_keeps_its_other_settings(tmp_path: Path) -> None:
     settings = tmp_path / "peer.toml"
     settings.write_text(peer_toml(PeerFile(data=DataSettings(holdout=0.2))))
     columns = ColumnMap({"age": "Age (years)"}, {"ill": {"TRUE": "yes"}})
-    _settle_data(tmp_path, (tmp_path / "b.csv", columns))
+    save_data_settings(tmp_path, (tmp_path / "b.csv", columns))
     written = settings.read_text()
     data = peer_file_in(tmp_path).data
     assert (data.path, data.holdout, data.column_map) == (tmp_path / "b.csv", 0.2, columns)
-    _settle_data(tmp_path, (tmp_path / "b.csv", columns))
+    save_data_settings(tmp_path, (tmp_path / "b.csv", columns))
     assert settings.read_text() == written
 
 

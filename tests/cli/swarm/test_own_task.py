@@ -14,15 +14,17 @@ import torch
 from aggregation.algorithms import registry as algorithms
 from aggregation.store import MessageLayout
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED, exit_code_of
-from peer.cli.model.commands import device_in
-from peer.cli.swarm.chosen_task import ChosenTask
-from peer.cli.swarm.trial import _traffic, after_trial, wants_trial
+from peer.cli.model.source import device_in
+from peer.cli.swarm.trial import _traffic, after_trial
 from peer.cli.terminal import peer_file_in
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from peer.identity import Identity
 from peer.learning.trainer_setup import train_config
+from peer.planning.chosen_task import ChosenTask
 from peer.planning.fitting import adapt_defaults, settings_after
+from peer.planning.plan import SwarmPlan
+from peer.planning.trial import wants_trial
 from peer.train.client.settings import TrainConfig
 from peer.train.client.trial import Trial
 from peer.train.task import tasks
@@ -208,8 +210,8 @@ def test_large_models_go_to_one_neighbour_a_round_unless_something_else_was_chos
 def test_the_founder_hears_what_travels(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     for trained_entries, words in ((10_000_000, "20.0 MB to one neighbour"), (9_000_000, "36.0 MB to each neighbour")):
         trial = msgspec.structs.replace(TRIAL, trained=trained_entries, model_bytes=4 * trained_entries)
-        monkeypatch.setattr("peer.cli.swarm.trial._tried", lambda *_, found=trial, **__: found)
-        after_trial(SWARM, ChosenTask(SWARM.task))
+        monkeypatch.setattr("peer.planning.plan.try_task", lambda *_, found=trial, **__: found)
+        after_trial(SwarmPlan(SWARM, ChosenTask(SWARM.task)))
         assert f"model       {words} in each round" in capsys.readouterr().out
 
 

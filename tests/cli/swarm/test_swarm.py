@@ -12,9 +12,8 @@ import pytest
 
 from peer.admission.keyring import read_card
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED
-from peer.cli.swarm.chosen_task import successor_settings
 from peer.cli.swarm.commands import _shown
-from peer.cli.swarm.join import _make_settings
+from peer.cli.swarm.member import write_settings
 from peer.cli.tickets import show_code, ticket_in
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import canonical, example_swarm, swarm_id
@@ -24,6 +23,7 @@ from peer.core.admission.ticket import Ticket, read_ticket, ticket_text
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.planning.fitting import with_method
+from peer.planning.plan import successor_settings
 from tests.cli.conftest import Says
 from tests.wording import mentions
 from topology.registry import ComponentSpec
@@ -146,7 +146,9 @@ def test_a_new_device_is_named_after_its_folder_and_host(says: Says, monkeypatch
 
 def test_join_names_a_new_device_and_a_copy(says: Says, monkeypatch: pytest.MonkeyPatch) -> None:
     swarm = example_swarm()
-    monkeypatch.setattr("peer.cli.swarm.join._admitted", lambda *_, **__: ((JoinAccepted(canonical(swarm)), ()), swarm))
+    monkeypatch.setattr(
+        "peer.cli.swarm.join._request_admission", lambda *_, **__: ((JoinAccepted(canonical(swarm)), ()), swarm)
+    )
     monkeypatch.setattr("socket.gethostname", lambda: "pi")
     monkeypatch.setattr("peer.cli.init.is_terminal", lambda: True)
     join = ("join", ticket_text(Ticket(swarm_id(swarm), "digits", ())), "--no-run", *LISTEN)
@@ -240,7 +242,7 @@ def test_a_member_that_says_nonsense_of_itself_spoils_no_settings(tmp_path: Path
     swarm, member = example_swarm(), Identity(b"m" * 32)
     said = ("nonsense", "", "/" + "a" * 255, "/ip4/192.0.2.1/tcp/1\n", '/ip4/192.0.2.1/tcp/1"]', "/ip4/192.0.2.1/tcp/1")
     welcome = JoinAccepted(canonical(swarm), places=(MemberAddress(member.public_key, said),))
-    _make_settings(tmp_path, Ticket(swarm_id(swarm), "birds", ()), welcome, swarm, (LISTEN[1],), trains=False, name="")
+    write_settings(tmp_path, Ticket(swarm_id(swarm), "birds", ()), welcome, swarm, (LISTEN[1],), trains=False, name="")
     found = read_peer_file(tmp_path / "peer.toml").swarm.bootstrap
     assert [address.partition("/p2p/")[0] for address in found] == [
         "",

@@ -10,7 +10,7 @@ import pytest
 
 from peer.cli.consent import with_consent
 from peer.cli.main import EXIT_CONFIG
-from peer.cli.swarm.join import _check_files, _keep_files
+from peer.cli.swarm.member import check_task_files, write_task_files
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.errors import ConfigError, TrainerError
 from peer.identity import Identity
@@ -37,8 +37,8 @@ def founded(clinic: Says) -> str:
 def test_the_modules_that_are_imported_reach_a_new_member(founded: str) -> None:
     assert f"every member gets patients.py and its modules: {', '.join(NAMES)}\n" in founded
     swarm = read_swarm_file(Path("clinic/swarm.toml"))
-    _check_files(Path("bob"), swarm)
-    _keep_files(Path("bob"), swarm, content_to_send(swarm.task, Path("clinic")))
+    check_task_files(Path("bob"), swarm)
+    write_task_files(Path("bob"), swarm, content_to_send(swarm.task, Path("clinic")))
     assert sorted(str(path.relative_to("bob")) for path in Path("bob").rglob("*.py")) == [*NAMES, "patients.py"]
     task = with_absolute_paths(swarm.task, Path("bob"))
     assert tasks.build(task.name, task.params).model().out_features == 2
@@ -75,7 +75,7 @@ def test_a_module_is_written_only_inside_the_folder(name: str) -> None:
     swarm = read_swarm_file(Path("clinic/swarm.toml"))
     swarm.task.params["modules"][name] = SHA256
     with pytest.raises(ConfigError, match=r"a name that Python can import|a device uses"):
-        _check_files(Path("bob"), swarm)
+        check_task_files(Path("bob"), swarm)
 
 
 def test_a_package_that_a_module_lacks_is_named(clinic: Says) -> None:

@@ -23,9 +23,9 @@ import torch
 from packaging.requirements import Requirement
 
 from peer.cli.main import EXIT_CONFIG, EXIT_FAILED
-from peer.cli.swarm.chosen_task import chosen_task
 from peer.config.swarm_file import MethodSettings
 from peer.config.template import change_setting
+from peer.planning.chosen_task import chosen_task
 from tests.cli.model.test_content import Says, says
 from tests.cli.trained_device import file_task, make_device, output_of, trained
 from tests.train.pretrained import image_model, language_model, text_model, write_digits, write_sentences

@@ -39,7 +39,7 @@ from peer.node.node import Node
 from peer.store.record import write_record
 from peer.train.client.requests import Masked, Mixed, OutgoingFile, TrainerOpened
 from peer.train.tensors import PIECE_ENTRIES
-from peer.train.trainer.masking import mean_without, write_masked
+from peer.train.trainer.merges.masking import mean_without, write_masked
 from tests.node.harness import SWARM, InProcessPeer, MemorySwarm, ScriptedExecutor, _signer, describer
 
 

@@ -12,6 +12,7 @@ from aggregation.sites import SiteRule
 from peer.config.peer_file import DataSettings
 from peer.planning.fitting import draft_settings
 from peer.planning.recipe_fits import needed_of_task
+from peer.train.client.requests import CompareWithAlone
 from peer.train.readers.changes import stamps_of, version_of
 from peer.train.stored.audit import _NetworkParts
 from peer.train.tasks.table.model import ColumnEncoder
@@ -167,7 +168,7 @@ def test_the_gain_is_measured_on_the_mixed_model_also_between_two_mixes(tmp_path
     trainer = opened(founded({"target": "cost", "numbers": ["glucose"], "with_linear": True}, data), data)
     mixed = run([trainer], 1)
     assert trainer.train(1).accuracy != mixed.accuracy
-    gain = trainer.compare_with_alone().found
+    gain = trainer.do(CompareWithAlone()).found
     assert (gain.together, gain.rows) == (pytest.approx(mixed.accuracy, rel=1e-4), mixed.own_accuracy.samples)
     assert gain.alone > 0.9
 

@@ -21,7 +21,7 @@ from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.train.client.requests import LabelSuspects
 from peer.train.tensors import PIECE_ENTRIES
 from peer.train.trainer.label_check import LATE
-from peer.train.trainer.masking import LARGEST, UNIT, mean_without, write_masked
+from peer.train.trainer.merges.masking import LARGEST, UNIT, mean_without, write_masked
 from peer.train.trainer.rounds import Trainer
 from tests.train.samples import slot_of
 from tests.train.team import opened, team

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from peer.cli.swarm.chosen_task import chosen_task
 from peer.config.reading import read_swarm_file
+from peer.planning.chosen_task import chosen_task
 from peer.train.tasks.pretrained import tasks
 from peer.train.tasks.pretrained.tasks import TEXT_MODEL, TextTask
 from tests.cli.clinic import LISTEN

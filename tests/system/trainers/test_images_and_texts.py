@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from peer.cli.main import EXIT_CONFIG, exit_code_of
-from peer.cli.swarm.join import map_columns
+from peer.cli.swarm.columns import map_columns
 from peer.config.column_map import SAME
 from peer.config.peer_file import DataSettings
 from peer.config.reading import read_swarm_file

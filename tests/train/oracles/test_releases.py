@@ -6,9 +6,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from peer.cli.swarm.chosen_task import chosen_task
 from peer.config.disclosure import MIN_GROUP
 from peer.evaluation.histograms import Histogram
+from peer.planning.chosen_task import chosen_task
 from peer.train.oracles.releases import ReleaseHistory, merged_bins
 from peer.train.tasks.table.statistics import FilledCells, masses_at, rounded_moments
 

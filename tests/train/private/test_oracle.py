@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from peer.errors import StoreError, TrainerError
 from peer.store.privacy_ledger import LEDGER_FILE, NoisePlan, PrivacyLedger, open_ledger
+from peer.train.client.requests import EvaluateModel, WriteModel
 from peer.train.client.settings import TrainConfig
 from peer.train.private.budget import plan_noise
 from peer.train.readers.changes import stamps_of, version_of
@@ -120,7 +121,7 @@ def test_without_gradients_nothing_depends_on_the_records(founder, tmp_path, mon
         seed_noise(monkeypatch, 0)
         trainer = with_plan(site_config(founder, tmp_path / name, HEART / f"{name}.csv"))
         opened, sent, mixed = trainer.open(), trainer.train(0), trainer.mix(0, 1, 0, [])
-        figures = trainer.evaluate_model(trainer.write_model(None).path, False, None)
+        figures = trainer.do(EvaluateModel(trainer.do(WriteModel(None)).path, False, None))
         opened = replace(opened, data=replace(opened.data, version="", since_s=0.0))
         sent = replace(sent, path=Path(), saved=None)
         answers.append(repr((opened, sent, replace(mixed, saved=None), figures, trainer._oracle.label_counts())))
@@ -177,7 +178,7 @@ def test_the_ledger_survives_crashes_rollbacks_and_new_data(founder, tmp_path) -
     assert spent_steps(config) == 5
     shutil.rmtree(config.folder)
     trainer = Trainer(config)
-    count, first = trainer.open().samples, trainer.write_model(None).path
+    count, first = trainer.open().samples, trainer.do(WriteModel(None)).path
     trainer.train(0)
     trainer.restore_model(first, 0)
     shutil.copy(HEART / "zurich.csv", data)

@@ -18,8 +18,7 @@ import pytest
 import torch
 
 from murmuration.frames import saved_in
-from peer.cli.swarm import join
-from peer.cli.swarm.join import columns_given, map_columns
+from peer.cli.swarm.columns import columns_given, map_columns
 from peer.config.column_map import SAME, ColumnMap
 from peer.config.peer_file import DataSettings, PeerFile
 from peer.config.spelling import is_same
@@ -84,7 +83,7 @@ def test_codes_that_are_also_labels_are_rejected(tmp_path: Path) -> None:
 def test_labels_in_another_language_match_once_confirmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     swarm = founded(spss(tmp_path / "a", CODES, ENGLISH))
     german = spss(tmp_path / "b", CODES, {1: "nie", 2: "früher", 3: "aktuell"})
-    monkeypatch.setattr(join, "is_terminal", lambda: True)
+    monkeypatch.setattr("peer.cli.swarm.columns.is_terminal", lambda: True)
     monkeypatch.setattr(click, "prompt", lambda _, default, **__: default)
     with pytest.raises(ConfigError, match="column 'x' has the swarm's codes with other labels") as caught:
         map_columns(swarm, german, SAME, yes=True)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from peer.cli.swarm.chosen_task import chosen_task
 from peer.config.column_map import OwnColumn
 from peer.errors import ConfigError
+from peer.planning.chosen_task import chosen_task
 from peer.train.readers import files
 from peer.train.readers.formats import blocks, layout
 from peer.train.tasks.table import proposal as table_proposal

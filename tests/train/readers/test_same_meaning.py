@@ -13,10 +13,10 @@ import pyreadstat
 import pytest
 
 from murmuration.frames import saved_in
-from peer.cli.swarm.chosen_task import chosen_task
-from peer.cli.swarm.join import map_columns
+from peer.cli.swarm.columns import map_columns
 from peer.config.column_map import SAME, ColumnMap
 from peer.errors import ConfigError
+from peer.planning.chosen_task import chosen_task
 from peer.train.export.table_program import program_for
 from peer.train.task import tasks
 from peer.train.tasks.table.rows import TableRows

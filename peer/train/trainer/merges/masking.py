@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -20,13 +21,43 @@ from peer.errors import TrainerError
 from peer.store.content_folder import as_store_errors
 from peer.store.dag import chunk_bytes_for
 from peer.system.atomic import FileDigest, HashingWriter, atomic_write
+from peer.train.client.requests import Handlers, Mask, Masked, OutgoingFile, Unmask
+from peer.train.oracles.base import ProgressHook
 from peer.train.tensors import PIECE_ENTRIES
+from peer.train.trainer.checkpoint import heartbeats
 
 ENTRY_BYTES: Final = 8
 UNIT: Final = 2.0**-32
 LARGEST: Final = 2.0**63 * UNIT / MAX_GROUP
 
 Numbers = npt.NDArray[np.uint64]
+
+
+@dataclass(frozen=True, kw_only=True)
+class MaskedFiles:
+    """The files of a secret merge, in `folder`. A model is a vector [D] with `width` entries."""
+
+    folder: Path
+    width: int
+    heartbeat: ProgressHook
+    outgoing: Callable[[], Tensor]  # the local model
+    write_snapshot: Callable[[Tensor], OutgoingFile]
+
+    def handlers(self) -> Handlers:
+        return {Mask: self.mask, Unmask: self.unmask}
+
+    def mask(self, masks: Masks) -> Masked:
+        path = self.folder / "model-under-masks"
+        with heartbeats(self.heartbeat, "masking"):
+            written = write_masked(path, self.outgoing(), masks)
+        return Masked(None) if written is None else Masked(path, written.chunks)
+
+    def unmask(self, paths: Sequence[Path], masks: Masks) -> OutgoingFile:
+        """Write the mean of masked models as a snapshot."""
+        mean = torch.empty(self.width)
+        with heartbeats(self.heartbeat, "unmasking"):
+            mean_without(paths, masks, mean)
+        return self.write_snapshot(mean)
 
 
 class _Streams:

@@ -1,0 +1,115 @@
+"""`swarm new --from`: reads the task, the model and the current settings of an old swarm from its devices."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from pathlib import Path
+
+import click
+
+from peer.cli.model.source import ModelSource, running_user_code
+from peer.config.disclosure import Disclosure
+from peer.config.peer_file import PeerFile
+from peer.config.reading import settings_of
+from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.control.calls import SETTINGS
+from peer.control.client import NoDaemonError
+from peer.errors import ConfigError
+from peer.planning.chosen_task import (
+    ChosenTask,
+    Source,
+    chosen_task,
+    is_file,
+    names_in,
+    with_start,
+)
+from peer.planning.plan import SwarmRequest
+from peer.train.local_task import Ask
+from peer.train.task import tasks
+from peer.train.tasks.prompts import for_other_classes, listed
+from peer.train.team.task_files import (
+    HASHES,
+    task_files,
+)
+
+START_FILE = "start.safetensors"
+
+
+def successor_task(
+    devices: Sequence[ModelSource],
+    request: SwarmRequest,
+    ask: Ask,
+    folder: Path,
+    *,
+    keeps_optimizer: bool = False,
+) -> ChosenTask:
+    """Return the old swarm's task with the given changes. It starts from the mean model of `devices`, kept in `folder`.
+
+    Raises `MurmurationError` if the old device has no model yet, or a file is unusable. Classes can be `added` before
+    the old device's first start, too.
+    """
+    old = devices[0]
+    added = request.added
+    if old.swarm.privacy.epsilon:
+        raise ConfigError("--from: a second swarm would spend the ε of the same records again; leave it out")
+    for other in devices:
+        if swarm_id(other.swarm) != swarm_id(old.swarm):
+            raise ConfigError(f"--from: {other.peer.swarm.file.parent} is a device of another swarm than the first")
+    why = "the model gets new classes" if added else Disclosure.for_swarm(old.swarm).why_hidden
+    if keeps_optimizer and why:
+        raise ConfigError(f"--keep-optimizer: leave it out, because {why}")
+    before, place = old.swarm.task, old.peer.swarm.file.parent
+    files = {file.parameter: str(file.path_in(place)) for file in task_files(before)}
+    word = request.task or files.get("file") or before.name
+    is_same = before.name == ("file" if is_file(word) else word)
+    kept = before.params.get("params", {}) if before.name == "file" else before.params
+    known = {name: value for name, value in kept.items() if name not in {*HASHES, *HASHES.values()}} if is_same else {}
+    data = request.data or old.peer.data.path
+    test = request.test or files.get("test", "")
+    chosen = chosen_task(word, data, test, {**known, **request.params}, None if is_same else ask, added=added)
+    if added and chosen.classes == names_in(before.params.get("classes")):
+        raise ConfigError(f"--add-class: the swarm already has {listed(added)}")
+    if added and "start" not in files and not (old.peer.store.folder / "snapshots").exists():
+        return chosen
+    return with_start(chosen, _write_mean_model(devices, chosen, folder, keeps_optimizer=keeps_optimizer))
+
+
+def _write_mean_model(
+    devices: Sequence[ModelSource], chosen: ChosenTask, folder: Path, *, keeps_optimizer: bool
+) -> Source:
+    """Write the mean of the devices' trained parameters to a file in `folder`."""
+    old, *others = devices
+    with running_user_code():
+        from peer.train.stored.model import load_moments
+        from peer.train.tensors import learned_values
+        from peer.train.trainer.optimizer_state import mean_moments
+
+        stored = old.load()
+        loaded = chain([stored], (device.load() for device in others))
+        has_other_classes = stored.task.classes and chosen.classes and len(chosen.classes) != len(stored.task.classes)
+        kept = devices if keeps_optimizer and not has_other_classes else ()
+        moments = mean_moments(stored.space, (load_moments(device.peer, device.swarm) for device in kept))
+        content = learned_values(stored.space, (one.space.flatten(one.model) for one in loaded), moments)
+        if has_other_classes:
+            model = tasks.build(chosen.piece.name, chosen.in_place.params).model()
+            content = for_other_classes(content, stored.task.classes, chosen.classes, model)
+        source = Source(folder / START_FILE, content)
+    source.path.write_bytes(source.content)
+    model_of = f"mean model of {len(devices)} devices" if others else "model"
+    if keeps_optimizer:
+        model_of += " and the optimizer's state" if moments else " (the optimizer has no state to keep)"
+    click.echo(f"begins  with the {model_of} of {old.swarm.name!r}, round {stored.round}", err=True)
+    return source
+
+
+def settings_now(peer: PeerFile) -> SwarmFile | None:
+    """Return the current settings of a device's swarm, or None if its daemon is not running."""
+    try:
+        return settings_of(SETTINGS.send(peer).settings, SwarmFile, "the old swarm")
+    except NoDaemonError:
+        click.echo(
+            "note    settings that were changed with `murmuration swarm set` are copied only while the old daemon runs",
+            err=True,
+        )
+        return None

@@ -1,0 +1,217 @@
+"""Makes all decisions about a new swarm. It asks nothing and writes nothing.
+
+    SwarmRequest ─ choose_task ─▶ ChosenTask ─ draft_plan ─▶ SwarmPlan ─ fitted(trial) ─▶ ─ founded_by(peer) ─▶
+
+`plan_swarm` takes these steps with the default answers. `swarm new` takes them one by one, and asks in between.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+from msgspec.structs import replace
+
+from aggregation.algorithms import registry as algorithms
+from aggregation.recipes import recipe_name
+from peer.config.components import check_versions
+from peer.config.peer_file import DataSettings, TrainSettings
+from peer.config.protocols import traits_of
+from peer.config.recipes import PLAIN
+from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
+from peer.config.template import swarm_toml
+from peer.core.admission.messages import MAX_SWARM_FILE_BYTES
+from peer.errors import ConfigError
+from peer.planning.checks import check_components
+from peer.planning.chosen_task import ChosenTask, chosen_task, is_file, starting_from
+from peer.planning.fitting import (
+    draft_settings,
+    fit_settings,
+    may_fit_batches,
+    with_classes_of,
+    with_method,
+    with_size_limit,
+)
+from peer.planning.private_fits import LINEAR_TABLE, check_recipe, with_guarantee, with_person
+from peer.planning.recipe_fits import needed_of_task
+from peer.planning.site_fits import with_choice
+from peer.planning.trial import try_task, wants_trial
+from peer.train.client.trial import Trial
+from peer.train.local_task import Ask
+from peer.train.task import task_traits, tasks
+from peer.train.team.task_files import check_packages
+from topology.errors import ComponentError
+from topology.registry import ComponentSpec
+
+PRIVATE_MEMBERS = 2  # that a swarm with epsilon waits for; a site that joins after the last round adds nothing
+
+Admission = Literal["open", "invite", "allow-list"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwarmRequest:
+    """The founder's wishes, as the options of `swarm new` describe them. None: the planner or the old swarm decides."""
+
+    name: str | None = None
+    task: str | None = None
+    data: Path | None = None
+    test: str = ""
+    params: Mapping[str, Any] = field(default_factory=dict)  # of the task
+    added: tuple[str, ...] = ()  # classes that only other devices have
+    start: Path | None = None
+    method: str | None = None
+    site_weights: SiteWeights | None = None
+    max_share: float | None = None
+    start_members: int | None = None
+    epsilon: float | None = None
+    person: str | None = None
+    admission: Admission | None = None
+    members_invite: bool = False
+
+
+@dataclass(frozen=True)
+class SwarmPlan:
+    """The settings of a new swarm, and its task with the files that all members get."""
+
+    swarm: SwarmFile
+    task: ChosenTask
+    is_settled: bool = False  # a trial must not change the settings
+    notes: tuple[str, ...] = ()
+
+    def try_on(self, device: str = "auto") -> Trial:
+        """Try the task on the founder's data. Raises `ConfigError` with the cause if it does not train."""
+        if "file" in self.task.files:
+            check_packages(self.task.in_place, Path())
+        data = DataSettings(path=self.task.data)
+        fits_batches = not self.is_settled and may_fit_batches(self.swarm)
+        return try_task(self.swarm, self.task.in_place, data, TrainSettings(device=device), fits_batches=fits_batches)
+
+    def fitted(self, trial: Trial | None) -> SwarmPlan:
+        """Return the plan with its final settings for training. `trial` is None if the task was not tried."""
+        swarm = self.swarm if self.is_settled else fit_settings(self.swarm, trial)
+        if trial is not None and trial.model_bytes > swarm.limits.model_max_bytes:  # as after further classes
+            swarm = with_size_limit(swarm, trial)
+        return dataclasses.replace(self, swarm=swarm)
+
+    def founded_by(self, founder: str, request: SwarmRequest) -> SwarmPlan:
+        """Return the plan with rules for admission, and with versions unless the method has no common model."""
+        inviters: Literal["members", "founder"] = "members" if request.members_invite else "founder"
+        membership = MembershipSettings(admission=request.admission or "invite", founder=founder, inviters=inviters)
+        swarm = replace(self.swarm, membership=membership)
+        try:
+            check_versions(swarm)
+        except ComponentError as error:
+            return dataclasses.replace(self, swarm=swarm, notes=(str(error),))
+        return dataclasses.replace(self, swarm=replace(swarm, rounds=replace(swarm.rounds, versions=True)))
+
+
+def plan_swarm(request: SwarmRequest, *, tries: bool = True) -> SwarmPlan:
+    """Return what `swarm new -y` chooses, for a swarm that has no founder yet. Raises `ConfigError`."""
+    plan = draft_plan(request, choose_task(request, _proposal))
+    trial = plan.try_on() if tries and wants_trial(plan.task) else None
+    return plan.fitted(trial)
+
+
+def _proposal(question: str, proposed: str, parameter: str = "") -> str:  # noqa: ARG001  the signature of `Ask`
+    return proposed
+
+
+def default_task(*, has_data: bool) -> str:
+    """Return the task of a founder who names none."""
+    return "table" if has_data else "digits-mlp"
+
+
+def choose_task(request: SwarmRequest, ask: Ask) -> ChosenTask:
+    """Read the founder's data and files. `ask` gets the questions that they leave open. Raises `ConfigError`."""
+    task = request.task or default_task(has_data=request.data is not None)
+    params = dict(request.params)
+    if request.epsilon and task_traits(task).has_columns:
+        params = {**LINEAR_TABLE, **params}
+        if request.person:
+            params["person"] = request.person
+    suited = _suited_parameters(task, recipe_name(request.method)) if request.method else {}
+    chosen = chosen_task(task, request.data, request.test, params, ask, suited, request.added)
+    return chosen if request.start is None else starting_from(chosen, request.start)
+
+
+def draft_plan(
+    request: SwarmRequest, task: ChosenTask, old: SwarmFile | None = None, path: Path = Path("swarm.toml")
+) -> SwarmPlan:
+    """Return the plan before the trial. It continues the swarm `old`, if given. `ConfigError` names the file `path`."""
+    method = recipe_name(request.method or PLAIN)
+    members = request.start_members
+    if old is None:
+        task = _fit_task(task, method, request)
+        swarm = draft_settings(method, task.piece)
+    else:
+        named = draft_settings(method, task.piece) if request.method else None
+        swarm = with_classes_of(successor_settings(old, task.piece, named), task.piece)
+    if request.epsilon:
+        swarm = with_guarantee(swarm, request.epsilon, per_person=bool(request.person))
+        members = members or PRIVATE_MEMBERS
+    swarm = with_choice(swarm, request.site_weights, request.max_share)
+    swarm = _starting_with(swarm, members)
+    swarm = replace(swarm, name=request.name or swarm.name)
+    _check_size(swarm)
+    check_components(swarm, path)
+    is_settled = old is not None or bool(request.epsilon)  # a trial would reveal the number of records
+    return SwarmPlan(swarm, task, is_settled)
+
+
+def _fit_task(task: ChosenTask, method: str, request: SwarmRequest) -> ChosenTask:
+    """Return the task with the model that the method or epsilon needs. The founder's parameters stay."""
+    name = task.piece.name
+    params = {**_suited_parameters(name, method), **task.piece.params}
+    if request.epsilon:
+        check_recipe(method)
+    elif task.data is not None and (needed := needed_of_task(method, task.piece, request.params)):
+        kind: Any = tasks.piece(name)
+        params = dict(kind.completed({**params, **needed}, str(task.data)))
+    if request.person and task_traits(name).has_columns:
+        params = with_person(params, request.person)
+    return task._replace(piece=ComponentSpec(name, params))
+
+
+def _starting_with(swarm: SwarmFile, members: int | None) -> SwarmFile:
+    """Return the settings with `rounds.start_members`. Raises `ConfigError` if the swarm could never start."""
+    if members is None:
+        return swarm
+    if members > swarm.limits.max_members:
+        raise ConfigError(f"--start-members {members}: a swarm has at most {swarm.limits.max_members} members")
+    return replace(swarm, rounds=replace(swarm.rounds, start_members=members))
+
+
+def _check_size(swarm: SwarmFile) -> None:
+    """Raise `ConfigError` if newcomers could not receive the swarm file."""
+    if (size_bytes := len(swarm_toml(swarm).encode())) > MAX_SWARM_FILE_BYTES:
+        raise ConfigError(
+            f"the swarm's settings, with all columns, categories and classes, take {size_bytes:,} bytes, beyond the"
+            f" limit of {MAX_SWARM_FILE_BYTES:,}; use fewer columns or shorter names"
+        )
+
+
+def _suited_parameters(task: str, method: str) -> Mapping[str, str]:
+    """Return the task parameters that the method needs."""
+    from peer.train.tasks.pretrained.tasks import PretrainedTask
+
+    if is_file(task) or task not in tasks.names():
+        return {}
+    kind = tasks.piece(task)
+    if not issubclass(kind, PretrainedTask):
+        return {}
+    algorithm = with_method(method, ComponentSpec(task)).method.algorithm
+    return kind.embedding if algorithms.build(algorithm.name, algorithm.params).embeds else {}
+
+
+def successor_settings(old: SwarmFile, task: ComponentSpec, method: SwarmFile | None) -> SwarmFile:
+    """Return the old settings with another task, and with the method of `method` if that is given."""
+    if method is not None:
+        patience = (
+            old.rounds.patience if traits_of(method.protocol.name).mixes_in_rounds else 0
+        )  # other protocols have no pauses
+        rounds = replace(old.rounds, patience=patience, versions=False)  # `swarm new` decides again
+        old = replace(old, recipe=method.recipe, method=method.method, protocol=method.protocol, rounds=rounds)
+    return replace(old, task=task)
