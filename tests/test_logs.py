@@ -84,7 +84,7 @@ def test_an_exception_is_one_line_of_json() -> None:
     assert "ValueError: inner" in json.loads(line)["exception"]
 
 
-def test_level_and_what_libraries_say() -> None:
+def test_log_level_filters_events_and_library_warnings_are_logged() -> None:
     stream = configured(level="warning")
     structlog.get_logger().info("not_shown")
     logging.getLogger("hypercorn").info("not shown")
@@ -95,7 +95,7 @@ def test_level_and_what_libraries_say() -> None:
     assert len(stream.getvalue().splitlines()) == 1
 
 
-def test_a_terminal_gets_colours_and_obeys_no_remote() -> None:
+def test_terminal_log_has_colours_and_escapes_remote_text() -> None:
     stream = Terminal()
     configure_logs(LogSettings(), stream)
     structlog.get_logger().info("link_up", agent="\x1b[2Jevil\r\n\u202e")
@@ -121,7 +121,7 @@ def test_long_fields_are_cut() -> None:
     assert "(100000 characters)" in stream.getvalue()
 
 
-def test_a_broken_pipe_stops_nobody() -> None:
+def test_logging_to_a_broken_pipe_raises_nothing() -> None:
     class Broken(io.StringIO):
         def write(self, _text: str) -> int:
             raise BrokenPipeError

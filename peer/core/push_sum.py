@@ -3,10 +3,10 @@
 A share of a conserved quantity leaves the sender's state when it is given. It is announced by a numbered *parcel*,
 which holds only its digest. The receiver fetches the bytes.
 
-    sender      OPEN ──Took──▶ settled
-                  │ no Took within `cancel_after_s`, or the link broke
+    sender      OPEN ──ParcelTaken──▶ settled
+                  │ no ParcelTaken within `cancel_after_s`, or the link broke
                   ▼
-                CANCELLED ──Took──▶ settled;   ──Void──▶ settled and refunded
+                CANCELLED ──ParcelTaken──▶ settled;   ──ParcelVoided──▶ settled and refunded
     receiver    unknown ──Parcel──▶ arriving ──bytes admitted──▶ taken;   ──fetch failed──▶ void
                    └──Cancel──▶ void                             the answer never changes afterwards
 

@@ -3,7 +3,7 @@
 It is used for member records and for chains of entries. A larger version is newer. Keys are spread over 64 buckets, and
 each bucket has a digest.
 
-    Compare  ->                    the digest of all buckets together
+    RootDigest ->                  the digest of all buckets together
              <-  Buckets           the digest of each bucket, or nothing if all are equal
     Heads    ->                    keys and versions in the buckets that differ
              <-  Heads             keys for which the answering replica has a newer version

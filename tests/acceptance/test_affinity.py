@@ -48,7 +48,9 @@ def test_peers_cluster_by_their_data(figures):
     figures.check(claim, fmean(overlap["affinity"]), low=1.25 * by_chance, expected="above uniform", **about)
     figures.check("uniform draws: the same overlap", by_chance, seeds=SEEDS)
     claim = "affinity: accuracy on the local mix of classes"
-    figures.check(claim, fmean(personal["affinity"]), expected="well above uniform", **about)
+    figures.check(
+        claim, fmean(personal["affinity"]), low=fmean(personal["uniform"]), expected="well above uniform", **about
+    )
     figures.check("uniform draws: the same", fmean(personal["uniform"]), seeds=SEEDS)
     figures.check("no exchange: the same", fmean(personal["alone"]), seeds=SEEDS)
     figures.check("affinity: accuracy on all classes", fmean(common["affinity"]), **about)

@@ -30,9 +30,9 @@ def test_a_cap_holds_and_cuts_no_more_than_it_must(rows, max_share):
 @pytest.mark.parametrize(
     ("way", "is_complete", "expected"),
     [
-        ("mix", True, {"rows": 100, "cap": 400}),
-        ("mix", False, {"progress": 0.25, "typical": 544}),
-        ("progress", True, {"progress": 0.25, "typical": 544}),
+        ("mix", True, {"rows": 100, "cap": 400, "smallness": 2.5}),
+        ("mix", False, {"progress": 0.25, "typical": 544, "smallness": 2.5}),
+        ("progress", True, {"progress": 0.25, "typical": 544, "smallness": 2.5}),
         ("gradient", True, {"gradient": 0.25}),
         ("equal", True, {}),
     ],

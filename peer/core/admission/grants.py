@@ -8,11 +8,11 @@ The swarm file names the founder, so every device can verify a chain. `policy.py
 
 A newcomer gets its chain with a `Ticket`, in one request on `/murmuration/join/1`:
 
-    newcomer   Knock ─────────▶ member
-               ◀───────────── Welcome     the swarm file, the grants, and addresses of members
-               ◀───────────── Elsewhere   the invitation is valid, but other members must admit the newcomer
-               ◀───────────── Refused     a key of `FAULTS`
-               ◀───────────── TooOld      the newcomer's version cannot follow the swarm's settings
+    newcomer   JoinRequest ──▶ member
+               ◀───────────── JoinAccepted   the swarm file, the grants, and addresses of members
+               ◀───────────── JoinRedirect   the invitation is valid, but other members must admit the newcomer
+               ◀───────────── JoinRejected   a key of `FAULTS`
+               ◀───────────── ClientTooOld   the newcomer's version cannot follow the swarm's settings
 
 Without an invitation the answer is `not_invited`, even if the peer knows the swarm id.
 """

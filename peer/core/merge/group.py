@@ -3,21 +3,22 @@
 Each member contributes a *part*. The list of parts is decided by single-decree Paxos. Any member may hold a ballot, and
 a higher ballot ends all lower ones.
 
-    holder ──Gather──▶ all members      each answers Joined, with the name of its part
-           ──Together──▶ the joined     each fetches the listed parts from any member, and answers Holds or Lacks
-           ──Settled──▶ all members     once a majority Holds, and then the list is final
+    holder ──MergePrepare──▶ all members    each answers MergePromise, with the name of its part
+           ──MergeProposal──▶ the joined    each fetches the listed parts, and answers MergeVote or PartsMissing
+           ──MergeDecided──▶ all members    once a majority has voted, and then the list is final
 
 *Failures.* A member that has not joined after `patience_s` is left out, if `least_share` have joined. If a member dies
-before its part has spread, Lacks reports it and the next ballot omits it. A later death is harmless, because a majority
-has the part. If the holder dies, another member takes over. Timeouts differ by position in the list, so ballots seldom
-collide. Members that `meet` reports as gone are not waited for.
+before its part has spread, PartsMissing reports it and the next ballot omits it. A later death is harmless, because a
+majority has the part. If the holder dies, another member takes over. Timeouts differ by position in the list, so
+ballots seldom collide. Members that `meet` reports as gone are not waited for.
 
-*One result.* Joined includes the member's last vote, and the holder must propose the newest such list. Two majorities
-overlap, so a settled list is never replaced. A member that missed the end holds a ballot and is answered with Settled.
+*One result.* MergePromise includes the member's last vote, and the holder must propose the newest such list. Two
+majorities overlap, so a settled list is never replaced. A member that missed the end holds a ballot and is answered
+with MergeDecided.
 
 *The group.* `group` is a hash of the epoch and the members. Until it has joined a ballot, a device adopts the member
-list of any Gather for its epoch, so views may differ by a newcomer. If the members split evenly between two lists,
-neither settles. A member that arrives after the end gets the result too, even if it has a different list.
+list of any MergePrepare for its epoch, so views may differ by a newcomer. If the members split evenly between two
+lists, neither settles. A member that arrives after the end gets the result too, even if it has a different list.
 
 *Small groups.* An isolated device or minority settles alone. That result does not bind a larger group in which it is
 not the majority, so all merge again with their original parts. A device also leaves a failing group for a larger one.

@@ -10,8 +10,8 @@ seed b_i if model i is in the sum, and otherwise the key of all its s_ij.
 One member leads an attempt. It repeats each question until it is answered (`secret_member.py`). The leader is not
 trusted. If its questions stop, another member leads the next attempt.
 
-    Start ─▶ Group ─▶ Boxes ─▶ Value ─▶ Open ─▶ Result
-    keys     shares   models   votes    shares  the secrets, which all members check
+    StartAttempt ─▶ Group ─▶ ForwardedShares ─▶ ModelSet ─▶ UnmaskRequest ─▶ MergeResult
+    keys            shares   models             votes       shares           the secrets, which all members check
 
 *Thresholds.* With n listed members, t = ⌊2n/3⌋ + 1 and k = n − t (but k = 1 for n = 3). An attempt needs t members.
 Secrecy holds if k members break every rule, or if t − 2 only pool their knowledge. k members may die after the vote. A

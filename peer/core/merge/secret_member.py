@@ -1,16 +1,16 @@
 """The messages of a secret merge, and the checks by which a member keeps its model secret.
 
-`secret_merge.py` explains the rules. A member does not answer a question that breaks one. Each stream of
+`secret.py` explains the rules. A member does not answer a question that breaks one. Each stream of
 `/murmuration/secret-merge/2` carries one question and one answer:
 
-    Start  ─▶ Joined   (or Also, Unknown)     the member's new keys, and its last vote
-    Group  ─▶ Sealed                          two encrypted shares for each member of the group
-    Boxes  ─▶ Given                           the digest of the masked model
-    Value  ─▶ Vote                            a signature on a list of models
-    Open   ─▶ Opened                          one share for each member of the group
-    Result ─▶ Seen                            the secrets that determine the masks
+    StartAttempt    ─▶ StartReply       the member's new keys and last vote; or MissingMembers, UnknownMembers
+    Group           ─▶ SealedShares     two encrypted shares for each member of the group
+    ForwardedShares ─▶ MaskedDigest     the digest of the masked model
+    ModelSet        ─▶ Vote             a signature on a list of models
+    UnmaskRequest   ─▶ UnmaskShares     one share for each member of the group
+    MergeResult     ─▶ ResultAck        the secrets that determine the masks
 
-Any answer can also be Working or Result. A member's *place* is its index in the group.
+Any answer can also be StillWorking or MergeResult. A member's *place* is its index in the group.
 """
 
 from __future__ import annotations

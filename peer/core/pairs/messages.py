@@ -1,6 +1,6 @@
 """The messages, events and states of pairwise exchanges. `protocol.py` explains the protocol.
 
-    Propose ->   <- Accept or Busy,   Commit -> <- Done,   <- Query,   Abort ->       all on the link stream
+    Propose ->   <- Accept or Busy,   Commit -> <- CommitAck,   <- OutcomeQuery,   Abort ->       all on the link stream
 
 Every message carries the initiator's nonce. Vectors are sent by name, and the receiver fetches them.
 """

@@ -3,8 +3,8 @@
 An exchange is a two-phase commit that the initiator coordinates. Its id is the initiator and a nonce that is never
 reused, even after a restart.
 
-    initiator    FREEZING ──frozen──▶ PROPOSED ──Accept──▶ COMMITTED ──Done──▶ forgotten
-                     └───────────────────┴── Busy, timeout or Query ──▶ forgotten, which means aborted
+    initiator    FREEZING ──frozen──▶ PROPOSED ──Accept──▶ COMMITTED ──CommitAck──▶ forgotten
+                     └───────────────────┴── Busy, timeout or OutcomeQuery ──▶ forgotten, which means aborted
     responder    FREEZING ──frozen──▶ PREPARED ──Commit──▶ applied and forgotten
                      └───────────────────┴──Abort──▶ dropped and forgotten
 
@@ -17,14 +17,15 @@ They can still diverge. A device that averages one copy with m others moves by m
 from m = 3. So by default a device runs one exchange as initiator and one as responder. Nonlinear rules set
 `is_exclusive`, which allows one in total. NoLoCo would otherwise count its progress twice.
 
-*Decision.* The initiator commits when it receives Accept, and repeats Commit until it receives Done. An exchange
+*Decision.* The initiator commits when it receives Accept, and repeats Commit until it receives CommitAck. An exchange
 without a commit record is aborted (presumed abort [Mohan, Lindsay & Obermarck 1986]), so earlier failures need no
 record. A PREPARED responder never decides alone, but repeats `OutcomeQuery`. Such a *doubt* keeps two copies but blocks
 no other exchange. A device with `max_doubts` accepts nothing new.
 
 *Duplicates.* A responder forgets an accepted exchange only on Commit or Abort. So a Commit for an unknown exchange is a
-duplicate, and is just answered with Done. The responder remembers each initiator's newest nonce, so that it accepts no
-Propose twice. An initiator waits for Done before it proposes again, so a newer Propose aborts an older one.
+duplicate, and is just answered with CommitAck. The responder remembers each initiator's newest nonce, so that it
+accepts no Propose twice. An initiator waits for CommitAck before it proposes again, so a newer Propose aborts an older
+one.
 
 *Duties of the shell.* Before it sends messages, it saves the `journal`, the frozen copies and the updated state
 atomically. So a crash never splits a step. Propose and Accept carry only names of vectors. If `wants` is true, the

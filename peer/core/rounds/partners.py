@@ -1,10 +1,8 @@
 """When a device trains and exchanges, and with which peers beyond a fixed graph.
 
 - `PartnerSelector` draws partners for each round, and `EdgeClocks` times random pairs.
-- `IsolationDetector` detects that a device is alone, and `EarlyStopping` that its rounds alone no longer help.
+- `IsolationDetector` detects that a device is alone.
 - `StepThrottle` holds back local steps when exchanges fall behind.
-- `PlateauDetector` detects that the swarm's model has stopped improving, and `PlateauBackoff` then spaces out the
-  rounds.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Each device i has a public copy x̂_i of its model, and each neighbour j keeps a replica of it. When x̂_i changes, i
 offers the new state both as a whole snapshot and as the last few differences.
 
-    i   x̂ ──+q──▶ x̂' ──+q'──▶ x̂''        Moved(x̂'', steps = [x̂ + q, x̂' + q'])
+    i   x̂ ──+q──▶ x̂' ──+q'──▶ x̂''        DeltaOffer(x̂'', steps = [x̂ + q, x̂' + q'])
     j   has x̂' ───────────────────────▶  fetches q'. With an unknown state, it fetches all of x̂''.
 
 A state is named by the hash of its bytes, and a difference names the state that it applies to. So lost, repeated or

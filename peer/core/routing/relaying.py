@@ -1,9 +1,7 @@
-"""Decisions for devices behind NATs: relays (libp2p specs, relay/circuit-v2.md) and hole punching (relay/DCUtR.md).
+"""Decisions for devices behind NATs: relays (libp2p specs, relay/circuit-v2.md). See also `hole_punching.py`.
 
 - `ReservationTable` is the relay's side: it grants reservations and circuits within `RelayLimits`.
 - `RelaySelector` is the client's side: it decides at which relays to keep a reservation.
-- `targets` and `punch_methods` plan a hole punch, in which two peers that met over a relay send at the same moment to
-  open their routers. `PacketBudget`, `ConnectQuota` and `RoundHistory` limit punches.
 - `LimitedCircuits` limits the use of small relays, which serve only for punching.
 
 `now` is in seconds of any monotonic clock.

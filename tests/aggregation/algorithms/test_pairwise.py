@@ -352,6 +352,21 @@ def test_a_restart_keeps_the_models_and_forgets_the_rest():
     assert all(not swarm.store[name].any() for name in STATE[2:])
 
 
+def test_after_churn_the_dual_variables_of_the_remaining_peers_sum_to_zero_again():
+    swarm = Swarm(ring(4), "dadao", {"mu": 0.5, "smoothness": 2.0, "chi1": 0.8})
+    swarm.train(3)
+    swarm.algorithm.advance(swarm.store, torch.ones(4), swarm.ctx())
+    swarm.meet(torch.tensor([[0, 1], [2, 3]]))
+
+    def offset_without_the_last():
+        swarm.algorithm.advance(swarm.store, torch.full([4], 100.0), swarm.ctx())
+        return swarm.algorithm.conserved(swarm.store)[:3].sum(dim=0).norm()
+
+    before = offset_without_the_last()
+    swarm.algorithm.on_churn(swarm.store)
+    assert offset_without_the_last() < before / 100
+
+
 def test_more_convex_than_smooth_is_refused():
     with pytest.raises(BadParameterError, match=r"mu .*at most smoothness"):
         registry.check("dadao", {"mu": 2.0, "smoothness": 1.0, "chi1": 1.0})

@@ -218,7 +218,7 @@ def test_a_bundled_task_loads_with_torch_alone(says: Says, tmp_path: Path) -> No
     assert torch.equal(net(pixels), output_of(trainer, pixels))
 
 
-def test_a_model_out_of_the_store_or_a_file(says: Says, tmp_path: Path) -> None:
+def test_export_takes_a_model_from_the_store_or_a_file(says: Says, tmp_path: Path) -> None:
     """What `fetch` writes is a nameless vector; it says how it becomes a model."""
     own, other = (
         make_device(tmp_path / name, ComponentSpec("digits-mlp", {"hidden": 8}), seed=3) for name in ("own", "other")
@@ -271,7 +271,7 @@ def test_fetching_a_model_tells_how_to_use_it(tmp_path: Path, capsys: pytest.Cap
         assert capsys.readouterr().err.endswith(hint)
 
 
-def test_what_is_there_is_kept(device: tuple[Path, torch.Tensor], says: Says, tmp_path: Path) -> None:
+def test_export_keeps_existing_files(device: tuple[Path, torch.Tensor], says: Says, tmp_path: Path) -> None:
     folder, _ = device
     out = tmp_path / "out"
     out.mkdir()
@@ -322,7 +322,7 @@ def test_a_model_before_the_secret_merge_is_not_that_of_all_members(
         assert ("has not ended" in capsys.readouterr().err) != is_of_all
 
 
-def test_a_model_of_which_a_part_travels_is_whole(says: Says, tmp_path: Path) -> None:
+def test_export_includes_tensors_that_are_not_exchanged(says: Says, tmp_path: Path) -> None:
     """Under a codec that sends a part, and with a layer that stays here, only the checkpoint has all."""
     method = MethodSettings(
         selector=ComponentSpec("head", {"layers": ["2"]}), codec=ComponentSpec("random-k", {"ratio": 0.3})

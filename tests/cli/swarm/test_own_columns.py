@@ -27,7 +27,7 @@ def table(folder: Path, heading: str, word: str = "yes") -> Path:
     return path
 
 
-def test_what_is_clear_is_taken_and_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_clear_spellings_are_matched_and_printed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = map_columns(TASK, table(tmp_path, "Age (years),weight,ill", "TRUE"), SAME)
     assert found == ColumnMap({"age": "Age (years)"}, {"ill": {"TRUE": "yes"}})
     assert capsys.readouterr().out == "column  age is 'Age (years)' here\nword    'TRUE' in ill is 'yes'\n"
@@ -112,6 +112,6 @@ def test_options_add_to_the_settings() -> None:
         ("age=years", "0=no", "--value '0=no': write COLUMN:OWN=WORD"),
     ],
 )
-def test_an_option_that_says_nothing(column: str, value: str, line: str) -> None:
+def test_malformed_column_or_value_option_is_rejected(column: str, value: str, line: str) -> None:
     with pytest.raises(click.UsageError, match=line):
         columns_given(SAME, (column,), (value,))

@@ -78,7 +78,7 @@ def test_data_for_all_members_are_listed_and_asked_for(clinic: Says, monkeypatch
     assert listed in clinic("swarm", "new", "south", *FOUND[3:], "--test", "test.csv", "--no-train")
 
 
-def test_what_is_taken_from_the_data_is_told(clinic: Says) -> None:
+def test_answers_taken_from_the_data_are_printed(clinic: Says) -> None:
     Path("ill.csv").write_text("age,ill\n" + "40,yes\n50,no\n" * 20)
     said = clinic("swarm", "new", "clinic", "--data", "ill.csv", "--yes", *LISTEN)
     assert said.startswith("Column to predict: ill\nClasses of ill, which members will see; ")
@@ -90,7 +90,7 @@ def test_a_method_that_is_named_keeps_its_step(clinic: Says) -> None:
     assert read_swarm_file(Path("clinic/swarm.toml")).method.step.name == "sam"
 
 
-def test_a_method_without_local_steps_tells_of_none(clinic: Says) -> None:
+def test_trial_prints_no_steps_for_a_method_without_them(clinic: Says) -> None:
     said = clinic(*FOUND, "--method", "prototypes")
     assert mentions(said, "37, … nothing is trained")
     assert "steps" not in said
@@ -121,7 +121,7 @@ def test_a_rule_that_needs_many_members_says_how_many(clinic: Says) -> None:
         (("--task", "digits-mlp"), "'digits-mlp' … leave out --data, --test and public"),
     ],
 )
-def test_what_cannot_be_founded_leaves_nothing_behind(clinic: Says, words: tuple[str, ...], line: str) -> None:
+def test_failed_swarm_new_leaves_no_files(clinic: Says, words: tuple[str, ...], line: str) -> None:
     Path("photos").mkdir()
     Path("large.csv").write_bytes(bytes(MAX_BYTES["test"] + 1))
     Path("large.py").write_bytes(b"#" * (MAX_BYTES["file"] + 1))
@@ -179,7 +179,7 @@ def after(**changes: object) -> SwarmFile:
     return settings_after(SWARM, msgspec.structs.replace(TRIAL, **changes))
 
 
-def test_others_may_be_slower_than_the_founder() -> None:
+def test_deadline_allows_for_slower_devices() -> None:
     assert after().rounds.deadline_s == 10.0
     assert after(step_s=1.0).rounds.deadline_s == 300.0, "three times the 100 steps of a round"
     assert after(model_bytes=10**8).rounds.deadline_s == pytest.approx(400, rel=0.02), "four of them on a slow line"
@@ -207,7 +207,9 @@ def test_large_models_go_to_one_neighbour_a_round_unless_something_else_was_chos
         assert settings_after(msgspec.structs.replace(SWARM, **changes), large).sampler == ComponentSpec("static")
 
 
-def test_the_founder_hears_what_travels(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_trial_prints_the_size_and_receivers_of_a_model(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     for trained_entries, words in ((10_000_000, "20.0 MB to one neighbour"), (9_000_000, "36.0 MB to each neighbour")):
         trial = msgspec.structs.replace(TRIAL, trained=trained_entries, model_bytes=4 * trained_entries)
         monkeypatch.setattr("peer.planning.plan.try_task", lambda *_, found=trial, **__: found)
@@ -215,7 +217,7 @@ def test_the_founder_hears_what_travels(monkeypatch: pytest.MonkeyPatch, capsys:
         assert f"model       {words} in each round" in capsys.readouterr().out
 
 
-def test_what_a_public_task_says_of_its_data_holds(tmp_path: Path) -> None:
+def test_trial_of_a_public_task_fits_only_the_model_size(tmp_path: Path) -> None:
     """It is tried for the size of its model alone."""
     assert not wants_trial(ChosenTask(ComponentSpec("digits-mlp")))
     assert wants_trial(ChosenTask(ComponentSpec("digits-mlp", {"hidden": 5})))
@@ -263,7 +265,7 @@ def test_rounds_of_pretrained_models_are_short() -> None:
     assert adapt_defaults(SWARM, SWARM.task).method.step_count is None
 
 
-def test_slow_steps_lower_the_number_of_them() -> None:
+def test_slow_steps_lower_the_step_count() -> None:
     """A round takes ten minutes at most."""
     for step_s, steps in ((60.0, 10), (100.0, 6), (2000.0, 1)):
         assert texts_after(step_s=step_s).step_count == ComponentSpec("between", {"least": steps, "most": steps})
@@ -307,7 +309,7 @@ def config_in(folder: str) -> TrainConfig:
     return train_config(device, read_swarm_file(device.swarm.file), Identity.load(device.identity.key))
 
 
-def test_a_changed_task_goes_on_from_what_was_learned(clinic: Says) -> None:
+def test_successor_with_a_changed_task_keeps_the_model(clinic: Says) -> None:
     clinic(*FOUND, "--test", "test.csv", "--param", "hidden=5")
     assert "no model yet" in clinic("swarm", "new", "next", "--from", "clinic", "--yes", code=EXIT_FAILED)
     learned = trained(config_in("clinic"), rounds=3)._x

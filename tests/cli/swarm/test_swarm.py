@@ -92,7 +92,7 @@ def test_by_default_a_device_listens_at_one_port_for_good(says: Says) -> None:
         (("--admission", "nobody"), "'nobody' is not one of"),
     ],
 )
-def test_what_a_daemon_cannot_do_is_refused_before_anything_is_founded(
+def test_unusable_settings_are_rejected_before_any_file_is_written(
     says: Says, words: tuple[str, ...], line: str
 ) -> None:
     assert line in says("swarm", "new", "ada", "--yes", *words, code=EXIT_CONFIG)
@@ -105,7 +105,7 @@ def ticket(says: Says) -> str:
     return says("swarm", "ticket", "ada", "--uses", "2", "--expires", "12h").strip()
 
 
-def test_no_ticket_speaks_to_the_terminal(says: Says) -> None:
+def test_control_characters_in_a_ticket_do_not_reach_the_terminal(says: Says) -> None:
     found = Ticket(bytes(32), "\x1b[2Jbirds\nexpires never", (MemberAddress(bytes(32), ("/dns4/\x1b]0;x\x07",)),))
     shown = says("swarm", "show", ticket_text(found))
     assert shown.replace("\n", "").isprintable()
@@ -180,7 +180,7 @@ def test_a_code_on_a_latin_1_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "\x1b[7m" in terminal.read()
 
 
-def test_who_may_not_invite_makes_no_tickets(ticket: str, says: Says) -> None:
+def test_member_without_the_right_to_invite_gets_no_ticket(ticket: str, says: Says) -> None:
     says("init", "bob", "--swarm", "ada/swarm.toml")
     assert "may not admit" in says("swarm", "ticket", "bob", code=EXIT_CONFIG)
 
@@ -196,25 +196,27 @@ def test_who_may_not_invite_makes_no_tickets(ticket: str, says: Says) -> None:
         (("join", "hello"), EXIT_CONFIG, "not a ticket"),
     ],
 )
-def test_mistakes(ticket: str, says: Says, words: tuple[str, ...], code: int, line: str) -> None:
+def test_wrong_arguments_get_an_error_with_the_cause(
+    ticket: str, says: Says, words: tuple[str, ...], code: int, line: str
+) -> None:
     peer = Identity.load(Path("ada/identity.key")).peer_id
     said = says(*[word.replace("{id}", peer) for word in words], code=code)
     assert line in said
     assert "\n" not in said
 
 
-def test_a_device_is_in_one_swarm(ticket: str, says: Says) -> None:
+def test_join_rejects_the_folder_of_another_swarm(ticket: str, says: Says) -> None:
     says("init", "bob")
     assert "in another swarm" in says("join", ticket, "bob", code=EXIT_CONFIG)
 
 
-def test_data_that_is_not_there_costs_no_ticket(ticket: str, says: Says) -> None:
+def test_join_rejects_missing_data_before_it_uses_the_ticket(ticket: str, says: Says) -> None:
     said = says("join", "-", "bob", "--data", "south.csv", code=EXIT_CONFIG, given=ticket)
     assert said == "--data south.csv: no such file or folder"
     assert not Path("bob").exists(), "nobody was asked"
 
 
-def test_nobody_is_there(ticket: str, says: Says, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_fails_if_no_member_answers(ticket: str, says: Says, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peer.net.admission.joining.STARTING_S", 0)
     said = says("join", "-", "bob", "--no-run", code=EXIT_FAILED, given=ticket)
     assert mentions(said.splitlines()[-1], "daemon running … firewall")
@@ -237,7 +239,7 @@ def test_a_ticket_that_is_too_long_for_a_code(capsys: pytest.CaptureFixture[str]
     assert mentions(capsys.readouterr().err, "too long … QR code")
 
 
-def test_a_member_that_says_nonsense_of_itself_spoils_no_settings(tmp_path: Path) -> None:
+def test_invalid_addresses_of_a_member_are_not_saved(tmp_path: Path) -> None:
     """Who admits passes on where others say that they are."""
     swarm, member = example_swarm(), Identity(b"m" * 32)
     said = ("nonsense", "", "/" + "a" * 255, "/ip4/192.0.2.1/tcp/1\n", '/ip4/192.0.2.1/tcp/1"]', "/ip4/192.0.2.1/tcp/1")
@@ -286,7 +288,9 @@ def test_a_ticket_is_found(text: str) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_from_a_file_and_from_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+def test_ticket_is_read_from_a_file_or_standard_input(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str
+) -> None:
     content = f"{LINES}\r\n".encode(encoding)
     (tmp_path / "ticket.txt").write_bytes(content)
     assert ticket_in(str(tmp_path / "ticket.txt")) == TICKET
@@ -305,7 +309,7 @@ def test_from_a_file_and_from_standard_input(tmp_path: Path, monkeypatch: pytest
         ("", "not a ticket"),
     ],
 )
-def test_what_is_none_is_refused_and_not_quoted(text: str, message: str) -> None:
+def test_text_without_a_ticket_is_rejected_and_not_quoted(text: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
         ticket_in(text)
     assert WORD[20:40] not in str(caught.value)

@@ -88,7 +88,7 @@ TICKET = Ticket(SWARM, "digits", PLACES, invitation(FOUNDER, KEY), KEY.seed)
 TEXT = ticket_text(TICKET)
 
 
-def test_there_and_back() -> None:
+def test_ticket_survives_encoding_and_line_breaks() -> None:
     assert read_ticket(TEXT) == TICKET
     assert read_ticket(TEXT.upper()) == TICKET, "as a QR code has it"
     assert read_ticket(f"  {TEXT[:50]}\n   {TEXT[50:]}\r\n") == TICKET, "as a mail has it"

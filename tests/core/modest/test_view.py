@@ -296,7 +296,7 @@ def test_this_peer_is_live_without_a_ping():
     assert search.result() == (P[1], P[2])
 
 
-def test_few_candidates_give_few():
+def test_scan_returns_only_live_candidates_even_if_they_are_too_few():
     search = scan(3, candidates=P[:2])
     search.advance(0.0)
     search.pong(P[1])

@@ -52,7 +52,7 @@ def test_strangers_hear_one_word_whatever_they_know() -> None:
         (greeting(ANN, chain(FOUNDER, ANN)).hello_to(EVE.peer_id), ANN),  # what a member said to another
         (greeting(ANN, chain(FOUNDER, ANN), NEW_KEY).hello_to(FOUNDER.peer_id), ANN),
         (msgspec.structs.replace(ann, credentials=b""), ANN),
-        (msgspec.structs.replace(ann, credentials=ann.credentials[:-1] + b"?"), ANN),
+        (msgspec.structs.replace(ann, credentials=ann.credentials[:-1] + bytes([ann.credentials[-1] ^ 1])), ANN),
     ]:
         assert founder.rejection_for(hello, said_by.peer_id) == "not_a_member"
 

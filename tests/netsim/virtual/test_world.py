@@ -162,7 +162,7 @@ def test_others_go_on_without_it_and_take_it_back() -> None:
     assert seen == [(True, True), (True, True), (False, False), (True, True)]
 
 
-def test_who_is_killed_while_it_stands_still_is_gone() -> None:
+def test_frozen_peer_that_crashes_goes_offline() -> None:
     crash = event(4.0, name="crash", who=ONE)
     played = world(8, rounds={"total": 12}, timeline=[event(2.5, name="freeze", who=ONE, for_s=60.0), crash])
     played.play()

@@ -357,8 +357,9 @@ async def test_sampled_rounds_without_an_end_do_not_keep_a_script_waiting(tmp_pa
     with trio.fail_after(OTHERS_GUARD_S):
         await device.open()
         trained = await device.do(WriteSnapshot())
-        for number in range(4):
+        for number in range(3):
             trained = await device.do(TrainFrom(trained.path, number))
+        assert (await device.do(TrainFrom(trained.path, 3))).steps == trained.steps
         await device.aclose()
     assert device.lines == [f"final {trained.accuracy:.6f} after 12 steps"]
 

@@ -96,7 +96,7 @@ def test_buffers_and_counters_survive_a_stop(tmp_path: Path) -> None:
     assert part._state.local["1.num_batches_tracked"] == 6
 
 
-def test_who_was_stopped_has_its_model_aligned_in_memory_as_others_do(tmp_path: Path) -> None:
+def test_resumed_model_has_the_usual_memory_alignment(tmp_path: Path) -> None:
     """A product of a matrix and a vector would else differ in its last bits."""
     trainer = opened(digits(tmp_path))
     trainer.mix(0, 1, 0, [])
@@ -203,7 +203,7 @@ def test_a_large_state_without_room_for_a_checkpoint_reports_that(
     assert "no room" in saved.error
 
 
-def test_a_long_look_at_a_model_is_no_hang(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_check_of_a_model_sends_heartbeats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     said_so = threading.Event()
     trainer = Trainer(digits(tmp_path), on_progress=lambda stage, *_: stage.startswith("looking") and said_so.set())
     trainer.open()
@@ -229,7 +229,7 @@ def test_own_norm_sets_the_cap(tmp_path: Path) -> None:
         assert trainer.admit(path, manifest).reason == reason
 
 
-def test_who_was_away_takes_the_neighbours_model_in_place_of_its_own(tmp_path: Path) -> None:
+def test_trainer_that_skipped_rounds_takes_the_neighbours_model(tmp_path: Path) -> None:
     trainer, teacher = Trainer(digits(tmp_path / "state")), Trainer(digits(tmp_path / "teacher", index=1))
     state, taught = trainer.open(), teacher.open()
     own, theirs = trainer.train(0), teacher.train(0)
@@ -260,7 +260,7 @@ def test_after_a_crash_an_old_checkpoint_gives_way_to_what_the_neighbours_have(t
     np.testing.assert_allclose(again._x.numpy(), (own + values(slot.path)) / 2, atol=1e-6)
 
 
-def test_who_asks_again_for_a_mixing_that_is_done_gets_the_model_as_it_is(tmp_path: Path) -> None:
+def test_repeated_mix_request_leaves_the_model_unchanged(tmp_path: Path) -> None:
     """A pause ends the trainer, which saves what it has mixed; the answer never arrives, and the daemon asks again."""
     trainer, teacher = Trainer(digits(tmp_path / "state")), Trainer(digits(tmp_path / "teacher", index=1))
     state, taught = trainer.open(), teacher.open()
@@ -287,7 +287,7 @@ def test_a_file_that_changed_after_admission_is_not_mixed(tmp_path: Path) -> Non
         trainer.mix(0, 1, 1, [Slot(forged, slot.manifest, 0)])
 
 
-def test_old_files_go_and_new_ones_stay(tmp_path: Path) -> None:
+def test_only_the_newest_files_are_kept(tmp_path: Path) -> None:
     trainer = opened(digits(tmp_path, keep=2))
     for number in range(5):
         newest = trainer.train(number).path
@@ -334,7 +334,7 @@ def test_the_age_of_a_checkpoint_is_that_of_its_file(tmp_path: Path) -> None:
     assert 1000.0 <= saved.age_s < 1000.0 + GUARD_S
 
 
-def test_the_last_round_is_saved_however_few_are(tmp_path: Path) -> None:
+def test_last_round_is_saved_even_if_no_checkpoint_is_due(tmp_path: Path) -> None:
     trainer = opened(digits(tmp_path, checkpoint_every_rounds=3, total_rounds=5))
     saved = [trainer.mix(number, number + 1, 0, []).saved for number in range(5)]
     assert list(map(without_age, saved)) == [None, None, None, SavedCheckpoint(3), SavedCheckpoint(5)]
@@ -406,7 +406,7 @@ def test_training_goes_on_when_the_memory_refuses_and_the_disk_does_not(tmp_path
     assert opened(digits(disk, memory=memory)).snapshot().path.parent == disk
 
 
-def test_what_a_killed_trainer_was_writing_leaves_the_memory_too(tmp_path: Path) -> None:
+def test_unfinished_files_of_a_killed_trainer_are_removed_from_memory(tmp_path: Path) -> None:
     config = digits(tmp_path / "disk", memory=tmp_path / "memory")
     whole = opened(config).train(0).path
     for name in (".snapshot-0000000002.safetensors.0a.tmp", "snapshot-0000000003.safetensors"):
@@ -547,7 +547,7 @@ def test_a_trainer_that_was_stopped_between_two_exchanges_goes_on_there(tmp_path
     assert whole._state.steps == parts._state.steps
 
 
-def test_who_joins_others_within_a_round_trains_in_the_next_one(tmp_path: Path) -> None:
+def test_trainer_that_joins_within_a_round_trains_in_the_next(tmp_path: Path) -> None:
     trainer = opened(stepping(tmp_path / "a"))
     once = trainer.train(0).steps
     trainer.mix(0, 7, 0, [])  # step 1 of round 2

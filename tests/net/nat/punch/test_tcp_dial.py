@@ -121,9 +121,10 @@ async def test_nothing_is_dialed_from_a_port_that_is_closed_again(nursery):
     await nursery.start(other.run)
     async with trio.open_nursery() as own:
         await own.start(one.run)
+        closed_port = one.port
         own.cancel_scope.cancel()
     dialed = await one.tcp.dial(other.address)
-    await until(lambda: other.came)
+    assert await source_port(other, 1) != closed_port
     await dialed.close()
 
 
