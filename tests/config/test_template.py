@@ -66,7 +66,7 @@ def paths(table: dict[str, Any]) -> set[str]:
 )
 def test_version_0_1_0_knows_all_settings_of_a_new_file(name: str, text: str) -> None:
     """It refuses a file with others. So a device could not go back to it."""
-    known = json.loads((Path(__file__).parents[1] / "released" / "surface.json").read_text())[name]
+    known = json.loads((Path(__file__).parents[1] / "released" / "surface-0.1.0.json").read_text())[name]
     assert paths(tomllib.loads(text)) - paths(known) == set()
 
 

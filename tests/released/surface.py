@@ -121,7 +121,7 @@ def _parameters(function):
 
 
 def surface(released, folder):
-    """Return what there is today in the form of `surface.json`."""
+    """Return what there is today in the form of `surface-0.1.0.json`."""
     return {
         "answers": {reference: list(settings(find(reference))) for reference in released["answers"]},
         "commands": commands(),

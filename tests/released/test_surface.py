@@ -1,6 +1,6 @@
-"""Programs that were written for the first released version work with this one.
+"""Programs that were written for a released version work with this one.
 
-`surface.json` lists what that version had. New entries do not matter; nothing of the old may be gone or changed.
+`surface-VERSION.json` lists what that version had. Nothing of it may be gone or changed.
 """
 
 import json
@@ -10,12 +10,15 @@ import pytest
 
 from tests.released.surface import surface
 
-RELEASED = json.loads(Path(__file__).with_name("surface.json").read_text())
+
+@pytest.fixture(scope="module", params=["0.1.0", "0.4.0"])
+def released(request):
+    return json.loads(Path(__file__).with_name(f"surface-{request.param}.json").read_text())
 
 
 @pytest.fixture(scope="module")
-def today(tmp_path_factory):
-    return json.loads(json.dumps(surface(RELEASED, tmp_path_factory.mktemp("surface"))))
+def today(released, tmp_path_factory):
+    return json.loads(json.dumps(surface(released, tmp_path_factory.mktemp("surface"))))
 
 
 def changes(old, new, path=""):
@@ -41,19 +44,19 @@ def lists_changes(old, new):
             yield f"{name} took {entry}, takes {new.get(name)}"
 
 
-@pytest.mark.parametrize("part", sorted(set(RELEASED) - {"answers", "python", "scripts"}))
-def test_nothing_that_programs_rely_on_is_gone(today, part):
-    assert list(changes(RELEASED[part], today[part])) == []
+@pytest.mark.parametrize("part", ["commands", "peer.toml", "pieces", "swarm ids by recipe", "swarm.toml", "wire"])
+def test_nothing_that_programs_rely_on_is_gone(released, today, part):
+    assert list(changes(released[part], today[part])) == []
 
 
-def test_answers_keep_their_fields(today):
-    gone = {name: set(fields) - set(today["answers"][name]) for name, fields in RELEASED["answers"].items()}
+def test_answers_keep_their_fields(released, today):
+    gone = {name: set(fields) - set(today["answers"][name]) for name, fields in released["answers"].items()}
     assert not any(gone.values()), gone
-    assert set(RELEASED["scripts"]) <= set(today["scripts"])
+    assert set(released["scripts"]) <= set(today["scripts"])
 
 
-def test_functions_take_what_they_took(today):
-    assert list(lists_changes(RELEASED["python"], today["python"])) == []
+def test_functions_take_what_they_took(released, today):
+    assert list(lists_changes(released["python"], today["python"])) == []
 
 
 def test_a_change_is_noticed():
