@@ -89,10 +89,11 @@ def _run_device(
     script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool
 ) -> None:
     """Check settings and files, then run the daemon until it is stopped. Print a ticket for `invites` devices."""
-    from peer.config.components import check_script, check_site_privacy
+    from peer.config.components import check_script, check_site_privacy, has_flower_app
     from peer.config.reading import read_swarm_file
     from peer.identity import Identity
     from peer.planning.checks import check_attacker, check_components
+    from peer.train.flower.project import trainer_command
     from peer.train.team.task_files import check_local_data, consent_needed
 
     peer = peer_file_in(folder)
@@ -105,6 +106,9 @@ def _run_device(
     peer = with_consent(peer, swarm, folder, trust)
     check_local_data(peer, swarm, folder / PEER_FILE)
     check_script(script, peer, swarm, folder)
+    again = with_script(command_for("run", folder), script)
+    if peer.train.enabled and has_flower_app(swarm):
+        script = trainer_command(peer.flower, folder / PEER_FILE)
     identity = Identity.load(peer.identity.key, passphrase_for(peer.identity.key))
     prewarmed = (
         _prewarm_trainer(peer) if peer.train.enabled and not script and not consent_needed(peer, swarm) else None
@@ -131,7 +135,6 @@ def _run_device(
     configure_logs(msgspec.structs.replace(peer.log, file=log_file), on_output=view.output.append if script else None)
     with view.shown() as end_view:
         serve(view.output.append, end_view)
-    again = with_script(command_for("run", folder), script)
     with contextlib.suppress(OSError):  # the terminal may be closed
         click.echo(f"Stopped. Start again: {again}", err=True)
 

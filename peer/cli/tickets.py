@@ -15,7 +15,7 @@ import click
 from peer.cli.init import folder_named
 from peer.cli.passphrases import passphrase_for
 from peer.cli.terminal import is_terminal
-from peer.config.components import SCRIPT_TASK
+from peer.config.components import SCRIPT_TASK, end_of_join, has_flower_app
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.swarm_file import SwarmFile
@@ -113,7 +113,7 @@ def invitation_lines(peer: PeerFile, text: str, label: str) -> list[str]:
             f"The ticket is valid until {_when(invitation.expires)}. Keep it as secret as a password.",
         ]
     swarm = read_swarm_file(peer.swarm.file)
-    has_script = swarm.task.name == SCRIPT_TASK
+    has_script = swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)
     if swarm.membership.admission == "allow-list":
         terms.append("Each device also needs `murmuration swarm allow` with its peer id.")
     return [
@@ -121,10 +121,11 @@ def invitation_lines(peer: PeerFile, text: str, label: str) -> list[str]:
         "",
         "On the other device, type:",
         "",
-        f"  murmuration join {text} {folder}{' -- python train.py' if has_script else ''}",
+        f"  murmuration join {text} {folder}{end_of_join(swarm)}",
         "",
         f"`{folder}` is the new device's folder. You can choose another one.",
         *(["Replace `python train.py` with that site's command."] if has_script else []),
+        *(["APP_FOLDER is that site's copy of the app. Add its --node-config."] if has_flower_app(swarm) else []),
         *(["Add --data FILE with that device's data, or `join` asks for it."] if reads_local_data(swarm.task) else []),
     ]
 

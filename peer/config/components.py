@@ -264,7 +264,19 @@ def codec_name(method: MethodSettings) -> str:
 
 def needs_script(peer: PeerFile, swarm: SwarmFile) -> bool:
     """Return whether a device trains with its user's script."""
-    return peer.train.enabled and swarm.task.name == SCRIPT_TASK
+    return peer.train.enabled and swarm.task.name == SCRIPT_TASK and not has_flower_app(swarm)
+
+
+def has_flower_app(swarm: SwarmFile) -> bool:
+    """Return whether the members train with an app of Flower."""
+    return swarm.task.name == SCRIPT_TASK and bool(swarm.task.params.get("flower"))
+
+
+def end_of_join(swarm: SwarmFile) -> str:
+    """Return an example of the words with which a new member names its script or app, or ""."""
+    if has_flower_app(swarm):
+        return " --flower APP_FOLDER"
+    return " -- python train.py" if swarm.task.name == SCRIPT_TASK else ""
 
 
 def run_command(folder: Path, peer: PeerFile, swarm: SwarmFile, script: Sequence[str] = ()) -> str:
@@ -277,6 +289,10 @@ def check_script(script: Sequence[str], peer: PeerFile, swarm: SwarmFile, folder
     """Raise `ConfigError` if the device in `folder` needs a script and has none, or the other way round."""
     if script and not peer.train.enabled:
         raise ConfigError(f"{folder}: this device does not train (train.enabled = false): leave {script[0]!r} out")
+    if script and has_flower_app(swarm):
+        raise ConfigError(f"{peer.swarm.file}: this swarm trains with a Flower app: leave {script[0]!r} out")
+    if peer.train.enabled and has_flower_app(swarm) and peer.flower.app is None:
+        raise ConfigError(f"{folder}: this swarm trains with a Flower app; set flower.app in peer.toml to its folder")
     if script and swarm.task.name != SCRIPT_TASK:
         raise ConfigError(
             f"{peer.swarm.file}: task {swarm.task.name!r} needs no script; for one: murmuration swarm new --task script"

@@ -507,6 +507,20 @@ class LogSettings(Section, frozen=True, kw_only=True):
     ] = 60.0
 
 
+FlowerConfig = dict[str, bool | int | float | str]
+
+
+class FlowerSettings(Section, frozen=True, kw_only=True):
+    """This device's copy of the swarm's Flower app."""
+
+    app: Annotated[Path | None, setting("The folder with its pyproject.toml.", example="my-app")] = None
+    python: Annotated[
+        Path | None, setting("Its interpreter. Not set: that of its `.venv`, or else ours.", example="env/bin/python")
+    ] = None
+    working_folder: Annotated[Path | None, setting("Where it runs. Not set: in `app`.", example=".")] = None
+    node_config: Annotated[FlowerConfig | None, setting("Its node config.", example={"partition-id": 0})] = None
+
+
 class PeerFile(Section, frozen=True, kw_only=True):
     """The whole of `peer.toml`."""
 
@@ -519,6 +533,7 @@ class PeerFile(Section, frozen=True, kw_only=True):
     train: TrainSettings = TrainSettings()
     when: Annotated[WhenSettings, setting(since="0.2.0")] = WhenSettings()
     data: DataSettings = DataSettings()
+    flower: Annotated[FlowerSettings, setting(since="0.5.0")] = FlowerSettings()
     control: ControlSettings = ControlSettings()
     log: LogSettings = LogSettings()
     attack: AttackerSettings = AttackerSettings()

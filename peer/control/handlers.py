@@ -23,7 +23,7 @@ from starlette.types import Send
 from peer.admission.settings import LiveSettings, RoundPace
 from peer.admission.tickets import InvitationTerms
 from peer.config.changes import differing, setting_at
-from peer.config.components import SCRIPT_TASK
+from peer.config.components import end_of_join
 from peer.config.protocols import warnings_of_unused
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
@@ -116,8 +116,7 @@ def page_actions(
     """Return the actions of the status page for the device in `folder`."""
 
     def invite() -> JoinCommand:
-        script = " -- python train.py" if swarm.task.name == SCRIPT_TASK else ""
-        command = f"murmuration join {ticket(InvitationTerms(label='from the page'))} my-device{script}"
+        command = f"murmuration join {ticket(InvitationTerms(label='from the page'))} my-device{end_of_join(swarm)}"
         note = f"`my-device` is the new device's folder. {TICKET_NOTES[swarm.membership.admission]}"
         return JoinCommand(command=command, note=note)
 

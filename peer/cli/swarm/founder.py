@@ -18,11 +18,12 @@ from peer.cli.init import (
     relative_path,
     store_for,
 )
+from peer.cli.swarm.flower import save_app
 from peer.cli.swarm.guarantee import settle_budget
 from peer.cli.terminal import PEER_FILE, peer_file_in
 from peer.cli.tickets import agrees_to_public_network
 from peer.config.net_settings import DiscoverySettings, NetSettings
-from peer.config.peer_file import IdentitySettings, PeerFile, TrainSettings
+from peer.config.peer_file import FlowerSettings, IdentitySettings, PeerFile, TrainSettings
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting, peer_toml, swarm_toml
 from peer.planning.chosen_task import ChosenTask
@@ -52,7 +53,7 @@ def choose_device(folder: Path, origin: Path | None, options: DeviceOptions, *, 
     )
 
 
-def write_device(folder: Path, device: PeerFile, plan: SwarmPlan) -> None:
+def write_device(folder: Path, device: PeerFile, plan: SwarmPlan, app: FlowerSettings | None = None) -> None:
     """Write all files but the key. The swarm file is the last one, so an interrupted command can be repeated."""
     make_file(folder / PEER_FILE, peer_toml(msgspec.structs.replace(device, store=store_for(plan.swarm))))
     written = peer_file_in(folder)  # an existing file was kept
@@ -61,6 +62,8 @@ def write_device(folder: Path, device: PeerFile, plan: SwarmPlan) -> None:
     if written.train.device != device.train.device:
         change_setting(folder / PEER_FILE, "train", "device", device.train.device)
     _write_task(folder, plan.task)
+    if app is not None:
+        save_app(folder, app)
     _make_card(folder, plan.swarm)
     settle_budget(written, plan.swarm)
     make_file(folder / SWARM_FILE, swarm_toml(plan.swarm))

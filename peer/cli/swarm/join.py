@@ -29,6 +29,7 @@ from peer.cli.swarm.columns import (
     columns_given,
     map_columns,
 )
+from peer.cli.swarm.flower import check_app, flower_options, given_app, save_app
 from peer.cli.swarm.guarantee import checked_epsilon, settle_budget, show_guarantee
 from peer.cli.swarm.member import (
     addresses_to_listen_on,
@@ -94,6 +95,7 @@ if TYPE_CHECKING:
     callback=checked_epsilon,
     help="Demand differential privacy with at most this ε for your records. It may be below the swarm's.",
 )
+@flower_options
 @trust_option
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
 @public_network_option
@@ -110,6 +112,9 @@ def join(
     column: tuple[str, ...],
     value: tuple[str, ...],
     epsilon: float | None,
+    flower: Path | None,
+    flower_python: Path | None,
+    node_config: tuple[str, ...],
     trust: str,
     listen: tuple[str, ...],
     public_network: bool | None,
@@ -144,6 +149,7 @@ def join(
     ticket = ticket_in(ticket_word)
     check_data(data)
     with_program_found(script)
+    app = given_app(flower, flower_python, node_config)
     check_folder(folder, ticket)
     own_key = key_in(folder)
     key = pending_key(own_key, folder) if new_key else own_key
@@ -158,7 +164,10 @@ def join(
     trains = present.train.enabled and not no_train
     if script and not trains:
         raise click.UsageError(f"this device does not train; leave out `-- {script[0]}`")
-    needs_trainer = trains and not no_run and not script
+    if app and not trains:
+        raise click.UsageError("this device does not train; leave out --flower")
+    needs_trainer = trains and not no_run and not script and not (app or present.flower.app)
+    own_start = b""
     prewarmed = prepare_trial(present.train.threads) if needs_trainer else None  # the passphrase is hidden by now
     own, name = None, present.identity.name
     listen = addresses_to_listen_on(folder, present, listen)
@@ -171,6 +180,7 @@ def join(
             click.echo(f"reached {escape_unprintable(offered.name)}; checking this device's data", err=True)
             if script and not needs_script(present, offered):
                 raise ConfigError(f"this swarm trains without a script; leave out `-- {script[0]}` and the rest")
+            own_start = check_app(app, present.flower, offered)
             check_site_privacy(present, offered)
             show_guarantee(offered, present.train.max_epsilon)
             own = _choose_data(offered, folder, data, present.data.path, columns, yes=yes)
@@ -188,7 +198,7 @@ def join(
     else:
         check_task_files(folder, swarm)
         write_settings(folder, ticket, welcome, swarm, listen, trains=not no_train, name=name, is_copy=new_key)
-        write_task_files(folder, swarm, files)
+        write_task_files(folder, swarm, files if any(files) else (own_start,))  # large arrays are not sent
         save_epsilon(folder, epsilon)  # before the folder is complete, so that it never trains with a larger ε
         if is_new:
             settle_budget(peer_file_in(folder), swarm, is_copy=new_key)
@@ -202,6 +212,8 @@ def join(
     save_discovery(folder, discovery)
     if torch_device is not None:
         change_setting(folder / PEER_FILE, "train", "device", torch_device)
+    if app is not None:
+        save_app(folder, app)
     if own is not None:
         save_data_settings(folder, own)
     peer, swarm = peer_file_in(folder), read_swarm_file(folder / SWARM_FILE)

@@ -27,6 +27,7 @@ from peer.cli.model.source import device_in
 from peer.cli.passphrases import passphrase_for
 from peer.cli.scripts import SetupWithScript, with_program_found
 from peer.cli.swarm.chosen_task import agree_to_copies, parameters, show_data
+from peer.cli.swarm.flower import choose_app, flower_options, given_app
 from peer.cli.swarm.founder import (
     DeviceOptions,
     choose_device,
@@ -39,6 +40,7 @@ from peer.cli.terminal import command_for, folder_argument, is_terminal, peer_fi
 from peer.cli.tickets import public_network_option
 from peer.config.column_map import command_to_add
 from peer.config.components import SCRIPT_TASK, run_command
+from peer.config.peer_file import FlowerSettings
 from peer.config.recipes import PLAIN
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, need_to_train
@@ -83,6 +85,8 @@ class Invocation(NamedTuple):
     runs: bool
     yes: bool
     script: tuple[str, ...]
+    flower: FlowerSettings | None
+    run_config: tuple[str, ...]
 
 
 @click.command(cls=SetupWithScript)
@@ -98,6 +102,10 @@ class Invocation(NamedTuple):
     multiple=True,
     metavar="CLASS",
     help="A class that only other devices have. With --from, the old model gets it too. Repeatable.",
+)
+@flower_options
+@click.option(
+    "--run-config", multiple=True, metavar="'KEY=VALUE ...'", help="Other values for the Flower app's run config."
 )
 @click.option("--template", type=click.Choice(TEMPLATES), help="Only write an example task file into DIR.")
 @click.option(
@@ -165,6 +173,7 @@ def new(**options: Any) -> None:
     The task is tried before anything is written. Edit swarm.toml before the first start. After that, `murmuration swarm
     set` changes settings.
     """
+    options["flower"] = given_app(options["flower"], options.pop("flower_python"), options.pop("node_config"))
     call = Invocation._make(map(options.pop, Invocation._fields))
     device = DeviceOptions._make(map(options.pop, DeviceOptions._fields))
     request = SwarmRequest(**options, params=parameters(call.param))
@@ -182,13 +191,13 @@ def new(**options: Any) -> None:
     request, plan = _ask_and_draft(call, request, trains=not device.no_train)
     _ask_for_consent(call, plan)
     peer = choose_device(folder, next(iter(call.origins), None), device, takes_default=call.yes)
-    tries = peer.train.enabled and wants_trial(plan.task)
+    tries = peer.train.enabled and not call.flower and wants_trial(plan.task)
     plan = after_trial(plan, peer.train.device) if tries else plan.fitted(None)
     with one_line_for_files(relative_path(folder)):
         key = key_in(folder)
         secret = make_key(key, passphrase=device.passphrase) or passphrase_for(key)
         plan = plan.founded_by(Identity.load(key, secret).peer_id, request)
-        write_device(folder, peer, plan)
+        write_device(folder, peer, plan, call.flower)
 
     _show_notes(call, request, plan)
     _show_next_steps(call, plan.swarm)
@@ -201,17 +210,22 @@ def new(**options: Any) -> None:
 def _check_options(call: Invocation, request: SwarmRequest, *, trains: bool) -> None:
     """Raise `click.UsageError` for options that contradict each other."""
     has_model = bool(call.origins or request.start)
-    no_script = "a script trains with its own model and data; leave out"
+    has_code = call.script or call.flower
+    no_script = f"{'a Flower app' if call.flower else 'a script'} trains with its own model and data; leave out"
     conflicts = {
+        "--run-config needs --flower": call.run_config and not call.flower,
+        "--flower takes no script, --param, --test, --add-class or --epsilon; the app's settings go to --run-config": (
+            call.flower and (call.script or call.param or request.test or request.added or request.epsilon)
+        ),
         "--keep-optimizer needs --from": call.keep_optimizer and not call.origins,
         "--start and --from name two models; leave one out": request.start and call.origins,
-        f"{no_script} --task {request.task}": call.script and request.task not in (None, SCRIPT_TASK),
-        f"{no_script} --data": call.script and call.data,
-        f"{no_script} --from and --start": call.script and has_model,
-        f"{no_script} --no-train": call.script and not trains,
+        f"{no_script} --task {request.task}": has_code and request.task not in (None, SCRIPT_TASK),
+        f"{no_script} --data": has_code and call.data,
+        f"{no_script} --from and --start": has_code and has_model,
+        f"{no_script} --no-train": has_code and not trains,
         "--template only writes a file; leave out --run": call.runs and call.template,
         "--run needs the script's command at the end, such as: -- python train.py": (
-            call.runs and request.task == SCRIPT_TASK and not call.script and trains
+            call.runs and request.task == SCRIPT_TASK and not has_code and trains
         ),
         "--person and --public-schema need --epsilon": not request.epsilon and (request.person or call.public_schema),
         "--epsilon does not cover --from, --start, --site-weights or --max-share; leave them out": (
@@ -232,9 +246,12 @@ def _ask_and_draft(call: Invocation, request: SwarmRequest, *, trains: bool) -> 
         prepare_trial()
     if call.origins:
         return _draft_successor(call, request)
-    request = _ask_for_task(call, request, trains=trains)
-    task = choose_task(request, partial(_ask_about_data, takes_default=call.yes))
-    if request.method is None:
+    if call.flower:
+        request, task = choose_app(call.flower, call.run_config, request)
+    else:
+        request = _ask_for_task(call, request, trains=trains)
+        task = choose_task(request, partial(_ask_about_data, takes_default=call.yes))
+    if request.method is None and not call.flower:
         question = "Method (if unsure, press Enter; see `murmuration methods recipes`)"
         request = replace(request, method=_ask(question, PLAIN, call.yes))
     if request.epsilon and not request.start_members and is_terminal() and not call.yes:

@@ -89,7 +89,7 @@ def write_card(
     if isinstance(task, TableTask):
         usage = _table_usage(task, ready.form)
     elif isinstance(task, ScriptWeights):
-        usage = _script_usage(ready.form)
+        usage = _script_usage(ready.form, is_app=bool(task.arrays))
     else:
         lines = _onnx_lines(ready, task) if ready.form == ONNX else _torch_lines(folder, ready, spec, task)
         usage = ["To load it, run Python in this folder:", "", "```python", *lines, "```"]
@@ -100,8 +100,14 @@ def write_card(
     (folder / PROVENANCE_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(provenance)) + b"\n")
 
 
-def _script_usage(form: str) -> list[str]:
+def _script_usage(form: str, *, is_app: bool) -> list[str]:
     library, reader = ("safetensors.torch", "load_file") if form == "safetensors" else ("torch", "load")
+    if is_app:
+        code = [f"import {library}", "", f'arrays = {library}.{reader}("{FILES[form]}")']
+        about = (
+            "The file has the Flower app's arrays, with their names and types. Arrays of a list are called 0, 1, ..."
+        )
+        return [about, "", "```python", *code, "```", ""]
     return [
         "The file has the weights that the members exchanged, as float32. Frozen weights may be missing.",
         "Build `model` as the training script does, then:",

@@ -19,6 +19,7 @@ from peer.train.export.onnx_file import Batch, example_batches, write_onnx
 from peer.train.export.table_program import PROGRAM, program_for
 from peer.train.local_task import LocalTask
 from peer.train.stored.model import StoredModel
+from peer.train.stored.script_model import ScriptWeights
 from peer.train.tasks.pretrained.tasks import PretrainedTask, TextTask
 from peer.train.tasks.table.task import TableTask
 
@@ -47,6 +48,8 @@ def prepare_export(
     if isinstance(stored.task, PretrainedTask) and stored.task.config.base != "float32":
         model = stored.task.in_float32(model)
         stored = stored._replace(model=model)
+    if isinstance(stored.task, ScriptWeights):
+        model = stored.task.as_exported(model)
     if merge and not has_adapters(model):
         raise TrainerError("the model has no adapters to merge; leave --merge out")
     is_pretrained = hasattr(model, "save_pretrained") or is_sentence_classifier(stored.task)

@@ -26,6 +26,9 @@ from peer.system.atomic import atomic_write, is_temporary
 FOLDER = "script"  # inside the trainer's folder
 LAYOUT = "layout"
 
+ArrayTypes = tuple[tuple[str, str], ...]
+"""The name and the NumPy type that a Flower app has for each tensor."""
+
 
 class ScriptEndRecord(msgspec.Struct, frozen=True, array_like=True):
     """How far a script has ended."""
@@ -41,6 +44,7 @@ class ScriptLayout(msgspec.Struct, frozen=True, array_like=True):
 
     tensors: tuple[tuple[str, tuple[int, ...], str], ...]
     base: bytes = b""
+    arrays: ArrayTypes = ()
 
 
 def read_layout(trainer_folder: Path) -> ScriptLayout | None:

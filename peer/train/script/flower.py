@@ -79,7 +79,7 @@ class FlowerScript:
         self._client, self._config = client, config
         self._round = 0  # of the last `fit` that counted; Flower's rounds start at 1
         given = client.get_parameters({}) if initial is None else initial
-        self._model = ClientModel(_checked(given, "get_parameters" if initial is None else "initial_parameters"))
+        self._model = ClientModel(checked_arrays(given, "get_parameters" if initial is None else "initial_parameters"))
 
     def run(self, rounds: int | None) -> Arrays:
         """Train until `rounds` rounds are done or the swarm ends, and return the final arrays."""
@@ -108,30 +108,39 @@ class FlowerScript:
         if examples < 1:
             raise TrainerError(f"fit returned {examples} examples; a site needs at least one")
         loss = metrics.get("train_loss", metrics.get("loss"))
-        return FitResult(_checked(arrays, "fit"), examples, float(loss) if isinstance(loss, Real) else math.nan)
+        return FitResult(checked_arrays(arrays, "fit"), examples, float(loss) if isinstance(loss, Real) else math.nan)
 
     def _measure(self) -> EvaluationResult | None:
-        """Evaluate the current parameters. The result has sums, which add up to the swarm's figure."""
         result = self._client.evaluate(self._model.arrays(), self._config_of(max(1, self._round)))
         loss, examples, metrics = _triple(result, "evaluate", "loss")
-        if examples < 1:  # the default of `NumPyClient`
-            return None
         accuracy = metrics.get(ACCURACY)
-        if accuracy is not None and 0 <= float(accuracy) <= 1:
-            metric, sums = ACCURACY, Sums("mean", (float(accuracy) * examples, examples))
-        else:
-            metric, sums = DEFAULT_METRICS["loss"], Sums("loss", (float(loss) * examples, examples))
-        judged = float(loss) if 0 <= float(loss) < math.inf else None  # it chooses the version's model
-        return EvaluationResult(
-            data=HELD_OUT, samples=examples, metric=metric, value=sums.value, sums=sums, log_loss=judged
-        )
+        return client_evaluation(examples, float(loss), math.nan if accuracy is None else float(accuracy))
+
+
+def client_evaluation(examples: int, loss: float, accuracy: float) -> EvaluationResult | None:
+    """Return a client's figures with sums, which add up to the swarm's figure. A missing figure is NaN."""
+    if examples < 1:  # the default of `NumPyClient`
+        return None
+    if 0 <= accuracy <= 1:
+        metric, sums = ACCURACY, Sums("mean", (accuracy * examples, examples))
+    elif math.isnan(loss):
+        return None
+    else:
+        metric, sums = DEFAULT_METRICS["loss"], Sums("loss", (loss * examples, examples))
+    judged = loss if 0 <= loss < math.inf else None  # it chooses the version's model
+    return EvaluationResult(
+        data=HELD_OUT, samples=examples, metric=metric, value=sums.value, sums=sums, log_loss=judged
+    )
 
 
 def run_client(client: object, rounds: int | None, config: ClientConfig, initial: Sequence[Any] | None) -> Arrays:
     """Implement `murmuration.flower`."""
     client = getattr(client, "numpy_client", client)  # the result of `to_client()`
     if isinstance(client, type) or not isinstance(client, NumPyClient):
-        raise TrainerError("murmuration.flower needs an object with get_parameters, fit and evaluate: a NumPyClient")
+        raise TrainerError(
+            "murmuration.flower needs an object with get_parameters, fit and evaluate: a NumPyClient; for a ClientApp,"
+            " use `murmuration swarm new --flower`"
+        )
     if rounds is not None and rounds < 1:
         raise TrainerError(f"murmuration.flower: rounds={rounds}; train at least one round")
     return FlowerScript(client, config, initial).run(rounds)
@@ -155,7 +164,7 @@ def _triple(result: object, method: str, first: str) -> tuple[Any, int, Mapping[
     raise TrainerError(f"{method} must return ({first}, number of examples, dictionary of metrics)")
 
 
-def _checked(given: object, source: str) -> Arrays:
+def checked_arrays(given: object, source: str) -> Arrays:
     """Return copies of a client's arrays. Raises `TrainerError` unless their mean makes sense."""
     if not isinstance(given, list | tuple) or not given:
         raise TrainerError(f"{source} must give a list of NumPy arrays, with at least one")

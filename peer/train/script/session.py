@@ -43,7 +43,7 @@ from peer.train.client.settings import TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
-from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
+from peer.train.script.files import ArrayTypes, ScriptEndRecord, ScriptFiles, script_hash
 from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.trainers import (
     Evaluate,
@@ -366,8 +366,9 @@ def join_swarm(
     by_epochs: bool | None = None,
     unfreezes: bool | None = None,
     measure: Measure | None = None,
+    arrays: ArrayTypes = (),
 ) -> ScriptSession:
-    """Implement `murmuration.join`. `measure` is as in `Script`."""
+    """Implement `murmuration.join`. `measure` and `arrays` are as in `Script`."""
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
     state = LoopState(keep)
@@ -389,7 +390,7 @@ def join_swarm(
     evaluated = None if evaluate is None else site.evaluated(evaluate)
     original = model if is_distributed() else None
     script = Script(site.model, samples, evaluated, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
-    return LeaderSession(script._replace(measure=measure), site, connection)
+    return LeaderSession(script._replace(measure=measure, arrays=arrays), site, connection)
 
 
 def _has_leader_daemon(has_daemon: bool) -> bool:

@@ -57,7 +57,7 @@ from peer.train.models.local_state import LocalState
 from peer.train.models.watch import FrozenMonitor, named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ProgressHook, ignore
 from peer.train.script.early_end import NeighbourSteps, apply_bounds, set_bounds
-from peer.train.script.files import ScriptLayout
+from peer.train.script.files import ArrayTypes, ScriptLayout
 from peer.train.script.random_start import RandomStart
 from peer.train.trainer.checkpoint import CheckpointWriter, TrainerState, load_checkpoint
 from peer.train.trainer.events import EventTrainer, PairTrainer, PushTrainer
@@ -196,6 +196,7 @@ class Script(NamedTuple):
     unfreezes: bool | None = None
     original: nn.Module | None = None  # the script's model, if `model` is its twin
     measure: Measure | None = None  # only for a client of Flower, whose round is one step; replaces `evaluate`
+    arrays: ArrayTypes = ()  # only for an app of Flower, whose sites have a common start
 
 
 class ScriptLoop(GradientOracle):
@@ -303,7 +304,7 @@ class ScriptTrainer(Trainer):
         self._had_steps = True  # in the newest round
         self._before: TrainerState | None = None  # a copy of the state before the script's steps of this round
         super().__init__(config, **options)
-        is_new_client = script.measure is not None and not self._state.round
+        is_new_client = script.measure is not None and not script.arrays and not self._state.round
         self._start = RandomStart(self._x, self._space) if is_new_client else None
 
     @property
@@ -314,7 +315,8 @@ class ScriptTrainer(Trainer):
     @property
     def layout(self) -> ScriptLayout:
         space = self._space
-        return ScriptLayout(tuple((one.shared_name, one.shape, one.kind) for one in space.segments), space.base)
+        tensors = tuple((one.shared_name, one.shape, one.kind) for one in space.segments)
+        return ScriptLayout(tensors, space.base, self._script.arrays)
 
     @property
     def _loop(self) -> ScriptLoop:

@@ -28,6 +28,7 @@ class ScriptWeights(LocalTask):
         for name, shape, kind in layout.tensors:
             segments.append(Segment(name, segments[-1].span.stop if segments else 0, shape, cast("Kind", kind)))
         self.space = ParamSpace(segments, layout.base)
+        self.arrays = layout.arrays
 
     def model(self) -> nn.Module:
         """Return a module whose `state_dict` has the script's names. It cannot be called."""
@@ -44,6 +45,18 @@ class ScriptWeights(LocalTask):
             else:
                 layer.register_parameter(name, nn.Parameter(torch.zeros(segment.shape)))
         return model
+
+    def as_exported(self, model: nn.Module) -> nn.Module:
+        """Return `model` with the names and types of a Flower app's arrays, if it has them."""
+        if not self.arrays:
+            return model
+        tensors = {}
+        for (name, kind), values in zip(self.arrays, model.state_dict().values(), strict=True):
+            dtype = getattr(torch, kind)
+            tensors[name] = (values if dtype.is_floating_point else values.round()).to(dtype)
+        named = nn.Module()  # its names need not be those of layers
+        named.register_state_dict_post_hook(lambda _module, state, *_: state.update(tensors))
+        return named
 
     def data(self, path: str) -> Any:
         raise TrainerError(f"{path}: only the script can read this swarm's data")

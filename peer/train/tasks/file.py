@@ -14,7 +14,7 @@ import msgspec
 from peer.errors import TrainerError
 from peer.evaluation.metrics import Sums, name_of
 from peer.train.failures import describe_error
-from peer.train.local_task import LocalConfig, LocalTask, Score, TaskTraits, size_of, targets_of
+from peer.train.local_task import FileHash, LocalConfig, LocalTask, Score, TaskTraits, size_of, targets_of
 from peer.train.team.modules import Modules
 from peer.train.team.running import UserFile, task_module
 from topology.parameters import Parameters
@@ -202,7 +202,19 @@ class ScriptTask:
     """
 
     class Config(Parameters, frozen=True):
-        """This task has no parameters."""
+        """`swarm new --flower` writes these parameters. A script has none."""
+
+        flower: str = ""
+        """The strategy of the Flower app that all members run."""
+        run_config: str = ""
+        """The app's run config, as for `--run-config`."""
+        start: str = ""
+        """File beside swarm.toml with the app's initial arrays."""
+        start_sha256: FileHash = ""
+
+        def __post_init__(self) -> None:
+            if bool(self.flower) != bool(self.start) or (self.run_config and not self.flower):
+                raise ValueError("a script brings its own model and settings; only `swarm new --flower` sets these")
 
     def __init__(self, config: Config) -> None:  # noqa: ARG002  the interface of tasks
         raise TrainerError("task 'script' has no model of its own; it is trained by murmuration run DIR -- COMMAND")

@@ -1,0 +1,71 @@
+"""Runs the ClientApp of this site."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import traceback
+
+from flwr.app import Context, Error, Message, RecordDict
+from flwr.clientapp import ClientApp
+
+from peer.train.flower.host.records import ArrayOrder, metrics_in
+from peer.train.flower.host.support import UnsupportedError
+from peer.train.flower.wire import TRAIN, ClientResult, Launch, RunClient
+
+RUN_ID = 1
+
+
+class LocalClient:
+    """Calls `app`. `messages` and `replies` have the newest ones of each kind."""
+
+    def __init__(self, app: ClientApp, launch: Launch) -> None:
+        self.messages: dict[str, Message] = {}
+        self.replies: dict[str, RecordDict | Error] = {}
+        self._app = app
+        self._launch = launch
+        self._first_state = RecordDict()
+
+    def ask(self, message: Message) -> Message:
+        """Return the reply to a question before the first round."""
+        return self._app(message, self._context(self._first_state))
+
+    def run(self, request: RunClient, order: ArrayOrder, weight_key: str) -> ClientResult:
+        """Train or evaluate. As in Flower, training continues after an evaluation that fails."""
+        nothing = ClientResult({}, 0, {}, request.state)
+        if request.kind not in self.messages:
+            return nothing
+        message = copy.copy(self.messages[request.kind])
+        types = [array.dtype for array in order.read(message.content).values()]
+        arrays = [array.astype(kind) for array, kind in zip(request.arrays, types, strict=True)]
+        message.content = order.replaced(message.content, arrays)
+        saved = pickle.loads(request.state) if request.state else copy.deepcopy(self._first_state)  # noqa: S301  ours
+        context = self._context(saved)
+        reply = self._reply_to(message, context, request)
+        if request.is_reply:
+            self.replies[request.kind] = reply
+        if isinstance(reply, Error):
+            if request.kind == TRAIN:
+                raise UnsupportedError(f"the ClientApp cannot train: {reply.reason}")
+            return nothing
+        metrics = metrics_in(reply)
+        examples = metrics.pop(weight_key, 0.0)
+        if request.kind == TRAIN and not (examples >= 1 and examples.is_integer()):
+            raise UnsupportedError(f"the ClientApp must report {weight_key!r} as a whole number above 0")
+        trained = order.read(reply) if request.kind == TRAIN else {}
+        return ClientResult(trained, int(examples), metrics, pickle.dumps(context.state))
+
+    def _reply_to(self, message: Message, context: Context, request: RunClient) -> RecordDict | Error:
+        try:
+            reply = self._app(message, context)
+        except Exception as error:
+            if request.kind == TRAIN:
+                raise
+            if request.is_reply and "No evaluate function" not in str(error):
+                traceback.print_exc()
+            return Error(0, str(error))
+        return reply.error if reply.has_error() else reply.content
+
+    def _context(self, state: RecordDict) -> Context:
+        launch = self._launch
+        return Context(RUN_ID, launch.node_id, dict(launch.node_config), state, dict(launch.run_config))
