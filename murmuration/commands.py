@@ -18,6 +18,7 @@ import click
 from peer.cli.daemon_process import PROGRAM
 from peer.cli.main import EXIT_CONFIG
 from peer.errors import ConfigError, MurmurationError
+from peer.train.flower.project import config_text
 
 ERROR = "murmuration: "  # begins the last lines of a command that fails
 ENCODING = {"PYTHONIOENCODING": "utf-8"}
@@ -72,6 +73,8 @@ def options_for(command: click.Command, keywords: Mapping[str, Any], *, reserved
             words += _parameters({keyword: value})
         elif name == "--param" and isinstance(value, Mapping):
             words += _parameters(value)
+        elif name in ("--node-config", "--run-config") and isinstance(value, Mapping):
+            words.append(f"{name}={config_text(json.loads(json.dumps(dict(value), default=_plain)))}")
         else:
             words += _option(name, known[name], value)
     return words

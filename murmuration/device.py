@@ -9,14 +9,17 @@ import shlex
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
+from murmuration.calls import SetupCall
 from murmuration.commands import ENCODING, error_of, options_for, run_command
-from murmuration.frames import TYPED_TASKS, Data, as_file, frame_of, is_path, predictions_of, saved_in
+from murmuration.frames import TYPED_TASKS, Data, as_file, frame_of, is_path, predictions_of, saved_in, with_targets
+from murmuration.options import CreateOptions, ExportOptions, Folder, InviteOptions, JoinOptions
 from murmuration.progress import progress_bar, progress_of
-from peer.cli.daemon_process import POLL_S, PROGRAM, running_process, status_of_process, stop_process
+from peer.cli.daemon_process import POLL_S, PROGRAM, running_process, script_of, status_of_process, stop_process
 from peer.cli.model.commands import evaluated
 from peer.cli.model.export import export as export_command
 from peer.cli.model.source import ModelSource, device_in, running_user_code, show_origin
@@ -25,6 +28,7 @@ from peer.cli.swarm import commands as swarm_commands
 from peer.cli.swarm.join import join
 from peer.cli.swarm.new import new
 from peer.cli.terminal import PEER_FILE, command_for, message_for, peer_file_in
+from peer.cli.tickets import ticket_in
 from peer.config.peer_file import PeerFile
 from peer.config.reading import read_swarm_file
 from peer.config.template import change_setting
@@ -39,12 +43,11 @@ from peer.status.members import PeerRow
 from peer.status.versions import VersionRow
 
 if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
     from pandas import DataFrame
     from torch import nn
 
     from peer.train.stored.model import StoredModel
-
-Folder = str | os.PathLike[str]
 
 LOOK_S = 0.5
 MAX_FAILURES = 3  # of the trainer in a row, before `wait` gives up
@@ -72,22 +75,35 @@ class Device:
         return f"Device({str(self.folder)!r})"
 
     @classmethod
-    def create(cls, folder: Folder, data: Data | None = None, *, test: Data | None = None, **options: Any) -> Self:
+    def create(
+        cls, folder: Folder, data: Data | None = None, *, test: Data | None = None, **options: Unpack[CreateOptions]
+    ) -> Self:
         """Create a swarm with this device as its founder, as `murmuration swarm new -y` does.
 
         `data` and `test` are paths or data frames. A data frame is saved in `folder`, without its index. `options` are
         those of the command, such as `start_members=3` or `listen=[...]`. Other keywords are parameters of the task,
         such as `target="disease"`.
+
+        The same call again returns the same device. Another call for that folder raises `ConfigError`.
         """
         path = Path(folder).expanduser().absolute()
         task = _task_in(options)
         with as_file(test, "test", task) as test_file, saved_in(path, data, task) as data_file:
             keywords = {"data": data_file, "test": test_file, **options}
-            run_command("swarm", "new", str(path), "-y", *options_for(new, keywords, reserved=("--run", "--template")))
+            words = options_for(new, keywords, reserved=("--run", "--template"))
+            call = SetupCall(path, words)
+            if not call.has_device:
+                run_command("swarm", "new", str(path), "-y", *words)
+                call.save()
+            elif not call.is_repeated:
+                raise ConfigError(
+                    f"{path}: exists already, and this call has not made it with these data and options; open it with"
+                    f" Device({os.fspath(folder)!r}), or name another folder for a new swarm"
+                )
         return cls(path)
 
     @classmethod
-    def join(cls, ticket: str, folder: Folder, data: Data | None = None, **options: Any) -> Self:
+    def join(cls, ticket: str, folder: Folder, data: Data | None = None, **options: Unpack[JoinOptions]) -> Self:
         """Join a swarm, as `murmuration join -y --no-run` does.
 
         `data` is as in `create`. `options` are those of the command, such as `column={"weight": "kg * 2.2"}`.
@@ -95,7 +111,10 @@ class Device:
         path = Path(folder).expanduser().absolute()
         with saved_in(path, data) as data_file:
             words = options_for(join, {"data": data_file, **options}, reserved=("--no-run",))
-            run_command("join", "-", str(path), "-y", "--no-run", *words, given=ticket)  # hidden from other users
+            call = SetupCall(path, [ticket_in(ticket).swarm.hex(), *words])
+            if not (call.is_repeated and running_process(peer_file_in(path))):  # a running daemon uses the key
+                run_command("join", "-", str(path), "-y", "--no-run", *words, given=ticket)  # hidden from other users
+                call.save()
         device = cls(path)
         if data_file and not is_path(data) and (task := _task_of(path)) not in TYPED_TASKS:  # known only now
             with saved_in(path, data, task) as suited:
@@ -110,10 +129,15 @@ class Device:
         """Start the daemon, and return when it answers. A swarm with a script needs one, such as "python train.py".
 
         The daemon runs until `stop`, or until this Python process exits. Its log is in the folder `state`.
+        Nothing happens if it runs already.
         """
         words = shlex.split(script) if isinstance(script, str) else list(map(str, script))
         command = [*PROGRAM, "run", str(self.folder), "--background", *(["--", *words] if words else [])]
         peer = self._peer
+        if (pid := running_process(peer)) is not None:
+            if words and words != script_of(pid):
+                raise ConfigError(f"{self.folder} is already running without this script; call stop() first")
+            return
         with tempfile.TemporaryFile() as output:
             streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             # In its own session, so that an interrupted cell does not stop it.
@@ -140,12 +164,14 @@ class Device:
 
     @contextlib.contextmanager
     def running(self, script: str | Sequence[str] = ()) -> Iterator[Self]:
-        """Run the daemon during a `with` block. `script` is as in `start`."""
+        """Run the daemon during a `with` block. `script` is as in `start`. A daemon that ran before keeps running."""
+        before = self._daemon
         self.start(script)
         try:
             yield self
         finally:
-            self._end_own_daemon()
+            if self._daemon is not before:
+                self._end_own_daemon()
 
     def _end_own_daemon(self) -> None:
         atexit.unregister(self._end_own_daemon)
@@ -157,7 +183,7 @@ class Device:
 
     # The swarm -----------------------------------------------------------------------------------------------------
 
-    def invite(self, uses: int = 1, **options: Any) -> str:
+    def invite(self, uses: int = 1, **options: Unpack[InviteOptions]) -> str:
         """Return a ticket for `uses` devices, which is secret. `options` are those of `murmuration invite`."""
         words = options_for(swarm_commands.ticket, {"uses": uses, **options}, reserved=("--qr",))
         return run_command("invite", str(self.folder), *words, is_shown=False).split()[-1]
@@ -179,7 +205,7 @@ class Device:
                     if current is not None and current.members >= members and (current.number or upcoming) >= version:
                         show(1.0, f"{current.title} is ready. {current.figure}".strip())
                         return current
-                    share, text = progress_of(status, members)
+                    share, text = progress_of(status, members, version)
                     show(share, text)
                 if timeout is not None and time.monotonic() - began >= timeout:
                     raise TimeoutError(f"no such version after {timeout:g} s. {text}")
@@ -258,14 +284,26 @@ class Device:
         answers.attrs["version"] = stored.version and stored.version.number
         return answers
 
-    def evaluate(self, data: Data | None = None, version: int | None = None) -> DataFrame:
-        """Measure the model on `data`. The default is one row each for the common test set and the held-out data."""
-        with as_file(data, "data", _task_of(self.folder)) as path, self._model_source(version) as source:
+    def evaluate(
+        self, data: Data | None = None, version: int | ArrayLike | None = None, *, y: ArrayLike | None = None
+    ) -> DataFrame:
+        """Measure the model on `data`. The default is one row each for the common test set and the held-out data.
+
+        The targets may be separate, as in `evaluate(X, y)` or `evaluate(X, y=y, version=2)`.
+        """
+        number = int(version) if isinstance(version, Integral) else None
+        if number is None and version is not None:
+            if y is not None:
+                raise TypeError(f"version is a number, not {type(version).__name__}")
+            y = version
+        if y is not None:
+            data = with_targets(data, y, self._target_column(y))
+        with as_file(data, "data", _task_of(self.folder)) as path, self._model_source(number) as source:
             stored, results = evaluated(source, path, self.folder)
         _note_origin(stored)
         return frame_of(results, EvaluationResult, without=("classes", "sums", "ranked", "histograms"))
 
-    def export(self, output: Folder, version: int | None = None, **options: Any) -> None:
+    def export(self, output: Folder, version: int | None = None, **options: Unpack[ExportOptions]) -> None:
         """Write the model for other programs. `options` are those of `murmuration export`, such as `as_="onnx"`."""
         keywords = {"output": os.fspath(output), "version": version, **options}
         run_command("export", str(self.folder), *options_for(export_command, keywords))
@@ -276,6 +314,16 @@ class Device:
 
         with self._messages():
             write_version_report(self.folder, version, Path(output))
+
+    def _target_column(self, y: object) -> str:
+        """Return the name that the predicted column has in this device's tables."""
+        peer = self._peer
+        task = read_swarm_file(peer.swarm.file).task
+        if task.name in TYPED_TASKS:
+            return peer.data.column_map.own(task.params.get("target") or task.params.get("label", "label")).name
+        if not isinstance(name := getattr(y, "name", None), str):
+            raise ConfigError("only the task's code knows its target; give y as a Series with that column's name")
+        return name
 
     @property
     def _peer(self) -> PeerFile:
@@ -304,7 +352,7 @@ def _task_of(folder: Folder) -> str:
     return read_swarm_file(peer_file_in(Path(folder)).swarm.file).task.name
 
 
-def _task_in(options: dict[str, Any]) -> str:
+def _task_in(options: Mapping[str, Any]) -> str:
     """Return the task that `swarm new` chooses for a data frame with these options."""
     old = options.get("from_")
     if options.get("task") or not old:

@@ -22,6 +22,7 @@ from peer.system.atomic import atomic_write
 from peer.train.readers.formats.declared import Declared, as_metadata, by_name
 
 if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
     from pandas import DataFrame
 
 
@@ -148,6 +149,24 @@ def _with_facts(table: Any) -> Any:
             columns[place] = pc.if_else(column, "True", "False")
     names = table.column_names
     return pyarrow.table(columns, names=names, metadata=as_metadata(by_name(names, facts)))
+
+
+def with_targets(inputs: Data | None, targets: ArrayLike, column: str) -> DataFrame:
+    """Return the data frame `inputs` with `targets` as its `column`, row by row."""
+    need("pandas")
+    from pandas import DataFrame, Series
+
+    frame: Any = inputs
+    frame = frame.to_pandas() if hasattr(frame, "to_pandas") else frame
+    if not isinstance(frame, DataFrame):
+        raise TypeError(f"with y, data is a data frame with named columns, not {type(inputs).__name__}")
+    values = DataFrame(targets)
+    if values.shape != (len(frame), 1):
+        raise ConfigError(f"y needs one value for each of the {len(frame):,} rows, but has the shape {values.shape}")
+    is_reordered = set(values.index) == set(frame.index) and not values.index.equals(frame.index)
+    if isinstance(targets, DataFrame | Series) and is_reordered:
+        raise ConfigError("y has the index of the data in another order; pass y.loc[X.index], or y.to_numpy()")
+    return frame.assign(**{column: values.iloc[:, 0].array})
 
 
 def frame_of(rows: Iterable[msgspec.Struct], kind: type[msgspec.Struct], *, without: Sequence[str] = ()) -> DataFrame:

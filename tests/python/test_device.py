@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import click
 import numpy as np
 import pandas as pd
 import pytest
@@ -13,6 +14,9 @@ import pytest
 import murmuration
 from murmuration.commands import error_of, options_for
 from murmuration.frames import predictions_of, saved_in
+from murmuration.options import CreateOptions, ExportOptions, InviteOptions, JoinOptions
+from peer.cli.model.export import export
+from peer.cli.swarm.commands import ticket
 from peer.cli.swarm.join import join
 from peer.cli.swarm.new import new
 from peer.release import VERSION
@@ -81,6 +85,15 @@ def test_predictions_keep_the_index_and_the_type_of_classes(classes: list[str], 
         predictions_of(batches[:1], classes, data)
 
 
+@pytest.mark.parametrize(
+    ("command", "typed"), [(new, CreateOptions), (join, JoinOptions), (ticket, InviteOptions), (export, ExportOptions)]
+)
+def test_each_option_is_a_typed_keyword(command: click.Command, typed: type) -> None:
+    options = {name[2:].replace("-", "_") for one in command.params for name in one.opts if name.startswith("--")}
+    options -= {"data", "test", "uses", "output", "version", "yes", "run", "no_run", "template", "qr"}
+    assert {name.rstrip("_") for name in typed.__annotations__} - {"target", "classes", "model"} == options
+
+
 def ready(members: int, number: int = 1) -> VersionStatus:
     row = VersionRow(number=number, hash="ab", cid="", round=5, made_s=0.0, reason="finish", members=members)
     return VersionStatus(state="ready", current=row)
@@ -98,6 +111,17 @@ def waiting(says: Says, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:  # 
     monkeypatch.setattr("murmuration.device.status_of", lambda _: found.statuses.pop(0))
     monkeypatch.setattr("murmuration.device.LOOK_S", 0.0)
     return found
+
+
+def test_a_log_gets_each_reason_for_waiting_once(
+    waiting: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.delitem(sys.modules, "IPython")
+    waiting.statuses += [a_status(version=VersionStatus(state="training"), round=n, num_members=2) for n in (1, 2)]
+    waiting.statuses.append(a_status(version=ready(3)))
+    waiting.device.wait(members=3)
+    reasons = [line.partition(".")[0] for line in capsys.readouterr().err.splitlines()]
+    assert reasons == ["Waiting for members: 2 of 3", "Version 1 is ready"]
 
 
 def test_wait_skips_versions_with_too_few_members(waiting: SimpleNamespace) -> None:

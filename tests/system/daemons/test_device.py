@@ -29,11 +29,18 @@ def test_two_sites_end_with_the_same_model(tmp_path: Path) -> None:
 
     north = Device.create(tmp_path / "north", patients("cleveland"), target="disease", start_members=2, listen=LISTEN)
     with north.running():
-        with pytest.raises(MurmurationError, match="north is already running"):
-            Device(north.folder).start()
+        before = north.status()
+        again = Device.create(north.folder, patients("cleveland"), listen=LISTEN, target="disease", start_members=2)
+        with again.running(), north.running():
+            north.start()
+        assert (again.status().pid, again.status().swarm_id) == (before.pid, before.swarm_id)
+        with pytest.raises(ConfigError, match=r"open it with Device\("):
+            Device.create(north.folder, patients("zurich"), target="disease", start_members=2, listen=LISTEN)
+        assert len(list(north.folder.glob("data-*"))) == 1
         north.set("rounds.total", 10)
         south = Device.join(north.invite(), tmp_path / "south", patients("budapest"), listen=LISTEN)
         with south.running():
+            Device.join(north.invite(), south.folder, patients("budapest"), listen=LISTEN).start()
             versions = [device.wait(members=2, timeout=OTHERS_GUARD_S) for device in (north, south)]
             assert len(north.peers()) == 2
             Device(south.folder).stop()
@@ -48,6 +55,12 @@ def test_two_sites_end_with_the_same_model(tmp_path: Path) -> None:
     accuracy = (answers["label"] == test["disease"]).mean()
     assert accuracy > 0.7  # the larger class has 55 %
     assert north.evaluate(test)["value"].item() == pytest.approx(accuracy)
+    X, y = test.drop(columns="disease"), test["disease"]
+    assert north.evaluate(X, y)["value"].item() == pytest.approx(accuracy)
+    assert north.evaluate(X, 1, y=1 - y.to_numpy())["value"].item() == pytest.approx(1 - accuracy)
+    for wrong, words in ((y[:3], "one value for each"), (y.sort_index(), "another order")):
+        with pytest.raises(ConfigError, match=words):
+            north.evaluate(X, wrong)
     assert answers.attrs["version"] == 1
     with pytest.raises(ConfigError, match="version 2"):
         north.predict(test, version=2)

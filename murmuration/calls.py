@@ -1,0 +1,42 @@
+"""Remembers the call that has made a device, so that a notebook's cell can run twice."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from peer.cli.init import SWARM_FILE
+from peer.system.atomic import atomic_write
+
+FILE = "python-call"  # in the device's folder
+COPIED = ("--task", "--test", "--start")  # the swarm has a copy of these files, so their content counts
+PLACES = ("--data", "--from", "--flower")
+
+
+class SetupCall:
+    """A call that sets up the device in `folder` with these options, such as "--data=north.csv"."""
+
+    def __init__(self, folder: Path, options: Iterable[str]) -> None:
+        self._folder = folder
+        self._digest = hashlib.sha256(b"\0".join(sorted(map(_meaning_of, options)))).hexdigest().encode()
+
+    @property
+    def has_device(self) -> bool:
+        return (self._folder / SWARM_FILE).exists()
+
+    @property
+    def is_repeated(self) -> bool:
+        path = self._folder / FILE
+        return self.has_device and path.exists() and path.read_bytes() == self._digest
+
+    def save(self) -> None:
+        atomic_write(self._folder / FILE, self._digest)
+
+
+def _meaning_of(option: str) -> bytes:
+    name, _, value = option.partition("=")
+    if name in COPIED and (path := Path(value).expanduser()).is_file():
+        return name.encode() + hashlib.sha256(path.read_bytes()).digest()
+    return os.fsencode(f"{name}={Path(value).expanduser().resolve()}" if name in PLACES else option)

@@ -1,0 +1,75 @@
+"""The keywords of `Device`'s methods, for editors and type checkers. Each is an option of a command."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, TypedDict
+
+Folder = str | os.PathLike[str]
+
+
+class DeviceOptions(TypedDict, total=False):
+    """The keywords that `Device.create` and `Device.join` share."""
+
+    epsilon: float
+    listen: str | Sequence[str]
+    public_network: bool
+    passphrase: bool
+    device: str
+    no_train: bool
+    flower: Folder
+    flower_python: Folder
+    node_config: Mapping[str, bool | float | str]
+
+
+class CreateOptions(DeviceOptions, total=False):
+    """The options of `murmuration swarm new`. `target`, `classes`, `model` and all in `param` go to the task."""
+
+    name: str
+    task: Folder
+    target: str
+    classes: Sequence[Any]
+    model: Folder
+    param: Mapping[str, Any]
+    add_class: str | Sequence[str]
+    from_: Folder | Sequence[Folder]
+    keep_optimizer: bool
+    start: Folder
+    method: str
+    site_weights: Literal["rows", "equal"]
+    max_share: float
+    start_members: int
+    person: str
+    public_schema: bool
+    admission: Literal["invite", "allow-list", "open"]
+    members_invite: bool
+    run_config: Mapping[str, bool | float | str]
+
+
+class JoinOptions(DeviceOptions, total=False):
+    """The options of `murmuration join`."""
+
+    column: Mapping[str, str | None]
+    value: Mapping[str, str | None]
+    trust: str
+    new_key: bool
+
+
+class InviteOptions(TypedDict, total=False):
+    """The options of `murmuration invite`."""
+
+    expires: str
+    may_invite: bool
+    for_: str
+
+
+class ExportOptions(TypedDict, total=False):
+    """The options of `murmuration export`."""
+
+    as_: Literal["huggingface", "safetensors", "state-dict", "onnx"]
+    merge: bool
+    overwrite: bool
+    newest: bool
+    cid: str
+    snapshot: Folder
