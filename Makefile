@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Installations share .venv, and the tests use all cores by themselves.
 .NOTPARALLEL:
 .PHONY: help setup dev setup-all kubo demo sim test check test-all test-system lint lint-async types unit quick lowest pretrained slow \
-	methods soak experiments bench reference docs clean
+	methods soak experiments bench reference site docs clean
 
 help:            ## Show the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST)
@@ -116,7 +116,8 @@ $(VENV)-lowest/.installed: pyproject.toml
 
 lowest: $(VENV)-lowest/.installed ## Some quick tests with the lowest versions that pyproject.toml admits
 	$(VENV)-lowest/bin/python -m pytest -p no:cacheprovider tests/system/swarms/test_admission.py tests/cli/test_main.py \
-		tests/control/test_http.py tests/net/stack/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py
+		tests/control/test_http.py tests/net/stack/quic/test_quic_connection.py tests/test_logs.py tests/topology/test_graph_files.py \
+		tests/net/stack/test_libp2p_imports.py::test_only_the_commands_defer_modules_of_a_whole_installation
 
 pretrained: dev ## A pretrained model learns folders of images, of which each device lacks some (downloads 100 MB)
 	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images
@@ -154,11 +155,15 @@ bench: dev       ## Speed and memory: one table and one JSON line each
 	$(BIN)/python -m benchmarks.swarm_state --peers 200 --sample 20 --hours 48 --spreading-s 60
 
 reference: dev ## Write the generated pages of the manual
-	$(BIN)/python -m peer.reference docs
-	$(BIN)/python -m netsim.reference docs
+	$(BIN)/python -m manual.reference docs
+	$(BIN)/python -m manual.scenarios docs
+
+site: dev        ## Build the manual with search and all references into build/site; a broken link is an error
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m mkdocs build --strict --config-file manual/mkdocs.yml
+	@echo "To read it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 docs: reference  ## Also draw the pictures of the README and the manual (minutes; the screenshot needs Chromium)
 	$(BIN)/python -m docs.pictures
 
 clean:           ## Remove what the targets above made
-	rm -rf $(VENV) $(VENV)-lowest demo-output runs .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENV) $(VENV)-lowest build demo-output runs .mypy_cache .pytest_cache .ruff_cache

@@ -34,6 +34,7 @@ from topology.registry import ComponentSpec
 GENERATED = ("pieces.md", "results.md", "scenario.md", "settings.md", "metrics.md")
 DETAILS = (
     "docs/python.md",
+    "docs/flower.md",
     "docs/task-details.md",
     "docs/gpus.md",
     "docs/device-details.md",
@@ -47,6 +48,7 @@ RELEASED_LINKS = (
     "network.md#every-pair-of-nats-measured",
     "network.md#limits",
     "operations.md#backup-and-restore",
+    "python.md#flower-clients",
     "replication.md#admission",
     "replication.md#changed-settings",
     "replication.md#what-a-hostile-member-can-do",

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from netsim.reference import PAGES as WORLD_PAGES
+from manual.reference import PAGES as PEER_PAGES
+from manual.reference import write_pages
+from manual.scenarios import PAGES as WORLD_PAGES
 from peer.cli.main import exit_code_of
-from peer.reference import PAGES as PEER_PAGES
-from peer.reference import write_pages
 
 PAGES = {**PEER_PAGES, **WORLD_PAGES}
 
@@ -19,7 +19,7 @@ DOCS = Path(__file__).parent.parent / "docs"
 
 @pytest.mark.parametrize("name", PAGES)
 def test_page_is_not_stale(name: str) -> None:
-    assert (DOCS / name).read_text(encoding="utf-8") == PAGES[name](), f"docs/{name} is stale: run `make docs`"
+    assert (DOCS / name).read_text(encoding="utf-8") == PAGES[name](), f"docs/{name} is stale: run `make reference`"
 
 
 def test_the_generator_writes_all_pages(tmp_path: Path) -> None:
@@ -42,8 +42,8 @@ def test_links_lead_to_a_file_and_a_heading(name: str) -> None:
 
 
 def test_the_command_methods_knows_each_listed_component(capsys: pytest.CaptureFixture[str]) -> None:
-    """The page has one line for each, and refers to the command for the rest."""
+    """The page has only their names, and refers to the command for the rest."""
     assert exit_code_of(["methods"]) == 0
     known = set(re.findall(r"^(\S+)  ", capsys.readouterr().out, re.MULTILINE))
-    listed = set(re.findall(r"^- `(.+?)`", (DOCS / "pieces.md").read_text(encoding="utf-8"), re.MULTILINE))
+    listed = set(re.findall(r"[|,] `([\w-]+)`", (DOCS / "pieces.md").read_text(encoding="utf-8"), re.MULTILINE))
     assert {"gossip", "krum", "table", "graph-matching", "pushes"} <= listed <= known

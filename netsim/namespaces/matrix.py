@@ -122,7 +122,6 @@ def _first_byte_s(pair: Pair, link_s: float, began: float) -> float | None:
 
 
 TRANSPORTS = {"tcp": "TCP", "udp": "QUIC"}
-FIRST_BYTE_TARGET_S, DIRECT_TARGET_S = 3.0, 6.0
 
 
 @dataclass(frozen=True)
@@ -154,9 +153,8 @@ def summary(results: Sequence[PairResult]) -> list[str]:
         f"- {len(pairs)} pairs, {len(results)} runs: models exchanged in {num_exchanged} of {len(results)}.",
         f"- Direct path in {num_direct} of {len(possible)} runs of pairs for which theory allows one.",
         f"- After the change to the direct path, models went past the relay in {num_past} of {len(direct)} runs.",
-        f"- First byte of a model: {_spread(one.first_byte_s for one in results)}; target: median at most "
-        f"{FIRST_BYTE_TARGET_S:g} s.",
-        f"- Direct path: {_spread(one.direct_s for one in direct)}; target: median at most {DIRECT_TARGET_S:g} s.",
+        f"- First byte of a model: {_spread(one.first_byte_s for one in results)}.",
+        f"- Direct path: {_spread(one.direct_s for one in direct)}.",
     ]
 
 

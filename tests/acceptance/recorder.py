@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 
+from manual.reference import table_head, table_row
 from netsim.page_parts import read_part, write_part
-from peer.reference import table_head, table_row
 
 COMMAND = "make slow"
 TESTS = Path(__file__).parent

@@ -1,6 +1,6 @@
-"""Write `docs/scenario.md` and `docs/results.md` from the declarations in the code: `python -m netsim.reference`.
+"""Write `docs/scenario.md` and `docs/results.md` from the declarations in the code: `python -m manual.scenarios`.
 
-A test fails if a committed page is stale. Other commands use `write_part` to fill the marked part of a page.
+A test fails if a committed page is stale.
 """
 
 from __future__ import annotations
@@ -14,6 +14,16 @@ from typing import Any
 import msgspec
 
 from aggregation.catalogue import Parameter, entry_of
+from manual.reference import (
+    CONVENTIONS,
+    HEAD,
+    citation,
+    file_tables,
+    parameter_list,
+    table_head,
+    table_row,
+    write_pages,
+)
 from netsim.churn import registry as churns
 from netsim.distributions import registry as distributions
 from netsim.events import registry as happenings
@@ -21,7 +31,6 @@ from netsim.results.run_folder import PEERS_COLUMN_DOCS, TOTALS_COLUMN_DOCS
 from netsim.scenario.scenario_file import Scenario
 from peer.config.declarations import declared_settings
 from peer.config.swarm_file import SwarmFile
-from peer.reference import CONVENTIONS, HEAD, citation, file_tables, parameter_list, table_head, table_row, write_pages
 from topology.disruption import registry as targets
 from topology.registry import Registry
 
@@ -108,6 +117,7 @@ def results_page() -> str:
             "| `peers.parquet` | each measured peer: a row for each measurement |",
             "| `graphs.jsonl` | the peers and edges that were added or removed: a line for each change |",
             "| `metrics.jsonl` | with `measure.metrics`: each metric of each peer, a line for each measurement |",
+            "| `by-time-*` | if those lines are by round: the same files, with the models that existed at each time |",
             "| `timing.json` | duration, machine, and the reason if the run was slow |",
             "| `same.json` | settings of a sweep that all give this run, if there are several |",
             "",

@@ -1,0 +1,275 @@
+"""Generates the reference pages in `docs/` from the declarations in the code: `python -m manual.reference`.
+
+A test fails if a committed page is stale.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Callable, Collection, Iterable, Mapping
+from pathlib import Path
+
+import msgspec
+from prometheus_client.metrics_core import Metric
+
+from aggregation.catalogue import CatalogueEntry, Parameter, entry_of
+from peer.cli.methods import KINDS
+from peer.config.declarations import Section, Setting, declared_settings
+from peer.config.net_settings import PROFILES, NetTimeouts
+from peer.config.peer_file import PeerFile
+from peer.config.protocols import protocols
+from peer.config.reading import expected_values
+from peer.config.swarm_file import SwarmFile
+from peer.config.toml_text import toml_value
+from peer.status.device import Status
+from peer.status.prometheus import DaemonMetrics
+
+HEAD = "<!-- Made by `make reference` from the code: change it there. -->\n"
+
+HIGH_LIMIT = 1_000_000
+"""Tables omit upper limits from this number on."""
+
+PREFIX = "murmuration_"
+
+CONVENTIONS = """\
+A value has the type of its default, and numbers are not negative. Further limits and choices follow the default,
+except very high limits. A *component* is a table such as `{ name = "sgd", lr = 0.1 }`."""
+
+PROTOCOL_MARKS = {"MoDeST: ": "modest", "Pairs: ": "pairs", "Pushes: ": "pushes"}
+"""The help text of a counter begins with such a mark if only one protocol uses the counter."""
+
+
+def settings_page() -> str:
+    """Return `docs/settings.md`."""
+    return "\n".join(
+        [
+            HEAD,
+            "# Settings",
+            "",
+            "A device has two files: [swarm.toml](#swarmtoml) and [peer.toml](#peertoml). `murmuration swarm new`,",
+            "`join` and `init` write both. Their comments also explain the effect of a larger or smaller value.",
+            "",
+            "A default applies if the file omits the key. `swarm new` and `join` write other values for some keys,",
+            "such as `method.step`, `membership.admission` and `net.listen`, so check your files. An unknown key or",
+            "an invalid value is an error.",
+            "",
+            CONVENTIONS,
+            "[pieces.md](pieces.md) lists their names.",
+            "",
+            *file_tables("swarm.toml", SwarmFile),
+            *_protocols(),
+            *file_tables("peer.toml", PeerFile),
+            *_profiles(),
+            *_environment(),
+        ]
+    )
+
+
+def metrics_page() -> str:
+    """Return `docs/metrics.md`."""
+    lines = [
+        HEAD,
+        "# Metrics",
+        "",
+        "The daemon serves these at `/metrics` in Prometheus' text format: on its unix socket, and on the addresses",
+        "`control.http` and `net.metrics` in `peer.toml`. Labels never contain peer ids.",
+        f"**All names begin with `{PREFIX}`**, which the tables omit.",
+        "",
+    ]
+    headings = ["Gauges", "Histograms", "Counters", *(f"Counters of `{name}`" for name in PROTOCOL_MARKS.values())]
+    rows: dict[str, list[str]] = {heading: [] for heading in headings}
+    for family in _families():
+        mark = next((mark for mark in PROTOCOL_MARKS if family.documentation.startswith(mark)), "")
+        heading = f"Counters of `{PROTOCOL_MARKS[mark]}`" if mark else f"{family.type.capitalize()}s"
+        text = family.documentation.removeprefix(mark)
+        rows[heading].append(table_row(f"`{_sample_name(family).removeprefix(PREFIX)}`", text[0].upper() + text[1:]))
+    for heading in headings:
+        lines += [f"## {heading}", "", *table_head("metric", "meaning"), *rows[heading], ""]
+    kinds = sorted(
+        sample.labels["kind"] for family in _families() for sample in family.samples if "kind" in sample.labels
+    )
+    lines += ["## Faults", "", f"The label `kind` of `murmuration_faults_total` is one of `{' '.join(kinds)}`.", ""]
+    return "\n".join(lines)
+
+
+def pieces_page() -> str:
+    """Return `docs/pieces.md`."""
+    lines = [
+        HEAD,
+        "# Components",
+        "",
+        "A method consists of components. `murmuration methods KIND` describes each of a kind in one line, and",
+        "`murmuration methods NAME` shows the formula, the parameters and the source of one.",
+        "Other packages [add components](../CONTRIBUTING.md) by the entry points of each kind.",
+        "Daemons reject protocol plug-ins, so these run only in the simulator.",
+        "",
+        *table_head("kind", "entry points", "names"),
+    ]
+    for registry in KINDS:
+        entries = [entry_of(registry, name) for name in registry.builtin_names()]
+        names = ", ".join(f"`{entry.name}`{' (library only)' if entry.library_only else ''}" for entry in entries)
+        lines.append(table_row(registry.kind, f"`{registry.entry_point_group}`", names))
+    return "\n".join([*lines, ""])
+
+
+def citation(entry: CatalogueEntry) -> str:
+    """Return a component's first source as " (Author et al. 2020)", or ""."""
+    if paper := re.match(r"\[([^\]]+?) (\d{4})\b", entry.source):
+        first, more_authors, _ = paper[1].partition(",")
+        return f" ({first}{' et al.' if more_authors else ''} {paper[2]})"
+    return ""
+
+
+def parameter_list(parameters: Collection[Parameter]) -> Iterable[str]:
+    """Yield a list item for each parameter of a component, with its default and limits, and then an empty line."""
+    if parameters:
+        for p in parameters:
+            kind, *bounds = p.takes.split(", ")
+            limits = {sign: float(limit) for sign, limit in map(str.split, bounds)}
+            values = _choices(re.findall(r'"(.*?)"', kind), p.meaning) or _range(limits)
+            has_value = p.default not in ("", "not set")
+            terms = (f"`{p.default}`", values) if has_value else (p.default or "required", values or kind)
+            yield f"- `{p.name}` ({'; '.join(filter(None, terms))}): {p.meaning}"
+        yield ""
+
+
+def _choices(values: Collection[str], meaning: str) -> str:
+    """List the choices of a setting, unless its meaning explains each of them."""
+    return "" if all(f"{value}: " in meaning for value in values) else ", ".join(values)
+
+
+def _range(limits: Mapping[str, float]) -> str:
+    """Describe limits, given by their signs (≥, >, ≤, <). The usual lower limit of 0 alone is omitted."""
+    if limits.get("≥", 0) <= -HIGH_LIMIT:
+        return "any number"
+    shown = {sign: f"{limit:.10g}" for sign, limit in limits.items() if sign in "≥>" or limit < HIGH_LIMIT}
+    if shown.keys() == {"≥", "≤"}:
+        return " to ".join(shown.values())
+    return "" if shown == {"≥": "0"} else ", ".join(f"{sign} {limit}" for sign, limit in shown.items())
+
+
+def table_head(*names: str) -> list[str]:
+    """Return the first two lines of a Markdown table."""
+    return [table_row(*names), "|" + "---|" * len(names)]
+
+
+def table_row(*cells: str) -> str:
+    """Return a line of a Markdown table. Bars in the cells are escaped."""
+    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+
+
+PAGES: dict[str, Callable[[], str]] = {
+    "settings.md": settings_page,
+    "metrics.md": metrics_page,
+    "pieces.md": pieces_page,
+}
+
+
+def write_pages(pages: Mapping[str, Callable[[], str]], folder: Path) -> None:
+    """Write pages by name into `folder`."""
+    for name, page in pages.items():
+        (folder / name).write_text(page(), encoding="utf-8")
+
+
+def file_tables(name: str, whole: type[Section], *, omit: Collection[str] = ()) -> Iterable[str]:
+    """Yield the Markdown lines that list the settings of a file, after the docstring of its module.
+
+    `omit` names tables to leave out.
+    """
+    yield from (f"## {name}", "", (sys.modules[whole.__module__].__doc__ or "").strip(), "")
+    yield from _section_tables(
+        [setting for setting in declared_settings(whole).values() if setting.name not in omit], ""
+    )
+
+
+def _section_tables(settings: Collection[Setting], prefix: str) -> Iterable[str]:
+    if single := [setting for setting in settings if setting.section is None and setting.item_section is None]:
+        yield from table_head("setting", "default", "meaning")
+        for setting in single:
+            values = f" ({takes})" if (takes := _takes(setting)) else ""
+            yield table_row(f"`{setting.name}`", _default(setting) + values, setting.meaning)
+        yield ""
+    for setting in settings:
+        inner = setting.section or setting.item_section
+        if inner is not None:
+            head = f"[{prefix}{setting.name}]" if setting.section else f"[[{prefix}{setting.name}]]"
+            yield from (f"### {head}", "", inspect.getdoc(inner) or "", "")
+            yield from _section_tables(declared_settings(inner).values(), f"{prefix}{setting.name}.")
+
+
+def _default(setting: Setting) -> str:
+    if setting.default is msgspec.NODEFAULT:
+        return "required"
+    if setting.default is None:
+        return "[profile](#profiles)" if setting.name in NetTimeouts.__struct_fields__ else "not set"
+    return f"`{toml_value(setting.default)}`"
+
+
+def _takes(setting: Setting) -> str:
+    """Return the choices or limits of a setting, or its type if it has no default value."""
+    if values := expected_values(setting):
+        return _choices(values, setting.meaning)
+    signs = {"≥": "ge", ">": "gt", "≤": "le", "<": "lt"}
+    limits = {sign: limit for sign, name in signs.items() if (limit := getattr(setting.kind, name, None)) is not None}
+    if limits:
+        return _range(limits)
+    if isinstance(setting.kind, msgspec.inspect.StrType) and (setting.kind.max_length or HIGH_LIMIT) < 1000:
+        return f"≤ {setting.kind.max_length} characters"
+    kinds = {
+        "StrType": "text",
+        "CustomType": "path",
+        "StructType": "component",
+        "DictType": "table",
+        "VarTupleType": "list",
+    }
+    return kinds[type(setting.kind).__name__] if setting.default in (None, msgspec.NODEFAULT) else ""
+
+
+def _protocols() -> Iterable[str]:
+    yield from ("## Protocols", "", 'Parameters follow the name: `protocol = { name = "rounds", group = true }`.')
+    yield from ("Defaults are in parentheses. `murmuration methods NAME` also shows the effect of other values.", "")
+    for name in protocols.builtin_names():
+        entry = entry_of(protocols, name)
+        short = [
+            msgspec.structs.replace(p, meaning=re.sub(r" (Larger|Smaller): [^.]*\.", "", p.meaning))
+            for p in entry.parameters
+        ]
+        yield from (f"### Protocol {name}", "", entry.summary, "", *parameter_list(short))
+
+
+def _profiles() -> Iterable[str]:
+    yield from ("### Profiles", "", inspect.getdoc(NetTimeouts) or "", "")
+    yield "| setting | " + " | ".join(PROFILES) + " |"
+    yield "|---|" + "---|" * len(PROFILES)
+    for name in NetTimeouts.__struct_fields__:
+        yield f"| `{name}` | " + " | ".join(f"{getattr(timing, name):g}" for timing in PROFILES.values()) + " |"
+    yield ""
+
+
+def _environment() -> Iterable[str]:
+    yield from (
+        "## Environment",
+        "",
+        "| variable | meaning |",
+        "|---|---|",
+        "| `MURMURATION_PASSPHRASE` | Passphrase of the key file. The trainer does not get it. |",
+        "| `CREDENTIALS_DIRECTORY` | Set by systemd: the file `murmuration-passphrase` in it holds the passphrase. |",
+        "",
+    )
+
+
+def _families() -> list[Metric]:
+    metrics = DaemonMetrics()
+    nothing = Status(peer="", swarm="", swarm_id="", agent="", pid=0, uptime_s=0.0, state="starting")
+    metrics.watch(lambda: nothing)
+    return sorted(metrics.registry.collect(), key=lambda family: family.name)
+
+
+def _sample_name(family: Metric) -> str:
+    return f"{family.name}_total" if family.type == "counter" else family.name
+
+
+if __name__ == "__main__":
+    write_pages(PAGES, Path(sys.argv[1] if len(sys.argv) > 1 else "docs"))
