@@ -48,6 +48,11 @@ HAS_WON = "best.has-won"  # whether any candidate has won here, bool [B]
 FLAT = "best.flat"  # rounds since the lowest loss, int64 [B]
 
 
+def has_votes(space: ParamSpace) -> bool:
+    """Return whether models of this layout can be chosen by votes."""
+    return _votes_in(space) is not None
+
+
 def begin(st: Store, space: ParamSpace) -> None:
     """Forget all earlier models, and start from x."""
     if _votes_in(space) is None:

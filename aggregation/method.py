@@ -3,6 +3,7 @@
     train     advance → local steps along direction(gradient) → the site's share of the progress → local_done
     outbox    the tensor to send on each channel
     mix       score → weights → rule of each channel; after the last gossip step: finish → outer optimizer
+              → momentum → the best model, or the running mean
 
 The daemon calls a method with one row, and the simulator with all rows that act at one instant. Both get the same
 results. Sending bytes, timing and the choice of receivers are left to them.
@@ -16,9 +17,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from aggregation import best_model
+from aggregation import best_model, round_momentum, running_mean
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
+from aggregation.algorithms.shared_squares import SharedSquares
 from aggregation.codecs.base import Codec, Field, Packet
 from aggregation.codecs.composite import with_exact_buffers
 from aggregation.errors import ConditionError, NeedsError
@@ -34,6 +36,7 @@ from aggregation.step_counts.base import StepCount
 from aggregation.steps import registry as steps
 from aggregation.steps import scheduled
 from aggregation.steps.gradient_step import LocalStep, Oracle
+from aggregation.steps.optimizers import Adam
 from aggregation.store import ANCHOR, Channel, Delivery, Store
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, weigh
@@ -215,14 +218,25 @@ class Method:
     """Scores the neighbours' models before they are weighed."""
     keeps_best: bool = False
     """Whether x is the best model so far between two rounds (`aggregation.best_model`)."""
+    mean_rounds: int = 1
+    """With `keeps_best`, the memory of `aggregation.running_mean`."""
 
     def init(self, st: Store, ctx: Ctx) -> None:
         """Create the state of new nodes. `st["x"]` must exist."""
         self.algorithm.init(st, ctx)
         if self.outer is not None:
             st[ANCHOR] = st["x"].clone()
-        if self.keeps_best:
-            best_model.begin(st, ctx.space)
+        self._forget_models(st, ctx.space)
+
+    def _forget_models(self, st: Store, space: ParamSpace) -> None:
+        round_momentum.forget(st)
+        if self._keeps_mean(space):
+            running_mean.begin(st)
+        elif self.keeps_best:
+            best_model.begin(st, space)
+
+    def _keeps_mean(self, space: ParamSpace) -> bool:
+        return self.keeps_best and self.mean_rounds > 1 and not best_model.has_votes(space)
 
     def train(self, st: Store, oracle: Oracle, H: Tensor, ctx: Ctx) -> Tensor:
         """Do `H` [B] int64 local steps on `st["x"]`, in place; return the mean loss over them, float64 [B]."""
@@ -281,7 +295,10 @@ class Method:
         inbox = replace(inbox, meta=replace(inbox.meta, ok=usable_BK))
         if self.ledger is not None and not catching_up:
             self.ledger.update(st, inbox, ctx)
-        weighed = weigh(self.weights, inbox.meta, st, ctx, catching_up=catching_up)
+        if inbox.shares is None:
+            weighed = weigh(self.weights, inbox.meta, st, ctx, catching_up=catching_up)
+        else:
+            weighed = inbox.meta.weighed(inbox.shares.masked_fill(~usable_BK, 0.0))
         mix = self.algorithm.catch_up if catching_up else self.algorithm.mix
         reported: list[Tensor] = []
         mix(st, replace(inbox, meta=weighed), self.mixers, replace(ctx, on_weights=reported.append))
@@ -295,8 +312,12 @@ class Method:
             self.algorithm.on_view(st, ctx)
         if self.outer is not None:
             self._outer_step(st, ctx, catching_up=catching_up)
-        if self.keeps_best and catching_up:
-            best_model.begin(st, ctx.space)
+        if catching_up:
+            self._forget_models(st, ctx.space)
+            return
+        round_momentum.extrapolate(st, ctx)
+        if self._keeps_mean(ctx.space):
+            running_mean.keep(st, self.mean_rounds)
         elif self.keeps_best:
             best_model.keep(st, ctx)
 
@@ -354,10 +375,13 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
     step_count: ComponentSpec | None = None
     gossip_steps: int = 1
 
-    def build(self, total_rounds: int = 0, *, may_keep_best: bool = False) -> Method:
+    def build(
+        self, total_rounds: int = 0, *, may_keep_best: bool = False, mean_rounds: int = 1, squares_every: int = 0
+    ) -> Method:
         """Return the method. `total_rounds` is the default length of the learning rate's schedule.
 
         `may_keep_best` means that steps and mixing take turns, and that held-out losses may leave a device.
+        With `squares_every`, `SharedSquares` replaces the algorithm, which must be plain gossip.
 
         Raises `ComponentError` for unknown names, parameters, and rules for unknown channels.
         """
@@ -368,13 +392,18 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
             raise BadParameterError(
                 f"algorithm {self.algorithm.name!r} has no channel {unknown[0]!r} (channels: {', '.join(rules)})"
             )
+        step = steps.build(self.step.name, scheduled(self.step, total_rounds).params)
+        if squares_every:
+            is_plain = rules["x"].name == "linear"
+            algorithm = SharedSquares(squares_every, step.config.beta2 if is_plain and isinstance(step, Adam) else None)
         return Method(
             algorithm=algorithm,
-            step=steps.build(self.step.name, scheduled(self.step, total_rounds).params),
+            step=step,
             weights=weights.build(self.weights.name, self.weights.params),
             mixers={name: mixers.build(rule.name, rule.params) for name, rule in rules.items()},
             outer=None if self.outer is None else outer.build(self.outer.name, self.outer.params),
             step_count=None if count is None else step_counts.build(count.name, count.params),
             gossip_steps=self.gossip_steps,
             keeps_best=may_keep_best and self.algorithm.name == "gossip" and self.outer is None,
+            mean_rounds=mean_rounds,
         )

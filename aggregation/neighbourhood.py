@@ -285,6 +285,8 @@ class Inbox:
     meta: Meta
     channels: Mapping[str, Values]
     cov: Mapping[str, Tensor] = field(default_factory=dict)
+    shares: Tensor | None = None
+    """float64 [B, K]: replaces the mixing weights, if the slots are sums of several members' models."""
 
     def first(self, name: str) -> Tensor:
         """Return the first entry of channel `name` in each slot, [B, K]; NaN where the message came without it."""

@@ -94,6 +94,18 @@ RECIPES: Mapping[str, Recipe] = {
         source="[Lian et al. 2017, Can Decentralized Algorithms Outperform Centralized Algorithms?]",
         hint="any connected graph; the paper mixes after every single step (local_steps = 1)",
     ),
+    "hops": Recipe(
+        summary="The exact mean of all members in about log₂ n hops, then momentum.",
+        source="[Hsu, Qi & Brown 2019, Measuring the Effects of Non-Identical Data Distribution for Federated Visual"
+        " Classification]",
+        hint="honest members that can reach each other; the paper has a server",
+        further={
+            "topology": {"name": "hops"},
+            "method.site_weights": "rows",
+            "method.round_momentum": 0.7,
+            "method.mean_rounds": 8,
+        },
+    ),
     "gossip-learning": Recipe(
         summary="Send to one random peer; merge by age, then train.",
         source="[Hegedűs, Danner & Jelasity 2021, Decentralized Learning Works]",

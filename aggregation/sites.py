@@ -4,7 +4,7 @@ All sites do the same local steps: epochs over the *typical* size Σ n_j² / Σ 
 row's site. A round then makes the progress of one of FedAvg. With steps that grow with the rows, a large site would
 count twice, and would be the slowest one. A site with n_i rows gets its share n_i / Σ n_j in one of three ways:
 
-    mix        w_ij ← w_ij n_j / Σ_k w_ik n_k      on a complete graph, where this is FedAvg
+    mix        w_ij ← w_ij n_j / Σ_k w_ik n_k      on a complete graph or in hops, where this is FedAvg
     progress   x ← x⁰ + (n_i / n_max) (x − x⁰)     on other graphs; mixing stays as it is
     gradient   g ← (n_i / n_max) g                 for algorithms that track or correct gradients
 
@@ -43,6 +43,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     gradient: float = 1.0  # the factor of its gradients
     stretch: float = 1.0  # c: each of its steps may replace this many
     smallness: float = 1.0  # n_mean / n_i, if that is above 1
+    momentum: float = 0.0  # μ of `aggregation.round_momentum`
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
         """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""
@@ -79,6 +80,7 @@ class SiteRule(NamedTuple):
     way: Way
     max_share: float = 1.0
     max_stretch: float = 1.0
+    momentum: float = 0.0  # needs a complete graph too, because it amplifies the differences between members
 
     def sizes(self, rows: Iterable[int]) -> Sizes:
         """Summarise the rows of all sites. Sites without rows do not count."""
@@ -91,15 +93,18 @@ class SiteRule(NamedTuple):
 
     def weighting(self, rows: int, sizes: Sizes, *, is_complete: bool) -> Weighting:
         """Return how a site with `rows` counts. `is_complete`: each mix has the models of all members."""
+        momentum = self.momentum if is_complete else 0.0
         if self.way == "equal" or not sizes.typical:
-            return Weighting(typical=sizes.typical)
+            return Weighting(typical=sizes.typical, momentum=momentum)
         counted = min(rows, sizes.cap)
         smallness = max(1.0, sizes.mean / counted) if counted else 1.0
         stretch = min(self.max_stretch, smallness)
         if self.way == "gradient":
             return Weighting(typical=sizes.typical, gradient=counted / sizes.cap)
         if self.way == "mix" and is_complete:
-            return Weighting(typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch, smallness=smallness)
+            return Weighting(
+                typical=sizes.typical, rows=rows, cap=sizes.cap, stretch=stretch, smallness=smallness, momentum=momentum
+            )
         longer = round(sizes.typical * sizes.cap / sizes.mean)
         return Weighting(typical=longer, progress=counted / sizes.cap, stretch=stretch, smallness=smallness)
 

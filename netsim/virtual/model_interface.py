@@ -42,6 +42,7 @@ class ReceivedSlot(NamedTuple):
     degree: int
     samples: int
     seq: int
+    share: float | None = None  # replaces the mixing weight in a round with several hops
 
 
 class Measurable(Protocol):

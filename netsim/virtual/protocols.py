@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
+from netsim.virtual.exchanges.hops import HopProtocol
 from netsim.virtual.exchanges.pairs import PairProtocol
 from netsim.virtual.exchanges.pushes import PushProtocol
 from netsim.virtual.exchanges.rounds import RoundProtocol
@@ -13,6 +14,7 @@ from netsim.virtual.native.pushes import NativePushes
 from netsim.virtual.native.rounds import NativeRounds, why_not
 from netsim.virtual.world_access import ExchangeProtocol, WorldAccess
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, protocols
+from peer.config.sites import hops_of
 from topology.registry import ComponentSpec
 
 
@@ -21,7 +23,9 @@ def build_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
     protocol = protocols.build(spec.name, spec.params)
     match protocol:
         case Rounds():
-            return RoundProtocol(world, protocol)
+            topology = world.scenario.topology
+            hops = hops_of(world.scenario, topology.family, topology.sampler)
+            return RoundProtocol(world, protocol) if hops is None else HopProtocol(world, protocol, hops)
         case Modest():
             from netsim.virtual.exchanges.modest import ModestProtocol  # late, because it loads the daemon's libraries
 

@@ -56,7 +56,7 @@ from netsim.virtual.protocols import build_fast_protocol, why_slow
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world import World
 from peer.config.protocols import Pairs, protocols
-from peer.config.sites import counts_rows, site_rule
+from peer.config.sites import counts_rows, hops_of, site_rule, squares_every
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
 from peer.planning.checks import has_plain_rounds, overlap_of
@@ -331,7 +331,12 @@ def _new_learning(world: World, threads: int) -> RoundModels:
         outer=method.outer,
         step_count=method.step_count,
         gossip_steps=method.gossip_steps,
-    ).build(scenario.rounds.total, may_keep_best=has_plain_rounds(scenario.protocol) and not scenario.privacy.is_on)
+    ).build(
+        scenario.rounds.total,
+        may_keep_best=has_plain_rounds(scenario.protocol) and not scenario.privacy.is_on,
+        mean_rounds=method.mean_rounds,
+        squares_every=squares_every(scenario),
+    )
     composition = with_scoring(composition, method.contribution, method.contribution_every)
     by_events = scenario.protocol.name in BY_EVENTS
     if scenario.world.backend != "torch":
@@ -384,6 +389,10 @@ def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
         return "models are encoded, hidden in noise or attacked"
     if scenario.method.site_weights != "off":
         return "sites count by their sizes"
+    if hops_of(scenario, scenario.topology.family, scenario.topology.sampler) is not None:
+        return "models are added up in hops"
+    if method.mean_rounds > 1 or squares_every(scenario):
+        return "a running mean is kept, or squares are shared"
     if overlap_of(scenario.protocol):
         return "local steps go on while models travel"
     if scenario.protocol.name == "pairs" or (scenario.protocol.name == "pushes") != (type(method.algorithm) is PushSum):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from aggregation.sites import SiteRule, Sizes, Weighting
 from netsim.virtual.world_access import WorldAccess
-from peer.config.sites import sample_size
+from peer.config.sites import hops_of, sample_size
 
 COUNTERS = ("arrivals", "departures", "crashes", "data_losses")  # of the events that change the online sites
 
@@ -19,6 +19,8 @@ class SiteSizes:
         self._world = world
         self._online = online
         self._sample_size = sample_size(world.scenario)
+        topology = world.scenario.topology
+        self._has_hops = hops_of(world.scenario, topology.family, topology.sampler) is not None
         self._sizes = Sizes(0, 0.0, 0.0)
         self._counted_at: list[int] = []
 
@@ -33,6 +35,8 @@ class SiteSizes:
 
     def _is_complete(self, peer: int) -> bool:
         directory = self._world.directory
+        if self._has_hops:
+            return True
         if self._sample_size:
             return len(self._online() or self._world.names) <= self._sample_size
         knows_all = len(directory.neighbours(peer)) == directory.knows(peer) - 1

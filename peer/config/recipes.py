@@ -20,6 +20,9 @@ from topology.registry import ComponentSpec
 PLAIN = "d-psgd"
 """The recipe of files that name none."""
 
+DEFAULT = "hops"
+"""The recipe of a new swarm."""
+
 Places = Mapping[str, str]
 """Path of a further setting in a swarm file -> its path in another kind of file, if that differs."""
 

@@ -6,14 +6,16 @@ count equally, and `status` names the reason.
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Protocol, cast
 
 from aggregation.sites import SiteRule, Way
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
-from peer.config.protocols import Modest, protocols, traits_of
+from peer.config.protocols import Modest, Rounds, protocols, traits_of
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.core.sources import Source
+from topology.families import registry as families
+from topology.families.hops import Hops
 from topology.registry import ComponentSpec
 
 WEIGHTED_MEANS = ("linear", "coverage-mean", "lora-svd")
@@ -50,11 +52,43 @@ def site_rule(settings: SharedSettings, sampler: ComponentSpec) -> SiteRule | No
     method = settings.method
     if method.site_weights == "off" or _is_hidden(settings):
         return None
+    momentum = method.round_momentum if _takes_plain_mean(settings, sampler) and method.outer is None else 0.0
     if method.site_weights == "equal" or why_not_by_rows(settings):
-        return SiteRule("equal")
+        return SiteRule("equal", momentum=momentum)
     has_plain_rounds = traits_of(settings.protocol.name).mixes_in_rounds and method.algorithm.name == "gossip"
     may_stretch = has_plain_rounds and method.step.name in BOUNDED_STEPS and settings.task.name != SCRIPT_TASK
-    return SiteRule(_way(settings, sampler), method.max_share, method.max_stretch if may_stretch else 1.0)
+    return SiteRule(_way(settings, sampler), method.max_share, method.max_stretch if may_stretch else 1.0, momentum)
+
+
+def hops_of(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> Hops | None:
+    """Return the graph family if members add up their models in hops, or None if they mix once with all neighbours."""
+    if topology.name != "hops" or not _takes_plain_mean(settings, sampler) or settings.method.contribution is not None:
+        return None
+    return cast(Hops, families.build(topology.name, topology.params))
+
+
+def squares_every(settings: SharedSettings) -> int:
+    """Return `method.squares_every`, or 0 if messages cannot contain the squares. `swarm set` never changes this."""
+    method = settings.method
+    if not method.squares_every or not _has_plain_exchanges(settings) or method.codec is not None:
+        return 0
+    return 0 if settings.protocol.params.get("group") else method.squares_every
+
+
+def _has_plain_exchanges(settings: SharedSettings) -> bool:
+    """Return whether each round has local steps, and then one exchange of models."""
+    method, protocol = settings.method, protocols.build(settings.protocol.name, settings.protocol.params)
+    if not isinstance(protocol, Rounds) or protocol.config != Rounds.Config(group=protocol.config.group):
+        return False
+    return method.algorithm.name == "gossip" and method.gossip_steps == 1 and not _is_hidden(settings)
+
+
+def _takes_plain_mean(settings: SharedSettings, sampler: ComponentSpec) -> bool:
+    """Return whether each round on a complete graph would give all members the mean of their models."""
+    method = settings.method
+    is_whole = method.codec is None or method.codec.name in ("identity", "half", "block-quant")
+    is_even = method.mixer.name == "linear" and method.weights.name in ("metropolis", "uniform")
+    return is_whole and is_even and sampler.name == "static" and _has_plain_exchanges(settings)
 
 
 def sample_size(settings: SharedSettings) -> int:

@@ -218,6 +218,44 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             change="between rounds",
         ),
     ] = 1.0
+    round_momentum: Annotated[
+        float,
+        setting(
+            "Nesterov momentum on the mean of all members. Only with the plain mean, on a complete graph or in hops.",
+            ge=0.0,
+            le=0.95,
+            larger="fewer rounds, but the model may overshoot",
+            smaller="0: the mean is the next model",
+            since="0.5.0",
+            change="between rounds",
+        ),
+    ] = 0.0
+    squares_every: Annotated[
+        int,
+        setting(
+            "Rounds between two exchanges of Adam's mean squared gradients, which have the size of the model. They "
+            "protect classes that few sites have. Only with the plain mean and no codec. 0: never.",
+            unit="rounds",
+            ge=0,
+            le=1_000_000,
+            larger="fewer bytes",
+            smaller="unlike sites agree sooner",
+            since="0.5.0",
+        ),
+    ] = 0
+    mean_rounds: Annotated[
+        int,
+        setting(
+            "Figures, versions and exports use a running mean of about this many mixed models. A table's default "
+            "network keeps its best mean anyway. Not for scripts.",
+            unit="rounds",
+            ge=1,
+            le=1000,
+            larger="a steadier model, which follows the training later",
+            smaller="1: the newest mixed model",
+            since="0.5.0",
+        ),
+    ] = 1
     evaluate_local_every: Annotated[
         int,
         setting(

@@ -1,7 +1,8 @@
 """The basic wire messages, and the interface that all cores share.
 
-    link stream     (one per pair)   Hello first, then Offer, Seen, Working, Records and Goodbye in any order
-    content stream  (one per file)   Want ─▶ Model + raw bytes, or Queued, or Refuse;  then Get ─▶ Chunks + raw bytes
+    link stream     (one per pair)   Hello first, then Offer, OfferAck, Working, Records and Goodbye in any order
+    content stream  (one per file)   FileRequest ─▶ FileHeader + raw bytes, or Queued, or FileRefused;
+                                     then ChunkRequest ─▶ Chunks + raw bytes
 
 An author only offers a snapshot, and the receiver requests it, like Bitcoin's inv/getdata. So the receiver alone
 decides how its bandwidth is used. Other protocols define their messages beside their cores, and `wire.py` lists them.
@@ -25,6 +26,7 @@ PeerId = NewType("PeerId", str)
 PROTOCOL_VERSION = 1
 MAX_ADDRESSES = 8
 MAX_RECORDS = 64  # per message, so a longer list needs several
+MAX_MISSING = 128  # members that a `SumOffer` names
 MAX_GRANTS = 4  # longest chain from the founder of a private swarm to a member
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
@@ -140,6 +142,34 @@ class Working(Message, frozen=True):
     """Reports that the sender works on this round, so that its neighbours wait for it. Unknown before version 0.4.0."""
 
     round: Count
+
+
+class SumRequest(Message, frozen=True):
+    """Requests the snapshot that the receiver has before this hop (`rounds.hops`). Unknown before version 0.5.0."""
+
+    round: Count
+    hop: Count
+
+
+class SumOffer(Message, frozen=True):
+    """Answers `SumRequest`. The snapshot is a mean of models with the total `weight`, without those of `missing`."""
+
+    manifest: Manifest
+    hop: Count
+    weight: Annotated[float, msgspec.Meta(ge=0, le=2**53)]
+    missing: Annotated[
+        tuple[Annotated[PeerId, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=MAX_MISSING)
+    ] = ()
+
+
+class NoSum(Message, frozen=True):
+    """Rejects the `SumRequest` for `round`. The sender is in `own_round`."""
+
+    round: Count
+    own_round: Count
+
+
+SumMessage = SumRequest | SumOffer | NoSum
 
 
 class FileRequest(Message, frozen=True, tag="Want"):

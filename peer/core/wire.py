@@ -16,6 +16,7 @@ from peer.core.messages import (
     OfferAck,
     Queued,
     Records,
+    SumMessage,
     Working,
 )
 from peer.core.modest.messages import ModestMessage
@@ -35,6 +36,7 @@ LinkMessage = (
     | DeltaOffer
     | OfferAck
     | Working
+    | SumMessage
     | PairMessage
     | MassMessage
     | MemberMessage

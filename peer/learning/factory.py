@@ -14,16 +14,17 @@ from aggregation.algorithms.pairwise import needs_exchanges
 from peer.config.components import SCRIPT_TASK, codec_name
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
-from peer.config.sites import counts_rows, sample_size, site_rule
+from peer.config.sites import counts_rows, hops_of, sample_size, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.core.merge.group import GroupConfig
-from peer.core.messages import Manifest
+from peer.core.messages import Manifest, PeerId
 from peer.core.modest.protocol import ModestCore
 from peer.core.pairs.protocol import MAX_LIVES, PairCore
 from peer.core.progress import ProgressMonitor
 from peer.core.push_sum import PushSumCore, ShareBudget
 from peer.core.rounds.early_stopping import PlateauBackoff, PlateauDetector
 from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.hops import HopCore
 from peer.core.rounds.influence import Influence
 from peer.core.rounds.partners import EdgeClocks
 from peer.core.rounds.snapshots import ExchangeConfig
@@ -54,6 +55,7 @@ from peer.store.incarnation import SEQ_PER_INCARNATION
 from peer.store.snapshots import committed
 from peer.store.tensor_file import snapshot_size
 from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
+from topology.families.hops import HopPlan, Hops
 from topology.samplers import registry as samplers
 
 FIRST_UNIT_S = 1.0  # assumed duration of a round of local steps, until the first is measured
@@ -98,6 +100,7 @@ class LearningFactory:
         self._model: TrainerOpened | None = None
         self._restart = Backoff(peer.train.restart_backoff_s, peer.train.restart_backoff_max_s)
         self._num_published = 0
+        self._hops = hops_of(swarm, swarm.topology, swarm.sampler)
         self._sites = self._make_sites()
         committed(peer.store.folder / "snapshots")
         self._show_quarantined()
@@ -129,6 +132,7 @@ class LearningFactory:
             is_hidden=not Disclosure.for_swarm(swarm).allows(Source.SIZE),
             all_report=swarm.method.site_weights != "off",
             sample_size=sample_size(swarm),
+            has_hops=self._hops is not None,
             influence=by_exchanges if traits_of(swarm.protocol.name).is_asynchronous else None,
         )
 
@@ -247,6 +251,7 @@ class LearningFactory:
             describe=self._describe,
             sign_snapshot=sign_snapshot,
             on_round=self._on_round,
+            plan_hops=None if self._hops is None else partial(self._plan_hops, self._hops),
             newest=self._content.newest if self._peer.swarm.start_from == "newest" else None,
             make_merge=partial(self._merge, protocol) if config.group else None,
             on_adopted=partial(note_secret_mean, self._peer.store.folder, swarm) if config.secret else None,
@@ -271,6 +276,9 @@ class LearningFactory:
             sites=self._sites,
         )
         return learning
+
+    def _plan_hops(self, family: Hops) -> HopPlan[PeerId]:
+        return family.plan(self._node.membership.learners(), self._swarm.seed, self._identity.peer_id)
 
     def _expects_others(self) -> bool:
         """Return whether this device has met a member, or was given the address of one."""
@@ -334,7 +342,8 @@ class LearningFactory:
     def _exchange(self, protocol: Rounds, opened: TrainerOpened) -> ExchangeCore:
         self._check_model(opened)
         rounds, timing = self._swarm.rounds, self._peer.net.timing
-        return ExchangeCore(
+        new_core = ExchangeCore if self._hops is None else partial(HopCore, site=lambda: self._sites.newest)
+        return new_core(
             ExchangeConfig(
                 self._node.membership.config.swarm,
                 opened.space,

@@ -10,6 +10,7 @@ from msgspec.structs import asdict, replace
 from peer.config.components import check_site_privacy
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
+from peer.config.sites import squares_every
 from peer.config.swarm_file import MethodSettings, SwarmFile, swarm_id
 from peer.identity import Identity
 from peer.learning.protocols.round_exchange import kept_snapshots
@@ -40,7 +41,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
     if swarm.privacy.is_on:  # a round that is repeated after another mix costs privacy again (`PrivateRounds`)
         train = replace(train, checkpoint_every_s=0.0)
     return TrainConfig(
-        **asdict(swarm.method),
+        **asdict(replace(swarm.method, squares_every=squares_every(swarm))),
         train=train,
         swarm=swarm_id(swarm),
         seed=swarm.seed,

@@ -16,10 +16,11 @@ from aggregation.step_counts.rules import Between
 from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import traits_of
 from peer.config.reading import settings_of
-from peer.config.recipes import IN_SWARM, PLAIN
+from peer.config.recipes import DEFAULT, IN_SWARM, PLAIN
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
+from peer.planning.hop_fits import for_model_size, for_task, without_hops
 from peer.planning.recipe_fits import fit
 from peer.planning.site_fits import BOUNDED, counted_by_rows, with_every_site
 from peer.train.client.trial import MIN_STEPS, Trial, batch_size_for
@@ -48,14 +49,15 @@ MIB = 1024**2
 
 def draft_settings(recipe: str, task: ComponentSpec) -> SwarmFile:
     """Return the settings of a new swarm, as far as recipe and task determine them. Raises `ConfigError`."""
-    return counted_by_rows(adapt_defaults(with_method(recipe, task), task))
+    swarm = counted_by_rows(adapt_defaults(with_method(recipe, task), task))
+    return for_task(swarm) if recipe == DEFAULT else swarm
 
 
 def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
     """Return the final settings of a new swarm. `trial` is None if the task was not tried, as with a script."""
     if trial is None:
         return with_every_site(draft, None)
-    return with_every_site(settings_after(draft, trial), trial.model_bytes)
+    return for_model_size(with_every_site(settings_after(draft, trial), trial.model_bytes), trial.model_bytes)
 
 
 def with_method(name: str, task: ComponentSpec) -> SwarmFile:
@@ -143,9 +145,14 @@ def settings_after(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     return with_size_limit(replace(swarm, rounds=replace(swarm.rounds, deadline_s=min(deadline_s, 86_400.0))), trial)
 
 
+def message_bytes(swarm: SwarmFile, trial: Trial) -> int:
+    """Return an upper bound for the size of a snapshot. The trial sends no squares."""
+    return trial.model_bytes * (2 if swarm.method.squares_every else 1)
+
+
 def with_size_limit(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     """Limit models to twice the measured size."""
-    limits = msgspec.structs.replace(swarm.limits, model_max_bytes=MIB * -(-2 * trial.model_bytes // MIB))
+    limits = msgspec.structs.replace(swarm.limits, model_max_bytes=MIB * -(-2 * message_bytes(swarm, trial) // MIB))
     return msgspec.structs.replace(swarm, limits=limits)
 
 
@@ -154,6 +161,8 @@ def _for_large_models(swarm: SwarmFile, trial: Trial) -> SwarmFile:
     if trial.trained < LARGE_MODEL:
         return swarm
     replace = msgspec.structs.replace
+    if swarm.recipe == DEFAULT:
+        swarm = without_hops(swarm)
     if swarm.recipe in ("", PLAIN) and _exchange(swarm) == _exchange(SwarmFile(name=swarm.name, task=swarm.task)):
         swarm = replace(swarm, sampler=ONE_NEIGHBOUR)
     if swarm.method.codec is not None:

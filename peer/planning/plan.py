@@ -20,7 +20,7 @@ from aggregation.recipes import recipe_name
 from peer.config.components import check_versions
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.config.protocols import traits_of
-from peer.config.recipes import PLAIN
+from peer.config.recipes import DEFAULT, PLAIN
 from peer.config.swarm_file import MembershipSettings, SiteWeights, SwarmFile
 from peer.config.template import swarm_toml
 from peer.core.admission.messages import MAX_SWARM_FILE_BYTES
@@ -31,6 +31,7 @@ from peer.planning.fitting import (
     draft_settings,
     fit_settings,
     may_fit_batches,
+    message_bytes,
     with_classes_of,
     with_method,
     with_size_limit,
@@ -92,7 +93,7 @@ class SwarmPlan:
     def fitted(self, trial: Trial | None) -> SwarmPlan:
         """Return the plan with its final settings for training. `trial` is None if the task was not tried."""
         swarm = self.swarm if self.is_settled else fit_settings(self.swarm, trial)
-        if trial is not None and trial.model_bytes > swarm.limits.model_max_bytes:  # as after further classes
+        if trial is not None and message_bytes(swarm, trial) > swarm.limits.model_max_bytes:  # as after further classes
             swarm = with_size_limit(swarm, trial)
         return dataclasses.replace(self, swarm=swarm)
 
@@ -141,7 +142,9 @@ def draft_plan(
     request: SwarmRequest, task: ChosenTask, old: SwarmFile | None = None, path: Path = Path("swarm.toml")
 ) -> SwarmPlan:
     """Return the plan before the trial. It continues the swarm `old`, if given. `ConfigError` names the file `path`."""
-    method = recipe_name(request.method or PLAIN)
+    method = recipe_name(request.method or DEFAULT)
+    if request.epsilon and method == DEFAULT:  # hops need the sizes of the sites, and momentum would amplify the noise
+        method = PLAIN
     members = request.start_members
     if old is None:
         task = _fit_task(task, method, request)
@@ -213,5 +216,7 @@ def successor_settings(old: SwarmFile, task: ComponentSpec, method: SwarmFile | 
             old.rounds.patience if traits_of(method.protocol.name).mixes_in_rounds else 0
         )  # other protocols have no pauses
         rounds = replace(old.rounds, patience=patience, versions=False)  # `swarm new` decides again
+        if (old.recipe == DEFAULT) != (method.recipe == DEFAULT):  # its graph is a part of this method
+            old = replace(old, topology=method.topology, sampler=method.sampler)
         old = replace(old, recipe=method.recipe, method=method.method, protocol=method.protocol, rounds=rounds)
     return replace(old, task=task)

@@ -19,7 +19,7 @@ Settings = Mapping[str, Any]
 
 RIDGE = 0.1
 
-WITH_NETWORK = ("d-psgd", "epidemic-learning", "fedau", "g-rank")
+WITH_NETWORK = ("hops", "d-psgd", "epidemic-learning", "fedau", "g-rank")
 """Recipes that average, and leave the local steps open. A table's network needs Adam and short rounds."""
 
 _CONSTANT_SCALES: Settings = {"scales": ROUNDED, "sends_scales": False}

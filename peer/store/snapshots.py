@@ -151,7 +151,7 @@ class SnapshotStore:
         self.folder = folder
         self.num_damaged = 0
         self._max_bytes = max_bytes
-        self._keep = keep
+        self.keep = dict.fromkeys(KINDS, keep)
         self._on_damaged = on_damaged
         self._disk = disk or Disk()
         self._known_intact: set[str] = set()
@@ -245,7 +245,7 @@ class SnapshotStore:
         with self._lock:
             spared = self._spared()
             for kind in KINDS:
-                for name in self._committed(kind)[self._keep :]:
+                for name in self._committed(kind)[self.keep[kind] :]:
                     if name not in spared:
                         self._remove(name)
 

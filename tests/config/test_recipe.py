@@ -151,6 +151,7 @@ FROZEN = {
     "g-rank": "be27d2ca7345",
     "gossip-learning": "42fee9583888",
     "gradient-tracking": "4619b351c670",
+    "hops": "c6a438213469",
     "knfu": "6cdf3ba2aa0f",  # what files had to give has values now, which theirs replace
     "modest": "c2db20745cae",
     "monna": "abf9d6446f5b",

@@ -16,6 +16,7 @@ import struct
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from peer.config.swarm_file import RoundSettings
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import Hello, Manifest
 from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.hops import HopCore
 from peer.core.rounds.influence import ModelWeight
 from peer.core.rounds.snapshots import ExchangeConfig
 from peer.core.timers import Backoff
@@ -52,6 +54,7 @@ from peer.train.client.requests import (
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
 from tests.node.in_memory import new_node
 from tests.waiting import until
+from topology.families.hops import Hops
 
 SWARM = b"s" * 32
 SPACE = b"p" * 32
@@ -193,6 +196,7 @@ class MemorySwarm:
     """Makes peers; the first one's address is what all others are told."""
 
     family: tuple[str, dict[str, object]] = ("complete", {})
+    hops: Hops | None = None
 
     def __init__(self, folder: Path, nursery: trio.Nursery, **exchange: object) -> None:
         self.network = MemoryNetwork()
@@ -239,11 +243,13 @@ class MemorySwarm:
         interval_s: float,
     ) -> LearningLoop:
         rng = random.Random(identity.peer_id)
+        hops = self.hops
+        new_core = ExchangeCore if hops is None else partial(HopCore, site=Weighting)
         return RoundLearning(
             node,
             executor,
             RoundHooks(
-                make_exchange=lambda opened: ExchangeCore(
+                make_exchange=lambda opened: new_core(
                     ExchangeConfig(SWARM, opened.space, **self._exchange),  # type: ignore[arg-type]
                     first_round=opened.round,
                     is_authentic=lambda manifest, sender: (
@@ -253,6 +259,7 @@ class MemorySwarm:
                 ),
                 describe=describer(identity),
                 sign_snapshot=_signer(identity, incarnation),
+                plan_hops=hops and (lambda: hops.plan(node.membership.learners(), 0, identity.peer_id)),
             ),
             RoundOptions(
                 rounds=RoundSettings(start_members=start_members, interval_s=interval_s),

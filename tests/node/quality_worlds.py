@@ -38,7 +38,7 @@ from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import version_worlds, worlds
 from tests.node.version_worlds import VersionedDevice, identity_of
 
-METHODS = ("d-psgd", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao")
+METHODS = ("hops", "d-psgd", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao")
 CLASSES = "abcdef"
 FRESH_ROWS = 1000
 CLEARLY = 0.08  # of accuracy
@@ -188,7 +188,7 @@ def played(setting, story):
 def drawn(seed):
     rng = random.Random(f"sites/{seed}")
     sites = [Site("ab" + 2 * own, rng.choice((150, 300, 600))) for own in CLASSES[2 : rng.randint(5, 6)]]
-    return Setting(seed, ("d-psgd", "modest", "d-psgd", "dfedsam-mgs")[seed % 4], sites)
+    return Setting(seed, ("hops", "modest", "d-psgd", "dfedsam-mgs")[seed % 4], sites)
 
 
 async def outages(world):
@@ -299,7 +299,7 @@ def main(arguments):
     if arguments[0] == "--table":
         for case in [
             *((method, disaster) for method in METHODS for disaster in DISASTERS),
-            ("d-psgd", "partition", 50),
+            ("hops", "partition", 50),
         ]:
             print(*case, outcome(*case), flush=True)
         return None

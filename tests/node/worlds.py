@@ -182,6 +182,7 @@ class Worker(InlineExecutor):
     """The daemon's trainer, whose local steps take time."""
 
     steps_s = 0.0
+    has_more_hops = False
     dies: str = ""  # "before" or "after" its next request
 
     def __init__(self, config: Any) -> None:
@@ -189,7 +190,7 @@ class Worker(InlineExecutor):
         self.mixes: list[dict[str, float]] = []  # the weight of each author
 
     async def do(self, request: AnyRequest) -> Any:
-        if isinstance(request, Train | TrainFrom | ContinueSteps):
+        if isinstance(request, Train | TrainFrom | ContinueSteps) and not self.has_more_hops:
             await trio.sleep(self.steps_s)
         dies, self.dies = self.dies, ""
         answer = await super().do(request) if dies != "before" else None
@@ -197,6 +198,7 @@ class Worker(InlineExecutor):
             self._trainer = None
             raise TrainerError("killed by signal 9")
         if isinstance(request, Mix):
+            self.has_more_hops = request.next_round == request.round
             self.mixes.append({peer: weighed.got for peer, weighed in answer.weights.items()})
         return answer
 
@@ -424,7 +426,7 @@ async def _problem(plan: Plan, devices: list[Device]) -> str:
 def _left_out_unnamed(device: Device, online: list[Device]) -> list[str]:
     """Return the neighbours that have less than half of their share in the trainer's last mixes, and no warning."""
     mixes, swarm = device.worker.mixes[-RECENT_ROUNDS:], device.plan.swarm
-    if len(mixes) < RECENT_ROUNDS:
+    if len(mixes) < RECENT_ROUNDS or swarm.topology.name == "hops":  # there, most models arrive within sums
         return []
     names, notices, influence = (
         {one.identity.peer_id: one.name for one in online},

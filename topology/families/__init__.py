@@ -34,6 +34,7 @@ registry: Registry[Family] = Registry(
         "exponential": "topology.families.regular:ExponentialGraph",
         "file": "topology.families.file:File",
         "geometric": "topology.families.random_graphs:Geometric",
+        "hops": "topology.families.hops:Hops",
         "hypercube": "topology.families.regular:Hypercube",
         "regular": "topology.families.regular:Regular",
         "ring": "topology.families.regular:Ring",

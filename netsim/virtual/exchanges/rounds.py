@@ -214,7 +214,7 @@ class RoundPeer(Peer[ExchangeCore]):
         self._is_training = True
         if not core.skips_exchange:
             self._draw_neighbours(core)
-        if self._config.max_wait_s:
+        if core.reports_work and not core.hop:
             core.report_work()
             self.act(now)
         self._trained_at = now
@@ -268,7 +268,7 @@ class RoundPeer(Peer[ExchangeCore]):
         world, config, learning = self.world, self._config, self.world.learning
         version = learning.publish(self.index, core.round)
         self._own.append(version)
-        if len(self._own) > config.kept_snapshots:
+        if len(self._own) > core.num_kept:
             learning.release(self._own.popleft())
         self._seq += 1
         manifest = Manifest(
@@ -301,6 +301,7 @@ class RoundPeer(Peer[ExchangeCore]):
                 slot.manifest.degree,
                 slot.manifest.samples,
                 slot.manifest.seq,
+                None if slot.summand is None else slot.summand.share,
             )
             for slot in sorted(ready.slots, key=_author)
         ]
@@ -312,11 +313,12 @@ class RoundPeer(Peer[ExchangeCore]):
             self._drop_steps()
         self._public = hashlib.sha256(self._sent).digest() if is_catching_up else self._sent
         round, step = divmod(ready.round, self._config.gossip_steps)
-        is_last = step == self._config.gossip_steps - 1 and not core.is_merging
+        is_last = step == self._config.gossip_steps - 1 and not core.is_merging and not ready.has_more_hops
         world.learning.mix(self.index, round, self._degree, received, last=is_last, catching_up=is_catching_up)
         core.mixed()
         self.round = core.round
-        world.round_done(self.index, self.protocol.rounds_of(self.index))
+        if not ready.has_more_hops:
+            world.round_done(self.index, self.protocol.rounds_of(self.index))
         if core.phase is Phase.TRAINING:
             next_at = max(now, self._began_at + self._interval_s) if core.has_local_steps else now
             self.later(next_at, self._begin_round)
@@ -329,7 +331,10 @@ class RoundPeer(Peer[ExchangeCore]):
 
     def _count(self, core: ExchangeCore, ready: RoundReady) -> None:
         """Count which models of online neighbours have arrived."""
-        tally, arrived = self.world.tally, {slot.peer for slot in ready.slots}
+        self._count_arrived(core, {slot.peer for slot in ready.slots})
+
+    def _count_arrived(self, core: ExchangeCore, arrived: set[PeerId]) -> None:
+        tally = self.world.tally
         for name in core.neighbours:
             if self.protocol.peers[other := self.world.index_of[name]].is_online:
                 tally.due[other] += 1
@@ -462,9 +467,12 @@ class RoundProtocol(Peers[RoundPeer]):
         self._config = config = config_of(world, protocol)
         interval_s = world.scenario.rounds.interval_s
         overlaps = protocol.config.overlap > 0
-        self.peers = [RoundPeer(self, index, config, interval_s, overlaps=overlaps) for index in world.everybody()]
+        self.peers = [self._new_peer(index, interval_s, overlaps=overlaps) for index in world.everybody()]
         if protocol.config.group:
             self._end_with_merge(config.deadline_s, is_secret=protocol.config.secret)
+
+    def _new_peer(self, index: int, interval_s: float, *, overlaps: bool) -> RoundPeer:
+        return RoundPeer(self, index, self._config, interval_s, overlaps=overlaps)
 
     def _end_with_merge(self, deadline_s: float, *, is_secret: bool) -> None:
         config = GroupConfig(patience_s=deadline_s)

@@ -525,6 +525,9 @@ class PlannedRounds(DeferredModels):
         if num_held_back := int(too_few_B.sum()):
             self._counters["mixings_refused"] += num_held_back
         inbox = Inbox(meta, self._message.unpack(Gathered(self._sent_rows.matrix, ids)), self._arrived(ids))
+        if _has_shares(work[0]):
+            shares = [[header.share for _, header in one.slots] + [0.0] * (most - len(one.slots)) for one in work]
+            inbox = replace(inbox, shares=torch.tensor(shares, dtype=torch.float64))
         if self._codec is not None:
             self._codec.note_sent(sub, sub["x"], ctx)
         if self._public is not None:
@@ -655,6 +658,10 @@ class PlannedRounds(DeferredModels):
         return kept + sent + 4 * self._rows.num_held * self._cohort.space.width
 
 
-def _kind_of(one: _Mixing) -> tuple[bool, bool, int]:
+def _has_shares(one: _Mixing) -> bool:
+    return bool(one.slots) and one.slots[0][1].share is not None
+
+
+def _kind_of(one: _Mixing) -> tuple[bool, bool, bool, int]:
     """Return the key of mixes that fit into one call: the same flags, and a similar number of slots."""
-    return one.last, one.catching_up, max(0, len(one.slots) - 1).bit_length() if one.slots else -1
+    return one.last, one.catching_up, _has_shares(one), max(0, len(one.slots) - 1).bit_length() if one.slots else -1

@@ -55,7 +55,18 @@ from heapq import heappop
 from operator import attrgetter
 
 from peer.core.interface import Misbehaved
-from peer.core.messages import FileHeader, FileRefused, FileRequest, Manifest, Message, Offer, OfferAck, PeerId, Working
+from peer.core.messages import (
+    FileHeader,
+    FileRefused,
+    FileRequest,
+    Manifest,
+    Message,
+    Offer,
+    OfferAck,
+    PeerId,
+    SumMessage,
+    Working,
+)
 from peer.core.rounds.feeds import SnapshotFeed, SnapshotFeeds
 from peer.core.rounds.snapshots import (
     ExchangeConfig,
@@ -172,6 +183,7 @@ class ExchangeCore:
         "closes_at",
         "config",
         "events",
+        "hop",
         "neighbours",
         "phase",
         "round",
@@ -187,6 +199,7 @@ class ExchangeCore:
     ) -> None:
         self.config = config
         self.round = first_round
+        self.hop = 0  # only `hops.HopCore` has more than one in an exchange
         self._schedule = ExchangeSchedule(config)
         self.phase = Phase.DONE if self._schedule.is_over(first_round) else Phase.TRAINING
         self.neighbours: tuple[PeerId, ...] = ()
@@ -227,6 +240,20 @@ class ExchangeCore:
         return self._offers.receivers()
 
     @property
+    def senders(self) -> tuple[PeerId, ...]:
+        """The neighbours whose snapshots a round fetches."""
+        return self.neighbours
+
+    @property
+    def num_kept(self) -> int:
+        """The number of the newest local snapshots that other peers may request."""
+        return self.config.kept_snapshots
+
+    @property
+    def reports_work(self) -> bool:
+        return self.config.max_wait_s > 0
+
+    @property
     def is_merging(self) -> bool:
         return self._schedule.is_merging(self.round)
 
@@ -236,7 +263,7 @@ class ExchangeCore:
 
     @property
     def has_local_steps(self) -> bool:
-        return self._schedule.has_local_steps(self.round)
+        return not self.hop and self._schedule.has_local_steps(self.round)
 
     @property
     def has_local_steps_next(self) -> bool:
@@ -348,7 +375,7 @@ class ExchangeCore:
 
     def report_work(self) -> None:
         """Ask the linked peers to wait for this device. Call it when a round begins, and every `report_every_s`."""
-        if self.config.max_wait_s and self.phase is not _DONE:
+        if self.reports_work and self.phase is not _DONE:
             self._queue += [(peer, Working(self.round)) for peer in sorted(self._linked)]
 
     def publish(self, manifest: Manifest, now: float, *, is_alone: bool = False) -> None:
@@ -463,7 +490,7 @@ class ExchangeCore:
         elif kind is Working:
             if self._stragglers is not None:  # otherwise the sender has switched to new settings first
                 self._stragglers.note_working(sender, message.round, now)  # type: ignore[attr-defined]  # ditto
-        else:
+        elif not isinstance(message, SumMessage):  # its sender has switched to new settings first, or not yet
             self.events.append(Misbehaved(sender, "unexpected_message"))
 
     def messages_to_send(self, now: float) -> list[tuple[PeerId, Message]]:  # noqa: ARG002  a verb of every core
@@ -528,6 +555,15 @@ class ExchangeCore:
         if self._stragglers is None or self.phase is not _GATHERING or now < self._deadline:
             return []
         return self._stragglers.awaited(self.round, now)
+
+    def round_of(self, peer: PeerId) -> int:
+        """Return the newest round that a neighbour is known to have trained in, or -1."""
+        entry = self._inbox.get(peer)
+        return -1 if entry is None else entry.manifest.round
+
+    def is_awaited(self) -> bool:
+        """Return whether another member has begun the current round."""
+        return any(self.round_of(peer) >= self.round for peer in self.neighbours)
 
     def offered_rows(self) -> dict[PeerId, int]:
         """Return the size of the training set of each neighbour that has offered a snapshot."""

@@ -142,6 +142,22 @@ def mix_shares(
     return turns | {own_id: MixShare(own_due, own_weight, WeightLossCause.BEHIND)}
 
 
+def hop_shares(
+    ready: RoundReady,
+    missing: Collection[PeerId],
+    *,
+    own_id: PeerId,
+    due: Mapping[PeerId, float],
+    unlinked: Collection[PeerId],
+) -> dict[PeerId, MixShare]:
+    """Return the turns of all members in a round with several hops, whose mean lacks the models of `missing`."""
+    counted = {peer: 0.0 if peer in missing else weight for peer, weight in due.items()}
+    counted[own_id] = 0.0 if ready.next_round > ready.round + 1 else due[own_id]
+    total = sum(counted.values()) or 1.0
+    causes = dict.fromkeys(unlinked, WeightLossCause.UNLINKED) | {own_id: WeightLossCause.BEHIND}
+    return {peer: MixShare(due[peer], counted[peer] / total, causes.get(peer, WeightLossCause.LATE)) for peer in due}
+
+
 def _mix_share(due: float, weighed: ModelWeight | None, *, is_late: bool) -> MixShare:
     if weighed is None:
         return MixShare(due, 0.0, WeightLossCause.TOO_FEW)

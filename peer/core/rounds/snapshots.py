@@ -31,6 +31,13 @@ MAX_CATCH_UP_ROUND = (
 # Events are structs because there is one per snapshot, and a struct is built ten times faster than a dataclass.
 
 
+class Summand(msgspec.Struct, frozen=True):
+    """How a snapshot counts in a round with several hops (`hops.py`). After hop 0, it is a mean of several models."""
+
+    hop: int
+    share: float  # replaces the mixing weight
+
+
 class MixSlot(msgspec.Struct, frozen=True):
     """One snapshot to mix."""
 
@@ -38,6 +45,7 @@ class MixSlot(msgspec.Struct, frozen=True):
     manifest: Manifest
     age_rounds: int  # local round minus the author's, at least 0, in rounds of the method
     age_s: float  # local time from its first offer until mixing
+    summand: Summand | None = None
 
 
 class CheckModel(msgspec.Struct, frozen=True):
@@ -93,6 +101,16 @@ class RoundReady(msgspec.Struct, frozen=True):
     slots: tuple[MixSlot, ...]
     num_expected: int
     met_quorum: bool
+
+    @property
+    def has_more_hops(self) -> bool:
+        return self.next_round == self.round
+
+    def followed_by(self, later: RoundReady) -> RoundReady:
+        """Return the summary of this hop and the `later` ones."""
+        num_expected = self.num_expected + later.num_expected
+        met_quorum = self.met_quorum and later.met_quorum
+        return RoundReady(self.round, later.next_round, self.slots + later.slots, num_expected, met_quorum)
 
 
 class ModelDropped(msgspec.Struct, frozen=True):

@@ -7,14 +7,14 @@
                                        Fetcher ──chunks──▶ ContentStore
 
 Snapshots are files in the content store, named by the digest of their root block (`peer.node.node`).
-`RoundExchange` is the usual shell. `StreamExchange` extends it for algorithms that send differences. `RoundPartners`
-draws the neighbours if they change from round to round.
+`RoundExchange` is the usual shell. `HopExchange` extends it for rounds with several hops, and `StreamExchange` for
+algorithms that send differences. `RoundPartners` draws the neighbours if they change from round to round.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -34,9 +34,12 @@ from peer.core.messages import (
     Offer,
     OfferAck,
     PeerId,
+    SumMessage,
+    SumRequest,
     Working,
 )
 from peer.core.rounds.exchange import DRIFT_ROUNDS, ExchangeCore, Phase
+from peer.core.rounds.hops import HopCore
 from peer.core.rounds.partners import Partners, PartnerSelector
 from peer.core.rounds.snapshots import KEPT, CheckModel, ExchangeEvent, ModelDropped, RoundReady
 from peer.core.rounds.stream import DeltaOffer, FetchPlan, StreamCore, StreamDelta
@@ -52,6 +55,7 @@ from peer.node.node import Node
 from peer.node.snapshot_cache import HeldSnapshot
 from peer.state.schema import as_text, read
 from peer.train.client.requests import CheckSnapshot, DifferenceFile, UpdateCopy
+from topology.families.hops import HopPlan
 from topology.graph import Digraph
 from topology.registry import ComponentSpec
 from topology.samplers import Affinity, Sampler, profile_of
@@ -181,7 +185,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
         self._fetched: dict[tuple[PeerId, int], FetchedFiles] = {}
         self._started: set[PeerId] = set()  # linked peers that have sent an offer
         self._refused: Manifest | None = None  # the snapshot that the last check rejected
-        self.admitted = trio.Event()  # set and replaced after each check
+        self.admitted = trio.Event()  # set and replaced when another member may have begun a round
         # The core limits these queues to one check for each neighbour, and to one round.
         self._checks_in, self.checks = trio.open_memory_channel[CheckModel](4096)
         self._rounds_in, self.rounds_ready = trio.open_memory_channel[RoundReady](1)
@@ -204,7 +208,7 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
     def report_work(self) -> None:
         """Ask the neighbours to wait for this device."""
-        if self.core.config.max_wait_s:
+        if self.core.reports_work:
             self.core.report_work()
             self._node.flush()
 
@@ -239,9 +243,12 @@ class RoundExchange(CoreShell[ExchangeCore]):
             self.core.abandon(check.peer, check.manifest, now)
         else:
             self.core.checked(check.peer, check.manifest, reason, now)
-            self.admitted.set()
-            self.admitted = trio.Event()
+            self._wake_loop()
         self._node.flush()
+
+    def _wake_loop(self) -> None:
+        self.admitted.set()
+        self.admitted = trio.Event()
 
     def mixed(self) -> None:
         self.core.mixed()
@@ -381,6 +388,35 @@ class RoundExchange(CoreShell[ExchangeCore]):
             FetchSpec(want.sha256, want.request_id, size_bytes, durable=False), [peer]
         )
         return FetchedFiles((await self._node.snapshot_cache.hold(stored),))
+
+
+class HopExchange(RoundExchange):
+    """The shell for the graph `hops`. `plan()` returns this device's hops among the current members."""
+
+    core: HopCore
+
+    def __init__(self, node: Node, core: HopCore, sites: Sites, plan: Callable[[], HopPlan[PeerId]]) -> None:
+        self._plan = plan
+        super().__init__(node, core, sites)
+
+    def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:  # noqa: ARG002  the plan has them
+        self.core.set_plan(self._plan(), now)
+
+    def publish(self, manifest: Manifest, *, is_alone: bool = False) -> None:
+        super().publish(manifest, is_alone=is_alone)
+        cache = self._node.snapshot_cache
+        cache.kept_own = max(cache.kept_own, self.core.num_kept + 1)  # the next one is stored before it is published
+
+    def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
+        super().receive_message(message, sender, now)
+        if isinstance(message, SumRequest | Working):
+            self._wake_loop()
+
+    def _send(self, peer: PeerId, message: Message) -> None:
+        if isinstance(message, SumMessage | Working):  # every version that knows this graph reads them
+            self._node.links.send(peer, message)
+        else:
+            super()._send(peer, message)
 
 
 class StreamExchange(RoundExchange):

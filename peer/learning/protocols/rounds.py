@@ -34,17 +34,18 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.config.swarm_file import RoundSettings
-from peer.core.messages import Manifest
+from peer.core.messages import Manifest, PeerId
 from peer.core.progress import ProgressMonitor
 from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import ExchangeCore, Phase
-from peer.core.rounds.influence import MixShare, WeightLossCause, mix_shares
+from peer.core.rounds.hops import HopCore
+from peer.core.rounds.influence import MixShare, WeightLossCause, hop_shares, mix_shares
 from peer.core.rounds.snapshots import CheckModel, RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError, TrainerError
 from peer.learning.protocols.events import SLICE_S
 from peer.learning.protocols.merge import AgreedModels, MergeShell
-from peer.learning.protocols.round_exchange import RoundExchange, RoundPartners, StreamExchange
+from peer.learning.protocols.round_exchange import HopExchange, RoundExchange, RoundPartners, StreamExchange
 from peer.learning.protocols.script_end import ScriptEnd
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import wait_before_merge, wait_for_learners
@@ -56,6 +57,7 @@ from peer.store.content import Describe
 from peer.store.pause import clock_time
 from peer.train.client import requests
 from peer.train.client.requests import Executor, Mixed, Slot, SnapshotWritten, TrainerOpened, TrainerRequest
+from topology.families.hops import HopPlan
 
 MAX_SEEN = 10_000  # members that `RoundPause` remembers
 MAX_CHECKS = 1024  # snapshots that wait for the trainer: one for each current or former neighbour
@@ -126,7 +128,7 @@ class RoundPause:
                 nursery.cancel_scope.cancel()
 
             async def neighbour_begins() -> None:
-                while not _is_awaited(exchange.core):
+                while not exchange.core.is_awaited():
                     await exchange.admitted.wait()
 
             async def members_change() -> None:
@@ -145,12 +147,6 @@ class RoundPause:
         self._seen = learners | self._seen if len(self._seen) < MAX_SEEN else learners
         self._plateau.reset()
         return True
-
-
-def _is_awaited(core: ExchangeCore) -> bool:
-    """Return whether a neighbour has already published a snapshot of the current round."""
-    newest = (core.newest_of(peer) for peer in core.neighbours)
-    return any(entry is not None and entry.manifest.round >= core.round for entry in newest)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,6 +173,8 @@ class RoundHooks:
     """Returns the signed manifest of a snapshot, for (trained, round, degree)."""
     on_round: Callable[[], None] = lambda: None
     """Is called after each exchange."""
+    plan_hops: Callable[[], HopPlan[PeerId]] | None = None
+    """Returns the hops among the current members, if the core is a `HopCore`."""
     newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]] | None = None
     """Finds the swarm's newest model, for a device without a checkpoint."""
     make_merge: Callable[[TrainerSupervisor, TrainerOpened, Freeze], MergeShell[Any]] | None = None
@@ -344,6 +342,9 @@ class RoundLearning:
         return agreed
 
     async def _make_shell(self, core: ExchangeCore, opened: TrainerOpened) -> RoundExchange:
+        if self._hooks.plan_hops is not None:
+            assert isinstance(core, HopCore)
+            return HopExchange(self._node, core, self.sites, self._hooks.plan_hops)
         if not opened.initial:
             return RoundExchange(self._node, core, self.sites, self._partners)
         await self.supervisor.retry_until_done(requests.KeepExchanges(()))  # removes the copies from before a restart
@@ -375,10 +376,7 @@ class RoundLearning:
         exchange.publish(manifest, is_alone=is_alone and self.monitor.hurries_alone and not self._options.is_private)
         if is_alone and core.phase is Phase.GATHERING:
             self.supervisor.wait_state("other devices to join, and trains slowly until then")
-        ready = await self._gather(exchange)
-        progress.state = "mixing"
-        progress.waiting_for = ""
-        mixed = await self._mix(exchange, ready, manifest.degree)
+        ready, mixed = await self._gather_and_mix(exchange, manifest.degree)
         self._note_weights(core, ready, mixed)
         exchange.mixed()
         self._note_mixed(ready, mixed)
@@ -412,6 +410,26 @@ class RoundLearning:
         )
         self._hooks.on_round()
 
+    async def _gather_and_mix(self, exchange: RoundExchange, degree: int) -> tuple[RoundReady, Mixed]:
+        """Gather and mix, once for each hop. The result describes all hops together."""
+        ready = await self._gather(exchange)
+        self.progress.state = "mixing"
+        self.progress.waiting_for = ""
+        mixed = await self._mix(exchange, ready, degree)
+        if not ready.has_more_hops:
+            return ready, mixed
+        exchange.mixed()
+        written = await self._write_snapshot(requests.Train(ready.round, self.sites.newest), ready.round)
+        self.progress.state = "gathering"
+        exchange.publish(self._hooks.sign_snapshot(written, ready.round, degree))
+        later, last = await self._gather_and_mix(exchange, degree)
+        return ready.followed_by(later), msgspec.structs.replace(
+            last,
+            num_mixed=mixed.num_mixed + last.num_mixed,
+            disagreement=max(mixed.disagreement, last.disagreement),
+            weights=mixed.weights | last.weights,
+        )
+
     async def _gather(self, exchange: RoundExchange) -> RoundReady:
         """Wait for the quorum or the deadline. With `overlaps`, the next local steps run meanwhile."""
         if not (self._options.overlaps and exchange.core.has_local_steps_next):
@@ -440,8 +458,13 @@ class RoundLearning:
         now = trio.current_time()
         neighbours = sorted({*core.neighbours, *(slot.peer for slot in ready.slots)})
         if neighbours:
-            due = self.sites.due_weights((own_id, *neighbours), self.progress.samples)
-            turns = mix_shares(ready, mixed.weights, own_id=own_id, due=due, linked=core.linked())
+            if isinstance(core, HopCore) and core.has_hops:
+                due = self.sites.due_weights(core.plan.members, self.progress.samples)
+                unlinked = set(neighbours) - core.linked()
+                turns = hop_shares(ready, core.missing, own_id=own_id, due=due, unlinked=unlinked)
+            else:
+                due = self.sites.due_weights((own_id, *neighbours), self.progress.samples)
+                turns = mix_shares(ready, mixed.weights, own_id=own_id, due=due, linked=core.linked())
             if self._script_end.has_ended_early:
                 turns[own_id] = MixShare(due[own_id], 0.0, WeightLossCause.ENDED)
             influence.note_mix(turns, now)
@@ -554,7 +577,9 @@ class RoundLearning:
         return await self.supervisor.retry_until_done(write_and_add)
 
     async def _mix(self, exchange: RoundExchange, ready: RoundReady, degree: int) -> Mixed:
-        slots = tuple(Slot(exchange.received_file(s.manifest), s.manifest, s.age_rounds) for s in ready.slots)
+        slots = tuple(
+            Slot(exchange.received_file(s.manifest), s.manifest, s.age_rounds, s.summand) for s in ready.slots
+        )
         mix = requests.Mix(ready.round, ready.next_round, degree, slots, self._weighting(exchange.core))
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:

@@ -94,7 +94,7 @@ class ScriptEnd:
 
     def _note_agreement(self, core: ExchangeCore) -> None:
         progress = self._supervisor.progress
-        is_quiet = all(self._trains(peer) is False for peer in core.neighbours)
+        is_quiet = all(self._trains(peer) is False for peer in core.senders)
         self._num_quiet = self._num_quiet + 1 if is_quiet else 0
         agrees = is_quiet and progress.mixed is not None and progress.mixed.disagreement < CONSENSUS_DISTANCE
         is_done = (agrees or self._num_quiet >= MAX_QUIET_ROUNDS) and not self._needs_last_round
@@ -103,9 +103,9 @@ class ScriptEnd:
         self._is_done = is_done
 
     def _is_due(self, core: ExchangeCore, last_round: int) -> bool:
-        newest = {peer: entry.manifest.round if (entry := core.newest_of(peer)) else -1 for peer in core.neighbours}
+        newest = {peer: core.round_of(peer) for peer in core.senders}
         if self._is_done:
-            return any(round >= core.round for round in newest.values())
+            return core.is_awaited()
         if self._has_partners:
             return True
         if training := [round for peer, round in newest.items() if self._trains(peer)]:

@@ -38,6 +38,7 @@ from peer.core.layouts import ModelLayout
 from peer.core.merge.secret_member import Masks
 from peer.core.messages import Digest, Manifest, PeerId
 from peer.core.rounds.influence import ModelWeight
+from peer.core.rounds.snapshots import Summand
 from peer.evaluation.metrics import EvaluationResult, Sums
 from peer.status.device import DataStatus, GainStatus, PrivacyStatus
 from peer.status.site_figures import SiteFigures
@@ -111,6 +112,12 @@ class Slot(msgspec.Struct, frozen=True):
     path: Path
     manifest: Manifest
     age_rounds: int
+    summand: Summand | None = None
+
+    @property
+    def is_sum(self) -> bool:
+        """Whether it contains other models than its author's."""
+        return self.summand is not None and self.summand.hop > 0
 
 
 class LabelSuspects(msgspec.Struct, frozen=True):
@@ -155,7 +162,10 @@ class CheckSnapshot(TrainerRequest[SnapshotVerdict], frozen=True, tag=True):
 
 
 class Mix(TrainerRequest[Mixed], frozen=True, tag=True):
-    """Mix `slots` into the local model, and start `next_round`. `degree` is the degree that this device published."""
+    """Mix `slots` into the local model, and start `next_round`. `degree` is the degree that this device published.
+
+    If `next_round` is `round`, more hops follow, and the next `Train` only writes the sum so far.
+    """
 
     round: int
     next_round: int

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from aggregation.algorithms import registry as algorithms
+from aggregation.algorithms.shared_squares import SharedSquares
 from aggregation.codecs import registry as codecs
 from aggregation.method import Composition, ModelCodec
 from aggregation.param_space import ParamSpace
@@ -28,6 +29,7 @@ from aggregation.store import MessageLayout
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import DataSettings, PeerFile
+from peer.config.sites import squares_every
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.versions.log import Version
 from peer.errors import IntegrityError, TrainerError
@@ -289,6 +291,8 @@ class _WeightLoader:
         codec = None if spec is None else ModelCodec(codecs.build(spec.name, spec.params), self._space)
         algorithm = self._swarm.method.algorithm
         channels = algorithms.build(algorithm.name, algorithm.params).channels
+        if every := squares_every(self._swarm):
+            channels = SharedSquares(every, None).channels
         return snapshot_form(codec, MessageLayout(channels, self._space))
 
 

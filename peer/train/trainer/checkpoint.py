@@ -239,6 +239,11 @@ class CheckpointWriter:
         self._written_s = self.clock() - max(0.0, time.time() - found.path.stat().st_mtime)
         return found
 
+    def keep_sums(self, count: int) -> None:
+        """Keep at least `count` further snapshots from now on, because a round writes one for each hop."""
+        for store in filter(None, (self._snapshots, self._in_memory)):
+            store.keep["snapshot"] = max(store.keep["snapshot"], self._config.keep + count)
+
     def write_snapshot(self, content: TensorFile, state: TrainerState) -> StoredSnapshot:
         """Write a snapshot and hash its chunks. It goes to the memory folder if it fits, and to disk otherwise."""
         origin = self._origin(state)

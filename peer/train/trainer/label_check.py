@@ -39,6 +39,7 @@ class _Neighbour:
     start: int  # the daemon's incarnation; the labels may have been corrected before a restart
     is_newcomer: bool  # it started from another member's model
     num_models: int = 0
+    sends_sums: bool = False  # its snapshots are means of several members
     early: LabelAgreement | None = None
     late: LabelAgreement | None = None
 
@@ -52,8 +53,13 @@ class LabelCheck:
         self._has_classes = True  # False once the samples have shown several labels each, as texts and masks have
         self.suspects = LabelSuspects()
 
-    def look(self, neighbours: Neighbourhood, manifests: Sequence[Manifest], rng: torch.Generator) -> None:
-        """Check the models that are due, and update `suspect_labels`. Other models cost nothing."""
+    def look(
+        self, neighbours: Neighbourhood, manifests: Sequence[Manifest], rng: torch.Generator, *, are_sums: bool = False
+    ) -> None:
+        """Check the models that are due, and update `suspect_labels`. Other models cost nothing.
+
+        Sums of several models judge the local labels, but never make their authors suspects.
+        """
         met = [self._meet(manifest) for manifest in manifests]
         due = [(slot, one) for slot, one in enumerate(met) if one.num_models in (EARLY, LATE)]
         if not due or not self._has_classes or self._oracle.is_stream:  # training needs all samples of a stream
@@ -63,6 +69,7 @@ class LabelCheck:
             self._has_classes = False
             return
         for slot, one in due:
+            one.sends_sums |= are_sums
             answers = self._oracle.at(filled(neighbours, slot)[0], self._oracle.task.answers, batches)
             self._has_classes = not any(labels is not None and labels.ndim != 1 for _, labels in answers[:1])
             one.late = _agreement([(scores, labels) for scores, labels in answers if labels is not None])
@@ -76,6 +83,7 @@ class LabelCheck:
         early = {peer: one.early for peer, one in self._neighbours.items() if one.early and one.early.contradicts}
         found = late if suspect_labels(late)[0] else {**late, **early}
         own, members = suspect_labels(late)[0], suspect_labels(found)[1]
+        members = tuple(peer for peer in members if not self._neighbours[peer].sends_sums)
         classes = next((one.classes for one in found.values() if one.contradicts), ()) if own or members else ()
         names = self._oracle.task.classes
         return LabelSuspects(own, members, tuple(names[c] if c < len(names) else str(c) for c in classes))

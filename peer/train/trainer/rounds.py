@@ -124,6 +124,8 @@ class Trainer(Learner):
         self._unmixed: tuple[int, float] | None = None  # round and accuracy of the last evaluation before mixing
         self._site_alone = SiteAlone(self._oracle, self._heartbeat)
         self._has_gain = task_traits(config.task.name).has_gain
+        self._num_hops = 0  # that are mixed in this round
+        self._has_more_hops = False  # after the current mix
         self._is_behind = False  # the model lacks rounds, because the trainer crashed and the daemon continued
         self._state.is_alone = self._can_measure_others  # a checkpoint overrides this
         try:
@@ -198,6 +200,8 @@ class Trainer(Learner):
     def _unmixed_accuracy(self, round: int) -> float:
         """Evaluate the model after its local steps if that is due, or else return the last such result."""
         every = self._config.evaluate_local_every
+        if self._num_hops and self._unmixed is not None:
+            return self._unmixed[1]
         if every == 1 or self._state.is_alone or self._unmixed is None or not 0 <= round - self._unmixed[0] < every:
             self._unmixed = round, self._accuracy()
         return self._unmixed[1]
@@ -317,7 +321,8 @@ class Trainer(Learner):
         If this device skipped rounds or lost them in a crash, the neighbours' models replace the local one. If the
         trainer is already at `next_round`, the previous answer was lost in a pause, and it only answers again.
         """
-        if self._state.round == next_round:
+        self._has_more_hops = next_round == round
+        if self._state.round == next_round and not self._has_more_hops:
             return self._finish_mix(slots)
         self._site = site
         self._train_once(round)  # does nothing, unless the trainer has crashed since `train`
@@ -335,6 +340,10 @@ class Trainer(Learner):
         if slots and heard_enough:
             self._is_behind = False
             self._state.is_alone = False
+        if self._has_more_hops:
+            self._num_hops += 1
+            self._checkpoints.keep_sums(self._num_hops)
+            return Mixed(round, len(slots), math.nan, disagreement, weights=weights)
         self._begin(next_round)
         mixed = self._finish_mix(slots, disagreement, heard_enough=heard_enough)
         return msgspec.structs.replace(mixed, weights=weights)
@@ -522,6 +531,7 @@ class Trainer(Learner):
 
     def _begin(self, round: int) -> None:
         """Start an exchange. Only the first one of a round has local steps, so a device that joins later skips them."""
+        self._num_hops = 0
         self._state.begin(round, trained=round % self._config.gossip_steps > 0 or self._is_merging(round))
 
     def _is_merging(self, round: int) -> bool:
@@ -667,19 +677,28 @@ class Trainer(Learner):
         arrived = {}
         if received.arrived is not None:
             arrived["x"] = received.arrived
-        inbox = Inbox(meta, self._message.unpack(received.models), arrived)
+        inbox = Inbox(meta, self._message.unpack(received.models), arrived, self._shares(slots))
         if self._labels is not None and slots:
+            are_sums = any(slot.is_sum for slot in slots)
             neighbours = inbox.neighbourhood("x", self._state.store["x"])
-            self._labels.look(neighbours, manifests, ctx.rng(0, "samples to compare labels by"))
+            self._labels.look(neighbours, manifests, ctx.rng(0, "samples to compare labels by"), are_sums=are_sums)
             if self._device.type == "cpu":  # the module has borrowed a neighbour's model, and mixing needs that memory
                 self._space.unflatten_(self._model, self._x)
-        last = (round + 1) % self._config.gossip_steps == 0 and not self._is_merging(round)
+        last = (round + 1) % self._config.gossip_steps == 0 and not (self._is_merging(round) or self._has_more_hops)
         given = self._method.mix(
             self._state.store, inbox, replace(ctx, eval=evaluator), last=last, catching_up=catching_up
         )
         if not self._method.has_enough_models(meta).all():
             return {}
         return dict(zip(authors, map(ModelWeight, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
+
+    def _shares(self, slots: Sequence[Slot]) -> Tensor | None:
+        """Return the weights [1, K] of the sums in a hop. A local model that lacks rounds gets no weight."""
+        shares = [slot.summand.share for slot in slots if slot.summand is not None]
+        if not shares:
+            return None
+        total = sum(shares) if self._is_behind else 1.0
+        return torch.tensor([shares], dtype=torch.float64) / (total or 1.0)
 
     def _label_check(self) -> LabelCheck | None:
         """Return the check for wrong labels. It needs local data, models in the messages, and no privacy noise."""

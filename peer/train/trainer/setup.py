@@ -13,6 +13,7 @@ from aggregation.contribution import with_scoring
 from aggregation.method import Composition, Method
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
+from peer.config.components import SCRIPT_TASK
 from peer.errors import TrainerError
 from peer.system.native import speed_up_mixing
 from peer.train.client.settings import TrainConfig
@@ -107,7 +108,13 @@ def build_method(config: TrainConfig) -> Method:
         step_count=config.step_count,
         gossip_steps=config.gossip_steps,
     )
-    method = composition.build(config.total_rounds, may_keep_best=config.may_keep_best)
+    mean_rounds = 1 if config.task.name == SCRIPT_TASK else config.mean_rounds  # a script trains the model that it sees
+    method = composition.build(
+        config.total_rounds,
+        may_keep_best=config.may_keep_best,
+        mean_rounds=mean_rounds,
+        squares_every=config.squares_every,
+    )
     return with_scoring(method, config.contribution, config.contribution_every)
 
 

@@ -41,7 +41,7 @@ class TrialTrainer(Trainer):
         self._has_own_batches = False
         self._step_times: list[float] = []
         self._skipped_gpus: list[str] = []
-        plain = msgspec.structs.replace(config, algorithm=ComponentSpec("gossip"))
+        plain = msgspec.structs.replace(config, algorithm=ComponentSpec("gossip"), squares_every=0, mean_rounds=1)
         super().__init__(plain, on_progress=self._note, on_notice=self._notice)
 
     def _notice(self, event: str, detail: str) -> None:

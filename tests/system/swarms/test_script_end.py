@@ -13,6 +13,7 @@ import trio
 from peer.core.rounds.influence import WeightLossCause
 from peer.train.client.requests import Mixed, Slot, SnapshotWritten
 from tests.node.harness import InProcessPeer, MemorySwarm, ScriptedExecutor, memory_swarm
+from topology.families.hops import Hops
 
 
 @dataclass
@@ -25,9 +26,10 @@ class FiniteScript(ScriptedExecutor):
     final: float | None = None  # the model that its last lines get
     num_skipped: int = 0  # rounds that it has lost by catching up
     has_personal_model: bool = False
+    has_more_hops: bool = False
 
     async def train(self, round: int, site=None) -> SnapshotWritten:
-        if not self.has_loop_ended:
+        if not (self.has_loop_ended or self.has_more_hops):
             await super().train(round)
             self.steps += 1
             self.has_loop_ended = self.steps == self.length
@@ -35,7 +37,8 @@ class FiniteScript(ScriptedExecutor):
 
     async def mix(self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site=None) -> Mixed:
         before = self.value
-        self.num_skipped += next_round - round - 1
+        self.has_more_hops = next_round == round
+        self.num_skipped += max(0, next_round - round - 1)
         mixed = await super().mix(round, next_round, degree, slots)
         return msgspec.structs.replace(mixed, disagreement=self.has_personal_model + abs(self.value - before))
 
@@ -102,3 +105,16 @@ async def test_models_that_never_agree_end_too(tmp_path: Path, autojump_clock: o
         for name in "ab":
             await start(swarm, tmp_path, name, 2, length=2, has_personal_model=True)
         assert all(script.final is not None for script in await until_done(swarm))
+
+
+async def test_scripts_that_add_up_in_hops_end_with_one_model(tmp_path: Path, autojump_clock: object) -> None:
+    lengths = (2, 3, 9, 4, 2, 6)
+    async with memory_swarm(tmp_path) as swarm:
+        swarm.hops = Hops(Hops.Config(complete_up_to=4))
+        for name, length in zip("abcdef", lengths, strict=True):
+            await start(swarm, tmp_path, name, len(lengths), length=length)
+        scripts = await until_done(swarm)
+        rounds = [peer.exchange.round for peer in swarm.peers.values()]
+        await trio.sleep(60.0)
+        assert [peer.exchange.round for peer in swarm.peers.values()] == rounds
+    assert [script.final for script in scripts] == pytest.approx([sum(lengths) / len(lengths)] * len(lengths))

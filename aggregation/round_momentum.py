@@ -1,0 +1,41 @@
+"""Nesterov momentum on the mean of all members, as a server's optimizer would apply it.
+
+    x ← y + μ·(y − y⁻)        y is the mean of this round, and y⁻ that of the round before
+
+This equals the outer optimizer `diloco` with lr = 1. In this form the only state is the last mean, which all members
+share. So a device that joins, restarts or catches up has the others' momentum one round later, and none is sent.
+Running statistics are only averaged.
+
+Source: [Hsu, Qi & Brown 2019, Measuring the Effects of Non-Identical Data Distribution for Federated Visual
+Classification].
+"""
+
+from __future__ import annotations
+
+from aggregation.neighbourhood import Ctx
+from aggregation.store import Store
+
+# B nodes, D entries of the model
+
+LAST_MEAN = "round-momentum.mean"
+NEXT_ROUND = "round-momentum.round"  # the round that may use `LAST_MEAN`, int64 [B]; 0: none
+
+
+def extrapolate(st: Store, ctx: Ctx) -> None:
+    """Record the mean in x, and move x on by each site's momentum."""
+    if not any(site.momentum for site in ctx.sites):
+        return
+    y_BD = st["x"]
+    last_BD, next_B = st.state(LAST_MEAN, y_BD), st.state(NEXT_ROUND, ctx.t)
+    follows_B = (next_B == ctx.t) & (next_B > 0)
+    momentum_B1 = (y_BD.new_tensor([site.momentum for site in ctx.sites]) * follows_B.to(y_BD))[:, None]
+    st[LAST_MEAN] = y_BD.clone()
+    st[NEXT_ROUND] = ctx.t + 1
+    for span in ctx.space.trained:
+        y_BD[:, span].lerp_(last_BD[:, span], -momentum_B1)
+
+
+def forget(st: Store) -> None:
+    """Drop the momentum, because the model was replaced."""
+    if NEXT_ROUND in st:
+        st[NEXT_ROUND].zero_()

@@ -1,0 +1,49 @@
+"""Fits the default recipe, `hops`, to a task and to the size of its model."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from peer.config.components import SCRIPT_TASK
+from peer.config.recipes import PLAIN
+from peer.config.swarm_file import SwarmFile
+from peer.train.task import task_traits
+from topology.families.hops import MAX_GROUP
+from topology.registry import ComponentSpec
+
+SQUARES_EVERY = 4  # rounds; a shorter period costs more bytes than it saves rounds
+LINE_BYTES_PER_S = 2.5e6
+HOP_S = 0.5  # that a further hop may take besides its transfer: round trips, and writing, checking and mixing a file
+
+
+def for_task(swarm: SwarmFile) -> SwarmFile:
+    """Return the settings with momentum and shared squares only for networks that Adam trains from scratch."""
+    method, traits = swarm.method, task_traits(swarm.task.name)
+    if swarm.task.name == SCRIPT_TASK:  # it has its own optimizer, and expects the plain mean
+        method = replace(method, round_momentum=0.0, mean_rounds=1)
+    elif not traits.trains_from_scratch or method.step.name != "adam":
+        method = replace(method, round_momentum=0.0)
+    elif traits.has_columns:
+        method = replace(method, round_momentum=0.0, squares_every=SQUARES_EVERY)
+    else:
+        method = replace(method, squares_every=SQUARES_EVERY)
+    return replace(swarm, method=method)
+
+
+def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:
+    """Return the settings with a complete graph for as many members as it serves faster than two hops do."""
+    if swarm.topology != ComponentSpec("hops"):
+        return swarm
+
+    def saved_s(members: int) -> float:
+        in_two_hops = (members + 1) // 2
+        return (members - 1 - in_two_hops) * model_bytes / LINE_BYTES_PER_S
+
+    faster = [members for members in range(MAX_GROUP, 2 * MAX_GROUP + 1) if saved_s(members) <= HOP_S]
+    return replace(swarm, topology=ComponentSpec("hops", {"complete_up_to": max(faster, default=MAX_GROUP)}))
+
+
+def without_hops(swarm: SwarmFile) -> SwarmFile:
+    """Return plain gossip, for a model that is too large for several transfers a round and three more copies."""
+    method = replace(swarm.method, round_momentum=0.0, squares_every=0, mean_rounds=1)
+    return replace(swarm, recipe=PLAIN, method=method, topology=SwarmFile(name=swarm.name, task=swarm.task).topology)

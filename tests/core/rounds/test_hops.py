@@ -1,0 +1,201 @@
+"""Members whose models are numbers add them up in hops."""
+
+import random
+from collections import deque
+
+import msgspec
+import pytest
+
+from aggregation.sites import Weighting
+from peer.core.interface import Misbehaved
+from peer.core.messages import FileHeader, Manifest, SumOffer, SumRequest
+from peer.core.rounds.exchange import ExchangeCore, Phase
+from peer.core.rounds.hops import HopCore
+from peer.core.rounds.snapshots import CheckModel, ExchangeConfig, RoundReady
+from peer.core.wire import AnyMessage
+from topology.families.hops import Hops
+
+CONFIG = ExchangeConfig(bytes(32), bytes(32), 100, deadline_s=10.0, max_wait_s=600.0)
+FAMILY = Hops(Hops.Config())
+DECODER = msgspec.msgpack.Decoder(AnyMessage)
+
+
+class Swarm:
+    """Member i has the model i, and i + 1 rows. Messages take no time."""
+
+    def __init__(self, count, rounds=None, loss=0.0):
+        self.names = [f"m{number:03}" for number in range(count)]
+        self.rows = {name: number + 1 for number, name in enumerate(self.names)}
+        self.models = {name: float(number) for number, name in enumerate(self.names)}
+        self.now, self.files, self.num_transfers = 0.0, [], 0
+        self.rng, self.loss = random.Random(1), loss
+        self.change = lambda sender, message: message
+        self.cores = {name: self.new_core((rounds or {}).get(name, 20)) for name in self.names}
+        for name in self.names:
+            self.know(name, self.names)
+
+    def new_core(self, round):
+        site = Weighting(cap=len(self.names))
+        return HopCore(CONFIG, first_round=round, is_authentic=lambda *_: True, rng=self.rng, site=lambda: site)
+
+    def know(self, name, members):
+        plan = FAMILY.plan(members, 1, name)
+        self.cores[name].set_plan(plan, self.now)
+        for other in plan.neighbours:
+            self.cores[name].link_up(other, self.now)
+            self.cores[other].link_up(name, self.now)
+
+    def mean(self, names):
+        return sum(self.rows[name] * self.models[name] for name in names) / sum(self.rows[name] for name in names)
+
+    def publish(self, name):
+        core, seq = self.cores[name], len(self.files)
+        self.files.append(self.models[name])
+        author = name.encode().ljust(32)
+        manifest = Manifest(bytes(32), bytes(32), author, seq, core.round, 0, self.rows[name], 0, 4, seq.to_bytes(32))
+        core.publish(manifest, self.now)
+
+    def play_round(self, names):
+        """Let these members play one round, and return their models. All others are silent."""
+        for name in names:
+            self.cores[name].report_work()
+        self.deliver(names)
+        for name in names:
+            self.publish(name)
+        self.deliver(names)
+        while waiting := [name for name in names if self.cores[name].phase is Phase.GATHERING]:
+            self.now += 1.0
+            assert self.now < 500
+            for name in waiting:
+                self.cores[name].report_work()
+                self.cores[name].handle_timer(self.now)
+            self.deliver(names)
+        return [self.models[name] for name in names]
+
+    def play_freely(self, seconds):
+        """Let each member begin its next round as soon as it can. Local steps take a second."""
+        for _ in range(seconds):
+            for core in self.cores.values():
+                core.report_work()
+            self.deliver(self.names)
+            self.now += 1.0
+            for name, core in self.cores.items():
+                self.publish(name) if core.phase is Phase.TRAINING else core.handle_timer(self.now)
+            self.deliver(self.names)
+
+    def deliver(self, names):
+        active = deque(names)
+        while active:
+            core = self.cores[name := active.popleft()]
+            while event := core.next_event():
+                self.handle(name, event)
+            for to, message in core.messages_to_send(self.now):
+                if to in names and self.rng.random() >= self.loss:
+                    self.num_transfers += isinstance(message, FileHeader)
+                    sent = msgspec.msgpack.encode(self.change(name, message))
+                    self.cores[to].receive_message(DECODER.decode(sent), name, self.now)
+                    active.append(to)
+
+    def handle(self, name, event):
+        core, own = self.cores[name], self.models[name]
+        assert not isinstance(event, Misbehaved)
+        if isinstance(event, CheckModel):
+            core.checked(event.peer, event.manifest, "", self.now)
+        elif isinstance(event, RoundReady):
+            total = self.rows[name] + sum(slot.manifest.samples for slot in event.slots)
+            for slot in event.slots:
+                share = slot.summand.share if slot.summand else slot.manifest.samples / total
+                self.models[name] += share * (self.files[slot.manifest.seq] - own)
+            core.mixed()
+            if event.has_more_hops:
+                self.publish(name)
+
+
+@pytest.mark.parametrize("count", [2, 8, 9, 16, 17, 31, 33, 100])
+def test_all_get_the_exact_mean_from_few_transfers(count):
+    swarm = Swarm(count)
+    mean = swarm.mean(swarm.names)
+    assert swarm.play_round(swarm.names) == pytest.approx([mean] * count)
+    assert swarm.now == 0
+    assert swarm.num_transfers <= count * (count - 1 if count <= 8 else (count - 1).bit_length() + 1)
+
+
+@pytest.mark.parametrize("gone", range(17))
+def test_a_crashed_member_costs_no_time_and_no_other_model(gone):
+    swarm = Swarm(17)
+    dead = swarm.names.pop(gone)
+    for name in swarm.names:
+        swarm.cores[name].link_down(dead, 0.0)
+    mean = swarm.mean(swarm.names)
+    assert swarm.play_round(swarm.names) == pytest.approx([mean] * 16)
+    assert swarm.now == 0
+    assert all(swarm.cores[name].missing == {dead} for name in swarm.names)
+
+
+def test_a_silent_member_costs_one_deadline():
+    swarm = Swarm(20)
+    mean = swarm.mean(swarm.names[1:])
+    for _ in range(3):
+        assert swarm.play_round(swarm.names[1:]) == pytest.approx([mean] * 19)
+    assert swarm.now == CONFIG.deadline_s
+
+
+def test_lost_messages_are_repeated():
+    swarm = Swarm(12, loss=0.05)
+    mean = swarm.mean(swarm.names)
+    assert swarm.play_round(swarm.names) == pytest.approx([mean] * 12)
+
+
+@pytest.mark.parametrize("count", [9, 17, 24])
+def test_different_member_lists_block_no_round(count):
+    swarm = Swarm(count)
+    for name in swarm.names[1::2]:
+        swarm.know(name, swarm.names[1:])
+    for _ in range(6):
+        models = swarm.play_round(swarm.names)
+    assert swarm.now == 0
+    assert max(models) - min(models) < 0.02 * count
+
+
+def test_a_swarm_crosses_the_size_of_the_complete_graph_in_both_directions():
+    swarm = Swarm(9, rounds={"m008": 21})
+    for names in (swarm.names[:8], swarm.names, swarm.names[1:]):
+        for name in names:
+            swarm.know(name, names)
+            swarm.models[name] = swarm.rng.random()
+        mean = swarm.mean(names)
+        assert swarm.play_round(names) == pytest.approx([mean] * len(names))
+    assert swarm.now == 0
+
+
+@pytest.mark.parametrize("round", [0, 15, 19])
+def test_a_member_that_is_behind_gets_the_mean_of_the_others(round):
+    swarm = Swarm(20, rounds={"m019": round})
+    mean = swarm.mean(swarm.names[:-1])
+    assert swarm.play_round(swarm.names) == pytest.approx([mean] * 20)
+    assert {core.round for core in swarm.cores.values()} == {21}
+
+
+@pytest.mark.parametrize("round", [30, 500])
+def test_a_member_that_ran_ahead_alone_does_not_replace_the_common_model(round):
+    swarm = Swarm(20, rounds={"m000": round})
+    swarm.models = dict.fromkeys(swarm.names, 1.0) | {"m000": 0.0}
+    swarm.play_freely(10)
+    assert min(swarm.models.values()) > 0.8
+    assert len({core.round for core in swarm.cores.values()}) == 1
+
+
+def test_a_claimed_weight_counts_no_more_than_the_largest_sites_could():
+    def boast(sender, message):
+        is_claim = sender == "m000" and isinstance(message, SumOffer) and not message.hop
+        return msgspec.structs.replace(message, weight=1e15) if is_claim else message
+
+    swarm = Swarm(12)
+    swarm.change = boast
+    assert min(swarm.play_round(swarm.names)) > 6.0
+
+
+def test_a_member_with_another_graph_takes_a_request_for_no_fault():
+    core = ExchangeCore(CONFIG, first_round=0, is_authentic=lambda *_: True, rng=random.Random(1))
+    core.receive_message(SumRequest(0, 0), "other", 0.0)
+    assert core.next_event() is None
