@@ -1,9 +1,4 @@
-"""When a device trains and exchanges, and with which peers beyond a fixed graph.
-
-- `PartnerSelector` draws partners for each round, and `EdgeClocks` times random pairs.
-- `IsolationDetector` detects that a device is alone.
-- `StepThrottle` holds back local steps when exchanges fall behind.
-"""
+"""Partners beyond a fixed graph: `PartnerSelector` draws them for each round, and `EdgeClocks` times random pairs."""
 
 from __future__ import annotations
 
