@@ -41,7 +41,7 @@ from peer.cli.tickets import public_network_option
 from peer.config.column_map import command_to_add
 from peer.config.components import SCRIPT_TASK, run_command
 from peer.config.peer_file import FlowerSettings
-from peer.config.recipes import PLAIN
+from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError, need_to_train
 from peer.identity import Identity
@@ -122,7 +122,7 @@ class Invocation(NamedTuple):
 @click.option(
     "--start", type=click.Path(path_type=Path), metavar="FILE", help="Start from a model that a simulation has saved."
 )
-@click.option("--method", help=f"A published method (`murmuration methods recipes`); default: {PLAIN}.")
+@click.option("--method", help=f"A published method (`murmuration methods recipes`); default: {DEFAULT}.")
 @click.option(
     "--site-weights",
     type=click.Choice(["rows", "equal"]),
@@ -253,7 +253,7 @@ def _ask_and_draft(call: Invocation, request: SwarmRequest, *, trains: bool) -> 
         task = choose_task(request, partial(_ask_about_data, takes_default=call.yes))
     if request.method is None and not call.flower:
         question = "Method (if unsure, press Enter; see `murmuration methods recipes`)"
-        request = replace(request, method=_ask(question, PLAIN, call.yes))
+        request = replace(request, method=_ask(question, DEFAULT, call.yes))
     if request.epsilon and not request.start_members and is_terminal() and not call.yes:
         members = click.prompt("Number of sites to wait for", default=PRIVATE_MEMBERS, type=click.IntRange(1, 10_000))
         request = replace(request, start_members=members)

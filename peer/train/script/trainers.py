@@ -301,6 +301,7 @@ class ScriptTrainer(Trainer):
         self._script = script
         self._neighbours = NeighbourSteps()
         self._has_ended_early = False  # a neighbour has trained in a round in which this script has not
+        self._do_starts_differ = False
         self._had_steps = True  # in the newest round
         self._before: TrainerState | None = None  # a copy of the state before the script's steps of this round
         super().__init__(config, **options)
@@ -451,7 +452,7 @@ class ScriptTrainer(Trainer):
     ) -> Mixed:
         """Mix, and warn if the devices seem to have started from different weights, because their mean is useless."""
         mixed = super().mix(round, next_round, degree, slots, site)
-        if round % self._config.gossip_steps == 0:
+        if round % self._config.gossip_steps == 0 and not any(slot.is_sum for slot in slots):
             self._neighbours.note(slot.manifest for slot in slots)
             self._has_ended_early = self._neighbours.some_train and not self._had_steps
         if _is_first(round, slots) and mixed.disagreement > APART and not self._may_choose_start:
@@ -474,7 +475,8 @@ class ScriptTrainer(Trainer):
     ) -> dict[PeerId, ModelWeight]:
         chosen = self._chosen_start(slots) if _is_first(round, slots) and self._may_choose_start else None
         weights = super()._mix(round, degree, slots, received, catching_up=catching_up)
-        self._start = None
+        if not self._has_more_hops:
+            self._start = None
         if chosen is not None:
             self._x.copy_(chosen)
             self._init_state(round)
@@ -484,8 +486,14 @@ class ScriptTrainer(Trainer):
     def _chosen_start(self, slots: Sequence[Slot]) -> Tensor | None:
         """Return the model [D] of the site with the lowest id, or None if all sites have the same random start."""
         start = self._start
-        if start is None or not any(start.is_missing_in(self._mean([slot.path]), self._x) for slot in slots):
+        if start is None:
             return None
+        self._do_starts_differ |= any(start.is_missing_in(self._mean([slot.path]), self._x) for slot in slots)
+        if not self._do_starts_differ or not slots:
+            return None
+        if slots[0].summand is not None:  # hops forward the choice of other sites, so its content must decide
+            models = [self._x.clone(), *(self._mean([slot.path]) for slot in slots)]
+            return min(models, key=lambda x_D: float(x_D.double().sum()))
         paths = {peer_id_of(slot.manifest.author): slot.path for slot in slots}
         lowest = min(paths)
         return self._mean([paths[lowest]]) if lowest < self._config.node else self._x.clone()
