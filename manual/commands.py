@@ -32,7 +32,8 @@ def _sections(parent: click.Context, level: str) -> Iterator[str]:
         text = inspect.cleandoc(command.help or "").replace("\b\n", "")
         yield from (f"{level} {context.command_path.removeprefix('murmuration ')}", "", f"```text\n{usage}\n```", "")
         yield from (re.sub(r"(?m)^ +", "    ", text), "")
-        if options := [record for option in command.params if (record := option.get_help_record(context))]:
+        listed = [parameter for parameter in command.params if isinstance(parameter, click.Option)]
+        if options := [record for option in listed if (record := option.get_help_record(context))]:
             yield from table_head("option", "meaning")
             yield from (
                 table_row(f"`{names.replace('|', ', ')}`", html.escape(about, False)) for names, about in options

@@ -3,6 +3,7 @@ site_name: Murmuration
 docs_dir: ../docs
 site_dir: ../build/site
 use_directory_urls: false
+extra_css: [wide.css]
 hooks: [site.py]
 exclude_docs: |
   *.py

@@ -5,6 +5,7 @@ Links in `docs/` are written for a checkout. Here, those that leave `docs/` get 
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 from pathlib import Path
@@ -14,15 +15,17 @@ from mkdocs.structure.files import File, Files
 
 from manual.commands import commands_page
 from manual.components import component_pages
+from murmuration import options
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 PLACES = {"README.md": "index.md", "CHANGELOG.md": "changelog.md", "CONTRIBUTING.md": "contributing.md"}
 LINK = re.compile(r'(\]\(| src="| srcset=")(?!https?:)([^)"\s#]+)')
 LANGUAGES = {".py": "python", ".toml": "toml", ".yaml": "yaml", ".cff": "yaml"}
+STYLE = ".md-grid { max-width: 80rem }"  # formulas and commands have up to 120 columns
 NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 PYTHON_API = {
-    "Devices": ("murmuration.device.Device", "murmuration.options.CreateOptions", "murmuration.options.JoinOptions"),
+    "Devices": ("murmuration.device.Device",),
     "Training scripts": (
         "murmuration.join",
         "peer.train.script.session.ScriptSession",
@@ -41,8 +44,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         files.remove(file)
     components = {f"components/{kind.replace(' ', '-')}.md": page for kind, page in component_pages().items()}
     assert config.nav is not None
-    config.nav.insert(-1, {"Components": ["pieces.md", *components]})
-    pages = {"api.md": _api_page(), "commands.md": commands_page(), **components}
+    config.nav.insert(-1, {"Components": [{"Overview": "pieces.md"}, *components]})
+    pages = {"wide.css": STYLE, "api.md": _api_page(), "commands.md": commands_page(), **components}
     waiting = [*DOCS.glob("*.md"), *(ROOT / name for name in PLACES)]
     while waiting:
         path = waiting.pop()
@@ -63,6 +66,10 @@ def _api_page() -> str:
     parts = ["# Python API", "[Python](python.md) is the introduction to the package `murmuration`."]
     for heading, names in PYTHON_API.items():
         parts += [f"## {heading}", *(f"::: {name}" for name in names)]
+    parts.append("## Keywords of a device")
+    for name in ("Device", "Create", "Join", "Invite", "Export"):
+        source = inspect.getsource(getattr(options, f"{name}Options"))
+        parts.append(f"```python\n{source}```")
     return "\n\n".join(parts)
 
 

@@ -55,7 +55,7 @@ class ScriptWeights(LocalTask):
             dtype = getattr(torch, kind)
             tensors[name] = (values if dtype.is_floating_point else values.round()).to(dtype)
         named = nn.Module()  # its names need not be those of layers
-        named.register_state_dict_post_hook(lambda _module, state, *_: state.update(tensors))
+        named.register_state_dict_post_hook(lambda _module, state, *_: state.update(tensors))  # type: ignore[no-untyped-call]  # in torch
         return named
 
     def data(self, path: str) -> Any:
