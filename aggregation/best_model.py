@@ -29,6 +29,7 @@ from typing import cast
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, HeldOutEvaluator
 from aggregation.param_space import ParamSpace
+from aggregation.round_momentum import NEXT_ROUND
 from aggregation.store import Store
 
 # B nodes, D entries of the model
@@ -110,6 +111,8 @@ def _decide(st: Store, votes: slice) -> None:
     returns_B1 = ((st[LOSING] % PATIENCE == 0) & ~wins_B)[:, None]
     st[ITERATE] = torch.where(returns_B1, st[BEST], st[ITERATE])
     st[MEAN] = torch.where(returns_B1, st[BEST], st[MEAN])
+    if NEXT_ROUND in st:  # the way back is no progress
+        st[NEXT_ROUND] *= ~returns_B1[:, 0]
     st[CANDIDATE] = st[MEAN].clone()
 
 

@@ -221,6 +221,16 @@ def mean_rounds(results: Sequence[Result]) -> float | None:
     return statistics.fmean(rounds) if len(rounds) == len(results) else None
 
 
+def cost_of_same_accuracy(ours: Result, theirs: Result) -> float:
+    """Return the ratio of the processor times to the best accuracy that both runs reach."""
+    goal = min(max(ours.accuracies), max(theirs.accuracies))
+
+    def cpu_s(run: Result) -> float:
+        return run.cpu_s * next(number for number, accuracy in enumerate(run.accuracies, 1) if accuracy >= goal)
+
+    return cpu_s(ours) / cpu_s(theirs)
+
+
 def main() -> None:
     """Print a line for each run, and one JSON line with the means."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -246,6 +256,7 @@ def main() -> None:
                 "rounds_of_flower": mean_rounds(theirs),
                 "accuracy": statistics.fmean(one.accuracies[-1] for one in ours),
                 "accuracy_of_flower": statistics.fmean(one.accuracies[-1] for one in theirs),
+                "cpu_to_same_accuracy": statistics.fmean(map(cost_of_same_accuracy, ours, theirs)),
                 "cpu_per_flower": sum(one.cpu_s for one in ours) / sum(one.cpu_s for one in theirs),
             }
     print(json.dumps(figures))

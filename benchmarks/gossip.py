@@ -39,7 +39,7 @@ from aggregation.sites import SiteRule
 from benchmarks import gossip_task
 from benchmarks.fedavg import LISTEN, Rows
 from benchmarks.real_data import new_swarm
-from netsim.experiments.campaign import load_scenario, run_specs, run_task
+from netsim.experiments.campaign import RunSpec, load_scenario, run_specs, run_task
 
 TARGET, ROUNDS, MAX_ROUNDS = 0.70, 80, 200
 MEAN_ROWS, SPAN, ALPHA, TESTS = 200, 30, 0.3, 2000
@@ -116,14 +116,20 @@ def founded(folder: Path, data: Path, *options: str) -> Settings:
     return settings_in(folder)
 
 
-def simulated(folder: Path, settings: Settings, seed: int) -> pd.DataFrame:
-    """Simulate the sites in `folder`, and return a row for the start and for each round."""
+def run_of(folder: Path, settings: Settings, seed: int) -> RunSpec:
+    """Return the run of the sites in `folder`."""
     scenario = folder / "sites.toml"
     scenario.write_text(f'name = "sites"\nrounds = {{ total = {ROUNDS} }}\n')
     data = {"path": f"{folder}/site-*.npz", "how": "groups", "test": f"{folder}/test.npz"}
     settings = {"data": data, "peers.count": len(list(folder.glob("site-*.npz"))), **settings}
     grid = {key: [value] for key, value in {**settings, "seeds": [seed]}.items()}
     (run,) = run_specs(load_scenario(str(scenario)), grid, str(scenario))
+    return run
+
+
+def simulated(folder: Path, settings: Settings, seed: int) -> pd.DataFrame:
+    """Simulate the sites in `folder`, and return a row for the start and for each round."""
+    run = run_of(folder, settings, seed)
     with tempfile.TemporaryDirectory() as out:
         if failure := run_task(run, Path(out)):
             raise RuntimeError(failure.error)
@@ -222,6 +228,7 @@ def main() -> None:
     parser.add_argument("--members", type=int, nargs="+", default=[8, 17, 48, 200])
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--what", nargs="+", choices=("rounds", "lines", "churn"), default=["rounds"])
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="of our swarm in `rounds`")
     given = parser.parse_args()
     torch.set_num_threads(1)
     _, labels = read_images(given.fashion, "train")
@@ -231,7 +238,11 @@ def main() -> None:
         for count in given.members:
             for seed in given.seeds:
                 folder = write_sites(given.fashion, Path(name, f"{count}-{seed}"), unequal_sites(labels, count, seed))
-                figures = compare_rounds(folder, ours, seed) if "rounds" in given.what else {}
+                figures = (
+                    compare_rounds(folder, {**ours, "rounds.total": given.rounds}, seed)
+                    if "rounds" in given.what
+                    else {}
+                )
                 if "lines" in given.what:
                     figures["lines"] = cost_on_lines(folder, ours, seed)
                     figures["lines_of_d_psgd"] = cost_on_lines(folder, plain, seed)

@@ -10,7 +10,8 @@ twice: calm, and disturbed, where a tenth of the peers crashes in the second rou
 process of its own, so that its peak memory is its own; memory is compared with the bytes that all peers must keep
 (models, last snapshots, state of the method). Others are measured before and after ours, and the faster run counts.
 
-`--recipes` runs these methods with the same local epoch, and compares each with the first.
+`--recipes` runs these methods with the same local epoch, and compares each with the first. The name `swarm-new` stands
+for the settings of `swarm new` for a Python file: Adam, hops, momentum, shared squares and a running mean.
 
 `--gossipy` names an interpreter in whose environment gossipy-dfl is installed, `--decentralizepy` one with
 decentralizepy: see `simulation_gossipy` and `simulation_decentralizepy`.
@@ -34,7 +35,13 @@ from benchmarks.simulation_decentralizepy import measure_decentralizepy
 from benchmarks.simulation_gossipy import measure_gossipy
 from netsim.scenario.reading import scenario_of
 from netsim.scenario.scenario_file import Scenario
+from peer.config.recipes import DEFAULT
+from peer.config.toml_text import as_tables
+from peer.planning.fitting import draft_settings
+from peer.planning.site_fits import MIN_WAIT_S
+from topology.registry import ComponentSpec
 
+NEW = "swarm-new"
 ROUNDS = {100: 400, 1_000: 40, 10_000: 20}
 """Rounds by number of nodes: some seconds each."""
 OTHERS: dict[str, Callable[[str], dict[str, Any]]] = {
@@ -49,15 +56,17 @@ def scenario(
     nodes: int, rounds: int, *, backend: str = "auto", is_calm: bool = True, recipe: str = "d-psgd"
 ) -> Scenario:
     """Return the scenario for this number of nodes."""
+    new = draft_settings(DEFAULT, ComponentSpec("file"))
+    method = as_tables(new)["method"] if recipe == NEW else {}
     return scenario_of(
         {
             "name": "benchmark",
-            "recipe": recipe,
+            "recipe": DEFAULT if recipe == NEW else recipe,
             "peers": {"count": nodes},
             "data": {"samples_per_peer": 80},
-            "topology": {"family": {"name": "regular", "degree": 4}},
-            "method": {"batch_size": 8, "local_steps": 10},
-            "rounds": {"total": rounds, "quorum": 1.0},
+            "topology": {} if recipe == NEW else {"family": {"name": "regular", "degree": 4}},
+            "method": {**method, "batch_size": 8, "local_steps": 10},
+            "rounds": {"total": rounds, "quorum": 1.0, "max_wait_s": MIN_WAIT_S if recipe == NEW else 0.0},
             "measure": {"every_s": 1e9},
             "world": {"backend": backend},
             "timeline": [] if is_calm else [{"at_round": 2, "event": CRASH}],
@@ -133,13 +142,14 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--nodes", type=int, nargs="+", default=list(ROUNDS))
     parser.add_argument("--backends", nargs="+", default=["auto"], help="of the models: auto, native, torch")
     parser.add_argument("--recipes", nargs="+", default=["d-psgd"], help="methods; each is compared with the first")
+    parser.add_argument("--rounds", type=int, default=0, help="default: by the number of nodes")
     for library in OTHERS:
         parser.add_argument(f"--{library}", default="", help=f"Python interpreter that can import {library}")
     options = parser.parse_args(arguments)
     pythons = {library: python for library in OTHERS if (python := getattr(options, library))}
     theirs = {library: [OTHERS[library](python)] for library, python in pythons.items()}
     rows = [
-        measure_apart(nodes, ROUNDS.get(nodes, 10), backend, is_calm, recipe)
+        measure_apart(nodes, options.rounds or ROUNDS.get(nodes, 10), backend, is_calm, recipe)
         for backend in options.backends
         for is_calm in (True, False)
         for nodes in options.nodes

@@ -15,7 +15,7 @@ from aggregation.store import Channel, Delivery, Store, model_channel
 # B nodes, D entries of the model
 
 SQUARES, STEPS = "adam.s", "adam.k"
-MIN_KEPT = 0.01
+MIN_KEPT = 0.01  # of the local ŝ, so that no message makes a step more than ten times as long
 
 
 class SharedSquares(Gossip):

@@ -23,6 +23,7 @@ class SiteSizes:
         self._has_hops = hops_of(world.scenario, topology.family, topology.sampler) is not None
         self._sizes = Sizes(0, 0.0, 0.0)
         self._counted_at: list[int] = []
+        self._known: dict[tuple[int, bool], Weighting] = {}  # by peer, and whether its graph is complete
 
     def weighting(self, peer: int) -> Weighting:
         """Return how a peer counts now."""
@@ -30,8 +31,13 @@ class SiteSizes:
         counts = [world.counters[name] for name in COUNTERS]
         if counts != self._counted_at:
             self._counted_at = counts
+            self._known = {}
             self._sizes = self.rule.sizes(map(world.learning.samples, self._online() or world.everybody()))
-        return self.rule.weighting(world.learning.samples(peer), self._sizes, is_complete=self._is_complete(peer))
+        is_complete = self._is_complete(peer)
+        if (peer, is_complete) not in self._known:
+            rows = world.learning.samples(peer)
+            self._known[peer, is_complete] = self.rule.weighting(rows, self._sizes, is_complete=is_complete)
+        return self._known[peer, is_complete]
 
     def _is_complete(self, peer: int) -> bool:
         directory = self._world.directory

@@ -39,6 +39,7 @@ class Rule(NamedTuple):
 
 RULES: Mapping[Source, Rule] = {
     Source.MODEL: Rule(with_noise=True, with_secret_merge=True),
+    Source.SQUARES: Rule(),
     Source.SOLO_MODEL: Rule(),
     Source.VOTES: Rule(),
     Source.COLUMN_MOMENTS: Rule(MIN_GROUP, with_secret_merge=True),

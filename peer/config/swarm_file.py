@@ -226,6 +226,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=0.95,
             larger="fewer rounds, but the model may overshoot",
             smaller="0: the mean is the next model",
+            used_if="mixes_in_rounds",
             since="0.5.0",
             change="between rounds",
         ),
@@ -240,6 +241,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1_000_000,
             larger="fewer bytes",
             smaller="unlike sites agree sooner",
+            used_if="mixes_in_rounds",
             since="0.5.0",
         ),
     ] = 0
@@ -253,6 +255,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             le=1000,
             larger="a steadier model, which follows the training later",
             smaller="1: the newest mixed model",
+            used_if="mixes_in_rounds",
             since="0.5.0",
         ),
     ] = 1

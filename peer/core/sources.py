@@ -15,6 +15,7 @@ class Source(enum.Enum):
     """What a figure is computed from. The value is its name in `murmuration audit` and in docs/data-protection.md."""
 
     MODEL = "trained weights"
+    SQUARES = "mean squared gradient of each weight"
     SOLO_MODEL = "the model from before the first exchange"
     VOTES = "votes for the best model and its parts"
     COLUMN_MOMENTS = "mean and variance of each numeric column"

@@ -12,6 +12,7 @@ from topology.families.hops import MAX_GROUP
 from topology.registry import ComponentSpec
 
 SQUARES_EVERY = 4  # rounds; a shorter period costs more bytes than it saves rounds
+TABLE_MOMENTUM = 0.5
 LINE_BYTES_PER_S = 2.5e6
 HOP_S = 0.5  # that a further hop may take besides its transfer: round trips, and writing, checking and mixing a file
 
@@ -24,7 +25,8 @@ def for_task(swarm: SwarmFile) -> SwarmFile:
     elif not traits.trains_from_scratch or method.step.name != "adam":
         method = replace(method, round_momentum=0.0)
     elif traits.has_columns:
-        method = replace(method, round_momentum=0.0, squares_every=SQUARES_EVERY)
+        keeps_best = bool(swarm.task.params.get("embeds"))  # other models of a table would only overfit sooner
+        method = replace(method, round_momentum=TABLE_MOMENTUM * keeps_best, squares_every=SQUARES_EVERY)
     else:
         method = replace(method, squares_every=SQUARES_EVERY)
     return replace(swarm, method=method)

@@ -33,6 +33,7 @@ from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
 from netsim.virtual.models.work import MIN_WINDOW, DeferredModels, ModelRows, batches
 from netsim.virtual.sites import SiteSizes
+from netsim.virtual.stacked.training import finite_rows
 from netsim.virtual.tally import WeightTally
 from peer.train.tensors import check_message, mean_of, norm, packet_layout
 from peer.train.trainer.rounds import VIEW
@@ -60,7 +61,7 @@ def are_valid(rows: Tensor, form: MessageLayout, space: ParamSpace) -> Tensor:
     """Return which `rows` [R, W] have no negative variance, and are finite in the parts that `sizes` skips, [R]."""
     if form.is_model:
         return _has_valid_buffers(rows, space)
-    sound_R = rows.isfinite().all(dim=1)
+    sound_R = finite_rows(rows)
     return sound_R & _has_valid_buffers(rows[:, form.spans["x"]], space) if form.has_model else sound_R
 
 

@@ -103,6 +103,7 @@ class HopCore(ExchangeCore):
         self._final: Manifest | None = None
         self._requests: dict[PeerId, SumRequest] = {}  # that wait for a local sum
         self._reports: dict[PeerId, _Report] = {}
+        self._latest = 0  # the highest round that was ever reported
         self._idle: set[PeerId] = set()  # peers that were awaited in vain, and have been silent since
         self._dialed_until: dict[PeerId, float] = {}
 
@@ -133,6 +134,10 @@ class HopCore(ExchangeCore):
         is_between_rounds = self.phase in (Phase.TRAINING, Phase.DONE) and not self.hop
         if is_between_rounds or len(plan.hops) == len(self.plan.hops) == 1:
             self._follow_plan(now)
+        elif self.phase is Phase.GATHERING and not self.has_hops:  # its neighbours no longer offer their models
+            self._follow_plan(now)
+            self._begin_gathering(self.round, self._gathering.weight, now)
+            self._close_round_if_ready(now)
 
     def _follow_plan(self, now: float) -> None:
         self.plan = self._next_plan
@@ -206,10 +211,12 @@ class HopCore(ExchangeCore):
             super().receive_message(message, sender, now)
             if isinstance(message, Working):
                 self._note_round(sender, message.round, now)
-                if self.has_hops and message.round != self.round:
+                if self.has_hops and not 0 <= message.round - self.round <= bool(self.hop):
                     self._close_round_if_ready(now)
             elif isinstance(message, Offer) and self.has_hops:  # its author knows fewer members, and expects an offer
-                self._note_request(SumRequest(message.manifest.round, 0), sender)
+                request = SumRequest(message.manifest.round, 0)
+                is_outdated = isinstance(self._answer(request), NoSum)
+                self._note_request(SumRequest(self.round, 0) if is_outdated else request, sender)
 
     def round_of(self, peer: PeerId) -> int:
         report = self._reports.get(peer) if self.has_hops else None  # a sum arrives only after a request
@@ -266,6 +273,7 @@ class HopCore(ExchangeCore):
     def _note_round(self, peer: PeerId, round: int, now: float) -> None:
         if peer in self._linked:
             self._reports[peer] = _Report(min(round, MAX_CATCH_UP_ROUND), now + self.config.deadline_s)
+            self._latest = max(self._latest, round)
             self._idle.discard(peer)
 
     def _reported_rounds(self, now: float) -> list[int]:
@@ -276,13 +284,14 @@ class HopCore(ExchangeCore):
         return self._gathering.round > self.round
 
     def _catch_up_if_behind(self, now: float) -> None:
-        rounds, current = self._reported_rounds(now), self._gathering.round
-        latest = max(rounds)
-        if latest <= current:
+        current = self._gathering.round
+        may_be_next = self.hop > 0 or self._is_catching_up  # others may end this round first
+        if self._latest <= current + may_be_next:
             return
+        rounds = self._reported_rounds(now)
+        latest = max(rounds)
         is_new = current < NEW_ROUNDS and latest > 2 * (current + 1)  # most linked peers may be new too
         ahead = latest if is_new else median_low(rounds)
-        may_be_next = self.hop > 0 or self._is_catching_up  # others may end this round first
         if ahead > current + may_be_next:
             self._begin_gathering(ahead, 0.0, now)
             self._answer_requests()
@@ -315,6 +324,8 @@ class HopCore(ExchangeCore):
             gathering.offers[sender] = offer
             if round > gathering.round:
                 self._note_round(sender, round, now)
+            elif sender in self._feeds.of and self._feeds.of[sender].state is not FeedState.IDLE:
+                return
             self._close_round_if_ready(now)
 
     def _has_arrived(self, peer: PeerId) -> bool:
@@ -388,7 +399,8 @@ class HopCore(ExchangeCore):
             waits.append(gathering.began_at + config.deadline_s)
         last_hop, _ = due[-1]
         ends_at = gathering.began_at + config.max_wait_s + (last_hop + 1) * config.deadline_s
-        ends_at = max(ends_at, self._feeds.awaited_until() or now)
+        if ends_at <= now:  # a large model on a slow line would always be late
+            ends_at = self._feeds.awaited_until() or now
         waits = [until for until in waits if until > now]
         if waits and now < ends_at:
             self.closes_at = min(*waits, ends_at, gathering.repeats_at)

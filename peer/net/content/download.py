@@ -28,7 +28,7 @@ from peer.core.messages import Chunks, FileHeader, FileRefused, FileRequest, Pee
 from peer.errors import FetchError, FramingError, IntegrityError, NetError, RootError, StoreError
 from peer.net.content.protocol import CONTENT_PROTOCOL, REASONS, TransferDeadlines, follows_at_once, receive_exactly
 from peer.net.link import MessageReader, send_message
-from peer.net.transport import CLEANUP_S, Offload, Stream, Transport, is_better
+from peer.net.transport import CLEANUP_S, Offload, Stream, Transport, inline, is_better
 from peer.store.chunks import IncomingFile
 from peer.store.content import ContentStore
 from peer.store.content_objects import StoredObject
@@ -37,6 +37,7 @@ from peer.store.dag import MAX_ROOT_BYTES, Root, decode_root, root_digest
 MAX_PROVIDERS = 8  # used at once
 MAX_SPARE_PROVIDERS = 32  # kept to replace providers that fail
 MAX_WAITING = 2  # chunks
+SMALL_ROOT_BYTES = 4096  # are hashed and decoded in less time than a thread needs to start
 NUM_WRITERS = 2  # hashing is the slowest step of a download on processors without SHA instructions
 MAX_ATTEMPTS = 3  # per provider; a broken stream is retried only if it delivered a chunk
 MAX_QUEUED_S = 600.0  # in a provider's queue, as long as it keeps sending `Queued`
@@ -394,10 +395,11 @@ class Download:
         return self._root
 
     async def _begin(self, block: bytes) -> None:
-        if await self._offload(root_digest, block) != self._wanted.digest:
+        offload = inline if len(block) <= SMALL_ROOT_BYTES else self._offload
+        if await offload(root_digest, block) != self._wanted.digest:
             raise FetchError("wrong_hash", "of the root block", misbehaved=True)
         try:
-            root: Root = await self._offload(decode_root, block)
+            root: Root = await offload(decode_root, block)
         except RootError as error:
             raise FetchError("bad_root", str(error), misbehaved=self._wanted.size_bytes is not None) from error
         if self._wanted.max_bytes is not None and root.size_bytes > self._wanted.max_bytes:

@@ -277,7 +277,7 @@ class _Upload:
         head = encode_frame(FileHeader(want.request_id, want.sha256, root.size_bytes, root_bytes=len(block))) + block
         await self._send(head)
         if follows_at_once(root):
-            await self._send(await self._offload(self._held.read, 0))
+            await self._send(self._held.read_cached(0) or await self._offload(self._held.read, 0))
         await self._serve_requests()
         await self._stream.aclose()
 

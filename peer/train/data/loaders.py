@@ -202,21 +202,36 @@ class _Picked(Dataset[Any]):
 
     def __getitem__(self, pick: BatchIndices) -> Any:
         batch = None
-        with _catching() as failures, torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(pick.seed)
+        with _catching() as failures:
             samples, collate = self._payload.unpacked()
             batch = _rows(samples, pick.numbers) if self._is_stacked else None
             if batch is None:
-                at_once = getattr(samples, "__getitems__", None)
-                batch = collate(at_once(pick.numbers) if at_once else [samples[number] for number in pick.numbers])
+                batch = _collated(samples, collate, pick)
         return failures[0] if failures else batch
+
+
+def _collated(samples: Any, collate: Collate, pick: BatchIndices) -> Any:
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(pick.seed)
+        at_once = getattr(samples, "__getitems__", None)
+        return collate(at_once(pick.numbers) if at_once else [samples[number] for number in pick.numbers])
+
+
+def tensors_of(samples: Any) -> tuple[Tensor, ...]:
+    """Return the tensors that contain the samples, or nothing if the set is no part of a `TensorDataset`."""
+    if isinstance(samples, Subset):
+        return tensors_of(samples.dataset)
+    return samples.tensors if type(samples) is TensorDataset else ()
 
 
 def _rows(samples: Any, numbers: list[int]) -> list[Tensor] | None:
     """Return a batch by indexing the tensors of a `TensorDataset`, or None for other sets."""
     if isinstance(samples, Subset):
         return _rows(samples.dataset, [samples.indices[number] for number in numbers])
-    return [tensor[numbers] for tensor in samples.tensors] if type(samples) is TensorDataset else None
+    if type(samples) is not TensorDataset:
+        return None
+    index = torch.from_numpy(np.array(numbers, dtype=np.int64))
+    return [tensor.index_select(0, index.to(tensor.device)) for tensor in samples.tensors]
 
 
 class _Streamed(IterableDataset[Any]):

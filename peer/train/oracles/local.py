@@ -37,11 +37,13 @@ from peer.train.data.loaders import (
     is_float64,
     picked_loader,
     stream_loader,
+    tensors_of,
     to_device,
 )
 from peer.train.data.splits import LocalSets, is_indexable, unwrapped
 from peer.train.evaluation.measuring import MetricAccumulator, mixed_picks, samples_at_once, sees_whole_set
 from peer.train.evaluation.micro_batches import micro_batches, micro_batching, terms_of
+from peer.train.hardware import channels_last
 from peer.train.hardware.precision import computing_in_bfloat16, uses_bfloat16
 from peer.train.local_task import Answers, LocalStatistics, LocalTask, PersonBatches, size_of, targets_of
 from peer.train.oracles import batch_norm
@@ -57,6 +59,7 @@ from peer.train.oracles.base import (
     ignore,
     labels_in,
 )
+from peer.train.oracles.binding import Binding
 from peer.train.oracles.releases import MAX_SUMMARISED, Releases
 from peer.train.out_of_memory import is_out_of_memory
 
@@ -64,6 +67,7 @@ Found = TypeVar("Found")
 
 SHORT_ROUND = 10  # steps; a shorter round fits to a random part of the samples, and compares them only sometimes
 FITTED_IN_SHORT_ROUND = 256
+MAX_EVALUATED, MAX_EVALUATED_ENTRIES = 256, 1 << 18  # in one batch of plain tensors
 MAX_COMPARED = 4096  # held-out samples for choosing the best model
 
 
@@ -99,6 +103,10 @@ class LocalOracle(GradientOracle):
         self._collate: Collate = task.collate if team is None else team.collate_fn
         self._is_stacked = not task.has_own("collate") if team is None else team.collate_fn is default_collate
         self._at_once = config.train.micro_batch or self.batch_size
+        self._is_plain = self._is_stacked and not any(map(task.has_own, ("loss", "metric", "answers")))
+        self._puts_channels_last = self._is_plain and channels_last.gains_from_it(model, device)
+        self._plain_at_once = self._fitting_samples()
+        self._binding = Binding(model, space)
         self._order = _Order()
         self._stream: Iterator[Any] | None = None
         self._stream_heads: dict[tuple[int, int, int], CachedBatches] = {}
@@ -113,6 +121,16 @@ class LocalOracle(GradientOracle):
         self.num_samples = self.batch_size * config.local_steps if sets.is_stream else len(sets.train)
         if self._at_once < self.batch_size:
             self._report_micro_batch("micro_batch")
+
+    def _fitting_samples(self) -> int:
+        """Return the batch size for evaluation. It is larger than in training only if that cannot change a result."""
+        tensors = tensors_of(self._sets.train) if self._is_plain and self._sets.loader is None else ()
+        if not tensors or not tensors[0].is_floating_point():  # few tokens can have a large output
+            return self.batch_size
+        if any(getattr(layer, "track_running_stats", None) is False for layer in self._model.modules()):
+            return self.batch_size
+        entries = sum(tensor.shape[1:].numel() for tensor in tensors)
+        return max(self.batch_size, min(MAX_EVALUATED, MAX_EVALUATED_ENTRIES // max(1, entries)))
 
     def label_counts(self) -> dict[int, int]:
         try:
@@ -164,6 +182,7 @@ class LocalOracle(GradientOracle):
 
     def _look(self, x: Tensor, h: int, *, learns: bool) -> Tensor:
         if self._newest < 0:  # the first step of a round, so the model is the mixed one
+            self._binding.begin_round()
             self._fit(x[0])
             self._compare(x[0])
             if self._statistics is not None:
@@ -173,13 +192,12 @@ class LocalOracle(GradientOracle):
             self._batch, self._at = self._next(), self._at + 1
 
         def passed() -> Tensor:
-            self._space.clear_gradients(self._model, self._gradient if learns else None)
-            self._space.unflatten_(self._model, x[0])
+            self._binding.load(x[0], self._gradient if learns else None)
             if self._newest < 0 or not self._model.training:
                 self._model.train()
                 for layer in self._still:  # they keep the pretrained statistics, which are the same on every device
                     layer.eval()
-            return self._accumulate(self._batch, learns=learns)
+            return self._accumulate(self._fastest(self._batch), learns=learns)
 
         loss = self._within_memory(passed, self._batch)
         if h == self._num_steps - 1 and self._statistics is not None:
@@ -199,13 +217,25 @@ class LocalOracle(GradientOracle):
             try:
                 found = compute()
                 break
-            except (RuntimeError, MemoryError) as error:
+            except (RuntimeError, MemoryError, AssertionError, ValueError) as error:
+                if self._end_shortcuts():
+                    continue
                 if not is_out_of_memory(error) or min(self._at_once, size_of(batch)) < 2:
                     raise
             self._halve(batch)  # outside `except`, because the traceback keeps the tensors alive
         if self._at_once < before:
             self._report_micro_batch("memory_short")
         return found
+
+    def _end_shortcuts(self) -> bool:
+        """Compute batches as they are loaded from now on, and return whether that is new. `view` may need it."""
+        had_some = self._puts_channels_last or self._plain_at_once > self.batch_size
+        self._puts_channels_last = False
+        self._plain_at_once = self.batch_size
+        return had_some
+
+    def _fastest(self, batch: Any) -> Any:
+        return channels_last.converted(batch) if self._puts_channels_last else batch
 
     def _report_micro_batch(self, event: str) -> None:
         seen = "; batch normalisation sees no more of a batch" if batch_norm.normalises_batches(self._model) else ""
@@ -300,7 +330,7 @@ class LocalOracle(GradientOracle):
     @property
     def _evaluated_at_once(self) -> int:
         is_short = self._at_once < self.batch_size
-        return self._at_once if is_short else self.task.evaluated_at_once or self.batch_size
+        return self._at_once if is_short else self.task.evaluated_at_once or self._plain_at_once
 
     def _metric_size(self, samples: Any) -> int:
         """Return how many samples the task's custom metric gets at once."""
@@ -322,11 +352,13 @@ class LocalOracle(GradientOracle):
 
         `most` is the most samples that the batch can have, if that is not the batch size.
         """
-        has_samples_first = size_of(batch) <= max(most or self.batch_size, self._evaluated_at_once)  # unlike graphs
+        has_samples_first = self._is_plain or size_of(batch) <= max(
+            most or self.batch_size, self._evaluated_at_once
+        )  # unlike graphs
 
         def in_pieces() -> Found:
             with micro_batching(self._model, self._evaluated_at_once if has_samples_first else sys.maxsize):
-                return self._computed(look, batch)
+                return self._computed(look, self._fastest(batch))
 
         return self._within_memory(in_pieces, batch)
 

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from aggregation import best_model
 from aggregation.audits import Exposure, Report, registry
 from aggregation.errors import SpaceError
 from aggregation.neighbourhood import Ctx
@@ -65,6 +66,7 @@ class DryRunTrainer(Trainer):
         per_round = self._config.gossip_steps
         round = -(-self._state.round // per_round) * per_round
         self._state.begin(round)
+        best_model.resume(self._state.store)  # neighbours know the iterate, from which the steps start
         before, steps = self._x.cpu().clone(), self._state.steps
         trained = self.train(round)
         received = self._message.unpack(self._format.read([trained.path], before).models)["x"]

@@ -185,6 +185,13 @@ def test_a_member_that_ran_ahead_alone_does_not_replace_the_common_model(round):
     assert len({core.round for core in swarm.cores.values()}) == 1
 
 
+def test_a_member_that_is_behind_and_knows_few_others_catches_up():
+    swarm = Swarm(12, rounds={"m000": 5})
+    swarm.know("m000", swarm.names[:4])
+    swarm.play_round(swarm.names)
+    assert swarm.cores["m000"].round == 21
+
+
 def test_a_claimed_weight_counts_no_more_than_the_largest_sites_could():
     def boast(sender, message):
         is_claim = sender == "m000" and isinstance(message, SumOffer) and not message.hop
