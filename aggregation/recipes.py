@@ -102,7 +102,7 @@ RECIPES: Mapping[str, Recipe] = {
         further={
             "topology": {"name": "hops"},
             "method.site_weights": "rows",
-            "method.round_momentum": 0.7,
+            "method.round_momentum": 0.8,
             "method.mean_rounds": 8,
         },
     ),

@@ -1,6 +1,6 @@
 """Makes the model between two rounds a running mean of the mixed models, for models without `best_model.VOTES`.
 
-    m ← m + max(1/R, 8/(k + 8))·(z − m)        after mix number k = 0, 1, …, which gave the iterate z
+    m ← m + clip(8/k, 1/R, 1)·(z − m)        after mix number k = 1, 2, …, which gave the iterate z
 
 With unlike sites, z swings between their classes from round to round. Local steps continue from z, but figures,
 versions and exports use m. Its memory grows to R rounds slowly, because early models are soon outdated.
@@ -27,7 +27,7 @@ def begin(st: Store) -> None:
 def keep(st: Store, rounds: int) -> None:
     """Record the mixed model x as the iterate, and replace it with the mean of about `rounds` iterates."""
     st[ITERATE].copy_(st["x"])
-    rate_B = (WARM_UP / (st[MIXES] + WARM_UP)).clamp_min(1 / rounds)
+    rate_B = (WARM_UP / (st[MIXES] + 1)).clamp(1 / rounds, 1.0)
     st[MEAN].lerp_(st[ITERATE], rate_B[:, None])
     st[MIXES] += 1
     st["x"] = st[MEAN].clone()

@@ -35,7 +35,7 @@ class InvariantChecker:
         self._queue = queue
         self._names = names
         self._admitted: list[dict[int, list[Version]]] = [{} for _ in names]  # per peer: author -> newest admitted
-        self._in_step = in_step
+        self.in_step = in_step
         self._newest: list[dict[int, int]] = [{} for _ in names]  # per peer: author -> seq mixed last
         self.num_checked = 0
 
@@ -44,7 +44,7 @@ class InvariantChecker:
         if not reason:
             several = self._admitted[peer].setdefault(author, [])
             several.append(version)
-            if not self._in_step:
+            if not self.in_step:
                 del several[:-1]
 
     def forget(self, peer: int) -> None:
@@ -66,7 +66,7 @@ class InvariantChecker:
             if slot.seq < newest.get(author, -1) and slot.share is None:  # a restarted peer repeats its hops
                 self._fail(peer, f"round {ready.round}: {author}'s snapshot is older than one mixed before")
             newest[author] = slot.seq
-            if self._in_step:
+            if self.in_step:
                 del admitted[author][: admitted[author].index(slot.version)]
 
     def progress(self, late_s: Mapping[int, float]) -> None:

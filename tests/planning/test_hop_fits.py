@@ -18,7 +18,7 @@ def in_effect(swarm):
 
 @pytest.mark.parametrize(
     ("recipe", "task", "expected"),
-    [("hops", "file", (True, 0.7, 4)), ("hops", "script", (True, 0, 0)), ("d-psgd", "file", (False, 0, 0))],
+    [("hops", "file", (True, 0.8, 4)), ("hops", "script", (True, 0, 0)), ("d-psgd", "file", (False, 0, 0))],
 )
 def test_scripts_and_published_recipes_keep_the_plain_mean(recipe, task, expected):
     assert in_effect(draft_settings(recipe, ComponentSpec(task))) == expected
@@ -28,12 +28,12 @@ def test_scripts_and_published_recipes_keep_the_plain_mean(recipe, task, expecte
     ("change", "expected"),
     [
         ({"method.mixer": {"name": "median"}}, (False, 0, 4)),  # it can change in a running swarm, unlike the messages
-        ({"method.codec": {"name": "half"}}, (True, 0.7, 0)),
+        ({"method.codec": {"name": "half"}}, (True, 0.8, 0)),
         ({"method.codec": {"name": "top-k"}}, (False, 0, 0)),
         ({"method.outer": {"name": "diloco"}}, (True, 0, 4)),
         ({"privacy.noise": 1.0}, (False, 0, 0)),
         ({"protocol": {"name": "modest"}}, (False, 0, 0)),
-        ({"protocol": {"name": "rounds", "group": True}}, (True, 0.7, 0)),
+        ({"protocol": {"name": "rounds", "group": True}}, (True, 0.8, 0)),
         ({"protocol": {"name": "rounds", "group": True, "secret": True}}, (False, 0, 0)),
     ],
 )

@@ -54,6 +54,7 @@ class HopProtocol(RoundProtocol):
     def __init__(self, world: WorldAccess, protocol: Rounds, family: Hops) -> None:
         super().__init__(world, protocol)
         self.family = family
+        world.watch.in_step = True
         rule = site_rule(world.scenario, world.scenario.topology.sampler)
         self._sites = None if rule is None else SiteSizes(world, rule, self._online)
         world.directory.view_changed = self._view_changed

@@ -26,7 +26,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import NamedTuple
 
@@ -92,6 +92,7 @@ class HopCore(ExchangeCore):
         rng: UniformSource,
         site: Callable[[], Weighting],
     ) -> None:
+        config = replace(config, in_step=True)  # so that a complete graph gives all the same mean too
         super().__init__(config, first_round=first_round, is_authentic=is_authentic, rng=rng)
         self.plan: HopPlan[PeerId] = HopPlan()  # of the current round
         self.missing: set[PeerId] = set()  # members whose models the local sum lacks
@@ -420,6 +421,7 @@ class HopCore(ExchangeCore):
         self._gathering.num_repeats = 0
         self._gathering.repeats_at = now + self.config.offer_retry.base_s
         self._inbox.pin(slots)
+        self._drop_due()
         self.phase = Phase.MIXING
         self.closes_at = None
         self.events.append(RoundReady(self.round, self._next_round, slots, len(due), len(slots) == len(due)))

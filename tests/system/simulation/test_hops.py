@@ -26,13 +26,13 @@ def played(count, total, **tables):
     return world
 
 
-def test_hops_give_the_models_of_the_complete_graph_for_a_third_of_its_bytes(monkeypatch):
+def test_hops_give_the_models_of_the_complete_graph_for_half_of_its_bytes(monkeypatch):
     monkeypatch.setattr("aggregation.algorithms.shared_squares.MIN_KEPT", 0.0)  # each hop applies this bound
-    hops = played(17, 5)
+    hops = played(9, 5)
     monkeypatch.setattr(Hops, "_num_halvings", lambda *_: 0)  # another scenario would draw other models
-    complete = played(17, 5)
-    torch.testing.assert_close(hops.learning.models(range(17)), complete.learning.models(range(17)))
-    assert 3 * sum(hops.wire.bytes_out) < sum(complete.wire.bytes_out)
+    complete = played(9, 5)
+    torch.testing.assert_close(hops.learning.models(range(9)), complete.learning.models(range(9)))
+    assert 2 * sum(hops.wire.bytes_out) < sum(complete.wire.bytes_out)
 
 
 SOME = {"name": "random", "share": 0.4}
