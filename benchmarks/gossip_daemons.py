@@ -34,7 +34,8 @@ def killed(fashion: Path, folder: Path, seed: int, rounds: int) -> Settings:
     write_sites(fashion, folder, unequal_sites(read_images(fashion, "train")[1], 20, seed))
     settings = founded(folder / "founder", folder / "test.npz")
     settings |= {"timeline": [KILL], "rounds.total": rounds, "measure.every_rounds": 10}
-    Emulation(run_of(folder, settings, seed).scenario, seed, "processes", folder / "real").play()
+    scenario = run_of(folder, settings, seed).scenario
+    Emulation(scenario, seed, "processes", folder / "real", replay="", watch=lambda *_: None).play()
     real = murmuration.results(folder / "real").totals().sort_values("at_s")
     shown = ["accuracy_mean", "accuracy_min", "num_alive", "round_min"]
     runs = {"real": real, "simulated": simulated(folder, settings, seed)}
