@@ -229,14 +229,11 @@ def _takes(setting: Setting) -> str:
 
 def _protocols() -> Iterable[str]:
     yield from ("## Protocols", "", 'Parameters follow the name: `protocol = { name = "rounds", group = true }`.')
-    yield from ("Defaults are in parentheses. `murmuration methods NAME` also shows the effect of other values.", "")
+    yield from ("`murmuration methods NAME` explains them.", "", *table_head("protocol", "exchange", "parameters"))
     for name in protocols.builtin_names():
         entry = entry_of(protocols, name)
-        short = [
-            msgspec.structs.replace(p, meaning=re.sub(r" (Larger|Smaller): [^.]*\.", "", p.meaning))
-            for p in entry.parameters
-        ]
-        yield from (f"### Protocol {name}", "", entry.summary, "", *parameter_list(short))
+        yield table_row(f"`{name}`", entry.summary, ", ".join(f"`{one.name}`" for one in entry.parameters))
+    yield ""
 
 
 def _profiles() -> Iterable[str]:

@@ -156,7 +156,6 @@ def reporting(stream: IO[bytes], folder: str) -> Iterator[None]:
     except UnsupportedError as error:
         fail(stream, str(error))
     except Exception as error:
-        traceback.print_exc()
         frames = traceback.extract_tb(error.__traceback__)
         own = [one for one in frames if one.filename.startswith(folder) and "site-packages" not in one.filename]
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
@@ -166,6 +165,8 @@ def reporting(stream: IO[bytes], folder: str) -> Iterator[None]:
             reason += f"; install the app's packages: {sys.executable} -m pip install {folder}"
         elif isinstance(error, KeyError) and "node_config" in (frames[-1].line or ""):
             reason += "; add it to flower.node_config in peer.toml, or give --node-config"
+        else:  # `status` would show a traceback in place of the advice
+            traceback.print_exc()
         fail(stream, reason)
 
 
