@@ -20,7 +20,6 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 import numpy as np
@@ -28,13 +27,7 @@ import numpy as np
 from aggregation.recipes import RECIPES
 from benchmarks.wrong_labels import with_wrong_labels
 from netsim.experiments.running import results_in
-from netsim.scenario.scenario_file import (
-    MeasureSettings,
-    PeerSettings,
-    Scenario,
-    SplitSettings,
-    TopologySettings,
-)
+from netsim.scenario.reading import scenario_from_swarm
 from netsim.virtual.run import run_scenario
 from peer.cli.main import exit_code_of
 from peer.config.reading import read_swarm_file
@@ -74,18 +67,15 @@ def rounds_of(swarm: SwarmFile) -> int:
 def accuracies(swarm: SwarmFile, files: Path, count: int, seed: int, folder: Path) -> list[float]:
     """Simulate `count` sites with the `files`, and return the final accuracy of each that has a model."""
     total = rounds_of(swarm)
-    how: Literal["groups", "iid"] = "groups" if count > 1 else "iid"  # each file is a group
-    scenario = Scenario(
-        name="hospitals",
-        task=swarm.task,
-        protocol=swarm.protocol,
-        peers=PeerSettings(count=count),
-        data=SplitSettings(path=str(files), test=str(HEART / "test.csv"), how=how),
-        topology=TopologySettings(family=swarm.topology, sampler=swarm.sampler),
-        method=swarm.method,
-        rounds=msgspec.structs.replace(swarm.rounds, total=total, patience=0),
-        measure=MeasureSettings(every_rounds=total, merged=False),
-    )
+    tables = {
+        "peers": {"count": count},
+        "data": {"path": str(files), "test": str(HEART / "test.csv"), "how": "groups" if count > 1 else "iid"},
+        "topology": {"upkeep": "static"},
+        "rounds": {"total": total, "patience": 0},
+        "stop": {"version": False},  # some recipes have no common model
+        "measure": {"every_rounds": total, "merged": False},
+    }
+    scenario = scenario_from_swarm(swarm, HEART, tables)
     with contextlib.redirect_stderr(io.StringIO()):  # notes about the tables
         run_scenario(scenario, seed, folder)
     final = results_in([folder])[0].peers()["accuracy"].to_pylist()[-count:]

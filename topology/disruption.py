@@ -6,7 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from decimal import ROUND_HALF_UP, Decimal
-from typing import Annotated, Protocol
+from typing import Annotated, Any, Protocol
 
 import msgspec
 
@@ -14,6 +14,7 @@ from topology.errors import BadParameterError, GraphError
 from topology.graph import Graph, Node
 from topology.hashing import ordered
 from topology.parameters import Parameters
+from topology.places import distance_km
 from topology.registry import Registry
 
 EXACT_UP_TO = 1000  # nodes; exact betweenness takes seconds there, and its cost is quadratic
@@ -123,7 +124,7 @@ class Listed:
         """The peers that are hit."""
 
         peers: Annotated[tuple[int | str, ...], msgspec.Meta(max_length=1_000_000)]
-        """Names of peers, or their numbers where they have numbers."""
+        """Names or numbers of peers, of nodes in the graph file, or of sites."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -246,6 +247,55 @@ class Area:
         return tuple(node for node in distinct if math.dist(positions[node], middle) < self.config.radius)
 
 
+Latitude = Annotated[
+    Annotated[float, msgspec.Meta(ge=-90, le=90)] | None, msgspec.Meta(description="Of the centre, in degrees.")
+]
+Longitude = Annotated[
+    Annotated[float, msgspec.Meta(ge=-180, le=180)] | None, msgspec.Meta(description="Of the centre, in degrees.")
+]
+Around = Annotated[int | str, msgspec.Meta(description="The node in the centre, instead of latitude and longitude.")]
+
+
+class Region:
+    """All candidates within a circle on the globe are hit, by the coordinates in a graph file.
+
+        T = {i : great-circle distance(p_i, centre) < radius_km}
+
+    Its positions are longitude and latitude. Cost O(n).
+    Source: as `area`.
+    """
+
+    class Config(Parameters, frozen=True):
+        """The centre and radius of the circle."""
+
+        radius_km: Annotated[float, msgspec.Meta(gt=0, le=1e5)]
+        """Radius of the circle."""
+        around: Around = ""
+        latitude: Latitude = None
+        longitude: Longitude = None
+
+        def __post_init__(self) -> None:
+            if [self.latitude, self.longitude].count(None) != (0 if self.around == "" else 2):
+                raise BadParameterError("give either around, or latitude and longitude")
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+
+    def choose(
+        self,
+        graph: Graph[Node],  # noqa: ARG002  the interface
+        candidates: Sequence[Node],
+        *,
+        seed: int,  # noqa: ARG002  the interface
+        positions: Mapping[Any, tuple[float, float]],
+    ) -> tuple[Node, ...]:
+        config = self.config
+        if not positions.keys() >= {*candidates, config.around} - {""}:
+            raise GraphError("radius_km needs a graph file whose nodes have latitude and longitude")
+        centre = positions.get(config.around, (config.longitude or 0.0, config.latitude or 0.0))
+        return tuple(one for one in sorted(set(candidates)) if distance_km(positions[one], centre) < config.radius_km)
+
+
 def within(graph: Graph[Node], nodes: Iterable[Node]) -> Graph[Node]:
     """Return the subgraph that `nodes` induce. Nodes that are not in `graph` are ignored."""
     kept = {node for node in nodes if node in graph}
@@ -262,5 +312,6 @@ registry: Registry[Target] = Registry(
         "leaves": "topology.disruption:Leaves",
         "listed": "topology.disruption:Listed",
         "random": "topology.disruption:Random",
+        "region": "topology.disruption:Region",
     },
 )

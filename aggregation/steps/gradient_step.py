@@ -62,6 +62,7 @@ class LocalStep(Protocol):
     """A local optimizer over a batch of nodes, with all its state in the Store (so that it can be checkpointed).
 
     An optional attribute `moments` lists the entries that a new swarm can start with: float32 [B, D] or int64 [B].
+    An optional attribute `passes` is the number of gradients in a step, if it is not 1.
     """
 
     def rate(self, t: Tensor) -> Tensor:

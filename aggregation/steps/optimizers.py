@@ -262,6 +262,7 @@ class GrowingBatches:
         assert isinstance(inner, GradientStep)
         self._inner = inner
         self.moments = getattr(inner, "moments", ())
+        self.passes = getattr(inner, "passes", 1)
 
     def rate(self, t: Tensor) -> Tensor:
         return self._inner.rate(t)

@@ -45,6 +45,7 @@ class SAM(GradientStep):
         """Scale the ball by each weight (ASAM), so that the scale of weights does not matter."""
 
     config: Config
+    passes = 2
 
     def begin(self, st: Store, ctx: Ctx) -> None:
         if self.config.momentum:

@@ -66,6 +66,10 @@ class FedSpeed(GradientStep):
 
     config: Config
 
+    @property
+    def passes(self) -> int:
+        return 2 if self.config.rho and self.config.alpha else 1
+
     def begin(self, st: Store, ctx: Ctx) -> None:
         st["fedspeed.x0"] = st["x"].clone()
 
@@ -118,6 +122,8 @@ class APFL(Component):
         """Learn alpha by gradient descent. False: it stays, for a share that is known."""
 
     config: Config
+
+    passes = 2
 
     def rate(self, t: Tensor) -> Tensor:
         return self.config.rate(t)
@@ -218,6 +224,10 @@ class ZerothOrder(GradientStep):
         """K. More: less noise and larger steps, for 2 K losses per step."""
 
     config: Config
+
+    @property
+    def passes(self) -> float:
+        return 2 * self.config.directions / 3  # a loss costs a third of a gradient
 
     def gradient(self, st: Store, oracle: Oracle, h: int, ctx: Ctx) -> tuple[Tensor, Tensor]:
         """Return the estimate g and the mean of the evaluated losses."""

@@ -106,6 +106,13 @@ _ARCHIVE = ("node_id", "event_type", "event_start_time", "event_end_time")
 _ARCHIVE_PLACES = (2, 5, 6, 7)
 _AVAILABLE = "1"
 
+_FLASH_CONDITIONS = {
+    "screen_lock": ("screen_unlock",),
+    "battery_charged_on": ("battery_charged_off",),
+    "wifi": ("2g", "3g", "4g", "5g", "unknown"),
+}
+"""The messages that begin a condition for training, and those that end it."""
+
 
 class SessionRow(NamedTuple):
     """A session and its line in the file."""
@@ -238,6 +245,26 @@ def read_fedscale(path: Path) -> Sessions:
         ) from None
     ends = {key: max(periods[key], of_client[-1].end_s) for key, of_client in rows.items() if of_client}
     return _measured(path, rows, 0.0)._replace(period_s=ends)
+
+
+def read_flash(path: Path) -> Sessions:
+    """Read FLASH's `state_traces.json`. A phone is online while it is locked, charges and has WiFi."""
+    try:
+        phones = parse_json(_text(path))
+        rows = {peer_key(key): list(_joined(_ready_times(phone["messages"]))) for key, phone in phones.items()}
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        raise BadParameterError(f"{path}: is not a FLASH trace, which has messages for each phone: {error}") from None
+    return _measured(path, rows, _begin_s(rows, has_dates=True))
+
+
+def _ready_times(messages: str) -> Iterator[SessionRow]:
+    lines = (line.strip().partition("\t") for line in messages.split("\n"))
+    events = [(seconds_of(date.strip(), "s", "told"), state.strip().lower()) for date, _, state in lines]
+    met: set[str] = set()
+    for (at_s, state), (next_s, _) in pairwise(event for event in events if event[0] >= 0):
+        met = {one for one in _FLASH_CONDITIONS if one in (state, *met) and state not in _FLASH_CONDITIONS[one]}
+        if len(met) == len(_FLASH_CONDITIONS):
+            yield SessionRow(0, at_s, next_s)
 
 
 class _DataUnpickler(pickle.Unpickler):
@@ -398,10 +425,10 @@ class Trace:
         in the graph file; a peer without a row is never online. round-robin: peer i follows number i mod m of the m in
         the trace, in order of their first rows; surplus ones are unused. shuffled: the same, in an order drawn from the
         seed."""
-        layout: Literal["table", "failure-trace-archive", "fedscale"] = "table"
+        layout: Literal["table", "failure-trace-archive", "fedscale", "flash"] = "table"
         """Format of the file. table: a session in each row. failure-trace-archive: an event_trace.tab (Overnet,
         Folding@home, SETI@home, PlanetLab and others). fedscale: a client_behave_trace, as pickle or JSON, which
-        repeats after its end."""
+        repeats after its end. flash: a state_traces.json."""
         peer: Annotated[str, msgspec.Meta(min_length=1)] = "peer"
         """Table column with peer names."""
         start: Annotated[str, msgspec.Meta(min_length=1)] = "start_s"
@@ -493,6 +520,8 @@ def _read(config: Trace.Config) -> Sessions:
         return read_archive(path)
     if config.layout == "fedscale":
         return read_fedscale(path)
+    if config.layout == "flash":
+        return read_flash(path)
     return read_table(path, TraceColumns(config.peer, config.start, config.end), config.unit, config.order)
 
 

@@ -15,6 +15,7 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.store import model_alone
 from netsim.local_swarm import SwarmError
 from peer.config.peer_file import DataSettings
+from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile, swarm_id
 from topology.registry import ComponentSpec
 
@@ -101,4 +102,4 @@ def together(shares: Sequence[DataSettings], swarm: SwarmFile, path: Path) -> Da
 
 def _is_carried_by_rounds(swarm: SwarmFile) -> bool:
     algorithm = algorithms.build(swarm.method.algorithm.name, swarm.method.algorithm.params)
-    return swarm.protocol.name == "rounds" and model_alone(algorithm.channels)
+    return traits_of(swarm.protocol.name).mixes_in_rounds and model_alone(algorithm.channels)

@@ -15,6 +15,7 @@ import msgspec
 from rich.console import Console
 
 from aggregation.recipes import recipe_name
+from aggregation.store import Delivery
 from netsim.demo.baselines import BaselineRequest, measure_baselines
 from netsim.demo.outage import Outage
 from netsim.demo.outcome import MissedTargetError
@@ -27,6 +28,7 @@ from netsim.local_swarm import (
     num_attackers,
 )
 from peer.config.peer_file import DataSettings, check_attack
+from peer.config.protocols import traits_of
 from peer.config.reading import settings_of
 from peer.config.recipes import IN_SWARM
 from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile
@@ -105,11 +107,11 @@ def demo_swarm(options: DemoOptions) -> SwarmFile:
     mixer, is_robust = method.mixer, "f" in method.mixer.params
     if is_robust:
         mixer = ComponentSpec(mixer.name, {**mixer.params, "f": max(1, options.num_attackers)})
-    if protocol.name == "pairs":
-        protocol, interval_s = ComponentSpec("pairs", {"rate": 2.0}), PAIRS_ROUND_S
-    elif protocol.name == "modest":
+    if traits_of(protocol.name).delivery is Delivery.PAIR:
+        protocol, interval_s = ComponentSpec(protocol.name, {"rate": 2.0}), PAIRS_ROUND_S
+    elif not traits_of(protocol.name).all_members_train:
         timing = {"ping_timeout_s": 2.0, "aggregation_timeout_s": 10.0, "watchdog_s": 15.0}
-        protocol = ComponentSpec("modest", {"sample": max(2, options.num_peers // 2), **timing})
+        protocol = ComponentSpec(protocol.name, {"sample": max(2, options.num_peers // 2), **timing})
     is_dense = is_robust or bool(options.attack)
     degree = min(4, options.num_peers - 1)
     chosen: SwarmFile = msgspec.structs.replace(

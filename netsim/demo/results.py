@@ -22,6 +22,7 @@ from netsim.demo.baselines import BaselineRequest, Baselines, together, train_wi
 from netsim.experiments.report.style import own_settings
 from netsim.local_swarm import log_events, round_lines
 from peer.cli.formatting import bytes_
+from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.quoting import short_id
 from peer.release import VERSION
@@ -202,7 +203,7 @@ def plot_curves(results: Results, path: Path) -> None:
     _mark_kill(results, axes)
     axes.set(xlabel="round", ylabel="accuracy on the test set, %")
     axes.set_ylim(top=101)
-    meets = results.swarm.protocol.name in ("rounds", "pushes")
+    meets = traits_of(results.swarm.protocol.name).weighs_neighbours
     lines = "Thick: after mixing. Thin: after the local steps." if meets else "After the local steps of each round."
     hostile = "" if results.attack is None else f" {results.num_attackers} others send {results.attack.name}."
     method = results.swarm.recipe or "plain averaging"

@@ -53,6 +53,7 @@ from peer.cli.swarm.chosen_task import parameters
 from peer.cli.swarm.versions import write_version_report
 from peer.config.column_map import category_key, key
 from peer.config.peer_file import DataSettings
+from peer.config.protocols import traits_of
 from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MembershipSettings, SwarmFile
 from peer.config.template import swarm_toml
@@ -444,7 +445,7 @@ def _with_figures(
 
 def _rounds_together(start: DemoComparison, daemon_logs: Sequence[Path]) -> list[list[dict[str, Any]]]:
     """Return the `round` lines of each honest device. With MoDeST all share one model, which they average in turns."""
-    if start.swarm.protocol.name != "modest":
+    if traits_of(start.swarm.protocol.name).all_members_train:
         return [list(round_lines(path)) for path in daemon_logs[: len(start.devices)]]
     means = [line for path in daemon_logs for line in log_events(path, ("averaged",))]
     lines = [

@@ -17,13 +17,14 @@ from netsim.emulation.population import LivePopulation
 from netsim.emulation.stage import LivePeer
 from netsim.local_swarm import log_events
 from netsim.results.histories import GraphHistory
-from netsim.results.run_folder import RunWriter, TotalsRow
+from netsim.results.run_folder import BY_TIME, RunWriter, TotalsRow
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.curve import Columns, CurveWriter, Instant
 from netsim.virtual.models.probe import ModelProbe, Quality, quality_of
 from netsim.virtual.models.work import Evaluation
-from netsim.virtual.run import measured_peers
+from netsim.virtual.run import TAIL_GROWTH, measured_peers
+from peer.config.protocols import traits_of
 from peer.core.messages import PeerId
 from peer.store.snapshots import SnapshotHeader
 from peer.train.trainer.checkpoint import LOCAL, MIXED
@@ -77,7 +78,7 @@ class StoredModels(Evaluation):
 
     def _model(self, peer: int, path: Path) -> Tensor | None:
         """Return the model [D] of the checkpoint with this header, or None if it is gone or nothing is mixed yet."""
-        has_rounds, header = self._scenario.protocol.name == "rounds", _header(path)
+        has_rounds, header = traits_of(self._scenario.protocol.name).mixes_in_rounds, _header(path)
         if header is None or (has_rounds and header.trained and not header.round):
             return None
         try:
@@ -110,14 +111,15 @@ class LiveRecorder:
         self._curve = CurveWriter(writer, self._written)
         self._graphs = GraphHistory(writer.part, population.names)
         self._settings = population.scenario.measure
-        self._is_sampled = population.scenario.protocol.name == "modest"
+        self._traits = traits_of(population.scenario.protocol.name)
+        self._is_sampled = not self._traits.all_members_train
         self._next_s, self._next_round = self._settings.every_s, self._settings.every_rounds
         self.last_accuracy: float | None = None
         bad = set(population.roles.attackers)
         honest = [device.index for device in devices if device.index not in bad]
         count = self._settings.peers
         self.measured = sorted(measured_peers(honest, count, population.seed)) if count else honest
-        self._is_by_round = population.scenario.protocol.name == "rounds" and not self._settings.every_s
+        self._is_by_round = self._traits.mixes_in_rounds and not self._settings.every_s
         every = self._settings.every_rounds if self._is_by_round else 0
         self._probe = ModelProbe(models, population.scenario, self.measured, every=every, keeps_newest=False)
 
@@ -132,8 +134,11 @@ class LiveRecorder:
             self._next_round = due + self._settings.every_rounds
             if self._is_by_round:
                 self._curve.begin_round(due, self._instant(now_s))
+                self._measure_by_time(now_s)
             else:
                 self.measure(now_s)
+        elif self._is_by_round and 0 < self._population.scenario.rounds.total <= round and now_s >= self._next_s:
+            self._measure_by_time(now_s)  # slow peers are finishing
         if self._is_by_round:
             saved = [self._models.report(peer, self._probe) for peer in self.measured]
             online = (last for peer, last in zip(self.measured, saved, strict=True) if self._devices[peer].is_wanted)
@@ -141,11 +146,18 @@ class LiveRecorder:
 
     def measure(self, now_s: float) -> None:
         """Write a row with the newest mixed models."""
-        self._curve.write(self._instant(now_s), self._newest(self._with_models()))
+        instant, quality = self._instant(now_s), self._newest(self._with_models())
+        self._curve.write(instant, quality)
+        if self._is_by_round:
+            self._curve.write(instant, quality, BY_TIME)
+
+    def _measure_by_time(self, now_s: float) -> None:
+        self._next_s = (1 + TAIL_GROWTH) * now_s
+        self._curve.write(self._instant(now_s), self._newest(self._with_models()), BY_TIME)
 
     def finish(self, now_s: float) -> None:
         """Write the remaining rows. The daemons have stopped, and may have ended rounds since their last status."""
-        if self._population.scenario.protocol.name == "rounds":
+        if self._traits.mixes_in_rounds:
             for device in self._devices:
                 device.round = max(device.round, self._models.report(device.index, self._probe))
         self._curve.write_rounds(self._after_round)

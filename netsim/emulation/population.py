@@ -18,6 +18,7 @@ from netsim.scenario.peers import names_of
 from netsim.scenario.reading import content_hash, graph_file
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.population import Population, distribution, population_of
+from netsim.virtual.workload import passes_of
 from peer.config.net_settings import NetSettings
 from peer.config.peer_file import (
     AttackerSettings,
@@ -95,6 +96,8 @@ class LivePopulation:
         self.data_paths: dict[int, Path | None] = {}
         """The data file of each device that reads only one file of the scenario's set."""
         self._step_s = distribution(scenario.world.step_s).mean
+        if usual := scenario.world.step_samples:
+            self._step_s *= passes_of(scenario) * scenario.method.batch_size / usual
         self._max_links = max(32, SPARE_LINKS + max(map(self.whole.degree, self.names)))
         self.roles: Population = population_of(
             scenario, seed, self.names, self.whole, positions or scatter(self.names, seed)
@@ -122,6 +125,10 @@ class LivePopulation:
         scenario = self.scenario
         members = max(scenario.rounds.start_members, num_first)
         weights = filled_weights(scenario.method.weights, graph_file(scenario), list(self.index_of))
+        membership = scenario.membership
+        has_versions = scenario.stop.version and not scenario.rounds.total
+        if has_versions:
+            membership = msgspec.structs.replace(membership, founder=self.identities[0].peer_id)
         return SwarmFile(
             name=scenario.name,
             seed=self.seed,
@@ -130,9 +137,9 @@ class LivePopulation:
             sampler=scenario.topology.sampler,
             protocol=scenario.protocol,
             method=msgspec.structs.replace(scenario.method, weights=weights),
-            rounds=msgspec.structs.replace(scenario.rounds, start_members=members, versions=False),
+            rounds=msgspec.structs.replace(scenario.rounds, start_members=members, versions=has_versions),
             limits=scenario.limits,
-            membership=scenario.membership,
+            membership=membership,
             privacy=scenario.privacy,
         )
 

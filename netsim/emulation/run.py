@@ -22,6 +22,7 @@ from typing import cast
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from rich.console import Console
 
 from netsim.containers.compose_file import NETWORKS, ROUTER, ComposeService, Program, compose_file
@@ -55,13 +56,15 @@ from netsim.results.run_folder import (
     SoftwareVersions,
 )
 from netsim.results.run_order import note_order
-from netsim.scenario.reading import recorded, scenario_hash
-from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.network import graph_moves, is_physical
+from netsim.scenario.reading import graph_file, recorded, scenario_hash, warn_once
+from netsim.scenario.scenario_file import BASELINES, Scenario
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.run import peer_records
 from netsim.virtual.schedule import EventSchedule
+from peer.config.protocols import traits_of
 from peer.config.swarm_file import swarm_id
 from peer.config.template import peer_toml, swarm_toml
 from peer.config.toml_text import toml_value
@@ -85,7 +88,7 @@ def fill_folders(population: LivePopulation, folders: Sequence[Path], num_first:
 
     `num_first` daemons begin together.
     """
-    scenario = population.scenario
+    scenario = replace(population.scenario, measure=replace(population.scenario.measure, adaptive=False))
     swarm = population.swarm_file(num_first)
     cohort = cohort_of(scenario, population.roles, seed=population.seed, swarm=swarm_id(swarm))
     for peer, folder in enumerate(folders):
@@ -128,6 +131,7 @@ class Emulation:
         keeps: bool = False,
     ) -> None:
         self.population = LivePopulation(scenario, seed)
+        self._is_sampled = not traits_of(scenario.protocol.name).all_members_train
         self.devices: list[LivePeer] = []
         self.queue = EventQueue()
         self.reason = ""
@@ -228,7 +232,7 @@ class Emulation:
         """Wait until all initial peers have begun. Early trainers are stopped in their first step until then."""
         deadline = time.monotonic() + START_S
         first = [device for device in self.devices if device.is_wanted]
-        held = [] if self._scenario.protocol.name == "modest" else first  # in MoDeST only a sample trains
+        held = [] if self._is_sampled else first  # in MoDeST only a sample trains
         while not all(device.has_begun for device in first):
             self._poll(stage, pool)
             for device in held:
@@ -268,7 +272,7 @@ class Emulation:
         """Update the round that most online peers have begun, and fire the events that wait for it."""
         rounds = sorted((device.round for device in self.devices if device.is_wanted), reverse=True)
         if rounds:
-            is_common = self._scenario.protocol.name == "modest"  # all peers count as being in the newest round
+            is_common = self._is_sampled  # all peers count as being in the newest round
             self._reached = max(self._reached, rounds[0 if is_common else len(rounds) // 2])
         while self._at_round and self._at_round[0][0] <= self._reached:
             self._at_round.pop(0)[1]()
@@ -279,8 +283,11 @@ class Emulation:
         online = [device for device in self.devices if device.is_wanted]
         if online and all(device.is_done for device in online):
             return "rounds"
-        if self._scenario.protocol.name == "modest" and 0 < total <= self._reached:
+        if self._is_sampled and 0 < total <= self._reached:
             return "rounds"
+        versions = [device.status and device.status.version for device in online]
+        if online and all(one and (one.current or one.provisional) and one.state != "fetching" for one in versions):
+            return "version"
         if stop.time_s and now_s >= stop.time_s:
             return "time"
         if stop.accuracy and accuracy >= stop.accuracy:
@@ -335,6 +342,7 @@ class Emulation:
             ),
             command=self._replay,
             measured_after=AFTER_MIXING,
+            network="overlay",
             live=LiveRecord(
                 world=self._kind,
                 began=started.isoformat(timespec="seconds"),
@@ -432,12 +440,17 @@ def tasks_for(
 
     Raises `ConfigError` with the path of the key for a setting that real daemons do not support.
     """
-    changed = {key: (value,) for key, value in map(parse_setting, settings)}
-    tasks = run_specs(load_scenario(source, seeds), changed, source)
+    changed: dict[str, Sequence[object]] = {key: (value,) for key, value in map(parse_setting, settings)}
+    read = load_scenario(source, seeds)
+    if read.variants and not read.variant:
+        changed.setdefault("variant", tuple(name for name in read.variants if name not in BASELINES))
+    tasks = run_specs(read, changed, source)
     for task in tasks:
         here = LIVE_WORLDS[world].refusals(task.scenario) if runs_here else ()
         for path, reason in (*_refusals(task.scenario), *here):
             raise ConfigError(f"{source}: {path}: {reason}")
+        if is_physical(task.scenario) or ((file := graph_file(task.scenario)) and file.places.degrees):
+            warn_once("unlike in the simulation, any two daemons can connect, and their latency ignores the map")
         population = LivePopulation(task.scenario, task.seed)
         check_components(population.swarm_file(task.scenario.peers.count), Path(source))
         if PUBLIC not in population.roles.nats:
@@ -448,6 +461,15 @@ def tasks_for(
 def _refusals(scenario: Scenario) -> Iterator[Refusal]:
     if not 2 <= scenario.peers.count <= MAX_PEERS:
         yield "peers.count", f"between 2 and {MAX_PEERS} daemons run at once; --set peers.count=8"
+    only_simulated = {
+        "variant": scenario.variant in BASELINES,
+        "topology.family": graph_moves(scenario),
+        "links.latency_matrix": scenario.links.latency_matrix,
+        "stop.gradients": scenario.stop.gradients,
+        "stop.bytes": scenario.stop.bytes,
+    }
+    for path in filter(only_simulated.get, only_simulated):
+        yield path, "only `murmuration sim` has baselines, moving graphs, latency matrices and budgets of work"
     if scenario.battery.who is not None:
         yield "battery.who", "daemons use no charge that could be counted; only `murmuration sim` has batteries"
     for number, entry in enumerate(scenario.timeline):

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from netsim.events.base import Away, Event, EventContext, For, Over, Who, counted, one_by_one, online_clause, target
+from topology.disruption import Around, Latitude, Longitude
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
@@ -221,7 +222,8 @@ class AreaBlackout(Event):
          alive ← alive ∖ {i : ‖p_i − (x, y)‖ < radius}
 
     Newcomers and returning peers in the circle also stay offline until the blackout ends.
-     Peers of graph families without places (all but geometric, torus, clustered) are scattered at random.
+     Peers of graph families without places (all but geometric, torus, clustered and files with coordinates) are
+     scattered at random.
      Source: correlated failures by area as in [Neumayer, Zussman, Cohen & Modiano 2011, Assessing the Vulnerability of
      the Fiber Infrastructure to Disasters].
     """
@@ -233,18 +235,32 @@ class AreaBlackout(Event):
         y: _Place = 0.5
         radius: Annotated[float, msgspec.Meta(gt=0, le=2)] = 0.25
         """Radius of the circle."""
+        radius_km: Annotated[float, msgspec.Meta(ge=0, le=1e5)] = 0.0
+        """Radius of a circle on the globe, which replaces x, y and radius."""
+        around: Around = ""
+        latitude: Latitude = None
+        longitude: Longitude = None
         for_s: Away = 0.0
 
     def __init__(self, config: Config) -> None:
         self._config = config
+        given = {"around": config.around, "latitude": config.latitude, "longitude": config.longitude}
+        centre = {key: value for key, value in given.items() if value not in ("", None)}
+        if config.radius_km:
+            self.who = target({"name": "region", "radius_km": config.radius_km, **centre})
+            self._where = f"within {config.radius_km:g} km of {', '.join(map(str, centre.values()))}"
+        elif centre:
+            raise BadParameterError(f"{next(iter(centre))} needs radius_km")
+        else:
+            self.who = ComponentSpec("area", {"x": config.x, "y": config.y, "radius": config.radius})
+            self._where = f"around ({config.x:g}, {config.y:g})"
 
     def apply(self, stage: EventContext, number: int) -> None:
         config = self._config
-        area = ComponentSpec("area", {"x": config.x, "y": config.y, "radius": config.radius})
-        inside = stage.choose(area, number, among=stage.everybody())
+        inside = stage.choose(self.who, number, among=stage.everybody())
         members = set(stage.members())
         peers = [peer for peer in inside if peer in members]
-        where = f"blackout around ({config.x:g}, {config.y:g})"
+        where = f"blackout {self._where}"
         stage.note("area-blackout", f"{where}: {counted(peers)} crash{online_clause(stage, peers)}", peers)
         stage.crash(inside)
         if config.for_s:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import gc
 import itertools
 import json
 import re
@@ -19,7 +20,7 @@ import shlex
 import shutil
 import tempfile
 import unicodedata
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor, Executor, Future, wait
 from importlib.resources import files
 from pathlib import Path
@@ -32,7 +33,7 @@ from netsim.results.run_folder import PART, TOTALS, Files, note_settings, packed
 from netsim.results.run_order import HASH_DIGITS, note_order
 from netsim.scenario.checks import check_scenario
 from netsim.scenario.reading import ADVICE, read_scenario, scenario_hash, with_settings
-from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.scenario_file import BASELINES, Scenario
 from peer.config.reading import read_text
 from peer.config.toml_text import short_toml, toml_value
 from peer.errors import ConfigError, MurmurationError, StoreError
@@ -131,10 +132,15 @@ def run_specs(
     """
     tasks: dict[str, RunSpec] = {}
     hashes = []
+    if scenario.variants and "variant" not in grid:
+        has_baselines = all(grid.get("baselines", ()))
+        names = [name for name in scenario.variants if has_baselines or name not in BASELINES]
+        grid = {"variant": [scenario.variant] if scenario.variant else names, **grid}
     for values in itertools.product(*grid.values()):
         settings = dict(zip(grid, values, strict=True))
-        changed = with_settings(scenario, settings) if settings else scenario
-        check_scenario(changed, source)
+        with _advising_variants(grid):
+            changed = with_settings(scenario, settings) if settings else scenario
+            check_scenario(changed, f"{source}, variant {changed.variant!r}" if changed.variant else source)
         options = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in settings.items())
         hashes.append(scenario_hash(changed)[:HASH_DIGITS])
         named = f"{file_name(changed.name)}-{hashes[-1]}"
@@ -146,6 +152,18 @@ def run_specs(
                 tasks[task.folder] = msgspec.structs.replace(first, same=(*first.same, task.overrides))
     sweep = tuple(hashes)
     return [msgspec.structs.replace(task, sweep=sweep) for task in list(tasks.values())[shard.number - 1 :: shard.of]]
+
+
+@contextlib.contextmanager
+def _advising_variants(grid: Mapping[str, Sequence[Any]]) -> Iterator[None]:
+    """Extend an error about one of several recipes, because `--set` would change all of them."""
+    try:
+        yield
+    except ConfigError as error:
+        if len(grid.get("recipe", ())) < 2:
+            raise
+        advice = "recipes get their own settings as variants, as in `murmuration sim five-methods-hub-loss --show`"
+        raise ConfigError(f"{error}; {advice}") from error
 
 
 def file_name(name: str) -> str:
@@ -186,6 +204,8 @@ def run_task(task: RunSpec, out: Path, threads: int = 1) -> Failure | None:
         return Failure(f"{task.source}: {error}", is_refusal=True)
     except MurmurationError as error:
         return Failure(str(error))
+    finally:
+        gc.collect()  # a world has cycles, and the collector does not know how large its tensors are
     return None
 
 

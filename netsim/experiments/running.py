@@ -54,7 +54,7 @@ from netsim.results import influence
 from netsim.results.histories import metric_rows
 from netsim.results.run_folder import Run, read_record, remarks
 from netsim.virtual.native.plans import why_none
-from peer.cli.formatting import plain_table, print_wide, ratio
+from peer.cli.formatting import bytes_, plain_table, print_wide, ratio, seconds
 from peer.cli.status import has_desktop
 from peer.errors import ConfigError, MurmurationError, need
 from peer.quoting import escape_unprintable, excerpt
@@ -135,7 +135,9 @@ def run_and_report(
 def _print_results(runs: Sequence[Run]) -> None:
     """Print the end of each scenario, averaged over its seeds, and the conclusion."""
     pools = pools_of(runs)
-    if len(pools) > 1:
+    if any(pool.variant for pool in pools):
+        _print_variants(pools)
+    elif len(pools) > 1:
         figures_shown = ("accuracy", "worst peer", "online", "components")
         rows = [
             (
@@ -151,6 +153,26 @@ def _print_results(runs: Sequence[Run]) -> None:
     click.echo(escape_unprintable(conclusion(pools)))
     if len(runs) == 1 and (weights := influence.summary(runs[0].record)):
         click.echo(escape_unprintable(weights))
+
+
+def _print_variants(pools: Sequence[Pool]) -> None:
+    """Print the result and the work of each variant."""
+    has_versions = all(pool.runs[0].record.scenario["stop"].get("version") for pool in pools)
+    head = ("final model" if has_versions else "accuracy", "±", "worst peer", "rounds", "gradients", "sent", "time")
+    rows = [
+        (
+            escape_unprintable(pool.label),
+            ratio(_known(accuracy := pool.final("accuracy_mean"))),
+            f"{100 * accuracy.half_width:.1f}" if accuracy.num_runs > 1 else "-",
+            ratio(_known(pool.final("accuracy_min"))),
+            f"{pool.final('round_median').mean:,.0f}",
+            f"{pool.gradients.mean:,.0f}",
+            bytes_(round(pool.final("bytes_sent").mean)),
+            seconds(pool.final("at_s").mean),
+        )
+        for pool in pools
+    ]
+    print_wide(plain_table(("at the end", *head), rows, right=head))
 
 
 def _known(estimate: MeanEstimate) -> float | None:
@@ -331,6 +353,10 @@ class Runs(Sequence[Run]):
 
     def __repr__(self) -> str:
         return f"<{len(self)} runs: {'; '.join(pool.label for pool in self._pools())}>" if self._runs else "<no runs>"
+
+    def by_time(self) -> Runs:
+        """Return the runs for an axis of time or bytes: each row has only the models that existed at its time."""
+        return Runs([run.by_time() for run in self._runs])
 
     def totals(self) -> Any:
         """Return a row for each measurement of the whole swarm. docs/results.md explains the columns."""

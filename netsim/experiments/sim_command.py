@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import click
 
 from netsim.experiments.workers import command_imports
-from peer.errors import ConfigError
+from peer.errors import ConfigError, StoreError
+from peer.quoting import escape_unprintable
+from peer.system.atomic import plain_reason
 
 with command_imports():
     from netsim.experiments.campaign import file_name, load_scenario, run_specs, scenario_names, scenario_text
@@ -20,6 +23,16 @@ with command_imports():
 @click.option("--show", is_flag=True, help="Print the scenario file instead of running it.")
 @click.option("--seed", "seeds", multiple=True, type=click.IntRange(0, 2**53), help="Only this seed; may be repeated.")
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Override a setting of the scenario.")
+@click.option("--fail", multiple=True, metavar="NAME", help="With a device: a member that fails; may be repeated.")
+@click.option(
+    "--at-round", default=1, show_default=True, type=click.IntRange(1, 2**31), help="The round of that failure."
+)
+@click.option(
+    "--data",
+    multiple=True,
+    metavar="NAME=FILE",
+    help="With a device: a member's data, or a folder of files with the members' names.",
+)
 @common_options
 def sim(
     scenario: str | None,
@@ -27,6 +40,9 @@ def sim(
     show: bool,
     seeds: tuple[int, ...],
     settings: tuple[str, ...],
+    fail: tuple[str, ...],
+    at_round: int,
+    data: tuple[str, ...],
     opens: bool | None,
     out: Path,
     workers: int,
@@ -35,10 +51,11 @@ def sim(
     shard: str,
     report: bool,
 ) -> None:
-    """Run SCENARIO in virtual time: a file, or the name of a bundled scenario (`--list`).
+    """Run SCENARIO in virtual time: a file, the name of a bundled scenario (`--list`), or a device's folder.
 
     Each seed is a run, and leaves a folder named by scenario, hash and seed. A run whose folder exists is skipped.
-    `murmuration sim demo` shows a hundred peers that lose their hubs.
+    `murmuration sim demo` shows a hundred peers that lose their hubs. `murmuration sim cleveland --fail zurich`
+    simulates the swarm of the device cleveland, with and without its member zurich.
     """
     if wants_list:
         for name in scenario_names():
@@ -46,6 +63,16 @@ def sim(
         return
     if scenario is None:
         raise ConfigError("name a scenario; `murmuration sim --list` shows the bundled ones")
+    if fail or data or (Path(scenario).is_dir() and scenario not in scenario_names()):
+        from netsim.experiments.own_swarm import OwnSwarm
+
+        swarm = OwnSwarm(Path(scenario), data)
+        text = swarm.scenario(fail, at_round)
+        if show:
+            click.echo(text, nl=False)
+            return
+        scenario = _saved(text, swarm.name, out)
+        click.echo(escape_unprintable(f"{load_scenario(scenario).about} Scenario: {scenario}"))
     if show:
         click.echo(scenario_text(scenario), nl=False)
         return
@@ -54,3 +81,14 @@ def sim(
     tasks = run_specs(read, changed, scenario, shard=parse_shard(shard))
     page = out / f"{file_name(read.name)}.html"
     run_and_report(tasks, out, page if report else None, workers=workers, threads=threads, dask=dask, opens=opens)
+
+
+def _saved(text: str, name: str, out: Path) -> str:
+    """Write a scenario beside its runs, whose commands name it. Return its path."""
+    path = out / f"{file_name(name)}.{hashlib.sha256(text.encode()).hexdigest()[:6]}.toml"
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise StoreError(f"cannot write {path}: {plain_reason(error)}") from error
+    return str(path)

@@ -20,7 +20,6 @@ with command_imports():
     "--over",
     "axes",
     multiple=True,
-    required=True,
     metavar="KEY=[V1, V2, ...]",
     help="A key of the scenario and its values, as TOML; may be repeated for a grid.",
 )
@@ -44,12 +43,14 @@ def sweep(
     report: bool,
     opens: bool | None,
 ) -> None:
-    """Run SCENARIO with all combinations of the values given by --over, for each seed.
+    """Run SCENARIO with all combinations of the values given by --over, for each variant and seed.
 
     After an interrupt, the same command resumes where it stopped. `--shard 3/8` does the third eighth of the runs, for
     array jobs that share a file system.
     """
     read = load_scenario(scenario, seeds)
+    if not axes and not read.variants:
+        raise click.UsageError("Missing option '--over'.")
     grid = {key: (value,) for key, value in map(parse_setting, settings)}
     for axis in axes:
         key, values = parse_setting(axis)

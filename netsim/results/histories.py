@@ -119,13 +119,13 @@ class UserMetricsRow(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError("a metric has not one value for each peer")
 
 
-def write_metrics(folder: Path, at_s: float, by_peer: Mapping[int, Mapping[str, float]]) -> None:
+def write_metrics(folder: Path, at_s: float, by_peer: Mapping[int, Mapping[str, float]], series: str = "") -> None:
     """Add a measurement to the folder of a run, unless it is empty. JSON gets null for NaN. Raises `StoreError`."""
     peers = sorted(by_peer)
     names = dict.fromkeys(name for peer in peers for name in by_peer[peer])
     if names:
         values = {name: [by_peer[peer].get(name) for peer in peers] for name in names}
-        _append(folder / METRICS, UserMetricsRow(at_s=at_s, peers=peers, values=values))
+        _append(folder / (series + METRICS), UserMetricsRow(at_s=at_s, peers=peers, values=values))
 
 
 def metric_rows(run: Run) -> Iterator[dict[str, Any]]:
@@ -133,7 +133,7 @@ def metric_rows(run: Run) -> Iterator[dict[str, Any]]:
 
     Of two measurements at one time, the later one counts.
     """
-    by_time = {line.at_s: line for line in _lines_in(run.folder / METRICS, UserMetricsRow)}
+    by_time = {line.at_s: line for line in _lines_in(run.folder / (run.series + METRICS), UserMetricsRow)}
     for at_s, line in sorted(by_time.items()):
         for name, values in line.values.items():
             for peer, value in zip(line.peers, values, strict=True):

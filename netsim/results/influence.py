@@ -7,18 +7,17 @@ from typing import NamedTuple
 
 from netsim.results.run_folder import PeerWeights, RunPeer, RunRecord
 from peer.cli.status_view import weight_text
+from peer.config.protocols import traits_of
 from peer.core.rounds.influence import MIN_ROUNDS, WeightLossCause
 from peer.quoting import listed
 
 MAX_SHOWN = 8
 
-WAITING = "--set rounds.quorum=1 --set rounds.max_wait_s=600 makes rounds wait for them"
 CAUSES = {
     WeightLossCause.LATE: "they arrived too late or not at all",
     WeightLossCause.TOO_FEW: "too few models arrived for the mixing rule",
     WeightLossCause.REJECTED: "the mixing rule rejected them as unlike the others",
 }
-PLAIN_MEAN = "if all peers are honest, --set method.mixer=linear mixes them all"
 
 
 class WeightedPeer(NamedTuple):
@@ -29,7 +28,7 @@ class WeightedPeer(NamedTuple):
 
     @property
     def name(self) -> str:
-        name = self.peer.node or self.peer.id
+        name = self.peer.label or self.peer.node or self.peer.id
         return f"{name} (an attacker)" if self.peer.is_byzantine else name
 
 
@@ -72,7 +71,17 @@ def _left_out(left_out: Sequence[WeightedPeer], cause: WeightLossCause, record: 
 
 
 def _remedy(cause: WeightLossCause, record: RunRecord) -> str:
+    """Return a whole command, because the setting may not suit the other runs of a sweep."""
+    again, scenario = record.command, record.scenario
     if cause is not WeightLossCause.LATE:
-        return PLAIN_MEAN
-    is_modest = record.scenario["protocol"]["name"] == "modest"
-    return "--set protocol.success_fraction=1 waits for them" if is_modest else WAITING
+        return f"if all peers are honest, this mixes them all: {again} --set method.mixer=linear"
+    protocol, rounds = scenario["protocol"], scenario["rounds"]
+    if traits_of(protocol["name"]).all_members_train:
+        waits = rounds["quorum"] == 1 and rounds["max_wait_s"] >= 600
+        options = "--set rounds.quorum=1 --set rounds.max_wait_s=600"
+    else:
+        waits = protocol["params"].get("success_fraction") == 1
+        options = "--set protocol.success_fraction=1"
+    if waits:
+        return "rounds already wait for them, so they were cut off or ran into a time limit"
+    return f"this waits for slow peers: {again} {options}"

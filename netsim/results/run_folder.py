@@ -3,6 +3,7 @@
     run.json        the record: scenario, seed, peers, graph before and after, events, counters, outcome
     totals.jsonl    a line for each measurement of the whole swarm
     peers.parquet   a row for each measurement and measured peer
+    by-time-*       the measurements again, with the models that existed at each time, if the others are by round
     timing.json     duration and machine, which differ when a run is repeated
     graphs.jsonl    the changes of the graph; metrics.jsonl: the user's metrics, if any (see `histories.py`)
     model.safetensors   the mean of the honest peers' last models, with `measure.save_model`
@@ -42,6 +43,7 @@ FORMAT_VERSION = 1
 RECORD, TOTALS, PEERS, TIMING = "run.json", "totals.jsonl", "peers.parquet", "timing.json"
 SAME = "same.json"
 PART = ".part"
+BY_TIME = "by-time-"  # begins the names of the files of that series
 AFTER_MIXING = "mixing"
 MEASURED = (RECORD, TOTALS, PEERS)
 """The reproducible files, in the order of the digest."""
@@ -101,6 +103,7 @@ class RunPeer(msgspec.Struct, frozen=True, kw_only=True):
     is_byzantine: bool = False
     position: list[float] | None = None
     node: str | None = None
+    label: str = ""  # of its node, if that differs from the name
     files: list[str] = []
     labels: dict[int, int] = {}
     weights: PeerWeights | None = None  # None: real daemons, or a version before 0.4.0
@@ -163,6 +166,11 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     edges_after: list[list[int]]
     live: LiveRecord | None = None
     measured_after: str = ""
+    network: str = ""  # "overlay" or "physical"; empty before version 0.5.0
+    gradients: int | None = None  # of single samples; None: not counted
+    has_places: bool = False  # the positions are those of a graph file
+    last_round: int | None = None  # that the median peer has begun
+    measured_less: dict[str, int] = {}  # the settings that `measure.adaptive` has chosen
 
 
 class TotalsRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -212,13 +220,22 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     timing: RunTiming | None
     same: tuple[str, ...] = ()
     """The settings of sweeps that all give this run."""
+    series: str = ""
+    """The start of the names of the files with its measurements."""
+    totals_by_time: list[TotalsRow] = []
+
+    def by_time(self) -> Run:
+        """Return the run with the measurements for an axis of time or bytes. A row by round may have later models."""
+        return (
+            msgspec.structs.replace(self, totals=self.totals_by_time, series=BY_TIME) if self.totals_by_time else self
+        )
 
     def peers(self) -> pa.Table:
         """Return `peers.parquet`: `at_s` and COLUMNS, in the order of time. Raises `ConfigError`."""
         import pyarrow as pa
         import pyarrow.parquet as pq
 
-        path = self.folder / PEERS
+        path = self.folder / (self.series + PEERS)
         try:
             table = pq.ParquetFile(path, memory_map=False).read()
         except (OSError, pa.ArrowException) as error:
@@ -231,6 +248,41 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         """Return the columns of `peers` as arrays. Raises `ConfigError`."""
         table = self.peers()
         return {name: _to_numpy(table[name], kind) for name, kind in _KINDS.items()}
+
+
+class _Series:
+    """The open files of one series of measurements."""
+
+    def __init__(self, totals: IO[bytes], peers: Path) -> None:
+        import pyarrow.parquet as pq
+
+        self.totals = totals
+        self.peers = pq.ParquetWriter(peers, _schema(), compression="zstd")
+        self._rows: list[dict[str, npt.NDArray[np.generic]]] = []
+        self._num_rows = 0
+        self._last_at_s, self._last_begin = -1.0, 0  # the time of the last line of totals, and its place in the file
+
+    def add(self, totals: TotalsRow, rows: Mapping[str, npt.NDArray[np.generic]]) -> None:
+        num_peers = len(rows["peer"])
+        if totals.at_s == self._last_at_s:
+            self.totals.truncate(self.totals.seek(self._last_begin))
+            self._num_rows -= len(self._rows.pop()["peer"])
+        elif self._num_rows >= ROW_GROUP:
+            self.write_rows()
+        self._last_at_s, self._last_begin = totals.at_s, self.totals.tell()
+        self.totals.write(msgspec.json.encode(totals) + b"\n")
+        self.totals.flush()
+        self._rows.append({"at_s": np.full(num_peers, totals.at_s), **rows})
+        self._num_rows += num_peers
+
+    def write_rows(self) -> None:
+        if not self._num_rows:
+            return
+        import pyarrow as pa
+
+        joined = [_to_arrow(np.concatenate([rows[name] for rows in self._rows]), kind) for name, kind in _KINDS.items()]
+        self._rows, self._num_rows = [], 0
+        self.peers.write_table(pa.Table.from_arrays(joined, schema=_schema()), row_group_size=ROW_GROUP)
 
 
 class RunWriter:
@@ -247,20 +299,19 @@ class RunWriter:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.part = folder.with_name(folder.name + PART)
-        self._rows: list[dict[str, npt.NDArray[np.generic]]] = []
-        self._num_rows = 0
-        self._last_at_s, self._last_begin = -1.0, 0  # the time of the last line of totals, and its place in the file
+        self._series: dict[str, _Series] = {}
         self._is_finished = False
         if folder.exists():
             raise ConfigError(f"{folder}: exists already; results are never overwritten")
         self._totals = self._begin()
         try:
-            self._peers = self._open_peers()
+            with _store_errors(self.part):
+                self._series[""] = _Series(self._totals, self.part / PEERS)
         except BaseException:
             self._discard()
             raise
 
-    def row(self, totals: TotalsRow, peers_columns: Mapping[str, npt.NDArray[np.generic]]) -> None:
+    def row(self, totals: TotalsRow, peers_columns: Mapping[str, npt.NDArray[np.generic]], series: str = "") -> None:
         """Write one measurement: the totals, and all `COLUMNS` with an entry for each measured peer.
 
         It replaces the previous measurement if both have the same time, because more may have happened in that instant.
@@ -270,32 +321,25 @@ class RunWriter:
         rows = {name: np.asarray(peers_columns[name]).astype(dtype) for name, dtype in COLUMNS.items()}
         if len({len(column) for column in rows.values()}) != 1:
             raise ValueError("columns of different lengths")
-        num_peers = len(rows["peer"])
         with _store_errors(self.part):
-            if totals.at_s == self._last_at_s:
-                self._totals.truncate(self._totals.seek(self._last_begin))
-                self._num_rows -= len(self._rows.pop()["peer"])
-            elif self._num_rows >= ROW_GROUP:
-                self._write_rows()
-            self._last_at_s, self._last_begin = totals.at_s, self._totals.tell()
-            self._totals.write(msgspec.json.encode(totals) + b"\n")
-            self._totals.flush()
-            self._rows.append({"at_s": np.full(num_peers, totals.at_s), **rows})
-            self._num_rows += num_peers
+            if series not in self._series:
+                self._series[series] = _Series((self.part / (series + TOTALS)).open("xb"), self.part / (series + PEERS))
+            self._series[series].add(totals, rows)
 
     def finish(self, record: RunRecord, timing: RunTiming) -> None:
         """Write the remaining files, flush them to the disk, and give the folder its final name."""
         with _store_errors(self.part):
-            self._write_rows()
-            self._peers.close()
+            for series in self._series.values():
+                series.write_rows()
+                series.peers.close()
             (self.part / RECORD).write_bytes(_pretty(record))
             (self.part / TIMING).write_bytes(msgspec.json.format(msgspec.json.encode(timing)) + b"\n")
-            for name in dict.fromkeys((*MEASURED, TIMING, *(path.name for path in self.part.glob("*.jsonl")))):
-                _sync(self.part / name)
+            for path in sorted(self.part.iterdir()):
+                _sync(path)
             _sync(self.part)
             self.part.rename(self.folder)
             self._is_finished = True
-            self._totals.close()
+            self._close_totals()
             _sync(self.folder.parent)
 
     def __enter__(self) -> Self:
@@ -321,27 +365,17 @@ class RunWriter:
             _lock(totals, self.part)
             return totals
 
-    def _open_peers(self) -> Any:
-        import pyarrow.parquet as pq
-
-        with _store_errors(self.part):
-            return pq.ParquetWriter(self.part / PEERS, _schema(), compression="zstd")
-
-    def _write_rows(self) -> None:
-        if not self._num_rows:
-            return
-        import pyarrow as pa
-
-        joined = [_to_arrow(np.concatenate([rows[name] for rows in self._rows]), kind) for name, kind in _KINDS.items()]
-        self._rows, self._num_rows = [], 0
-        self._peers.write_table(pa.Table.from_arrays(joined, schema=_schema()), row_group_size=ROW_GROUP)
-
     def _discard(self) -> None:
-        if hasattr(self, "_peers"):
+        for series in self._series.values():
             with contextlib.suppress(OSError):  # the file is discarded, so a full disk does not matter
-                self._peers.close()
+                series.peers.close()
         shutil.rmtree(self.part, ignore_errors=True)
+        self._close_totals()
+
+    def _close_totals(self) -> None:
         self._totals.close()
+        for series in self._series.values():
+            series.totals.close()
 
 
 def read_run(folder: Path) -> Run:
@@ -356,10 +390,12 @@ def read_run(folder: Path) -> Run:
     for where, index in _indices(record):
         if not 0 <= index < len(record.peers):
             raise ConfigError(f"{folder / RECORD}: {where} names peer {index}, but there are {len(record.peers)}")
+    read_rows, by_time = msgspec.json.Decoder(TotalsRow).decode_lines, folder / (BY_TIME + TOTALS)
     return Run(
         folder=folder,
         record=record,
-        totals=_from_file(folder / TOTALS, lambda content: msgspec.json.Decoder(TotalsRow).decode_lines(content)),
+        totals=_from_file(folder / TOTALS, read_rows),
+        totals_by_time=_from_file(by_time, read_rows) if by_time.exists() else [],
         timing=_decoded(folder / TIMING, RunTiming) if (folder / TIMING).exists() else None,
         same=_decoded(folder / SAME, tuple[str, ...]) if (folder / SAME).exists() else (),
     )
@@ -375,10 +411,24 @@ def remarks(record: RunRecord) -> list[str]:
     end_s, found = record.outcome.at_s, []
     if not record.measured_after:
         found.append("its curves are too low, because an older version also measured unmixed models: use a new --out")
+    elif not record.network and (record.events or record.scenario.get("churn")):
+        found.append("an older version made it, which ignored paths and places, and gave early times: use a new --out")
+    if record.measured_less:
+        chosen = ", ".join(f"{key} = {value}" for key, value in record.measured_less.items())
+        found.append(f"to save time, it was measured with {chosen}; --set measure.adaptive=false measures everything")
+    budgets = ("gradients", "bytes", "time_s") if record.scenario.get("variant") else ("gradients", "bytes")
+    if any(record.scenario.get("stop", {}).get(key) for key in budgets):
+        if record.outcome.reason == "rounds":
+            found.append("its rounds ended before its budget was used; --set rounds.total=0 uses all of it")
+        elif record.outcome.reason == "no more work":
+            found.append("it did not use its budget, because the peers stopped training or sending")
     for number, entry in enumerate(record.scenario.get("timeline", ())):
         if (at_s := entry.get("at_s")) is not None and at_s > end_s:
             late = f"timeline[{number}] at {at_s:g} s did not happen, because the run ended at {end_s:.3g} s"
             found.append(f"{late}: --set 'timeline[{number}].at_s={end_s / 2:.2g}' moves it")
+        elif record.last_round is not None and (entry.get("at_round") or 0) > record.last_round:
+            late = f"timeline[{number}] did not happen, because the run ended in round {record.last_round}"
+            found.append(f"{late}: --set 'timeline[{number}].at_round={record.last_round // 2}' moves it")
     return found
 
 
@@ -505,7 +555,7 @@ def _store_errors(path: Path) -> Iterator[None]:
 _AT_S = "Time of the measurement in virtual seconds. For real daemons, seconds since all had begun."
 
 TOTALS_COLUMN_DOCS: Mapping[str, str] = {
-    "at_s": _AT_S,
+    "at_s": _AT_S + " In a line by round: when the median peer ended it. Use the files by time for an axis of time.",
     "round_min": "The lowest round among the online peers.",
     "round_median": "The median of their rounds. In a line by round: the round that was measured.",
     "round_max": "The highest of their rounds.",
@@ -520,7 +570,7 @@ TOTALS_COLUMN_DOCS: Mapping[str, str] = {
     "accuracy_min": "Accuracy of the worst of them.",
     "accuracy_max": "Accuracy of the best of them.",
     "accuracy_std": "Standard deviation of their accuracies.",
-    "accuracy_merged": "Accuracy of the mean of their models.",
+    "accuracy_merged": "Accuracy of the mean of their models. With `stop.version`, the last line has the version.",
     "consensus": "Consensus distance: the mean squared distance of their models from the mean of these.",
     "loss_mean": "Mean training loss of their last local steps.",
     "bytes_sent": "Bytes that all peers together have sent since the beginning, lost ones included.",

@@ -21,18 +21,31 @@ from aggregation.outer import registry as outer
 from aggregation.selectors import registry as selectors
 from aggregation.steps import check_schedule
 from aggregation.steps import registry as steps
+from aggregation.store import Delivery
 from aggregation.weights import registry as weights
 from netsim.churn import registry as churns
 from netsim.distributions import registry as distributions
 from netsim.events import registry as happenings
+from netsim.events.base import target
+from netsim.events.builtin import AreaBlackout
 from netsim.scenario.data_by_node import partition_of
+from netsim.scenario.measured_links import device_speeds, pair_latency
 from netsim.scenario.mixing_matrix import check_matrix
-from netsim.scenario.peers import chosen, names_of, seed_for
-from netsim.scenario.reading import content_hash, graph_file, names_in_trace, warn_about_graph_file
+from netsim.scenario.network import check_network, graph_moves, is_physical
+from netsim.scenario.peers import NodeNames, chosen, names_of, seed_for
+from netsim.scenario.reading import content_hash, graph_file, names_in_trace, nodes_of, warn_about_graph_file, warn_once
 from netsim.scenario.scenario_file import Scenario
 from peer.config.components import check_codec, check_profiles
 from peer.config.peer_file import check_attack
-from peer.config.protocols import Rounds, check_channels, check_secret, protocols, unused_setting
+from peer.config.protocols import (
+    Rounds,
+    check_channels,
+    check_secret,
+    protocols,
+    traits_of,
+    unused_setting,
+    warnings_of_unused,
+)
 from peer.core.merge.group import MAX_GROUP
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
@@ -50,7 +63,7 @@ from peer.train.team.task_files import task_files
 from topology.disruption import registry as targets
 from topology.errors import BadParameterError, TopologyError
 from topology.families import registry as families
-from topology.families.base import Family, SpatialFamily, scatter
+from topology.families.base import Family, places_of
 from topology.graph import Graph
 from topology.registry import ComponentSpec, Registry
 from topology.samplers import registry as samplers
@@ -78,6 +91,7 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
 
     first = _FirstSeed(scenario)
     yield "task", lambda: _check_task(scenario.task)
+    yield "peers.sites", lambda: _check_sites(scenario)
     yield "data.path", lambda: _check_set(scenario)
     yield "protocol", built(protocols, scenario.protocol)
     for number, one in enumerate(scenario.peers.classes):
@@ -134,8 +148,14 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
         yield f"timeline[{number}].at_s", partial(_check_time, entry.at_s, scenario)
     yield "topology.upkeep", lambda: _check_upkeep(scenario)
     yield "", lambda: _check_end(scenario)
+    yield "", lambda: check_network(scenario)
+    yield "links", lambda: pair_latency(scenario.links, first.nodes)
+    yield "peers.speeds", lambda: device_speeds(scenario.peers.speeds, first.nodes)
+    yield "", lambda: _warn_about_unused(scenario)
     for path, who in _targets(scenario):
-        yield path, partial(_check_names, who, scenario)
+        yield path, partial(first.nodes.resolved, who)
+    for number, entry in enumerate(scenario.timeline):
+        yield f"timeline[{number}].event", partial(_check_area, entry.event, scenario, first)
     yield "topology.family", lambda: _check_graph(scenario, first)
     if scenario.peers.count < CONNECTED_BELOW:
         for number, one in enumerate(scenario.peers.classes):
@@ -161,7 +181,8 @@ def _check_set(scenario: Scenario) -> None:
     """Reject a `data.path` that the task does not use, or that it needs and cannot read."""
     name, is_given = scenario.task.name, bool(scenario.data.path)
     reads_files = issubclass(tasks.piece(name), LocalTask)
-    if reads_files and not is_given:
+    has_all_files = bool(scenario.peers.sites) and all(site.path for site in scenario.peers.sites)
+    if reads_files and not is_given and not has_all_files:
         raise ValueError(f"task {name!r} reads files: name the file or folder to split among the peers")
     if is_given and not reads_files:
         raise ValueError(f"task {name!r} brings its own set: leave it out")
@@ -192,13 +213,40 @@ def _targets(scenario: Scenario) -> Iterator[tuple[str, ComponentSpec]]:
             yield f"timeline[{number}].event.who", ComponentSpec(who["name"], params)
 
 
-def _check_names(who: ComponentSpec, scenario: Scenario) -> None:
-    if who.name != "listed":
-        return
-    names = names_of(scenario.peers.count)
-    for name in who.params.get("peers", ()):
-        if name not in names:
-            raise ValueError(f"there is no peer {name!r}; they are called {names[0]} to {names[-1]}")
+def _check_sites(scenario: Scenario) -> None:
+    sites = scenario.peers.sites
+    if sites and len(sites) != scenario.peers.count:
+        raise ValueError(f"there are {len(sites)} sites, but peers.count is {scenario.peers.count}; leave it out")
+    if sites and (scenario.data.partition or scenario.data.how in ("dirichlet", "shards")):
+        raise ValueError("sites have their own data; leave out data.how and data.partition")
+    for site in sites:
+        if site.path and not issubclass(tasks.piece(scenario.task.name), LocalTask):
+            raise ValueError(f"task {scenario.task.name!r} brings its own set: leave out the path of {site.name!r}")
+        if site.path:
+            content_hash(Path(site.path))
+
+
+def _check_area(event: ComponentSpec, scenario: Scenario, first: _FirstSeed) -> None:
+    """Reject a circle on the globe without a peer. Warn if an event on the map meets a file without coordinates."""
+    built, file = happenings.build(event.name, event.params), graph_file(scenario)
+    who = built.who if isinstance(built, AreaBlackout) else None
+    kinds = (who and who.name, event.params.get("who", {}).get("name"), event.params.get("how"))
+    if "region" in kinds:
+        first.check_hits(who or target(event.params["who"]))
+    elif "area" in kinds and file is not None and not file.places.on_map:
+        warn_once(f"{file.config.path}: has no coordinates, so {event.name} finds its nodes at random places")
+
+
+def _warn_about_unused(scenario: Scenario) -> None:
+    if not scenario.variant:  # variants share settings that only some of them use
+        for line in warnings_of_unused(scenario, scenario.protocol):
+            warn_once(line)
+    if scenario.swarm:
+        warn_once(f"{scenario.name}: tickets, pauses by rounds.patience, and versions after the first are not played")
+    elif scenario.rounds.patience:
+        warn_once("rounds.patience has no effect in a simulation")
+    if scenario.rounds.versions and not scenario.stop.version:
+        warn_once("rounds.versions has no effect; --set stop.version=true ends the run with a version")
 
 
 def _check_codec(scenario: Scenario) -> None:
@@ -215,9 +263,9 @@ def _check_protocol(scenario: Scenario) -> None:
     name = scenario.protocol.name
     if unused := unused_setting(scenario.protocol, scenario.method):
         raise ValueError(f"method.{unused}: protocol {name!r} makes no use of it: leave it out")
-    if name == "modest" and scenario.measure.trained:
-        raise ValueError("measure.trained: protocol 'modest' has one model, which is measured after averaging")
-    if name in ("pairs", "pushes") and scenario.attack.attack is not None:
+    if not traits_of(name).all_members_train and scenario.measure.trained:
+        raise ValueError(f"measure.trained: protocol {name!r} has one model, which is measured after averaging")
+    if traits_of(name).is_asynchronous and scenario.attack.attack is not None:
         raise ValueError(f"attack.attack: no attack is written for protocol {name!r} yet")
 
 
@@ -259,7 +307,7 @@ def _check_attackers(scenario: Scenario, first: _FirstSeed) -> None:
 
 
 def _check_end(scenario: Scenario) -> None:
-    if not (scenario.rounds.total or scenario.stop.time_s):
+    if not (scenario.rounds.total or scenario.stop.time_s or scenario.stop.has_budget or scenario.stop.version):
         raise ConfigError("nothing ends this scenario: set rounds.total or stop.time_s")
 
 
@@ -272,6 +320,10 @@ class _FirstSeed:
         self._names = names_of(scenario.peers.count)
 
     @cached_property
+    def nodes(self) -> NodeNames:
+        return nodes_of(self._scenario)
+
+    @cached_property
     def _family(self) -> Family:
         spec = self._scenario.topology.family
         return families.build(spec.name, spec.params)
@@ -282,23 +334,32 @@ class _FirstSeed:
 
     def check_hits(self, who: ComponentSpec, *purpose: str) -> tuple[PeerId, ...]:
         """Return the peers that a target selects. Reject an empty result, unless share or count is 0 (for sweeps)."""
-        place = self._family.positions if isinstance(self._family, SpatialFamily) else scatter
-        positions = place(self._names, self._seed)
-        hit = chosen(who, self.graph, self._names, seed=seed_for(self._seed, *purpose), positions=positions)
+        positions = places_of(self._family, self._names, self._seed)
+        hit = chosen(
+            who, self.graph, self._names, seed=seed_for(self._seed, *purpose), positions=positions, nodes=self.nodes
+        )
         if not hit and 0 not in (who.params.get("share"), who.params.get("count")):
             raise ValueError("selects no peer under the first seed")
         return hit
 
 
 def _check_graph(scenario: Scenario, first: _FirstSeed) -> None:
-    """Reject a disconnected initial graph, and a mixing rule that needs more models than any peer gets."""
+    """Reject a disconnected overlay, and a mixing rule that needs more models than any peer gets."""
     if scenario.peers.count >= CONNECTED_BELOW:
         return
     sampler = samplers.build(scenario.topology.sampler.name, scenario.topology.sampler.params)
     graph = first.graph
-    needs_graph = scenario.protocol.name == "pairs" or (scenario.protocol.name == "rounds" and not sampler.changes)
-    if needs_graph and not graph.is_connected():
-        raise ValueError("the graph is not connected under the first seed: some peers can never reach the others")
+    traits = traits_of(scenario.protocol.name)
+    needs_graph = traits.delivery is Delivery.PAIR or (traits.mixes_in_rounds and not sampler.changes)
+    if not graph.is_connected() and not graph_moves(scenario):
+        if graph_file(scenario) is not None or is_physical(scenario):
+            sizes = [len(part) for part in graph.components()]
+            warn_once(f"the graph has {len(sizes)} separate parts; the largest has {max(sizes)} of {len(graph)} peers")
+        elif needs_graph:
+            raise ValueError(
+                "the graph is not connected under the first seed: some peers can never reach the others; "
+                "--set topology.network=physical accepts that"
+            )
     if needs_graph and mixers.is_builtin(scenario.method.mixer.name):
         most = max(graph.degree(name) for name in graph.nodes)
         mixers.build(scenario.method.mixer.name, scenario.method.mixer.params).require(most + 1)

@@ -9,7 +9,6 @@ A name is a node of the graph file, or a peer such as peer-0003. In a partition 
 from __future__ import annotations
 
 import csv
-import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
@@ -17,10 +16,10 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from netsim.churn.trace import content_of, peer_key
-from netsim.scenario.peers import names_of
-from netsim.scenario.reading import node_names, warn_once
-from netsim.scenario.scenario_file import Scenario
+from netsim.churn.trace import content_of
+from netsim.scenario.peers import name_key, names_of
+from netsim.scenario.reading import nodes_of, warn_once
+from netsim.scenario.scenario_file import Scenario, Site
 from peer.errors import ConfigError
 from topology.errors import BadParameterError
 from topology.nesting import parse_json
@@ -54,8 +53,8 @@ class PartitionFile(NamedTuple):
                 raise ConfigError(f"{self.where}: there is no sample {entry}; they are numbered 0 to {count - 1}")
             return [int(entry)]
         for name in (entry, PurePosixPath(entry).name):
-            if _key(name) in files:
-                return files[_key(name)]
+            if name_key(name) in files:
+                return files[name_key(name)]
         raise ConfigError(f"{self.where}: {entry!r} is neither a sample number nor a file of data.path")
 
 
@@ -76,16 +75,13 @@ def partition_of(scenario: Scenario) -> PartitionFile | None:
         raise ConfigError(f"{where}{error}") from None
     except (ValueError, csv.Error) as error:
         raise ConfigError(f"{where}: {error}") from None
-    owners = {name for name, _ in pairs}
-    peers = _peers_by_name(scenario)
-    if not any(map(str.isdecimal, peers)):
-        peers |= {str(peer): peer for peer in range(count)}
-    if unknown := sorted(name for name in owners if _key(name) not in peers):
-        names = node_names(scenario) or names_of(count)
-        raise ConfigError(f"{where}: there is no node {unknown[0]!r}; they are called {names[0]} to {names[-1]}")
+    nodes = nodes_of(scenario)
     entries: list[list[str]] = [[] for _ in range(count)]
     for name, entry in pairs:
-        if (peer := peers[_key(name)]) < count:
+        peer = nodes.find(name)
+        if peer is None:
+            raise ConfigError(f"{where}: there is no node {name!r}; {nodes.hint(name)}")
+        if peer < count:
             entries[peer].append(entry)
     if empty := sum(not own for own in entries):
         warn_once(f"{where}: gives no data to {empty} of {count} peers")
@@ -95,8 +91,8 @@ def partition_of(scenario: Scenario) -> PartitionFile | None:
 def files_by_name(scenario: Scenario, files: Mapping[str, range], holds_data: Sequence[bool]) -> list[Indices] | None:
     """Return each peer's sample numbers if all `files` are named after nodes or peers, and otherwise None."""
     owner = {file: _stem(file) for file in files}
-    peers = _peers_by_name(scenario)
-    unknown = [file for file in files if _key(owner[file]) not in peers]
+    peers = nodes_of(scenario).by_name
+    unknown = [file for file in files if name_key(owner[file]) not in peers]
     if len(unknown) == len(files):
         return None
     if unknown:
@@ -106,32 +102,30 @@ def files_by_name(scenario: Scenario, files: Mapping[str, range], holds_data: Se
         raise ConfigError("data.path: its files are named after nodes, so remove `labels` from peers.classes")
     found: list[list[int]] = [[] for _ in holds_data]
     for file, numbers in files.items():
-        if (peer := peers[_key(owner[file])]) < len(found):
+        if (peer := peers[name_key(owner[file])]) < len(found):
             found[peer] += numbers
     if empty := sum(holds and not own for holds, own in zip(holds_data, found, strict=True)):
         warn_once(f"data.path: has no file for {empty} of {len(found)} peers, which hold no data")
     return [np.array(own, np.int64) for own in found]
 
 
-def _peers_by_name(scenario: Scenario) -> dict[str, int]:
-    """Return the number of each node and peer. Nodes beyond `peers.count` have numbers too."""
-    lists = (names_of(scenario.peers.count), node_names(scenario))
-    return {_key(name): peer for names in lists for peer, name in enumerate(names)}
+def samples_of_sites(sites: Sequence[Site], own: Mapping[str, Indices], pool: Indices, seed: int) -> list[Indices]:
+    """Return each site's samples: `own[site.path]`, or some of `pool`. None is drawn twice before all are drawn."""
+    sizes = [0 if site.path else site.rows or max(1, len(pool) // len(sites)) for site in sites]
+    order = np.random.RandomState([seed & 0xFFFFFFFF, seed >> 32]).permutation(pool)
+    drawn = np.split(np.resize(order, sum(sizes)), np.cumsum(sizes)[:-1])
+    return [own[site.path] if site.path else some for site, some in zip(sites, drawn, strict=True)]
 
 
 def _by_name(files: Mapping[str, range]) -> dict[str, range]:
     """Return the files by their names, with and without the extension."""
-    return {_key(name): numbers for file, numbers in files.items() for name in (_stem(file), file)}
+    return {name_key(name): numbers for file, numbers in files.items() for name in (_stem(file), file)}
 
 
 def _stem(file: str) -> str:
     """Return the name of a file without its extension, or for `n0/train.csv` the name of its folder."""
     first, *below = PurePosixPath(file).parts
     return first if below else PurePosixPath(first.removesuffix(".gz")).stem
-
-
-def _key(name: str) -> str:
-    return peer_key(unicodedata.normalize("NFC", name))
 
 
 def _in_json(text: str) -> Iterator[tuple[str, str]]:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from netsim.scenario.scenario_file import Scenario
-from peer.config.protocols import is_secret
+from peer.config.protocols import is_secret, traits_of
 from peer.config.swarm_file import MethodSettings
 from topology.errors import TopologyError
 from topology.families.file import File
@@ -36,7 +36,7 @@ def why_no_matrix(scenario: Scenario, file: File | None) -> str:
     """Return why the scenario cannot mix with the weights of its graph file, or "" if it can."""
     if file is None or file.weights is None:
         return "topology.family is not a file with a mixing matrix, whose rows sum to 1"
-    if scenario.protocol.name != "rounds" or scenario.topology.sampler.name != "static":
+    if not traits_of(scenario.protocol.name).mixes_in_rounds or scenario.topology.sampler.name != "static":
         return "they need the protocol 'rounds' and the sampler 'static'"
     try:
         return "a secret merge gives all models the same weight" * is_secret(scenario.protocol)

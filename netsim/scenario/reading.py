@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Literal, cast
 
@@ -15,13 +16,19 @@ import msgspec
 
 from netsim.churn.base import Churn
 from netsim.churn.trace import Trace, peer_key
+from netsim.scenario.from_swarm import swarm_tables
 from netsim.scenario.mixing_matrix import unused_matrix, usual_weights, with_usual_weights
-from netsim.scenario.scenario_file import MAX_PEERS, Scenario
+from netsim.scenario.peers import NodeNames, names_of
+from netsim.scenario.scenario_file import BASELINES, MAX_PEERS, Scenario, Site
+from netsim.scenario.variants import as_baseline, merged, variant_tables
 from peer.config.declarations import Section, settings_by_path, value_at
-from peer.config.reading import read_toml, settings_of
+from peer.config.reading import read_swarm_file, read_toml, settings_of
 from peer.config.recipes import without_recipe
+from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
+from peer.core.messages import PeerId
 from peer.errors import ConfigError
+from peer.quoting import listed
 from peer.train.local_task import note
 from topology.errors import TopologyError
 from topology.families import registry as families
@@ -86,18 +93,16 @@ def graph_file(scenario: Scenario) -> File | None:
 
 
 def is_peer_for_each_node(scenario: Scenario) -> bool:
-    """Return whether the number of peers equals the number of nodes in the scenario's graph file."""
-    file = graph_file(scenario)
-    return file is not None and len(file.graph) == scenario.peers.count
+    """Return whether the number of peers equals the number of the scenario's sites or nodes."""
+    return len(node_names(scenario)) == scenario.peers.count
 
 
 def with_peer_for_each_node(scenario: Scenario) -> Scenario:
-    """Return the scenario with a peer for each node, if its graph is in a file. Raises `ConfigError`."""
-    file = graph_file(scenario)
-    if file is None:
+    """Return the scenario with a peer for each node, if it has sites or a graph file. Raises `ConfigError`."""
+    file, count = graph_file(scenario), len(node_names(scenario))
+    if not count:
         return scenario
-    count = len(file.graph)
-    if count > MAX_PEERS:
+    if file is not None and count > MAX_PEERS:
         raise ConfigError(
             f"{file.config.path}: has {count} nodes, a scenario up to {MAX_PEERS} peers: set peers.count to take the"
             " first ones"
@@ -106,21 +111,27 @@ def with_peer_for_each_node(scenario: Scenario) -> Scenario:
 
 
 def node_names(scenario: Scenario) -> Sequence[str]:
-    """Return the nodes of the graph file in the order of their peers, or nothing without such a file."""
+    """Return the sites, or else the nodes of the graph file, in the order of their peers. There may be none."""
     file = graph_file(scenario)
-    return () if file is None else file.order
+    return [site.name for site in scenario.peers.sites] or (() if file is None else file.order)
+
+
+def nodes_of(scenario: Scenario, names: Sequence[PeerId] = ()) -> NodeNames:
+    """Return all names of the scenario's peers."""
+    return NodeNames(names or names_of(scenario.peers.count), node_names(scenario), graph_file(scenario))
 
 
 def names_in_trace(scenario: Scenario, churn: Churn, names: Sequence[str]) -> Sequence[str]:
-    """Return the names that `churn` uses for the peers: their node names, if a trace has those of the graph file.
+    """Return the names that `churn` uses for the peers: those of nodes or their labels, if a trace has them.
 
     So a graph and a trace of the same devices fit together. Raises `BadParameterError` for a trace of other devices.
     """
-    file = graph_file(scenario) if isinstance(churn, Trace) else None
-    if isinstance(churn, Trace) and file is not None and len(file.order) >= len(names):
-        nodes = file.order[: len(names)]
-        known = churn.peers.intersection(map(peer_key, nodes))
-        if known == churn.peers or not all(map(str.isdecimal, known)):  # numbers may count peers, from 0
+    if isinstance(churn, Trace) and len(node_names(scenario)) >= len(names):
+        found, traced = nodes_of(scenario), churn.peers
+        pairs = zip_longest(found.nodes[: len(names)], found.labels[: len(names)])
+        nodes = [label if label in traced else node for node, label in pairs]
+        known = traced.intersection(map(peer_key, nodes))
+        if known == traced or not all(map(str.isdecimal, known)):  # numbers may count peers, from 0
             names = nodes
     churn.require(names)
     return names
@@ -140,6 +151,13 @@ def warn_about_graph_file(scenario: Scenario) -> None:
         warn_once(f"{path}: {file.alike[0]!r} and {file.alike[1]!r} are two nodes")
     if loops:
         warn_once(f"{path}: {loops} {'edge' if loops == 1 else 'edges'} from a node to itself left out")
+    if guessed := file.places.guessed:
+        warn_once(f"{path}: nodes without coordinates are placed amid their neighbours: {listed(guessed)}")
+    if file.contacts:
+        warn_once(
+            f"{path}: its columns are read as time and two nodes: contacts of {file.contact_s:g} s each, over"
+            f' {file.contacts[-1].at_s + file.contact_s:,.0f} s; format = "edges" reads an edge list'
+        )
 
 
 @lru_cache(maxsize=1000)
@@ -171,7 +189,7 @@ IN_SCENARIOS = {"sampler": "topology.sampler", "topology": "topology.family"}
 FILE_PARAMETERS = ("file", "path")
 """Parameters of pieces that name a file, relative to the folder of the scenario."""
 
-DATA_FILES = ("path", "test", "partition")
+FILE_SETTINGS = {"data": ("path", "test", "partition"), "peers": ("speeds",), "links": ("latency_matrix",)}
 DURATIONS = ("over_s", "for_s")
 """Parameters of events that shrink with `stop.time_s`."""
 
@@ -184,12 +202,55 @@ def read_scenario(path: Path) -> Scenario:
     """
     folder = path.absolute().parent
     given = read_toml(path, advice=ADVICE)
-    scenario = _with_files(scenario_of(given, str(path)), lambda file: folder / file.expanduser())
+    tables = variant_tables(given, str(path))
+    scenario = _completed(given, folder, str(path))
+    variants = {name: as_tables(_completed(one, folder, f"{path}, variant {name!r}")) for name, one in tables.items()}
+    return msgspec.structs.replace(scenario, variants=variants)
+
+
+def scenario_from_swarm(swarm: SwarmFile, folder: Path, given: Mapping[str, Any]) -> Scenario:
+    """Return the scenario of a swarm, with the tables `given` on top. Paths are relative to `folder`."""
+    return _completed(_on_swarm(swarm, folder, given), folder, swarm.name)
+
+
+def _on_swarm(swarm: SwarmFile, folder: Path, given: Mapping[str, Any]) -> dict[str, Any]:
+    tables = swarm_tables(swarm, folder)
+    if "recipe" in given:
+        tables = without_recipe(tables, places=IN_SCENARIOS)
+    return merged(tables, given)
+
+
+def _completed(given: Mapping[str, Any], folder: Path, source: str) -> Scenario:
+    """Return the scenario of a parsed file, with the settings that follow from others."""
+    if isinstance(name := given.get("swarm"), str) and name:
+        file = folder / Path(name).expanduser()
+        file = file / "swarm.toml" if file.is_dir() else file
+        given = _on_swarm(read_swarm_file(file), file.parent, given)
+    scenario = _with_files(scenario_of(given, source), lambda file: folder / file.expanduser())
+    replace, stop = msgspec.structs.replace, scenario.stop
+    if "rounds" not in given and (stop.has_budget or stop.version or (scenario.variant and stop.time_s)):
+        scenario = replace(scenario, rounds=replace(scenario.rounds, total=0))
+    if given.get("measure", {}).get("every_rounds") == 1:
+        scenario = replace(scenario, measure=replace(scenario.measure, adaptive=False))
+    if scenario.swarm and not {"count", "sites"} & given.get("peers", {}).keys() and graph_file(scenario) is None:
+        scenario = replace(scenario, peers=replace(scenario.peers, sites=_sites_in(scenario.data.path, source)))
     if "weights" not in given.get("method", ()):
         scenario = with_usual_weights(scenario, graph_file(scenario))
     if "how" not in given.get("data", ()):
         scenario = split_as_usual(scenario)
     return scenario if "count" in given.get("peers", ()) else with_peer_for_each_node(scenario)
+
+
+def _sites_in(pattern: str, source: str) -> tuple[Site, ...]:
+    """Return a site for each file or folder that `data.path` matches."""
+    found = [] if Path(pattern).exists() else entries(Path(pattern))
+    if not found:
+        raise ConfigError(
+            f"{source}: a swarm file lists no members; set peers.count, peers.sites, or a pattern for the sites' files"
+            ' such as data.path = "sites/*.csv"'
+        )
+    common = os.path.commonpath([path.parent for path in found])
+    return tuple(Site(name=str(path.relative_to(common).with_suffix("")), path=str(path)) for path in found)
 
 
 def scenario_of(given: Mapping[str, Any], name: str) -> Scenario:
@@ -202,7 +263,7 @@ def scenario_hash(scenario: Scenario) -> str:
 
     These are the settings except name, description and seeds, and the content (not the location) of named files.
     """
-    plain = msgspec.structs.replace(scenario, name="x", about="", seeds=(1,), recipe="")
+    plain = msgspec.structs.replace(scenario, name="x", about="", seeds=(1,), recipe="", swarm="", variants={})
     tables = _hashed_settings(plain)
     digest = hashlib.sha256(b"murmuration/scenario/1\0" + msgspec.json.encode(tables, order="sorted"))
     for path in _files(plain):
@@ -228,6 +289,7 @@ def swarm_of(scenario: Scenario) -> bytes:
     """
     tables = _hashed_settings(scenario)
     tables["rounds"]["total"] = Scenario(name="x").rounds.total  # scenarios with the default keep their results
+    tables["topology"].pop("network", None)
     agreed = {name: tables[name] for name in ("task", "topology", "method", "rounds", "limits", "membership")}
     return hashlib.sha256(b"murmuration/virtual swarm/1\0" + msgspec.json.encode(agreed, order="sorted")).digest()
 
@@ -266,12 +328,19 @@ def _with_files(scenario: Scenario, change: Change) -> Scenario:
     if metrics := changed.measure.metrics:
         measure = msgspec.structs.replace(changed.measure, metrics=str(change(Path(metrics))))
         changed = msgspec.structs.replace(changed, measure=measure)
-    task, data = changed.task, changed.data
+    task = changed.task
     named = {key: task.params.get(key) for key in ("test", "public")}
     if files := {key: str(change(Path(name))) for key, name in named.items() if isinstance(name, str) and name}:
         task = ComponentSpec(task.name, {**task.params, **files})
-    paths = {key: str(change(Path(getattr(data, key)))) for key in DATA_FILES if getattr(data, key)}
-    return msgspec.structs.replace(changed, task=task, data=msgspec.structs.replace(data, **paths))
+    sections = {name: _with_paths(getattr(changed, name), keys, change) for name, keys in FILE_SETTINGS.items()}
+    sites = tuple(_with_paths(site, ["path"], change) for site in changed.peers.sites)
+    sections["peers"] = msgspec.structs.replace(sections["peers"], sites=sites)
+    return msgspec.structs.replace(changed, task=task, **sections)
+
+
+def _with_paths(section: Any, keys: Sequence[str], change: Change) -> Any:
+    paths = {key: str(change(Path(getattr(section, key)))) for key in keys if getattr(section, key)}
+    return msgspec.structs.replace(section, **paths)
 
 
 def _renamed(spec: ComponentSpec, change: Change) -> ComponentSpec:
@@ -309,7 +378,25 @@ def with_settings(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
     from the graph file or the task is derived again. If the new end comes before an event, the timeline shrinks with
     the run. Raises `ConfigError` for a path or value that is invalid in a scenario file.
     """
+    if key := next((path for path in settings if _steps(path)[:1] in (["swarm"], ["variants"])), ""):
+        raise ConfigError(f"--set: {key}: only the scenario's file can set it")
+    if "variant" in settings:
+        scenario = _variant(scenario, str(settings["variant"]))
+    settings = {path: value for path, value in settings.items() if path not in ("variant", "baselines")}
+    changed = _overridden(scenario, settings)
+    return as_baseline(changed) if changed.variant in BASELINES else changed
+
+
+def _variant(scenario: Scenario, name: str) -> Scenario:
+    if name not in scenario.variants:
+        raise ConfigError(f"there is no variant {name!r}; known: {', '.join(scenario.variants) or 'none'}")
+    return msgspec.structs.replace(scenario_of(scenario.variants[name], name), seeds=scenario.seeds)
+
+
+def _overridden(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
     table = as_tables(scenario)
+    if settings.get("measure.every_rounds") == 1:
+        table["measure"]["adaptive"] = False
     if "recipe" in settings:
         table = without_recipe(table, places=IN_SCENARIOS)
     for path, value in settings.items():
@@ -376,4 +463,7 @@ def _set(table: dict[str, Any], path: str, value: Any) -> None:
     fits_list = isinstance(place, list) and isinstance(last, int) and last < len(place)
     if not (fits_table or fits_list):
         raise ConfigError(f"--set: {path}: there is no {last!r} here")
+    setting = settings_by_path(Scenario).get(path)
+    if setting is not None and setting.is_component and isinstance(value, str):
+        value = {"name": value}
     place[last] = value

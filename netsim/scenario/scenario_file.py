@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from peer.config.declarations import Section, setting
 from peer.config.peer_file import DEVICES
@@ -17,6 +17,8 @@ from peer.config.swarm_file import (
 from topology.registry import ComponentSpec
 
 MAX_PEERS = 100_000
+ALONE, ONE_PLACE = BASELINES = ("alone", "one place")
+"""The variants that a comparison adds."""
 
 _Share = Annotated[float, setting("", ge=0.0, le=1.0)]
 Nat = Literal["full-cone", "restricted", "shifted", "symmetric"]
@@ -80,6 +82,14 @@ class PeerClass(Section, frozen=True, kw_only=True):
             raise ValueError("share: give either share or who")
 
 
+class Site(Section, frozen=True, kw_only=True):
+    """A peer with a name and its own data, as in a real swarm."""
+
+    name: Annotated[str, setting("Its name in events and results.", example="zurich", min_length=1, max_length=256)]
+    path: Annotated[str, setting("Its data. Empty: it draws `rows` samples of `data.path`.", max_length=4096)] = ""
+    rows: Annotated[int, setting("Training samples that it draws; 0: an equal share.", ge=0, le=100_000_000)] = 0
+
+
 class PeerSettings(Section, frozen=True, kw_only=True):
     """The population: all peers that are ever online."""
 
@@ -93,6 +103,16 @@ class PeerSettings(Section, frozen=True, kw_only=True):
         ),
     ] = 100
     classes: Annotated[tuple[PeerClass, ...], setting("Peers that differ from the others.", max_length=32)] = ()
+    sites: Annotated[tuple[Site, ...], setting("All peers, by name.", max_length=MAX_PEERS, since="0.5.0")] = ()
+    speeds: Annotated[
+        str,
+        setting(
+            "A table with the columns node, and speed, up_bytes_s or down_bytes_s; or FLASH's speed_distri.json.",
+            example="speeds.csv",
+            max_length=4096,
+            since="0.5.0",
+        ),
+    ] = ""
     goodbyes: Annotated[
         float,
         setting(
@@ -109,6 +129,8 @@ class PeerSettings(Section, frozen=True, kw_only=True):
         names = [one.name for one in self.classes]
         if len(set(names)) < len(names):
             raise ValueError("classes: two classes have the same name")
+        if len({site.name for site in self.sites}) < len(self.sites):
+            raise ValueError("sites: two sites have the same name")
 
 
 class SplitSettings(Section, frozen=True, kw_only=True):
@@ -223,6 +245,14 @@ class TopologySettings(Section, frozen=True, kw_only=True):
             " like static, but a peer with fewer than `repair_below` neighbours links to random members."
         ),
     ] = "static"
+    network: Annotated[
+        Literal["auto", "overlay", "physical"],
+        setting(
+            "overlay: any two peers can connect. physical: each message needs a path of online peers in the graph. "
+            "auto: physical if the graph moves, or is static and loses its hubs; for MoDeST also if it is a file.",
+            since="0.5.0",
+        ),
+    ] = "auto"
     repair_below: Annotated[
         int, setting("With `repair`, the fewest neighbours that a peer accepts.", ge=1, le=1024)
     ] = 2
@@ -232,12 +262,48 @@ class TopologySettings(Section, frozen=True, kw_only=True):
     ] = ComponentSpec("static")
 
 
+class MobilitySettings(Section, frozen=True, kw_only=True):
+    """Peers of a `geometric` graph move to random points of the map (random waypoint)."""
+
+    fastest_per_s: Annotated[float, setting("Greatest speed, in sides of the map; 0: no movement.", ge=0.0, le=1e3)] = (
+        0.0
+    )
+    slowest_per_s: Annotated[float, setting("Least speed; 0: half the greatest.", ge=0.0, le=1e3)] = 0.0
+    pause_s: Annotated[float, setting("Rest at each point.", unit="s", ge=0.0, le=1e9)] = 0.0
+    every_s: Annotated[float, setting("Time between two updates of the graph.", unit="s", ge=0.01, le=1e9)] = 1.0
+
+    def __post_init__(self) -> None:
+        if self.slowest_per_s > self.fastest_per_s:
+            raise ValueError("slowest_per_s: must not be above fastest_per_s")
+
+
 class ScenarioLinks(Section, frozen=True, kw_only=True):
     """The network between the peers."""
 
     latency_s: Annotated[
         ComponentSpec, setting("One-way latency in seconds: a distribution, drawn once for each pair of peers.")
     ] = ComponentSpec("lognormal", {"median": 0.05, "sigma": 0.5})
+    latency_s_per_km: Annotated[
+        Annotated[float, setting("", ge=0.0, le=1.0)] | None,
+        setting(
+            "Further latency by the distance of two nodes of a graph file. If neither latency is set, nodes with "
+            "latitude and longitude have 1 ms, and 1 ms for each 133 km.",
+            example=5e-6,
+            since="0.5.0",
+        ),
+    ] = None
+    latency_matrix: Annotated[
+        str,
+        setting(
+            "A square table of measured latencies, with or without names. `latency_s` fills its gaps.",
+            example="pings.csv",
+            max_length=4096,
+            since="0.5.0",
+        ),
+    ] = ""
+    latency_unit: Annotated[
+        Literal["rtt-ms", "rtt-s", "ms", "s"], setting("Unit of that table: round trips, or one way.", since="0.5.0")
+    ] = "rtt-ms"
     jitter_s: Annotated[
         ComponentSpec | None,
         setting(
@@ -302,6 +368,17 @@ class WorldSettings(Section, frozen=True, kw_only=True):
         ComponentSpec,
         setting("Time of one local step in seconds on a peer of speed 1: a distribution, drawn for each round."),
     ] = ComponentSpec("constant", {"value": 0.1})
+    step_samples: Annotated[
+        int,
+        setting(
+            "The batch whose gradient takes `step_s`. Other batches take time in proportion, and SAM twice as much. "
+            "0: all steps take `step_s`.",
+            unit="samples",
+            ge=0,
+            le=1_000_000,
+            since="0.5.0",
+        ),
+    ] = 0
     spread: Annotated[
         float,
         setting(
@@ -359,6 +436,23 @@ class StopSettings(Section, frozen=True, kw_only=True):
         float,
         setting("Mean accuracy of the measured peers, checked at each measurement; 0: no limit.", ge=0.0, le=1.0),
     ] = 0.0
+    gradients: Annotated[
+        float,
+        setting("Gradients of single samples, by all peers together; 0: no limit.", ge=0.0, le=1e18, since="0.5.0"),
+    ] = 0.0
+    bytes: Annotated[float, setting("Bytes sent by all peers; 0: no limit.", ge=0.0, le=1e18, since="0.5.0")] = 0.0
+    version: Annotated[
+        bool,
+        setting(
+            "Whether the run ends with a merged model, when daemons would make their first version. On with `swarm`.",
+            since="0.5.0",
+        ),
+    ] = False
+
+    @property
+    def has_budget(self) -> bool:
+        """Whether an amount of work ends the run."""
+        return bool(self.gradients or self.bytes)
 
 
 class MeasureSettings(Section, frozen=True, kw_only=True):
@@ -395,6 +489,14 @@ class MeasureSettings(Section, frozen=True, kw_only=True):
     test_samples: Annotated[
         int, setting("Test samples that are used, drawn once; 0: all.", unit="samples", ge=0, le=10_000_000)
     ] = 0
+    adaptive: Annotated[
+        bool,
+        setting(
+            "Whether large models and test sets are measured less, to take at most a third of a run. "
+            "Only if neither every_s nor every_rounds is set.",
+            since="0.5.0",
+        ),
+    ] = True
     save_model: Annotated[
         bool,
         setting(
@@ -439,6 +541,23 @@ class Scenario(Section, frozen=True, kw_only=True):
             max_length=10_000,
         ),
     ] = (1,)
+    swarm: Annotated[
+        str,
+        setting(
+            "A swarm.toml. It gives all settings that this file leaves out.",
+            example="cleveland/swarm.toml",
+            max_length=4096,
+            since="0.5.0",
+        ),
+    ] = ""
+    variants: Annotated[
+        dict[str, Any],
+        setting("Settings to compare, each in a table `[variants.NAME]` on top of this file.", since="0.5.0"),
+    ] = {}  # noqa: RUF012  msgspec copies it
+    variant: Annotated[str, setting("The only variant that runs.", max_length=256, since="0.5.0")] = ""
+    baselines: Annotated[
+        bool, setting('Whether the variants "alone" and "one place" are added to `variants`.', since="0.5.0")
+    ] = True
     task: Annotated[ComponentSpec, setting("The task: model, data and loss.")] = ComponentSpec("digits-mlp")
     protocol: Annotated[
         ComponentSpec,
@@ -447,6 +566,7 @@ class Scenario(Section, frozen=True, kw_only=True):
     peers: PeerSettings = PeerSettings()
     data: SplitSettings = SplitSettings()
     topology: TopologySettings = TopologySettings()
+    mobility: Annotated[MobilitySettings, setting(since="0.5.0")] = MobilitySettings()
     recipe: RecipeName = ""
     method: MethodSettings = MethodSettings()
     rounds: RoundSettings = RoundSettings(total=50)

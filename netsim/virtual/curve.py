@@ -1,7 +1,8 @@
 """Completes the rows of a run with the measurements of the models, for simulations and for real daemons.
 
 The row of a round has the time, graph and traffic of the instant at which the median peer ends that round. It is
-written later, when the slower peers have ended the round too.
+written later, when the slower peers have ended the round too. So a run that is measured by round also has rows by
+time, with only the models that exist at that time.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ class CurveWriter:
         self._on_row = on_row
         self._waiting: deque[tuple[int, Instant]] = deque()
 
-    def write(self, instant: Instant, quality: Quality) -> None:
-        """Write a row now."""
+    def write(self, instant: Instant, quality: Quality, series: str = "") -> None:
+        """Write a row now. `series` is empty or `BY_TIME`."""
         accuracy, trained = _finite(quality.accuracy.values()), _finite(quality.trained.values())
         row = msgspec.structs.replace(
             instant.totals,
@@ -51,9 +52,10 @@ class CurveWriter:
             accuracy_trained=float(trained.mean()) if len(trained) else None,
         )
         each = np.array([quality.accuracy.get(peer, math.nan) for peer in instant.columns["peer"].tolist()])
-        self._writer.row(row, {**instant.columns, "accuracy": each})
-        write_metrics(self._writer.part, row.at_s, quality.metrics)
-        self._on_row(row)
+        self._writer.row(row, {**instant.columns, "accuracy": each}, series)
+        write_metrics(self._writer.part, row.at_s, quality.metrics, series)
+        if not series:
+            self._on_row(row)
 
     def begin_round(self, round: int, instant: Instant) -> None:
         """Keep the row of a round that the median peer has just ended."""

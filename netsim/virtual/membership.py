@@ -103,6 +103,7 @@ class Directory:
     ) -> None:
         self.whole: Graph[PeerId] = family.build(names, seed)
         self.graph: Graph[PeerId] = self.whole
+        self._edges = self.whole  # those that exist now
         self.members: set[int] = set()
         self.view_changed: Callable[[int], None] = lambda _: None
         self._queue = queue
@@ -185,6 +186,11 @@ class Directory:
         if self._is_stale:
             self._compute()
 
+    def move(self, graph: Graph[PeerId]) -> None:
+        """Replace the edges of a static graph."""
+        self._edges = graph
+        self._note_change()
+
     def _remove(self, peer: int, life: int) -> None:
         if life == self._lives[peer]:
             self.members.discard(peer)
@@ -208,7 +214,7 @@ class Directory:
         if self._upkeep == "overlay":
             self.graph = self._family.build(here, self._seed)
         else:
-            self.graph = self._repaired(within(self.whole, here))
+            self.graph = self._repaired(within(self._edges, here))
         for peer, name in enumerate(self._names):
             found = self.graph.neighbours(name) if name in self.graph else ()
             if found != self._neighbours[peer] or (self._sampler.changes and peer in self.members):

@@ -11,8 +11,10 @@ from statistics import NormalDist
 from netsim.distributions import Distribution, draw, uniform_of
 from netsim.distributions import registry as distributions
 from netsim.namespaces.plan import PUBLIC, can_be_direct
-from netsim.scenario.peers import chosen, seed_for
-from netsim.scenario.scenario_file import PeerClass, Scenario
+from netsim.scenario.measured_links import device_speeds
+from netsim.scenario.peers import NodeNames, chosen, seed_for
+from netsim.scenario.reading import nodes_of
+from netsim.scenario.scenario_file import ONE_PLACE, PeerClass, Scenario
 from peer.core.messages import PeerId
 from topology.disruption import rounded_share
 from topology.graph import Graph
@@ -35,6 +37,7 @@ class Population:
     attackers: tuple[int, ...]
     nats: tuple[str, ...]  # kinds of `netsim.namespaces.plan`; `PUBLIC` means no NAT
     positions: dict[PeerId, tuple[float, float]] = field(default_factory=dict)
+    nodes: NodeNames = field(default_factory=lambda: NodeNames(()), compare=False)
 
     @property
     def is_limited(self) -> bool:
@@ -53,7 +56,9 @@ class Population:
     ) -> tuple[int, ...]:
         """Return the peers of `among` that the target `who` selects on `graph`, for entry `number` of the timeline."""
         candidates = [self.names[peer] for peer in among if self.names[peer] in graph]
-        hit = set(chosen(who, graph, candidates, seed=seed * 1_000_003 + number, positions=self.positions))
+        hit = set(
+            chosen(who, graph, candidates, seed=seed * 1_000_003 + number, positions=self.positions, nodes=self.nodes)
+        )
         return tuple(peer for peer in sorted(among) if self.names[peer] in hit)
 
     def parts(self, how: str, shares: Sequence[float], number: int, *, seed: int) -> list[tuple[int, ...]]:
@@ -80,7 +85,8 @@ def population_of(
     positions: dict[PeerId, tuple[float, float]],
 ) -> Population:
     """Draw the population of a run."""
-    classes = _classes(scenario, seed, names, graph, positions)
+    nodes = nodes_of(scenario, names)
+    classes = _classes(scenario, seed, nodes, graph, positions)
     links = scenario.links
     normal = NormalDist()
     speed, up, down = [], [], []
@@ -89,10 +95,17 @@ def population_of(
         speed.append((its_class.speed if its_class else 1.0) * math.exp(spread))
         up.append(_rate((its_class and its_class.up_bytes_s) or links.up_bytes_s, seed, "up", name))
         down.append(_rate((its_class and its_class.down_bytes_s) or links.down_bytes_s, seed, "down", name))
+    for peer, measured in device_speeds(scenario.peers.speeds, nodes).items():
+        if peer < len(names):
+            speed[peer] = measured.get("speed", speed[peer])
+            up[peer] = measured.get("up_bytes_s", up[peer])
+            down[peer] = measured.get("down_bytes_s", down[peer])
+    if scenario.variant == ONE_PLACE:
+        speed[0] = math.fsum(speed)
     index = {name: i for i, name in enumerate(names)}
     attackers: tuple[int, ...] = ()
     if scenario.attack.attack is not None:
-        hit = chosen(scenario.attack.who, graph, names, seed=seed_for(seed, "attack"), positions=positions)
+        hit = chosen(scenario.attack.who, graph, names, seed=seed_for(seed, "attack"), positions=positions, nodes=nodes)
         attackers = tuple(sorted(index[name] for name in hit))
     return Population(
         names=names,
@@ -105,21 +118,25 @@ def population_of(
         attackers=attackers,
         nats=tuple((its_class and its_class.nat) or PUBLIC for its_class in classes),
         positions=positions,
+        nodes=nodes,
     )
 
 
 def _classes(
     scenario: Scenario,
     seed: int,
-    names: tuple[PeerId, ...],
+    nodes: NodeNames,
     graph: Graph[PeerId],
     positions: dict[PeerId, tuple[float, float]],
 ) -> list[PeerClass | None]:
+    names = nodes.names
     taken: dict[PeerId, PeerClass] = {}
     for one in scenario.peers.classes:
         left = [name for name in names if name not in taken]
         if one.who is not None:
-            hit = set(chosen(one.who, graph, names, seed=seed_for(seed, "class", one.name), positions=positions))
+            hit = set(
+                chosen(one.who, graph, names, seed=seed_for(seed, "class", one.name), positions=positions, nodes=nodes)
+            )
             taken |= {name: one for name in left if name in hit}
         else:
             assert one.share is not None

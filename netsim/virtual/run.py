@@ -6,7 +6,7 @@ import math
 import platform
 import resource
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import cast
 
@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 import torch
 
-from aggregation.algorithms.pairwise import asks_for_graph, fit_to_graph
+from aggregation.algorithms.pairwise import asks_for_graph
 from aggregation.algorithms.push_sum import PushSum
 from aggregation.attacks import registry as attacks
 from aggregation.codecs import registry as codecs
@@ -25,10 +25,12 @@ from aggregation.outer import registry as outer
 from aggregation.privacy import GaussianMechanism
 from aggregation.steps import registry as steps
 from aggregation.steps import scheduled
+from aggregation.store import Delivery
 from netsim.distributions import uniform_of
 from netsim.results.histories import GraphHistory
 from netsim.results.run_folder import (
     AFTER_MIXING,
+    BY_TIME,
     Outcome,
     PeerWeights,
     RunPeer,
@@ -39,14 +41,17 @@ from netsim.results.run_folder import (
     TotalsRow,
 )
 from netsim.scenario.mixing_matrix import filled_weights
+from netsim.scenario.network import is_physical
 from netsim.scenario.reading import graph_file, node_names, recorded, scenario_hash
-from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.scenario_file import ALONE, Scenario, StopSettings
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.cohorts.build import cohort_of
 from netsim.virtual.curve import Columns, CurveWriter, Instant, known
+from netsim.virtual.exchanges.pairs import fit_to_world
+from netsim.virtual.first_version import FirstVersion
 from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.events import PlannedEvents, PlannedPairs, PlannedPushes
-from netsim.virtual.models.probe import ModelProbe, quality_of
+from netsim.virtual.models.probe import ModelProbe, Quality, quality_of
 from netsim.virtual.models.rounds import PlannedRounds, RoundEffects, StepCounts
 from netsim.virtual.models.work import Evaluation
 from netsim.virtual.native.models import NativeModels, why_not_native
@@ -54,8 +59,9 @@ from netsim.virtual.native.shares import NativeShares
 from netsim.virtual.population import Population
 from netsim.virtual.protocols import build_fast_protocol, why_slow
 from netsim.virtual.sites import SiteSizes
+from netsim.virtual.workload import counts_work
 from netsim.virtual.world import World
-from peer.config.protocols import Pairs, protocols
+from peer.config.protocols import Pairs, protocols, traits_of
 from peer.config.sites import counts_rows, hops_of, site_rule, squares_every
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
@@ -72,8 +78,9 @@ from topology.registry import ComponentSpec
 from topology.samplers import Affinity, profile_of
 from topology.spectra import Connectivity, connectivity
 
+TAIL_GROWTH = 0.1  # of the time so far: the least gap between two rows while slow peers finish
 PURPOSE = "measured"  # seeds the choice of the measured peers
-BY_EVENTS: dict[str, type[PlannedEvents]] = {"pairs": PlannedPairs, "pushes": PlannedPushes}
+BY_EVENTS: dict[Delivery | None, type[PlannedEvents]] = {Delivery.PAIR: PlannedPairs, Delivery.MASS: PlannedPushes}
 """The models of the protocols that have no common rounds."""
 
 OnRow = Callable[[TotalsRow, float], None]
@@ -84,65 +91,144 @@ class Recorder:
     """Writes a row of results at the start, at the times or rounds that the scenario sets, and at the end."""
 
     def __init__(self, world: World, writer: RunWriter) -> None:
-        settings = world.scenario.measure
+        scenario, learning = world.scenario, world.learning
+        evaluation = learning if isinstance(learning, Evaluation) else None
+        settings = (evaluation.cohort.measure if evaluation else None) or scenario.measure
         self._world = world
+        self._traits = traits_of(scenario.protocol.name)
+        self._is_by_round = bool(evaluation and not settings.every_s and self._traits.all_members_train)
+        self._has_curve = not 0 < scenario.rounds.total <= settings.every_rounds
+        self._version = FirstVersion(world, evaluation) if evaluation and scenario.stop.version else None
         self._curve = CurveWriter(writer, self._written)
         self._graphs = GraphHistory(writer.part, world.names)
         self._settings = settings
         self.on_row: Callable[[TotalsRow], None] | None = None
         attackers = set(world.population.attackers)
         honest = [peer for peer in world.everybody() if peer not in attackers]
-        self.measured = sorted(measured_peers(honest, settings.peers, world.seed)) if settings.peers else honest
+        count = 0 if self._version else settings.peers  # a version has the models of all
+        self.measured = sorted(measured_peers(honest, count, world.seed)) if count else honest
         self._probe = self._attach_probe()
         world.queue.at(0.0, self.measure)
         if settings.every_s:
-            world.queue.at(settings.every_s, self._again)
+            world.while_running(settings.every_s, self._again)
         else:
             world.on_round(self._at_round)
+        if self._version is not None:
+            world.on_round(self._check_version)
 
     def _attach_probe(self) -> ModelProbe | None:
-        """Let the models report to a probe. It keeps no copies if the last row can only have finished peers."""
+        """Let the models report to a probe. It keeps no copies if only finished peers are measured."""
         scenario, settings, learning = self._world.scenario, self._settings, self._world.learning
         if not isinstance(learning, Evaluation):
             return None
-        every = 0 if settings.every_s or scenario.protocol.name == "modest" else settings.every_rounds
-        keeps_newest = bool(not every or settings.trained or scenario.stop.time_s or scenario.stop.accuracy)
+        every = settings.every_rounds if self._is_by_round else 0
+        keeps_newest = not every or self._has_curve or settings.trained or scenario.stop != StopSettings()
         learning.probe = ModelProbe(learning, scenario, self.measured, every=every, keeps_newest=keeps_newest)
         return learning.probe
 
     def _again(self) -> None:
         self.measure()
-        if len(self._world.queue) > 1:  # the progress check alone must not keep the run alive
-            self._world.queue.after(self._settings.every_s, self._again)
+        self._world.while_running(self._settings.every_s, self._again)
 
     def _at_round(self, round: int) -> None:
         world, probe = self._world, self._probe
         if probe is not None and probe.is_due(round):
-            self._curve.begin_round(round, self._instant(self._here()))
+            instant = self._instant(self._here())
+            self._curve.begin_round(round, instant)
+            if self._has_curve:
+                self._curve.write(instant, self._newest(), BY_TIME)
         elif round % self._settings.every_rounds == 0:
             self.measure()
         if probe is not None:
             slowest = min(map(world.round_of, self._here()), default=0)
             # Without common rounds, the exchanges after a round's local steps last until the next steps end.
-            self._curve.write_rounds(probe.close, slowest - (world.scenario.protocol.name in BY_EVENTS))
+            self._curve.write_rounds(probe.close, slowest - self._traits.is_asynchronous)
+        if self._is_by_round and self._has_curve and round == world.scenario.rounds.total:
+            self._plan_tail()
+
+    def _plan_tail(self) -> None:
+        """Keep measuring by time after the median peer's last round, because slow peers may need much longer."""
+        world = self._world
+        growth = max(TAIL_GROWTH, self._settings.every_rounds / world.scenario.rounds.total)
+        if world.queue.now and not world.progress.are_all_done:
+            world.while_running(growth * world.queue.now, self._measure_tail)
+
+    def _measure_tail(self) -> None:
+        self._curve.write(self._instant(self._here()), self._newest(), BY_TIME)
+        self._plan_tail()
 
     def measure(self) -> None:
         """Write all waiting rows, and a row with the newest mixed models. It replaces a row of the same instant."""
-        here = self._here()
-        if self._probe is None:
-            quality = quality_of(self._world.learning, here, has_merged=self._settings.merged)
-        else:
+        if self._probe is not None:
             self._curve.write_rounds(self._probe.close)
-            is_sampled = self._world.scenario.protocol.name == "modest"  # a peer may be done and still have trained
-            quality = self._probe.newest(here, are_done=self._world.progress.are_all_done and not is_sampled)
-        self._curve.write(self._instant(here), quality)
+        quality = self._newest()
+        if self._version is not None and self._world.stop_reason:
+            quality = self._with_version(self._version, quality)
+        instant = self._instant(self._here())
+        self._curve.write(instant, quality)
+        if self._is_by_round:
+            self._curve.write(instant, quality, BY_TIME)
+
+    @property
+    def _are_done(self) -> bool:
+        """Whether the current models are mixed ones. In a sample, a peer may be done and still have trained."""
+        return self._world.progress.are_all_done and self._traits.all_members_train
+
+    def _newest(self) -> Quality:
+        """Measure the models that exist now. Under MoDeST, a peer counts with the newest model that it can reach."""
+        if self._probe is None:
+            return quality_of(self._world.learning, self._here(), has_merged=self._settings.merged)
+        holders = self._holders()
+        distinct = list(dict.fromkeys(holders.values()))
+        quality = self._probe.newest(distinct, are_done=self._are_done)
+        if len(distinct) == 1 and self._world.wire.routes is None:
+            return quality
+        accuracy = {peer: quality.accuracy[holder] for peer, holder in holders.items()}
+        metrics = {peer: quality.metrics[holder] for peer, holder in holders.items() if quality.metrics}
+        return quality._replace(accuracy=accuracy, metrics=metrics)
+
+    def _holders(self) -> dict[int, int]:
+        """Return for each measured online peer the peer that has its model."""
+        world = self._world
+        if self._traits.all_members_train:
+            return {peer: peer for peer in self._here()}
+        parts = world.wire.parts(filter(world.is_online, self.measured))
+        return {peer: holder for part in parts for holder in world.protocol.measured(part) for peer in part}
+
+    def _site_models(self) -> list[dict[int, torch.Tensor]]:
+        """Return the models of each group of online sites that can make a version, the largest group first."""
+        assert self._probe is not None
+        world, holders = self._world, self._holders()
+        newest = self._probe.newest_models(are_done=self._are_done)
+        sites = [peer for peer in holders if world.learning.samples(peer)]
+        parts = [[peer] for peer in sites] if world.scenario.variant == ALONE else world.wire.parts(sites)
+        parts.sort(key=len, reverse=True)
+        return [{peer: newest.models([holders[peer]])[0] for peer in part} for part in parts]
+
+    def _check_version(self, _round: int) -> None:
+        assert self._version is not None
+        parts = self._site_models()
+        for models in parts:
+            self._version.note_round(models)
+        if all([self._version.is_due(list(models)) for models in parts]):  # noqa: C419  each part must judge
+            self._world.stop("version")
+
+    def _with_version(self, version: FirstVersion, quality: Quality) -> Quality:
+        """Return the measurements after the sites have adopted their version."""
+        learning = cast(Evaluation, self._world.learning)
+        accuracy: dict[int, float] = {}
+        for models in self._site_models():
+            accuracy |= dict.fromkeys(models, float(learning.accuracy_of(version.model(models)[None])[0]))
+        return quality._replace(accuracy=accuracy, merged=next(iter(accuracy.values()), math.nan))
 
     def save_model(self, path: Path) -> None:
         """Write the mean of the measured peers' models and moments. Offline peers count only if none is online."""
         learning = self._world.learning
         if isinstance(learning, Evaluation):
             scenario, peers, state = self._world.scenario, self._here() or self.measured, learning.method_state
-            models = (learning.models([peer])[0] for peer in peers)
+            models: Iterable[torch.Tensor] = (learning.models([peer])[0] for peer in peers)
+            if self._version is not None and (parts := self._site_models()):
+                models = [self._version.model(parts[0])]
             names = () if scenario.privacy.is_on else _moments(scenario)  # they have no noise
             kept = {name: state[name][peers] for name in names if name in state}
             moments = mean_moments(learning.cohort.space, [kept])
@@ -338,7 +424,7 @@ def _new_learning(world: World, threads: int) -> RoundModels:
         squares_every=squares_every(scenario),
     )
     composition = with_scoring(composition, method.contribution, method.contribution_every)
-    by_events = scenario.protocol.name in BY_EVENTS
+    by_events = traits_of(scenario.protocol.name).is_asynchronous
     if scenario.world.backend != "torch":
         why_not = _why_not_native(scenario, cohort, composition)
         if not why_not:
@@ -395,7 +481,8 @@ def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
         return "a running mean is kept, or squares are shared"
     if overlap_of(scenario.protocol):
         return "local steps go on while models travel"
-    if scenario.protocol.name == "pairs" or (scenario.protocol.name == "pushes") != (type(method.algorithm) is PushSum):
+    delivery = traits_of(scenario.protocol.name).delivery
+    if delivery is Delivery.PAIR or (delivery is Delivery.MASS) != (type(method.algorithm) is PushSum):
         return f"the protocol is {scenario.protocol.name}"
     names = _moments(scenario)
     if (names and scenario.measure.save_model) or start_moments(names, scenario.task, cohort.space):
@@ -417,16 +504,14 @@ def _step_counts(world: World, method: Method) -> StepCounts | None:
 def fitted_to_graph(algorithm: ComponentSpec, world: World) -> ComponentSpec:
     """Return the algorithm with the parameters that it takes from the whole graph."""
     protocol = protocols.build(world.scenario.protocol.name, world.scenario.protocol.params)
-    graph = world.directory.whole
-    if not isinstance(protocol, Pairs) or not asks_for_graph(algorithm) or not graph.edges:
+    if not isinstance(protocol, Pairs) or not asks_for_graph(algorithm):
         return algorithm
-    config = protocol.config
-    return fit_to_graph(algorithm, graph, config.rate, is_optimal=config.rates == "optimal").algorithm
+    return fit_to_world(algorithm, world, protocol.config).algorithm
 
 
 def _by_events(world: World, cohort: Cohort, method: Method) -> RoundModels:
     scenario, codec = world.scenario, world.scenario.method.codec
-    planned = BY_EVENTS[scenario.protocol.name](
+    planned = BY_EVENTS[traits_of(scenario.protocol.name).delivery](
         cohort,
         method,
         swarm=world.swarm,
@@ -450,6 +535,7 @@ def peer_records(scenario: Scenario, population: Population, cohort: Cohort, sam
             is_byzantine=i in attackers,
             position=list(population.positions[name]) if name in population.positions else None,
             node=nodes[i] if nodes else None,
+            label=population.nodes.labels[i] if population.nodes.labels else "",
             files=cohort.files_of(i),
             labels=cohort.label_counts[i] if cohort.label_counts else {},
         )
@@ -481,6 +567,7 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
     samples = [world.learning.samples(peer) for peer in world.everybody()]
     learning = cast(Evaluation, world.learning)
     learning.compute()
+    measure = msgspec.structs.asdict(learning.cohort.measure or scenario.measure)
     return RunRecord(
         name=scenario.name,
         scenario=recorded(scenario),
@@ -507,4 +594,9 @@ def _record(world: World, before: Graph[PeerId], replay: str) -> RunRecord:
         ),
         command=replay,
         measured_after=AFTER_MIXING,
+        network="physical" if is_physical(scenario) else "overlay",
+        gradients=round(world.workload.gradients) if counts_work(scenario) else None,
+        measured_less={key: value for key, value in measure.items() if value != getattr(scenario.measure, key)},
+        has_places=bool((file := graph_file(scenario)) and file.places.on_map),
+        last_round=world.progress.reached,
     )

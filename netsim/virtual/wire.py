@@ -4,6 +4,7 @@ A message takes the latency of its pair of peers, plus an optional jitter. The l
 directions, and a relay adds a second one. A transfer first sends its bytes at the rate of `FairLinks`, then takes the
 latency. Both can be lost, and neither crosses a partition. An offline peer receives nothing, and its transfers break.
 
+In a physical network, both follow `Routes`. Peers on the way count the bytes, but do not limit the rate.
 A link opens one round trip after a dial. A broken link is noticed after `silence_s`, or at once after a goodbye.
 """
 
@@ -20,6 +21,7 @@ import msgspec
 from netsim.distributions import Distribution, draw
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.event_queue import EventQueue
+from netsim.virtual.routes import Routes
 from peer.core.messages import Message
 
 LENGTH_BYTES = 4  # the length prefix of a message
@@ -327,6 +329,8 @@ class Wire:
         self._banned: dict[tuple[int, int], float] = {}
         self._pairs: dict[int, float] = {}
         self._needs_relay: Callable[[int, int], bool] | None = None
+        self._measured: Callable[[int, int, float], float] | None = None
+        self.routes: Routes | None = None
         self._chance = SeededRandom(seed, "wire")
         self._side: list[int] | None = None
         self._dialing: set[tuple[int, int]] = set()
@@ -346,10 +350,28 @@ class Wire:
         self._needs_relay = needs_relay
         self._constant = None
 
+    def use_latencies(self, measured: Callable[[int, int, float], float]) -> None:
+        """Replace each drawn latency with `measured(one, other, drawn)`. Call this before anything is sent."""
+        self._measured = measured
+        self._constant = None
+
+    def route(self, neighbours: Sequence[set[int]], forwards: Callable[[int], bool]) -> None:
+        """Make these edges the physical network."""
+        self.routes = Routes(neighbours, self._edge_s, forwards)
+        self._constant = None
+
     # Messages -------------------------------------------------------------------------------------------------------
 
     def latency_s(self, one: int, other: int) -> float:
         """Return the one-way latency between two peers."""
+        if self.routes is not None and (routed_s := self.routes.latency_s(one, other)) < inf:
+            return routed_s
+        return self._direct_s(one, other)
+
+    def _edge_s(self, one: int, other: int) -> float:
+        return self._direct_s(one, other) if self._side is None or self._side[one] == self._side[other] else inf
+
+    def _direct_s(self, one: int, other: int) -> float:
         if self._constant is not None:
             return self._constant
         a, b = (one, other) if one < other else (other, one)
@@ -357,13 +379,35 @@ class Wire:
         found = self._pairs.get(key)
         if found is None:
             found = draw(self._latency, self._seed, "latency", a, b)
+            if self._measured is not None:
+                found = self._measured(a, b, found)
             if self._needs_relay is not None and self._needs_relay(a, b):
                 found += draw(self._latency, self._seed, "relay", a, b)
             self._pairs[key] = found
         return found
 
     def can_reach(self, one: int, other: int) -> bool:
+        if self.routes is not None:
+            return self.routes.latency_s(one, other) < inf
         return self._side is None or self._side[one] == self._side[other]
+
+    def parts(self, peers: Iterable[int]) -> list[list[int]]:
+        """Return the groups of `peers` that can reach each other."""
+        found: list[list[int]] = []
+        for peer in peers:
+            part = next((part for part in found if self.can_reach(part[0], peer)), None)
+            if part is None:
+                found.append([peer])
+            else:
+                part.append(peer)
+        return found
+
+    def _count_received(self, sender: int, receiver: int, size_bytes: int) -> None:
+        self.bytes_in[receiver] += size_bytes
+        if self.routes is not None:
+            for relay in self.routes.relays(sender, receiver):
+                self.bytes_in[relay] += size_bytes
+                self.bytes_out[relay] += size_bytes
 
     def send(self, sender: int, receiver: int, message: Message) -> None:
         size_bytes = self._sizes.get(type(message)) or self._size_of(message)
@@ -389,10 +433,10 @@ class Wire:
 
     def _deliver(self, sender: int, receiver: int, message: Message, size_bytes: int) -> None:
         endpoint = self.endpoints[receiver]
-        if not endpoint.is_online or (self._side is not None and self._side[sender] != self._side[receiver]):
+        if not endpoint.is_online or not self.can_reach(sender, receiver):
             self.num_lost += 1
             return
-        self.bytes_in[receiver] += size_bytes
+        self._count_received(sender, receiver, size_bytes)
         endpoint.receive(sender, message)
 
     # Transfers ------------------------------------------------------------------------------------------------------
@@ -440,7 +484,7 @@ class Wire:
             self._break(transfer)
             return
         self.bytes_out[transfer.sender] += transfer.size_bytes
-        self.bytes_in[transfer.receiver] += transfer.size_bytes
+        self._count_received(transfer.sender, transfer.receiver, transfer.size_bytes)
         transfer.over(True)
 
     def _break(self, transfer: _Transfer) -> None:
@@ -525,14 +569,18 @@ class Wire:
     def partition(self, sides: Sequence[int] | None) -> None:
         """Separate the peers with different `sides`. None ends the partition."""
         self._side = None if sides is None else list(sides)
-        if sides is None:
-            return
+        self.break_unreachable()
+
+    def break_unreachable(self) -> None:
+        """Break the links and transfers that have lost their path."""
+        if self.routes is not None:
+            self.routes.forget()
         for one, others in enumerate(self.links):
             for other in sorted(others):
-                if one < other and sides[one] != sides[other]:
+                if one < other and not self.can_reach(one, other):
                     self._part(one, other, self.silence_s)
         if self._fair is not None:
-            crossing = [n for n, t in self._transfers.items() if sides[t.sender] != sides[t.receiver]]
+            crossing = [n for n, t in self._transfers.items() if not self.can_reach(t.sender, t.receiver)]
             for number in crossing:
                 self._fair.cancel(number, self._queue.now)
             self._break_all(crossing)

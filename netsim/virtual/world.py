@@ -17,9 +17,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from netsim.distributions import draw
 from netsim.distributions import registry as distributions
 from netsim.results.run_folder import EventRecord
+from netsim.scenario.measured_links import pair_latency
+from netsim.scenario.network import GraphAt, graphs_over_time, needs_routes
 from netsim.scenario.peers import names_of
 from netsim.scenario.reading import swarm_of
-from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.scenario_file import ALONE, ONE_PLACE, Scenario
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.gossip import GossipMembership
 from netsim.virtual.invariants import InvariantChecker
@@ -30,13 +32,15 @@ from netsim.virtual.protocols import build_protocol
 from netsim.virtual.schedule import EventSchedule
 from netsim.virtual.tally import WeightTally
 from netsim.virtual.wire import Wire
+from netsim.virtual.workload import Workload, passes_of, samples_in
 from netsim.virtual.world_access import Conserving, ExchangeProtocol, FrozenPeers, RoundTracker, WorldAccess
 from peer.config.protocols import mixes_in_step
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import PeerId
 from peer.core.rounds.early_stopping import IsolationDetector
 from topology.families import registry as families
-from topology.families.base import Family, SpatialFamily, scatter
+from topology.families.base import Family, places_of
+from topology.graph import Graph
 from topology.registry import ComponentSpec
 from topology.samplers import registry as samplers
 
@@ -145,9 +149,8 @@ class World:
         )
         self.directory = self._membership(family)
         self.frozen = FrozenPeers(self.queue, self.wire)
-        place = family.positions if isinstance(family, SpatialFamily) else scatter
         self.population: Population = population_of(
-            scenario, seed, self.names, self.directory.whole, place(self.names, seed)
+            scenario, seed, self.names, self.directory.whole, places_of(family, self.names, seed)
         )
         self._is_online = [False] * len(self.names)
         self._waiting: set[int] = set()  # online peers that have not started to learn
@@ -166,7 +169,17 @@ class World:
             self.wire.limit(self.population.up_bytes_s, self.population.down_bytes_s)
         if self.population.has_nats:
             self.wire.relay(self.population.needs_relay)
+        if measured := pair_latency(scenario.links, self.population.nodes):
+            self.wire.use_latencies(measured)
+        if needs_routes(scenario):
+            self._route(self.directory.whole)
+        self._moves = graphs_over_time(scenario, family, self.names, seed)
+        self._num_watches = 0  # events of `while_running` in the queue
+        self._passes = passes_of(scenario)
+        self.workload = Workload(scenario, self.queue, lambda: sum(self.wire.bytes_out), self.stop)
         self.learning = make_learning(self)
+        cohort = getattr(self.learning, "cohort", None)  # a task's loader may have its own batch size
+        self._batch_size: int = cohort.batch_size if cohort else scenario.method.batch_size
         self.batteries = Batteries(self)
         self.protocol = make_exchange(scenario.protocol, self)
         self.wire.endpoints = self.protocol.peers
@@ -234,6 +247,18 @@ class World:
         self.queue.at(0.0, self._begin_all)
         schedule.plan_events(self.when_round)
         self.queue.at(PROGRESS_EVERY_S, self._look)
+        if first := next(self._moves, None):
+            self._move(first)
+
+    def while_running(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Call `action` later, unless only such calls and the check of progress would keep the run alive."""
+        if len(self.queue) > 1 + self._num_watches:
+            self._num_watches += 1
+            self.queue.after(delay_s, self._watched, action)
+
+    def _watched(self, action: Callable[[], None]) -> None:
+        self._num_watches -= 1
+        action()
 
     def check_sums(self) -> None:
         """Check that the protocol's conserved sum has not changed."""
@@ -247,8 +272,31 @@ class World:
 
     def _look(self) -> None:
         self._check_progress()
+        self.workload.check()
         if len(self.queue):
             self.queue.after(PROGRESS_EVERY_S, self._look)
+
+    # The physical network -------------------------------------------------------------------------------------------
+
+    def _route(self, graph: Graph[PeerId]) -> None:
+        neighbours = [{self.index_of[other] for other in graph.neighbours(name)} for name in self.names]
+        self.wire.route(neighbours, lambda peer: self._is_online[peer] and peer not in self.frozen)
+
+    def _move(self, state: GraphAt) -> None:
+        assert isinstance(self.directory, Directory)
+        self.population.positions.update(state.positions)
+        self.directory.move(state.graph)
+        if self.wire.routes is not None:
+            self._route(state.graph)
+            self._paths_changed(has_new=True)
+        if later := next(self._moves, None):
+            self.while_running(max(0.0, later.at_s - self.queue.now), lambda: self._move(later))
+
+    def _paths_changed(self, *, has_new: bool) -> None:
+        if self.wire.routes is not None:
+            self.wire.break_unreachable()
+            if has_new and self.queue.now > 0.0:
+                self._dial_all()
 
     # Online peers ---------------------------------------------------------------------------------------------------
 
@@ -296,6 +344,8 @@ class World:
     def start(self, peers: Iterable[int]) -> None:
         """Bring peers online, for the first time or from their checkpoints."""
         for peer in peers:
+            if peer and self.scenario.variant == ONE_PLACE:
+                continue
             if self._is_online[peer] or self.batteries.is_empty(peer):
                 continue
             self._is_online[peer] = True
@@ -307,6 +357,8 @@ class World:
             self.protocol.start(peer)
             if self.queue.now > 0.0:
                 self._begin_all()
+
+        self._paths_changed(has_new=True)
 
     def _note_arrival(self, peer: int) -> None:
         """Count an arrival. A peer expects other members at its start, unless no other peer has ever been online."""
@@ -343,6 +395,7 @@ class World:
             self.wire.stop(peer, says_goodbye=says_goodbye)
             self.batteries.stop(peer)
             self.watch.forget(peer)
+        self._paths_changed(has_new=False)
         self.look_at_rounds()
 
     def freeze(self, peers: Iterable[int]) -> None:
@@ -352,6 +405,7 @@ class World:
                 self.counters["standstills"] += 1
                 self.frozen.begin(peer)
                 self.directory.mute(peer)
+        self._paths_changed(has_new=False)
 
     def thaw(self, peers: Iterable[int]) -> None:
         """Resume frozen peers."""
@@ -360,6 +414,7 @@ class World:
                 self.frozen.end(peer)
                 self.directory.unmute(peer)
                 self.protocol.neighbours_changed(peer)
+        self._paths_changed(has_new=False)
         self._dial_all()
 
     def partition(self, groups: Sequence[Iterable[int]]) -> None:
@@ -439,8 +494,11 @@ class World:
 
     def training_time(self, peer: int, round: int) -> float:
         steps = self.learning.num_steps(peer, round // self.scenario.method.gossip_steps)  # `round` counts exchanges
+        if not steps and self.scenario.variant == ALONE:  # it waits for no exchange, and must not stop the clock
+            return self.scenario.rounds.deadline_s
         duration_s = self._time_of(steps, peer, round)
         self.batteries.train(peer, duration_s)
+        self.workload.begin_steps(self._gradients(peer, steps), duration_s)
         return duration_s
 
     def step_time(self, peer: int, round: int) -> float:
@@ -451,7 +509,14 @@ class World:
         step_s = self._step_s
         if step_s is None:
             step_s = draw(self._step_time, self.seed, "step", peer, round)
-        return steps * step_s * self._slowness[peer] / self.population.speed[peer]
+        return self.step_units(peer, steps) * step_s * self._slowness[peer] / self.population.speed[peer]
+
+    def step_units(self, peer: int, steps: int) -> float:
+        usual = self.scenario.world.step_samples
+        return self._gradients(peer, steps) / usual if usual else steps
+
+    def _gradients(self, peer: int, steps: int) -> float:
+        return self._passes * samples_in(steps, self.learning.samples(peer), self._batch_size)
 
     def punish(self, peer: int, culprit: int, kind: str) -> None:
         """Count a fault, and ban the link between the two peers for `BAN_S`."""

@@ -156,6 +156,9 @@ class WorldAccess(Protocol):
     def training_time(self, peer: int, round: int) -> float:
         """Return how long the local steps of `round` take, in seconds."""
 
+    def step_units(self, peer: int, steps: int) -> float:
+        """Return the cost of a peer's local steps, in multiples of `world.step_s`."""
+
     def punish(self, peer: int, culprit: int, kind: str) -> None:
         """Report that `peer` has caught `culprit` breaking the protocol."""
 

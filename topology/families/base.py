@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, ClassVar, Protocol, runtime_checkable
 
 from topology.graph import Graph, Node
@@ -46,3 +46,9 @@ def scatter(members: Iterable[Node], seed: int) -> dict[Node, Place]:
         name: (fraction(position(seed, "place", "x", name)), fraction(position(seed, "place", "y", name)))
         for name in sorted(set(members))
     }
+
+
+def places_of(family: Family, members: Collection[Node], seed: int) -> dict[Node, Place]:
+    """Return the members' places in their graph, or random ones if it has none."""
+    own = family.positions(members, seed) if isinstance(family, SpatialFamily) else {}
+    return own or scatter(members, seed)

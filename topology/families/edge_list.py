@@ -101,10 +101,10 @@ def words_in(line: str) -> list[str]:
     return [word.translate(_SHOWN) for word in _split(_with_whole_tuples(line), _BLANKS)]
 
 
-def table_in(text: str, name: str) -> list[list[str]]:
-    """Return the cells of a table that may be a matrix. A table with the columns source and target gives no rows."""
+def table_in(text: str, name: str, *, with_edge_lists: bool = False) -> list[list[str]]:
+    """Return the cells of a table. A table with the columns source and target gives rows only `with_edge_lists`."""
     lines, separator, heading = _lines(text, name)
-    if heading is not None:
+    if heading is not None and not with_edge_lists:
         return []
     return [[cell.translate(_SHOWN) for cell in _cells(line, separator, name)] for line in lines]
 

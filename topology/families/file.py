@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, ClassVar, NamedTuple
@@ -12,13 +13,17 @@ from typing import Annotated, ClassVar, NamedTuple
 import msgspec
 
 from topology.errors import BadParameterError
+from topology.families.base import Place
+from topology.families.contacts import Contact, resolution_s
 from topology.families.graph_formats import FORMATS, SUFFIXES
 from topology.families.matrices import EdgeWeights
 from topology.graph import Graph, Node
 from topology.parameters import Parameters
+from topology.places import Attributes, Places, places_in
 from topology.text import NotTextError
 
 MAX_BYTES = 128 * 1024**2
+LABEL_KEYS = ("label", "hostname", "name")
 
 
 class File:
@@ -38,6 +43,9 @@ class File:
     each entry above 0 is an edge. If all rows sum to 1, it is a mixing matrix, and scenarios mix with its weights.
     `.graphml`, `.gexf`, `.json` (node-link): the node ids are the names. `.gml`, `.net` (Pajek): the labels are the
     names, or the ids if labels repeat. `.graph`, `.metis`: METIS. `.adjlist`: a node and its neighbours on each line.
+    A `meshviewer.json` gives its online routers. Lines `time a b` are a contact trace, whose edges come and go in a
+    simulation. Scenarios also use the labels of nodes, and their longitude and latitude, or x and y.
+
     The seed has no effect. The swarm file has only the path, so peers with different files compute different graphs.
     **Not stable**: a join or a leave shifts all later members to the next node, and changes a share of all edges.
     Cost O(n + E). The file is read once.
@@ -55,20 +63,43 @@ class File:
             str,
             msgspec.Meta(description=f"One of {', '.join(FORMATS)}. Not set: detected from suffix and content."),
         ] = ""
+        contact_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] = 0.0
+        """Seconds that a line of a contact trace lasts. 0: the shortest time between two lines."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        self.graph, self.order, self.num_loops, self.alike, self.weights = _read(Path(config.path), config.format)
+        read = _read(Path(config.path), config.format)
+        self.graph = read.graph
+        self.order = read.order
+        self.num_loops = read.num_loops
+        self.alike = read.alike
+        self.weights = read.weights
+        self.places = read.places
+        self.labels = read.labels
+        self.contacts = read.contacts
+
+    @property
+    def contact_s(self) -> float:
+        return self.config.contact_s or resolution_s(self.contacts)
+
+    def positions(self, members: Iterable[Node], seed: int) -> dict[Node, Place]:  # noqa: ARG002  the interface
+        """Return nothing if the file has no coordinates."""
+        pairs = zip(sorted(set(members)), self.order, strict=False)
+        return {member: self.places.on_map[node] for member, node in pairs if self.places.on_map}
 
     def build(self, members: Iterable[Node], seed: int) -> Graph[Node]:  # noqa: ARG002  the interface of families
         """Raises `BadParameterError` if there are more members than nodes."""
+        return self.with_edges(members, self.graph.edges)
+
+    def with_edges(self, members: Iterable[Node], between: Iterable[tuple[str, str]]) -> Graph[Node]:
+        """Return the graph of `members` that has these edges between nodes of the file."""
         nodes = sorted(set(members))
         if len(nodes) > len(self.order):
             raise BadParameterError(
                 f"{self.config.path}: its {len(self.order)} nodes are too few for {len(nodes)} members"
             )
         member = dict(zip(self.order, nodes, strict=False))
-        edges = ((member[a], member[b]) for a, b in self.graph.edges if a in member and b in member)
+        edges = ((member[a], member[b]) for a, b in between if a in member and b in member and a != b)
         return Graph.from_edges(nodes, edges)
 
 
@@ -86,6 +117,9 @@ class _Read(NamedTuple):
     num_loops: int  # dropped edges from a node to itself
     alike: tuple[str, str] | None  # two names that are probably meant to be one node
     weights: EdgeWeights | None  # of a mixing matrix
+    places: Places
+    labels: Mapping[str, str]  # by node
+    contacts: Sequence[Contact]
 
 
 def _read(path: Path, kind: str) -> _Read:
@@ -116,7 +150,7 @@ def _read_once(path: Path, kind: str, size_bytes: int, changed_ns: int) -> _Read
     title, read = FORMATS[kind] if kind else SUFFIXES[path.suffix.lower()]
     content = path.read_bytes()
     try:
-        nodes, edges, weights = read(content, str(path))
+        nodes, edges, weights, attributes, contacts = read(content, str(path))
     except (BadParameterError, NotTextError):
         raise
     except (ParseError, nx.NetworkXException, AttributeError, EOFError, LookupError, TypeError, ValueError) as error:
@@ -125,7 +159,23 @@ def _read_once(path: Path, kind: str, size_bytes: int, changed_ns: int) -> _Read
     if not between:
         raise BadParameterError(f"{path}: no edge in it")
     graph = Graph.from_edges(nodes, between)
-    return _Read(graph, sorted(graph.nodes, key=natural), len(edges) - len(between), _alike(graph.nodes), weights)
+    return _Read(
+        graph,
+        sorted(graph.nodes, key=natural),
+        len(edges) - len(between),
+        _alike(graph.nodes),
+        weights,
+        places_in(graph, attributes),
+        _labels(attributes),
+        contacts,
+    )
+
+
+def _labels(attributes: Mapping[str, Attributes]) -> dict[str, str]:
+    """Return the labels that identify a node: no other node has the same one, as its label or as its name."""
+    found = {node: next((str(own[key]) for key in LABEL_KEYS if key in own), "") for node, own in attributes.items()}
+    uses = Counter(found.values())
+    return {node: label for node, label in found.items() if label and uses[label] == 1 and label not in attributes}
 
 
 def _alike(names: Iterable[str]) -> tuple[str, str] | None:

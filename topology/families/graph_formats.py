@@ -6,16 +6,18 @@ A reader raises `BadParameterError` with the name, or the error of the library t
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from io import BytesIO
 from types import ModuleType
 from typing import Any, NamedTuple
 from zipfile import BadZipFile
 
 from topology.errors import BadParameterError
+from topology.families.contacts import Contact, contacts_in, is_contact_trace
 from topology.families.edge_list import Edge, edges_in, table_in, words_in
 from topology.families.matrices import EdgeWeights, Matrix, matrix_in, numbered
 from topology.nesting import parse_json
+from topology.places import Attributes
 from topology.text import text_of
 
 MAX_NODES = 1_000_000  # that a file may declare without listing them
@@ -29,11 +31,21 @@ class ParsedGraph(NamedTuple):
     nodes: Iterable[str]
     edges: list[Edge]
     weights: EdgeWeights | None = None
+    attributes: Mapping[str, Attributes] = {}  # by node
+    contacts: Sequence[Contact] = ()
 
 
 def _table(content: bytes, name: str) -> ParsedGraph:
-    matrix = matrix_in(table_in(text_of(content), name), name)
-    return _edge_list(content, name) if matrix is None else _of_matrix(matrix, name)
+    table = table_in(text_of(content), name)
+    if (matrix := matrix_in(table, name)) is not None:
+        return _of_matrix(matrix, name)
+    return _contact_trace(content, name) if is_contact_trace(table) else _edge_list(content, name)
+
+
+def _contact_trace(content: bytes, name: str) -> ParsedGraph:
+    contacts = contacts_in(table_in(text_of(content), name, with_edge_lists=True))
+    edges = [contact.edge for contact in contacts]
+    return ParsedGraph((node for edge in edges for node in edge), edges, contacts=contacts)
 
 
 def _edge_list(content: bytes, name: str) -> ParsedGraph:
@@ -129,12 +141,23 @@ def _json(content: bytes, name: str) -> ParsedGraph:
     key = "links" if "links" in data else "edges"
     if "nodes" not in data or key not in data:
         raise ValueError('expected the keys "nodes", and "links" or "edges"')
+    if all("node_id" in node and "id" not in node for node in data["nodes"]):
+        return _meshviewer(data["nodes"], data[key])
     declared = nx.node_link_graph({**data, key: []}, edges=key)
-    return _among(list(map(str, declared)), _of_networkx(nx.node_link_graph(data, edges=key)).edges)
+    found = _of_networkx(nx.node_link_graph(data, edges=key))
+    return _among(list(map(str, declared)), found.edges)._replace(attributes=found.attributes)
+
+
+def _meshviewer(nodes: Sequence[Attributes], links: Sequence[Attributes]) -> ParsedGraph:
+    """Read the online routers of a Freifunk map. A map also lists routers that have been offline for weeks."""
+    online = {str(node["node_id"]): node for node in nodes if node.get("is_online", True)}
+    edges = [(str(link["source"]), str(link["target"])) for link in links]
+    return ParsedGraph(online, [(a, b) for a, b in edges if a in online and b in online], attributes=online)
 
 
 def _of_networkx(graph: Any) -> ParsedGraph:
-    return ParsedGraph([str(node) for node in graph.nodes], [(str(a), str(b)) for a, b in graph.edges()])
+    nodes = {str(node): attributes for node, attributes in graph.nodes(data=True)}
+    return ParsedGraph(nodes, [(str(a), str(b)) for a, b in graph.edges()], attributes=nodes)
 
 
 def _adjlist(content: bytes, _name: str) -> ParsedGraph:
@@ -206,6 +229,7 @@ Format = tuple[str, Callable[[bytes, str], ParsedGraph]]
 
 FORMATS: dict[str, Format] = {
     "adjlist": ("adjacency list", _adjlist),
+    "contacts": ("contact trace", _contact_trace),
     "edges": ("edge list", _edge_list),
     "gexf": ("GEXF", _gexf),
     "gml": ("GML", _gml),
@@ -220,8 +244,8 @@ FORMATS: dict[str, Format] = {
 }
 
 SUFFIXES: dict[str, Format] = {
-    **{f".{kind}": FORMATS[kind] for kind in FORMATS.keys() - {"edges", "matrix"}},
-    **dict.fromkeys((".txt", ".edges", ".edgelist", ".csv", ".tsv"), ("edge list", _table)),
+    **{f".{kind}": FORMATS[kind] for kind in FORMATS.keys() - {"contacts", "edges", "matrix"}},
+    **dict.fromkeys((".txt", ".edges", ".edgelist", ".csv", ".tsv", ".dat"), ("edge list", _table)),
     ".graph": FORMATS["metis"],
     ".net": FORMATS["pajek"],
 }

@@ -208,7 +208,7 @@ def at_time(name: str, at_s: float) -> OfRun:
     """Return the figure `name` as it was last measured up to `at_s`."""
 
     def read(run: Run) -> Value:
-        rows = [row for row in run.totals if row.at_s <= at_s]
+        rows = [row for row in run.by_time().totals if row.at_s <= at_s]
         value = getattr(rows[-1], name) if rows else None
         return None if value is None else float(value)
 
@@ -219,7 +219,7 @@ def when_reached(name: str, threshold: float, of: Callable[[TotalsRow], float]) 
     """Return `of(row)` for the first row where the figure `name` reaches `threshold`, or None if it never does."""
 
     def read(run: Run) -> Value:
-        for row in run.totals:
+        for row in run.by_time().totals:
             value = getattr(row, name)
             if value is not None and value >= threshold:
                 return float(of(row))
@@ -298,7 +298,7 @@ def curves(
 
 def _mean_curve(runs: Sequence[Run], x: str, y: str, longest: float, least: float) -> tuple[Vector, Vector, Vector]:
     pairs = []
-    for run in runs:
+    for run in runs if x == "round_median" else map(Run.by_time, runs):
         xs, ys = series.column(run.totals, x), series.column(run.totals, y)
         known = np.isfinite(ys) & (xs <= longest) & (ys > least)
         pairs.append((xs[known], ys[known]))

@@ -24,6 +24,8 @@ from netsim.experiments.report import factors
 from netsim.experiments.report.factors import UNSET
 from netsim.results.run_folder import Run, TotalsRow
 from netsim.results.run_order import is_by_hash, requested_places
+from netsim.scenario.scenario_file import ALONE, BASELINES
+from peer.config.protocols import traits_of
 from peer.config.toml_text import toml_key, toml_value
 from peer.errors import ConfigError
 from peer.monitoring.trackers import CurveRow, RunName, TensorBoard
@@ -180,6 +182,7 @@ def as_toml(scenario: Mapping[str, Any]) -> str:
 def flat(scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings by the paths of their keys, as `--set` takes them: "links.loss", "timeline[0].at_s"."""
     table = {key: value for key, value in plain(scenario).items() if key not in IS_NO_SETTING}
+    table.get("measure", {}).pop("adaptive", None)  # it follows from every_rounds
     return dict(_leaves(table, ""))
 
 
@@ -217,12 +220,15 @@ LABEL_LENGTH = 72
 
 
 def has_one_model(run: Run) -> bool:
-    """Return whether all peers share one model, as under MoDeST."""
-    return bool(run.record.scenario.get("protocol", {}).get("name") == "modest")
+    """Return whether all peers share one model, as under MoDeST in a network that is not split."""
+    is_sampled = not traits_of(run.record.scenario.get("protocol", {}).get("name", "")).all_members_train
+    return is_sampled and run.record.network != "physical" and not run.totals[-1].accuracy_std
 
 
 def is_undefined(run: Run, field: str) -> bool:
     """Return whether a field of the totals has no meaning for this run: one model has no worst peer."""
+    if field == "accuracy_merged":
+        return bool(run.record.scenario.get("variant") == ALONE)
     return field == "accuracy_min" and has_one_model(run)
 
 
@@ -240,6 +246,18 @@ class Pool(NamedTuple):
     rank: tuple[int, int] = (0, 0)  # the places of its curve and its panel
     is_ordered: bool = True  # False: the order in which the scenarios were requested is unknown
 
+    @property
+    def variant(self) -> str:
+        return str(self.runs[0].record.scenario.get("variant", ""))
+
+    @property
+    def is_baseline(self) -> bool:
+        return self.variant in BASELINES
+
+    @property
+    def gradients(self) -> MeanEstimate:
+        return estimate([run.record.gradients for run in self.runs])
+
     def final(self, name: str) -> MeanEstimate:
         """Return the last value of a field of the totals, over the runs."""
         return estimate([None if is_undefined(run, name) else getattr(run.totals[-1], name) for run in self.runs])
@@ -247,7 +265,10 @@ class Pool(NamedTuple):
     def time_to(self, threshold: float) -> MeanEstimate:
         """Return when the mean accuracy reached a threshold, over the runs that reached it."""
         return estimate(
-            [time_to(column(r.totals, "at_s"), column(r.totals, "accuracy_mean"), threshold) for r in self.runs]
+            [
+                time_to(column(r.totals, "at_s"), column(r.totals, "accuracy_mean"), threshold)
+                for r in map(Run.by_time, self.runs)
+            ]
         )
 
 

@@ -16,7 +16,7 @@ from peer.errors import ConfigError
 UNSET = "not set"
 ONE_PANEL = "none"
 MAX_PANELS = 12
-METHODS = ("recipe", "method.algorithm", "method.mixer", "protocol", "method", "name")
+METHODS = ("variant", "recipe", "method.algorithm", "method.mixer", "protocol", "method", "name")
 """The keys whose values are curves rather than panels, most likely first."""
 
 
@@ -37,8 +37,9 @@ def factors_of(settings: Sequence[Mapping[str, Any]]) -> list[Factor]:
         for path in paths
         if not _within(path, components)
     ]
-    if recipe := next((one for one in found if one.key == "recipe"), None):
-        found = [one for one in found if one is recipe or not determines(recipe.levels, one.levels)]
+    for key in ("variant", "recipe"):
+        if whole := next((one for one in found if one.key == key), None):
+            found = [one for one in found if one is whole or not determines(whole.levels, one.levels)]
     return sorted(found, key=lambda one: (_rank(one.key), one.key not in components))
 
 
@@ -109,8 +110,8 @@ def _of_component(key: str, settings: Sequence[Mapping[str, Any]]) -> Factor:
 
 def _level(path: str, value: Any) -> str:
     """Return a setting as a legend shows it. Recipes, files and backends need no key."""
-    if path in ("recipe", "run_in"):
-        return str(value) or "no recipe"
+    if path in ("variant", "recipe", "run_in"):
+        return str(value) or f"no {path}"
     if path.rpartition(".")[2] in ("path", "file") and isinstance(value, str) and value not in ("", UNSET):
         return PurePath(value).name
     key = path.removeprefix("method.").removeprefix("topology.family.")

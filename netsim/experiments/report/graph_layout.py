@@ -42,7 +42,7 @@ def _remembered(num_peers: int, edges: bytes) -> Points:
 
 def _positions_matter(record: RunRecord, points: Points, edges_E2: Edges) -> bool:
     """Return whether a map is informative: an event hit an area, or linked peers are closer than random pairs."""
-    if not len(edges_E2) or any(event.name.startswith("area") for event in record.events):
+    if not len(edges_E2) or record.has_places or any(event.name.startswith("area") for event in record.events):
         return True
     pairs = np.random.default_rng(len(points)).integers(len(points), size=(2000, 2))
     lengths = [np.linalg.norm(points[ends[:, 0]] - points[ends[:, 1]], axis=1).mean() for ends in (edges_E2, pairs)]

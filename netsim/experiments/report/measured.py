@@ -17,10 +17,10 @@ from netsim.results.run_folder import EventRecord, Run
 
 
 class RunArrays:
-    """A run's measurements as arrays, read once for all plots."""
+    """A run's measurements by time as arrays, read once for all plots."""
 
     def __init__(self, run: Run) -> None:
-        self.run = run
+        self.run = run = run.by_time()
         self.record = run.record
         columns = run.peer_columns()
         self.peer: npt.NDArray[np.int32] = columns["peer"]

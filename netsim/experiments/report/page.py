@@ -29,7 +29,7 @@ from netsim.experiments.report.plots import colours_of, pool_plots
 from netsim.experiments.report.run_plots import run_plots
 from netsim.experiments.report.style import Plot, own_settings, png, svg
 from netsim.results import influence
-from netsim.results.run_folder import RECORD, Run, read_run
+from netsim.results.run_folder import RECORD, Run, read_run, remarks
 from peer.cli.formatting import bytes_, number, ratio, seconds, share
 from peer.errors import ConfigError, StoreError
 from peer.system.atomic import plain_reason
@@ -141,6 +141,7 @@ def run_folders(folders: Sequence[Path]) -> list[Path]:
 
 
 def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
+    run = run.by_time()
     record = run.record
     plots = run_plots(run)
     opening, rest = _opening_and_rest(plots)
@@ -148,7 +149,7 @@ def _of_one(run: Run) -> tuple[str, str, list[Plot]]:
     body = [
         f"<h1>{escape(record.name)}</h1>",
         _conclusion([Pool(record.name, [run], {})]),
-        *map(paragraph, influence.warnings(record)),
+        *map(paragraph, _notes(run)),
         paragraph(record.scenario.get("about")),
         opening,
         tiles(_glance(run)),
@@ -182,6 +183,7 @@ def _of_many(
         "<h2>Results</h2>",
         paragraph(_how_pooled(group_by)) if len(runs) > len(pools) else "",
         _outcomes(pools),
+        *_work(pools),
         *_warnings(pools),
         *_same(pools),
         *_what_differs(pools),
@@ -214,6 +216,14 @@ def _conclusion(pools: Sequence[Pool]) -> str:
 
 
 def conclusion(pools: Sequence[Pool]) -> str:
+    """Return the result, and that of the baselines."""
+    swarms = [pool for pool in pools if not pool.is_baseline]
+    finals = [(pool.label, pool.final("accuracy_mean")) for pool in pools if pool.is_baseline and swarms]
+    baselines = "; ".join(f"{label} {ratio(final.mean)}" for label, final in finals if final.num_runs)
+    return _ranking(swarms or pools) + (f" For comparison: {baselines}." if baselines else "")
+
+
+def _ranking(pools: Sequence[Pool]) -> str:
     """Return the result in one sentence: the outcome of one scenario, or the best and the worst of several."""
     measured = [pool for pool in pools if pool.final("accuracy_mean").num_runs]
     if not measured:
@@ -241,7 +251,9 @@ def _outcome(pool: Pool) -> str:
     if others:
         return f"Over {len(pool.runs)} runs, mean accuracy ends at {end}."
     last, event = run.totals[-1], min(run.record.events, key=lambda event: event.at_s, default=None)
-    before = [row for row in run.totals[1:] if event and row.at_s < event.at_s and row.accuracy_mean is not None]
+    before = [
+        row for row in run.by_time().totals[1:] if event and row.at_s < event.at_s and row.accuracy_mean is not None
+    ]
     start = f"{ratio(run.totals[0].accuracy_mean)} at the start"
     if event and before:
         start = f"{ratio(before[-1].accuracy_mean)} before {event.name}"
@@ -333,9 +345,13 @@ def _weights(run: Run) -> list[str]:
     return ["<h2>Who is in the model</h2>", table(("peer", "samples", "due", "weight"), rows, numeric=(1, 2, 3)), rest]
 
 
+def _notes(run: Run) -> list[str]:
+    return [*remarks(run.record), *influence.warnings(run.record)]
+
+
 def _warnings(pools: Sequence[Pool]) -> list[str]:
     """Return the warnings of the first run that has some, for each scenario."""
-    firsts = ((pool, next(filter(None, (influence.warnings(run.record) for run in pool.runs)), [])) for pool in pools)
+    firsts = ((pool, next(filter(None, map(_notes, pool.runs)), [])) for pool in pools)
     return [paragraph(f"{pool.label}: {line}") for pool, lines in firsts for line in lines]
 
 
@@ -371,6 +387,24 @@ def _outcomes(pools: Sequence[Pool]) -> str:
     return table(head, rows, numeric=range(1, len(head)))
 
 
+def _work(pools: Sequence[Pool]) -> list[str]:
+    if len(pools) < 2 or not any(pool.gradients.num_runs for pool in pools):
+        return []
+    rows = [
+        [
+            swatch(colour) + escape(pool.label),
+            _estimate(pool.gradients, 1, "{:,.0f}"),
+            _estimate(pool.final("round_median"), 1, "{:,.0f}"),
+            _in_units(pool.final("bytes_sent"), _BYTES),
+            _in_units(pool.final("at_s"), _TIMES),
+            escape(", ".join(dict.fromkeys(run.record.outcome.reason for run in pool.runs))),
+        ]
+        for colour, pool in zip(colours_of(pools), pools, strict=True)
+    ]
+    head = ("", "gradients of samples", "rounds", "sent", "time", "ended by")
+    return ["<h2>Work</h2>", table(head, rows, numeric=range(1, 5))]
+
+
 def _same(pools: Sequence[Pool]) -> list[str]:
     """List the requested settings that share their runs with other settings."""
     shared = [(pool, dict.fromkeys(line for run in pool.runs for line in run.same)) for pool in pools]
@@ -382,6 +416,11 @@ def _same(pools: Sequence[Pool]) -> list[str]:
 
 def _what_differs(pools: Sequence[Pool]) -> list[str]:
     paths = list(pools[0].settings)
+    if "variant" in paths:  # variants differ in too many settings for a column each
+        paths.remove("variant")
+        cells = [[path, *(shown_value(pool.settings.get(path, UNSET)) for pool in pools)] for path in paths]
+        listing = table(["", *(escape(pool.label) for pool in pools)], [list(map(escape, row)) for row in cells])
+        return [f"<details><summary>The settings of the variants</summary>{listing}</details>"]
     if len(pools) == 1 or (len(paths) <= 2 and not any("…" in pool.label for pool in pools)):
         return []  # the labels show the differences
     rows = [

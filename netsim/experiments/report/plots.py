@@ -91,7 +91,8 @@ def _places(pools: Sequence[Pool]) -> list[int]:
 def pool_plots(pools: Sequence[Pool], only: str = "") -> list[Plot]:
     """Return all plots that the pools have data for, or only the plot named `only`."""
     plots = [plot for name, draw in _makers(pools) if only in ("", name) and (plot := draw(name)) is not None]
-    return plots + (_graphs(pools) if len(pools) <= MAX_GRAPHS and not only else [])
+    swarms = [pool for pool in pools if not pool.is_baseline]
+    return plots + (_graphs(swarms) if 0 < len(swarms) <= MAX_GRAPHS and not only else [])
 
 
 def _makers(pools: Sequence[Pool]) -> Iterator[tuple[str, Callable[[str], Plot | None]]]:
@@ -117,9 +118,9 @@ def _makers(pools: Sequence[Pool]) -> Iterator[tuple[str, Callable[[str], Plot |
         yield name, partial(_curves, pools, title, x, y, partial(_of_totals, y.field))
     yield "final-accuracy", partial(_finals, pools)
     yield "final-peers", partial(_final_peers, pools)
-    series = {run.folder: metric_series(run) for run in runs}
+    series = {(one.folder, one.series): metric_series(one) for run in runs for one in (run, run.by_time())}
     for metric, one in {metric: one for found in series.values() for metric, one in found.items()}.items():
-        values = partial(_of_metric, {folder: found.get(metric) for folder, found in series.items()})
+        values = partial(_of_metric, {key: found.get(metric) for key, found in series.items()})
         for x, word in ((time, "time"), (rounds, "rounds")):
             y = Axis("", plot_text(metric))
             yield f"{one.file_name}-{word}", partial(_curves, pools, f"{metric} over {word}", x, y, values)
@@ -131,7 +132,7 @@ def _of_totals(field: str, run: Run) -> Vector:
 
 def _of_metric(series: dict[Any, Series | None], run: Run) -> Vector:
     """Return the mean of a metric over the peers, for each row of the totals."""
-    one, means = series[run.folder], {}
+    one, means = series[run.folder, run.series], {}
     if one is not None:
         bands = bands_over_peers(one.at_s, one.value)
         means = dict(zip(bands.at_s.tolist(), bands.mean.tolist(), strict=True))
@@ -192,7 +193,8 @@ def _curves(
     panels, means, curves = _Panels(pools, title), [], []
     has_bands = len(panels.curves) <= CURVES_WITH_BANDS
     for pool, axes, place, colour in panels:
-        xs, ys = [column(run.totals, x.field) for run in pool.runs], [values(run) / y.unit.size for run in pool.runs]
+        runs = pool.runs if x.field == "round_median" else [run.by_time() for run in pool.runs]
+        xs, ys = [column(run.totals, x.field) for run in runs], [values(run) / y.unit.size for run in runs]
         if is_logarithmic:
             ys = [np.log10(np.where(value > 0, value, np.nan)) for value in ys]
         grid, between = common_grid(xs), stepped if is_count else straight
@@ -209,7 +211,8 @@ def _curves(
         dashes = DASHES[place % len(DASHES)]
         (line,) = axes.plot(grid / x.unit.size, mean, linewidth=line_width(1.6), ls=dashes, zorder=3 + place, **drawn)
         panels.name(place, line)
-        curves.append(_Curve(line, events_along(pool.runs[0], x.field)))
+        if not pool.is_baseline:
+            curves.append(_Curve(line, events_along(runs[0], x.field)))
         if has_bands:
             step: Literal["post"] | None = "post" if is_count else None
             axes.fill_between(grid / x.unit.size, low, high, color=colour, alpha=0.22, linewidth=0, step=step)

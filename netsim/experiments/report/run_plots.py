@@ -57,7 +57,7 @@ def run_plots(run: Run) -> list[Plot]:
         _rounds_over_time,
     )
     plots = [plot for maker in makers if (plot := maker(measured)) is not None]
-    plots += [_metric_over_time(measured, name, series) for name, series in metric_series(run).items()]
+    plots += [_metric_over_time(measured, name, series) for name, series in metric_series(measured.run).items()]
     return plots + graph_plots(run.record, measured.final_accuracy()) + graph_strip(measured)
 
 

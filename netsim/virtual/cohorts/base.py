@@ -27,7 +27,7 @@ from aggregation.seeding import Rng
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.store import Store
 from netsim.scenario.reading import entries
-from netsim.scenario.scenario_file import SplitSettings
+from netsim.scenario.scenario_file import MeasureSettings, Site, SplitSettings
 from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.stacked.model import StackedModel
 from netsim.virtual.stacked.oracle import StackedEvaluator, StackedOracle, num_steps
@@ -79,11 +79,17 @@ class UserDataset:
     `free` has the numbers of the training samples. `test` is the set on which all models are measured.
     """
 
-    def __init__(self, task: LocalTask, settings: SplitSettings, *, is_by_file: bool = False) -> None:
+    def __init__(
+        self, task: LocalTask, settings: SplitSettings, *, is_by_file: bool = False, sites: Sequence[Site] = ()
+    ) -> None:
         self._task = task
         path, test = Path(settings.path), Path(settings.test) if settings.test else None
-        self.is_by_file = is_by_file or settings.how == "groups"
-        self._files = entries(path) if self.is_by_file else [path]
+        self._has_sites = bool(sites)
+        self.is_by_file = is_by_file or settings.how == "groups" or self._has_sites
+        if sites:
+            self._files = list(dict.fromkeys(Path(site.path or path) for site in sites))
+        else:
+            self._files = entries(path) if self.is_by_file else [path]
         found = [
             split_data(task, DataSettings(path=file, test=None if place else test, holdout=0.0))
             for place, file in enumerate(self._files)
@@ -122,6 +128,24 @@ class UserDataset:
         spans = starmap(range, pairwise([0, *accumulate(self._sizes)]))
         return {file.relative_to(common).as_posix(): span for file, span in zip(self._files, spans, strict=True)}
 
+    def free_in(self, path: str) -> Indices:
+        """Return the training samples in one of the files."""
+        spans = dict(zip(self._files, self.files.values(), strict=True))
+        return self.free[np.isin(self.free, spans.get(Path(path), ()))]
+
+    def _held_out_for(self, share: Tensor) -> Indices:
+        """Return the held-out samples that a peer may use. A site has only those of its file."""
+        held_out = np.flatnonzero(self._is_held_out)
+        if not self._has_sites:
+            return held_out
+        file_of = np.repeat(np.arange(len(self._sizes)), self._sizes)
+        return held_out[np.isin(file_of[held_out], file_of[share.numpy()])]
+
+    def with_held_out(self, share: Tensor) -> LocalSets:
+        """Return `of(share)` with the samples on which its device judges a model."""
+        held_out = self._held_out_for(share).tolist()
+        return self.of(share)._replace(held_out=Subset(self._samples, held_out) if held_out else self.test)
+
     def files_of(self, share: Tensor) -> list[str]:
         """Return the names of the files that contain the samples `share`."""
         names, places = list(self.files), np.searchsorted(np.cumsum(self._sizes), share.numpy(), side="right")
@@ -154,7 +178,7 @@ class UserDataset:
         """Return the sets of a device with the samples `share` (int64) and no local test data."""
         if not self._task.needs_unseen or not len(share):
             return LocalSets(Subset(self._samples, share.tolist()), None, self._loader)
-        own = np.concatenate([share.numpy(), np.flatnonzero(self._is_held_out)])
+        own = np.concatenate([share.numpy(), self._held_out_for(share)])
         train, unseen = split_held_out(self._samples, own, self._is_unseen[own])
         return LocalSets(train, None, self._loader, unseen)
 
@@ -221,6 +245,11 @@ class Cohort(ABC):
     """Returns a peer's outputs on the public samples, if the algorithm needs them."""
     sums_of: Callable[[int], ClassSums] | None = None
     """Returns the sums of a peer's embeddings, if the algorithm needs them."""
+
+    measure: MeasureSettings | None = None
+    """The scenario's settings, or cheaper ones."""
+    site_loss: Callable[[int, Tensor], float | None] | None = None
+    """Returns the loss of a model [D] on a peer's held-out samples, if the samples are in files."""
 
     def __init__(self, space: ParamSpace, first: Tensor, shares: Sequence[Tensor], each_round: RoundLength) -> None:
         self.space = space

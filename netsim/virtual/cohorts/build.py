@@ -18,9 +18,10 @@ from aggregation.attacks.base import Attack
 from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.selectors import registry as selectors
-from netsim.scenario.data_by_node import files_by_name, partition_of
-from netsim.scenario.scenario_file import Scenario, SplitSettings
+from netsim.scenario.data_by_node import files_by_name, partition_of, samples_of_sites
+from netsim.scenario.scenario_file import ONE_PLACE, MeasureSettings, Scenario, SplitSettings
 from netsim.virtual.cohorts.base import Cohort, RoundLength, StackedCohort, UserDataset
+from netsim.virtual.cohorts.measuring import affordable_measure
 from netsim.virtual.cohorts.sequential import SequentialCohort
 from netsim.virtual.cohorts.user_metrics import UserMetrics
 from netsim.virtual.population import Population
@@ -28,6 +29,7 @@ from netsim.virtual.stacked.model import PairTask, StackedModel, can_measure
 from netsim.virtual.stacked.perceptron import can_stack, is_stacking_faster, stacked_model
 from peer.config.peer_file import DataSettings, TrainSettings
 from peer.errors import ConfigError
+from peer.status.site_figures import loss_of
 from peer.train.client.settings import TrainConfig
 from peer.train.data.partition import Indices, Labels, groups_split, public_numbers, shards_split, split
 from peer.train.hardware.devices import choose_device
@@ -199,14 +201,18 @@ class _CohortBuilder:
         free = np.setdiff1d(np.arange(len(train.targets)), public)
         partition = partition_of(self.scenario)
         assigned = None if partition is None else partition.samples(len(train.targets), {})
+        if sites := self.scenario.peers.sites:
+            assigned = samples_of_sites(sites, {}, free, self.seed)
         groups = None if groups is None else np.asarray(groups)[free]
         shares, counts = self._shares(free, train.targets.numpy()[free], groups, assigned)
         if self.attack is not None and type(self.attack).labels is not Attack.labels:
             train, shares = _poisoned(train, shares, self.attack, self.population.attackers)
-        if (chosen := self._tested(len(test.targets))) is not None:
-            test = Data(test.inputs[chosen], test.targets[chosen])
         model, space = self._model_of(task)
+        measure = affordable_measure(self.scenario, list(map(len, shares)), len(test.targets), space.width)
+        if (chosen := self._tested(len(test.targets), measure)) is not None:
+            test = Data(test.inputs[chosen], test.targets[chosen])
         cohort = self._of_tensors(task, train, test, shares, model, space)
+        cohort.measure = measure
         if metrics := self.scenario.measure.metrics:
             cohort.user_metrics = UserMetrics(metrics, model, space, (test.inputs, test.targets))
         cohort.label_counts = counts
@@ -258,17 +264,26 @@ class _CohortBuilder:
     def of_files(self, task: LocalTask) -> Cohort:
         """Split the data set in `data.path`."""
         data, partition = self.scenario.data, partition_of(self.scenario)
+        sites = self.scenario.peers.sites
         with self._seeded("data"):
-            own = UserDataset(task, data, is_by_file=partition is not None and partition.names_files)
+            own = UserDataset(task, data, is_by_file=partition is not None and partition.names_files, sites=sites)
         model, space = self._model_of(task)
         is_by_label = data.how in ("dirichlet", "shards") or any(one.labels for one in self.scenario.peers.classes)
         is_by_label |= self.scenario.topology.sampler.name == "affinity"
-        if partition is None:
+        assigned: list[Indices] | None
+        if sites:
+            in_files = {site.path: own.free_in(site.path) for site in sites}
+            assigned = samples_of_sites(sites, in_files, own.free_in(data.path), self.seed)
+        elif partition is None:
             assigned = files_by_name(self.scenario, own.files, self.population.holds_data)
         else:
             assigned = partition.samples(len(own), own.files)
         shares, counts = self._shares(own.free, own.labels() if is_by_label else None, own.groups, assigned)
+        measure = affordable_measure(self.scenario, list(map(len, shares)), own.num_tests, space.width)
+        if (chosen := self._tested(own.num_tests, measure)) is not None:
+            own.keep_tests(chosen)
         cohort = self._of_own_set(own, shares, task, model, space)
+        cohort.measure = measure
         cohort.label_counts = counts
         if (public_size := self._public_size) is not None:
             scores = scores_on_file(task, public_size[0], _device_of(model))
@@ -286,16 +301,31 @@ class _CohortBuilder:
 
         cohort.sums_of = self._sums_of(model, space, oracle_of)
         cohort.own_set = own
-        if (measure := self.scenario.measure).metrics:
+        cohort.site_loss = self._site_loss(own, shares, task, model, space)
+        if measure.metrics:
             batch = own.test_batch(measure.test_samples or STREAMED)
             cohort.user_metrics = UserMetrics(measure.metrics, model, space, batch)
         return cohort
 
+    def _site_loss(
+        self, own: UserDataset, shares: list[Tensor], task: LocalTask, model: nn.Module, space: ParamSpace
+    ) -> Callable[[int, Tensor], float | None]:
+        config = self._trainer_config(DataSettings().measured)
+
+        @cache
+        def oracle_of(peer: int) -> GradientOracle:
+            sets = own.with_held_out(shares[peer])
+            return LocalOracle(model, space, task, sets, None, config, _device_of(model), _ignore)
+
+        def loss(peer: int, x_D: Tensor) -> float | None:
+            measured = oracle_of(peer).accuracy(x_D).own
+            return None if measured is None else loss_of(measured)
+
+        return loss
+
     def _of_own_set(
         self, own: UserDataset, shares: list[Tensor], task: LocalTask, model: nn.Module, space: ParamSpace
     ) -> Cohort:
-        if (chosen := self._tested(own.num_tests)) is not None:
-            own.keep_tests(chosen)
         each_round = self._pass(own.batch_size)
         # Peers that measure with running statistics of their local data cannot be stacked.
         tensors = None if averaged_layers(model, space) else own.tensors()
@@ -343,12 +373,14 @@ class _CohortBuilder:
             found = _with_owners(owners, settings, holds_data, labels, groups, seed=self.seed)
         else:
             found = shares_of(settings, holds_data, free * 0 if labels is None else labels, groups, seed=self.seed)
+        if self.scenario.variant == ONE_PLACE:
+            found = [np.sort(np.concatenate(found)), *[NOTHING] * (len(found) - 1)]
         counts = [] if labels is None else [dict(sorted(Counter(labels[share].tolist()).items())) for share in found]
         return [torch.from_numpy(free[share]) for share in found], counts
 
-    def _tested(self, count: int) -> Tensor | None:
+    def _tested(self, count: int, measure: MeasureSettings) -> Tensor | None:
         """Return a fixed random choice among `count` test samples, or None for all."""
-        wanted = self.scenario.measure.test_samples
+        wanted = measure.test_samples
         if not 0 < wanted < count:
             return None
         generator = torch.Generator().manual_seed(derived_seed(self.seed, self.swarm, "", 0, "test samples"))
@@ -356,7 +388,8 @@ class _CohortBuilder:
 
     def _pass(self, batch_size: int | None) -> RoundLength:
         method = self.scenario.method
-        return RoundLength(batch_size or method.batch_size, method.local_epochs, method.local_steps)
+        num_pooled = sum(self.population.holds_data) if self.scenario.variant == ONE_PLACE else 1
+        return RoundLength(batch_size or method.batch_size, method.local_epochs, num_pooled * method.local_steps)
 
     def _trainer_config(self, num_tests: int) -> TrainConfig:
         """Return the configuration of the trainer's oracles."""
@@ -368,7 +401,7 @@ class _CohortBuilder:
             task=self.scenario.task,
             data=DataSettings(measured=num_tests),
             local_epochs=method.local_epochs,
-            local_steps=method.local_steps,
+            local_steps=self._pass(None).steps,
             batch_size=method.batch_size,
             train=TrainSettings(precision="float32"),
             folder=Path(),

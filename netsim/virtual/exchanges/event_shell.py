@@ -152,7 +152,7 @@ def unit_of(world: WorldAccess) -> float:
     """Return the mean duration of a round of local steps over the peers that have data, in seconds."""
     step_s = distribution(world.scenario.world.step_s).mean
     durations = [
-        steps * step_s / world.population.speed[peer]
+        max(world.step_units(peer, steps) * step_s / world.population.speed[peer], world.scenario.rounds.interval_s)
         for peer in world.everybody()
         if (steps := world.learning.num_steps(peer))
     ]

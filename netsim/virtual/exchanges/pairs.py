@@ -30,6 +30,7 @@ from peer.core.pairs.protocol import PairCore
 from peer.core.step_throttle import StepThrottle
 from peer.core.timers import AGREE_UNITS, UnitTime
 from topology.clocks import PoissonClock
+from topology.disruption import within
 from topology.registry import ComponentSpec
 
 
@@ -94,12 +95,20 @@ class PairPeer(EventPeer[PairCore]):
         """Start the waiting local steps, if they may begin now."""
         if self._is_waiting and self.core is not None and self.pace.may_begin(self.core.exchanges_since):
             self._is_waiting = False
-            now, learning = self.world.queue.now, self.protocol.learning
+            now, duration_s = self.world.queue.now, self.training_time()
+            pause_s = max(0.0, self.world.scenario.rounds.interval_s - duration_s)
             self.pace.begins(now)
-            if self.protocol.gradients_at == "start" and learning.num_steps(self.index):
-                self._began_with = learning.freeze(self.index, self.round, self.at)
-            self.trained_at = now + self.training_time()
+            if pause_s:
+                self.later(now + pause_s, self._begin_steps)
+            else:
+                self._begin_steps()
+            self.trained_at = now + pause_s + duration_s
             self.later(self.trained_at, self._trained)
+
+    def _begin_steps(self) -> None:
+        learning = self.protocol.learning
+        if self.protocol.gradients_at == "start" and learning.num_steps(self.index):
+            self._began_with = learning.freeze(self.index, self.round, self.at)
 
     def _trained(self) -> None:
         learning = self.protocol.learning
@@ -184,6 +193,18 @@ class PairPeer(EventPeer[PairCore]):
             self.protocol.learning.release(version)
 
 
+def fit_to_world(algorithm: ComponentSpec, world: WorldAccess, config: Pairs.Config) -> Fitted[PeerId]:
+    """Fit rates and algorithm to the largest component of the graph. All other edges get its highest rate."""
+    graph = world.directory.whole
+    if not graph.edges:
+        return Fitted({}, algorithm)
+    nodes = max(graph.components(), key=len)
+    largest = within(graph, nodes)
+    fit = fit_to_graph(algorithm, largest, config.rate, is_optimal=config.rates == "optimal")
+    others = dict.fromkeys((edge for edge in graph.edges if edge[0] not in largest), max(fit.rates.values()))
+    return Fitted({**fit.rates, **others}, fit.algorithm, fit.needed)
+
+
 class PairProtocol(EventPeers[PairPeer]):
     """All peers of a world, and the clocks of the edges."""
 
@@ -197,16 +218,10 @@ class PairProtocol(EventPeers[PairPeer]):
         self.config = spec.core(algorithm.name)
         self._uniform = config.rate * len(world.names) / max(1, 2 * len(world.directory.whole.edges))
         self._time = UnitTime(0.0, self.unit_s)
-        self._fit = self._fitted(algorithm, config)
+        self._fit = fit_to_world(algorithm, world, config)
         self._ticking: set[tuple[int, int]] = set()
         self._clocks: dict[tuple[int, int], PoissonClock[str]] = {}
         self.peers = [PairPeer(self, index) for index in world.everybody()]
-
-    def _fitted(self, algorithm: ComponentSpec, config: Pairs.Config) -> Fitted[PeerId]:
-        graph = self.world.directory.whole
-        if not graph.edges:
-            return Fitted({}, algorithm)
-        return fit_to_graph(algorithm, graph, config.rate, is_optimal=config.rates == "optimal")
 
     def make_pace(self, name: PeerId) -> StepThrottle:
         """Return the pacing of a peer that starts. It delays local steps and keeps the algorithm's time."""

@@ -16,6 +16,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -78,14 +80,22 @@ class _ModelCopies(Evaluation):
     def __init__(self, source: Evaluation, peers: Sequence[int]) -> None:
         self._cohort = source.cohort
         self.accuracy_of = source.accuracy_of  # type: ignore[method-assign]  # it may be faster
+        self.known: dict[int, float] = {}  # the accuracy of copies that have been measured
         self._place = {peer: place for place, peer in enumerate(peers)}
         self._matrix = torch.empty(len(peers), self._cohort.space.width)
         for start in range(0, len(peers), CHUNK_ROWS):
             self._matrix[start : start + CHUNK_ROWS] = source.models(peers[start : start + CHUNK_ROWS])
 
     def put(self, peers: Sequence[int], x_BD: Tensor) -> None:
-        for peer, row in {peer: row for row, peer in enumerate(peers) if peer in self._place}.items():
-            self._matrix[self._place[peer]] = x_BD[row]
+        rows = {peer: row for row, peer in enumerate(peers) if peer in self._place}
+        self._matrix[[self._place[peer] for peer in rows]] = x_BD[list(rows.values())]
+        for peer in rows:
+            self.known.pop(peer, None)
+
+    def accuracy(self, peers: Sequence[int]) -> npt.NDArray[np.float64]:
+        new = [peer for peer in peers if peer not in self.known]
+        self.known |= zip(new, super().accuracy(new).tolist(), strict=True)
+        return np.array([self.known[peer] for peer in peers])
 
     def models(self, peers: Sequence[int]) -> Tensor:
         return self._matrix[[self._place[peer] for peer in peers]]
@@ -143,6 +153,9 @@ class ModelProbe:
                 found.accuracy |= self._accuracy(list(new), x_bD)
                 found.metrics |= self._models.metrics_of(x_bD, list(new))
                 found.add(x_bD, self._models.cohort.space.parameters)
+                if self._mixed is not None:
+                    last = {peer: row for row, peer in enumerate(peers)}
+                    self._mixed.known |= {peer: found.accuracy[peer] for peer, row in new.items() if row == last[peer]}
 
     def _due(self, peers: Sequence[int], rounds: Sequence[int | None]) -> dict[int, list[int]]:
         rows = defaultdict(list)
@@ -162,11 +175,14 @@ class ModelProbe:
             del self._rounds[old]
         return found.quality(self._models, has_merged=self._has_merged)
 
-    def newest(self, peers: Sequence[int], *, are_done: bool) -> Quality:
-        """Measure the newest mixed models of `peers`. If they `are_done`, those are their current models."""
+    def newest_models(self, *, are_done: bool) -> Evaluation:
+        """Return the newest mixed models. If the peers `are_done`, those are their current models."""
         self._models.compute()
-        models = self._models if are_done or self._mixed is None else self._mixed
-        found = quality_of(models, peers, has_merged=self._has_merged)
+        return self._models if are_done or self._mixed is None else self._mixed
+
+    def newest(self, peers: Sequence[int], *, are_done: bool) -> Quality:
+        """Measure the newest mixed models of `peers`."""
+        found = quality_of(self.newest_models(are_done=are_done), peers, has_merged=self._has_merged)
         if self._trained is None:
             return found
         return found._replace(trained=dict(zip(peers, self._trained.accuracy(peers).tolist(), strict=True)))

@@ -15,11 +15,14 @@ import numpy as np
 import numpy.typing as npt
 
 from netsim.events import registry as happenings
+from netsim.scenario.network import graph_moves
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.native.plans import Plan, PlanRunner, Replay, library
 from netsim.virtual.population import distribution
 from netsim.virtual.wire import Wire, WireEndpoint
+from netsim.virtual.workload import counts_work, has_work_limit
 from netsim.virtual.world_access import WorldAccess
+from peer.config.protocols import traits_of
 
 PLAYED, PLAN_IS_FULL, _ = range(3)
 
@@ -42,6 +45,10 @@ def needs_cores(world: WorldAccess) -> str:
         "the number of local steps changes": scenario.method.step_count is not None,
         "sites count by their sizes": scenario.method.site_weights != "off",
         "rounds wait for slow peers": scenario.rounds.max_wait_s > 0,
+        "messages are routed, or the graph moves": world.wire.routes is not None or graph_moves(scenario),
+        "a budget ends the run": has_work_limit(scenario),
+        "local steps keep an interval": scenario.rounds.interval_s > 0
+        and traits_of(scenario.protocol.name).is_asynchronous,
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 
@@ -75,7 +82,9 @@ class NativeExchange(ABC):
             "bytes_in": np.zeros(n, np.int64),
             "bytes_out": np.zeros(n, np.int64),
         }
-        if step_time.least == step_time.mean:  # otherwise C requests it in each round
+        if step_time.least == step_time.mean and not counts_work(
+            world.scenario
+        ):  # otherwise C requests it in each round
             self.arrays["training_s"] = np.array([world.training_time(peer, 0) for peer in range(n)])
 
     def _begin_world(self, state: ctypes.Structure, wire: Wire) -> None:
@@ -84,7 +93,7 @@ class NativeExchange(ABC):
         for name, array in arrays.items():
             setattr(state, name, array.ctypes.data)
         self._state: Any = state
-        self._where = ctypes.byref(state)
+        self._where = ctypes.c_void_p(ctypes.addressof(state))  # `byref` would hide the world from the collector
         self._function("late_by").restype = ctypes.c_double
         self._play_events = self._function("play_events")
         if not self._function("begin_world")(self._where):
