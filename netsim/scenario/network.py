@@ -58,7 +58,8 @@ def is_physical(scenario: Scenario) -> bool:
 
 def needs_routes(scenario: Scenario) -> bool:
     """Return whether paths must be computed. They need not be if all messages stay on edges that never change."""
-    stays_on_edges = scenario.topology.upkeep == "static" and scenario.world.membership == "directory"
+    is_static = scenario.topology.upkeep == "static" and scenario.topology.family.name != "hops"
+    stays_on_edges = is_static and scenario.world.membership == "directory"
     leaves_edges = bool(_beyond_graph(scenario)) or scenario.stop.version or not stays_on_edges
     return is_physical(scenario) and (graph_moves(scenario) or leaves_edges)
 

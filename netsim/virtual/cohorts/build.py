@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import io
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stderr
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -19,6 +20,7 @@ from aggregation.param_space import ParamSpace
 from aggregation.seeding import derived_seed, torch_seeded
 from aggregation.selectors import registry as selectors
 from netsim.scenario.data_by_node import files_by_name, partition_of, samples_of_sites
+from netsim.scenario.reading import warn_once
 from netsim.scenario.scenario_file import ONE_PLACE, MeasureSettings, Scenario, SplitSettings
 from netsim.virtual.cohorts.base import Cohort, RoundLength, StackedCohort, UserDataset
 from netsim.virtual.cohorts.measuring import affordable_measure
@@ -265,7 +267,7 @@ class _CohortBuilder:
         """Split the data set in `data.path`."""
         data, partition = self.scenario.data, partition_of(self.scenario)
         sites = self.scenario.peers.sites
-        with self._seeded("data"):
+        with self._seeded("data"), _each_note_once() if sites else nullcontext():
             own = UserDataset(task, data, is_by_file=partition is not None and partition.names_files, sites=sites)
         model, space = self._model_of(task)
         is_by_label = data.how in ("dirichlet", "shards") or any(one.labels for one in self.scenario.peers.classes)
@@ -410,6 +412,18 @@ class _CohortBuilder:
     def _seeded(self, purpose: str, name: str = "") -> AbstractContextManager[None]:
         """Seed torch's default generator as the trainer does: for the peer `name`, or alike for all."""
         return torch_seeded(derived_seed(self.seed, self.swarm, name, 0, purpose))
+
+
+@contextmanager
+def _each_note_once() -> Iterator[None]:
+    """Print the notes about the sites' files only in a worker's first run."""
+    notes = io.StringIO()
+    try:
+        with redirect_stderr(notes):
+            yield
+    finally:
+        for line in notes.getvalue().splitlines():
+            warn_once(line)
 
 
 def _new_model(task: Task | LocalTask) -> nn.Module:
