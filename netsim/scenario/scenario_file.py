@@ -270,7 +270,7 @@ class MobilitySettings(Section, frozen=True, kw_only=True):
     )
     slowest_per_s: Annotated[float, setting("Least speed; 0: half the greatest.", ge=0.0, le=1e3)] = 0.0
     pause_s: Annotated[float, setting("Rest at each point.", unit="s", ge=0.0, le=1e9)] = 0.0
-    every_s: Annotated[float, setting("Time between two updates of the graph.", unit="s", ge=0.01, le=1e9)] = 1.0
+    every_s: Annotated[float, setting("Time between two updates of the graph.", unit="s", ge=0.1, le=1e9)] = 1.0
 
     def __post_init__(self) -> None:
         if self.slowest_per_s > self.fastest_per_s:

@@ -284,13 +284,13 @@ class World:
 
     def _move(self, state: GraphAt) -> None:
         assert isinstance(self.directory, Directory)
+        if later := next(self._moves, None):  # first, because the events of this move must not keep the run alive
+            self.while_running(max(0.0, later.at_s - self.queue.now), lambda: self._move(later))
         self.population.positions.update(state.positions)
         self.directory.move(state.graph)
         if self.wire.routes is not None:
             self._route(state.graph)
             self._paths_changed(has_new=True)
-        if later := next(self._moves, None):
-            self.while_running(max(0.0, later.at_s - self.queue.now), lambda: self._move(later))
 
     def _paths_changed(self, *, has_new: bool) -> None:
         if self.wire.routes is not None:

@@ -20,6 +20,7 @@ BY_AMOUNT = ["betweenness", "hubs", "leaves", "random"]
 EXAMPLES = {name: {"share": 0.3} for name in BY_AMOUNT} | {
     "area": {"x": 0.2, "y": 0.2, "radius": 0.5},
     "listed": {"peers": [3, 5, 99]},
+    "region": {"latitude": 0.2, "longitude": 0.2, "radius_km": 55},
 }
 PLACES = {node: (node % 6 / 5, node // 6 / 5) for node in range(30)}
 GOLDEN = json.loads((Path(__file__).parent.parent / "golden/decavg.json").read_text())["ba_example"]

@@ -222,7 +222,8 @@ LABEL_LENGTH = 72
 def has_one_model(run: Run) -> bool:
     """Return whether all peers share one model, as under MoDeST in a network that is not split."""
     is_sampled = not traits_of(run.record.scenario.get("protocol", {}).get("name", "")).all_members_train
-    return is_sampled and run.record.network != "physical" and not run.totals[-1].accuracy_std
+    may_split = run.record.network == "physical" or any(event.name == "partition" for event in run.record.events)
+    return is_sampled and not may_split
 
 
 def is_undefined(run: Run, field: str) -> bool:

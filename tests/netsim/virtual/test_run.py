@@ -26,7 +26,9 @@ class Rows:
         self.part = Path(tempfile.mkdtemp())
         weakref.finalize(self, shutil.rmtree, self.part)  # `TemporaryDirectory` would warn in a later test
 
-    def row(self, totals, columns):
+    def row(self, totals, columns, series):
+        if series:
+            return
         if self.totals and self.totals[-1].at_s == totals.at_s:
             del self.totals[-1], self.columns[-1]
         self.totals.append(totals)
