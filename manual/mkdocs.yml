@@ -61,6 +61,6 @@ nav:
       - questions.md
       - changelog.md
   - Research: [simulation.md, methods.md, experiments.md, benchmarks.md]
-  - Details: [task-details.md, gpus.md, device-details.md, file-details.md, network-details.md]
+  - Details: [task-details.md, gpus.md, device-details.md, file-details.md, network-details.md, simulation-details.md]
   - Reference: [commands.md, api.md, settings.md, scenario.md, results.md, metrics.md]
   - Contributors: [contributing.md, architecture.md, replication.md]

@@ -6,7 +6,6 @@ A test fails if a committed page is stale.
 from __future__ import annotations
 
 import inspect
-import re
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
@@ -14,7 +13,7 @@ from pathlib import Path
 import msgspec
 from prometheus_client.metrics_core import Metric
 
-from aggregation.catalogue import CatalogueEntry, Parameter, entry_of
+from aggregation.catalogue import entry_of
 from peer.cli.methods import KINDS
 from peer.config.declarations import Section, Setting, declared_settings
 from peer.config.net_settings import PROFILES, NetTimeouts
@@ -112,27 +111,6 @@ def pieces_page() -> str:
         names = ", ".join(f"`{entry.name}`{' (library only)' if entry.library_only else ''}" for entry in entries)
         lines.append(table_row(registry.kind, f"`{registry.entry_point_group}`", names))
     return "\n".join([*lines, ""])
-
-
-def citation(entry: CatalogueEntry) -> str:
-    """Return a component's first source as " (Author et al. 2020)", or ""."""
-    if paper := re.match(r"\[([^\]]+?) (\d{4})\b", entry.source):
-        first, more_authors, _ = paper[1].partition(",")
-        return f" ({first}{' et al.' if more_authors else ''} {paper[2]})"
-    return ""
-
-
-def parameter_list(parameters: Collection[Parameter]) -> Iterable[str]:
-    """Yield a list item for each parameter of a component, with its default and limits, and then an empty line."""
-    if parameters:
-        for p in parameters:
-            kind, *bounds = p.takes.split(", ")
-            limits = {sign: float(limit) for sign, limit in map(str.split, bounds)}
-            values = _choices(re.findall(r'"(.*?)"', kind), p.meaning) or _range(limits)
-            has_value = p.default not in ("", "not set")
-            terms = (f"`{p.default}`", values) if has_value else (p.default or "required", values or kind)
-            yield f"- `{p.name}` ({'; '.join(filter(None, terms))}): {p.meaning}"
-        yield ""
 
 
 def _choices(values: Collection[str], meaning: str) -> str:

@@ -6,20 +6,15 @@ A test fails if a committed page is stale.
 from __future__ import annotations
 
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from aggregation.catalogue import Parameter, entry_of
+from aggregation.catalogue import entry_of
 from manual.reference import (
     CONVENTIONS,
     HEAD,
-    citation,
     file_tables,
-    parameter_list,
     table_head,
     table_row,
     write_pages,
@@ -60,8 +55,8 @@ def scenario_page() -> str:
         "",
         "## Components",
         "",
-        "These components exist only in scenarios, and [pieces.md](pieces.md) lists all others. Their docstrings",
-        "have the formulas and the full sources. The default of a parameter is in parentheses.",
+        "These components exist only in scenarios, and [pieces.md](pieces.md) lists all others.",
+        "The section *Components* of the site (`make site`) has formulas, defaults and sources.",
         "",
     ]
     for registry in KINDS:
@@ -70,33 +65,15 @@ def scenario_page() -> str:
 
 
 def _kind_text(registry: Registry[Any]) -> Iterable[str]:
-    """Yield the Markdown lines for one kind of component. Parameters that several of them have are listed once."""
-    entries = [entry_of(registry, name) for name in registry.builtin_names()]
-    uses = Counter(parameter for entry in entries for parameter in entry.parameters)
-    common: dict[str, Parameter] = {}
-    for parameter, count in uses.most_common():
-        if count > 1:
-            common.setdefault(parameter.name, parameter)
-    yield from (f"### {registry.kind}", "")
-    yield from (f"Entry points: `{registry.entry_point_group}`.{' Common parameters:' if common else ''}", "")
-    yield from parameter_list(common.values())
-    first_use: dict[str, str] = {}
-    for entry in entries:
-        names = ", ".join(f"`{p.name}`" for p in entry.parameters if p in common.values())
-        cited = msgspec.structs.replace(entry, source=entry.source[max(0, entry.source.find("[")) :])
-        yield from (
-            f"#### {entry.name}",
-            "",
-            entry.summary + citation(cited) + (f" It takes {names}." if names else ""),
-            "",
-        )
-        if registry is churns:  # the formula of a trace is its file format
-            yield from ("```", *entry.formula, "```", "")
-        own = [p for p in entry.parameters if p not in common.values()]
-        for place, p in enumerate(own):
-            if (first := first_use.setdefault(p.meaning, entry.name)) != entry.name and len(p.meaning) > 60:
-                own[place] = msgspec.structs.replace(p, meaning=f"As in `{first}`.")
-        yield from parameter_list(own)
+    """Yield a table of one kind of component."""
+    yield from (f"### {registry.kind}", "", f"Entry points: `{registry.entry_point_group}`.", "")
+    yield from table_head("name", "effect", "parameters")
+    for name in registry.builtin_names():
+        entry = entry_of(registry, name)
+        yield table_row(f"`{name}`", entry.summary, ", ".join(one.name for one in entry.parameters))
+    yield ""
+    if registry is churns:  # the formula of a trace is its file format
+        yield from ("#### trace", "", "```", *entry_of(churns, "trace").formula, "```", "")
 
 
 def results_page() -> str:

@@ -8,9 +8,10 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from peer.cli.init import SWARM_FILE
+from peer.cli.terminal import peer_file_in
 from peer.system.atomic import atomic_write
 
-FILE = "python-call"  # in the device's folder
+FILE = "python-call"  # in the state folder
 COPIED = ("--task", "--test", "--start")  # the swarm has a copy of these files, so their content counts
 PLACES = ("--data", "--from", "--flower")
 
@@ -28,11 +29,15 @@ class SetupCall:
 
     @property
     def is_repeated(self) -> bool:
-        path = self._folder / FILE
-        return self.has_device and path.exists() and path.read_bytes() == self._digest
+        return self.has_device and self._path.exists() and self._path.read_bytes() == self._digest
 
     def save(self) -> None:
-        atomic_write(self._folder / FILE, self._digest)
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        atomic_write(self._path, self._digest)
+
+    @property
+    def _path(self) -> Path:
+        return peer_file_in(self._folder).store.folder / FILE
 
 
 def _meaning_of(option: str) -> bytes:

@@ -39,6 +39,7 @@ DETAILS = (
     "docs/gpus.md",
     "docs/device-details.md",
     "docs/network-details.md",
+    "docs/simulation-details.md",
 )
 RELEASED_LINKS = (
     "../README.md#quick-start",
@@ -165,7 +166,7 @@ def test_commands_and_options_exist(page: str, known: dict[tuple[str, ...], set[
         is_whole = words[0] == "murmuration" and len(words) > 1
         own = tuple(takewhile(lambda word: word != "--", words[is_whole:]))
         options = {word for word in own if re.fullmatch(r"--?[a-z][a-z-]*", word)}
-        if is_whole or (own[:1] in known and own[0] != "demo"):  # a scenario has that name, too
+        if is_whole or (own[:1] in known and own[0] != "demo" and "=" not in own):  # no scenario or setting
             is_group = len(own) > 1 and any(len(name) == 2 and name[0] == own[0] for name in known)
             name = own[: 1 + is_group]
             assert name in known, words

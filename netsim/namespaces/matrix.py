@@ -133,11 +133,13 @@ class Circumstances:
     machine: str
 
 
-def page_part(results: Sequence[PairResult], about: Circumstances) -> str:
-    """Return the Markdown for docs/network-details.md."""
+def page_part(results: Sequence[PairResult], about: Circumstances, *, each_pair: bool = True) -> str:
+    """Return the results as Markdown. The manual has no row for `each_pair`."""
     lines = [f"`{about.command}`, {about.date}, {about.machine}.", ""]
     lines += _grid(results)
-    lines += ["", *_rows(results), "", *summary(results)]
+    if each_pair:
+        lines += ["", *_rows(results)]
+    lines += ["", *summary(results)]
     return "\n".join(lines)
 
 
@@ -256,7 +258,7 @@ def matrix(
         machine=f"{os.cpu_count()} cores, Linux {platform.release().partition('-')[0]}, load {os.getloadavg()[1]:.1f}",
     )
     if write is not None:
-        write_part(write, COMMAND, page_part(results, about))
+        write_part(write, COMMAND, page_part(results, about, each_pair=False))
     elif not as_json:
         click.echo(page_part(results, about))
     wrong = failures(results)

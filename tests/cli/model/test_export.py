@@ -155,7 +155,7 @@ def test_a_device_chooses_its_running_statistics(choice: str, says: Says, tmp_pa
 
 def test_the_readme_has_the_figure_of_all_members(device, says: Says, tmp_path: Path, monkeypatch) -> None:
     running = a_status(round=2, common=CommonStatus(value=37 / 43, members=3, rows=43))
-    monkeypatch.setattr("peer.cli.model.source.status_of", lambda _: running)
+    monkeypatch.setattr("peer.cli.model.export.status_of", lambda _: running)
     says("export", device[0], "-o", tmp_path / "model")
     line = "- accuracy 0.8605 on the held-out data of 3 members, in a recent round (43 samples), likely 73 to 93 %"
     assert line in (tmp_path / "model" / "README.md").read_text().splitlines()

@@ -55,8 +55,8 @@ def test_partitions_and_losses_reach_the_packets(tmp_path: Path) -> None:
 
 def test_example_runs() -> None:
     skip_without_lab()
-    (example,) = blocks("docs/network-details.md", "python")
-    exec(compile(example, "docs/network-details.md", "exec"), {})
+    example = blocks("CONTRIBUTING.md", "python")[0]
+    exec(compile(example, "CONTRIBUTING.md", "exec"), {})
 
 
 @pytest.mark.usefixtures("forked_commands")
