@@ -155,7 +155,7 @@ class Client:
 
     def _shuffled(self, batch_size: int) -> Iterator[Tensor]:
         while True:
-            yield from torch.randperm(len(self.rows)).split(batch_size)
+            yield from torch.split(torch.randperm(len(self.rows)), batch_size)
 
     def trained(self, x: Tensor, steps: int) -> Tensor:
         """Return the model after local steps from `x`."""

@@ -4,8 +4,8 @@
     python -m benchmarks.unequal_sites [--mnist FOLDER] [--seeds 3] [--rounds 200]
 
 The data are a table of credit decisions, or with `--mnist` the images in MNIST's `t10k` files. Each site draws its
-shares of the classes from a Dirichlet distribution. The settings are those that `swarm new` writes. The figure is the
-accuracy of the worst site's final model on rows that no site has.
+shares of the classes from a Dirichlet distribution. The settings are those of `swarm new --method d-psgd`. The figure
+is the accuracy of the worst site's final model on rows that no site has.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from benchmarks.real_data import TABLES, learned, new_swarm
 
 SHARES = np.geomspace(0.002, 0.2, 16)  # of all rows; the sum is 0.75
 TEST_SHARE, ALPHA = 0.2, 1.0
+PLAIN = ("--method", "d-psgd")  # it works on any graph
 TASK = """
 import numpy as np
 import torch
@@ -59,7 +60,7 @@ def with_images(mnist: Path, folder: Path, rng: np.random.Generator) -> dict[str
         np.savez(folder / stem, x=images[rows], y=labels[rows])
     task = folder / "task.py"
     task.write_text(TASK)
-    settings = new_swarm(folder / "founder", folder / "all.npz", ["--task", str(task)])
+    settings = new_swarm(folder / "founder", folder / "all.npz", ["--task", str(task), *PLAIN])
     return {**settings, "task": {"name": "file", "file": str(task)}}
 
 
@@ -68,7 +69,7 @@ def with_table(folder: Path, rng: np.random.Generator) -> dict[str, Any]:
     table = TABLES["credit"](rng)
     for stem, rows in dealt(table.rows[table.target].factorize()[0], rng).items():
         table.rows.iloc[rows].to_csv(folder / f"{stem}.csv", index=False)
-    return new_swarm(folder / "founder", folder / "all.csv", ["--param", f"target={table.target}"])
+    return new_swarm(folder / "founder", folder / "all.csv", ["--param", f"target={table.target}", *PLAIN])
 
 
 def worst_sites(folder: Path, settings: dict[str, Any], rounds: int) -> dict[str, float]:
@@ -78,7 +79,7 @@ def worst_sites(folder: Path, settings: dict[str, Any], rounds: int) -> dict[str
     sites = {"data.path": f"{folder}/site-*{test.suffix}", "data.how": "groups", "peers.count": len(SHARES)}
     runs = {
         "one place": {"data.path": str(test.with_stem("all")), "peers.count": 1},
-        "default graph": {**sites, "topology.family": default},
+        "complete graph": {**sites, "topology.family": default},
         "ring": {**sites, "topology.family": {"name": "ring"}},
     }
     return {name: learned(test, {**settings, **run}, rounds).worst for name, run in runs.items()}
