@@ -144,6 +144,10 @@ def test_the_users_pages_are_short_and_listed() -> None:
     assert [page for page in (*USER_PAGES[1:], *DETAILS) if f"]({page})" not in text_of("README.md")] == []
 
 
+def test_the_whole_manual_is_short() -> None:
+    assert sum(page.stat().st_size for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"))) <= 280_000
+
+
 def commands(group: click.Group, before: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], set[str]]]:
     """Yield the words and the options of each command and group below `group`."""
     context = click.Context(group)
