@@ -15,7 +15,7 @@ from peer.train.stored.script_model import ScriptWeights
 def test_arrays_keep_their_names_types_and_order(tmp_path: Path) -> None:
     files = ScriptFiles(tmp_path, b"")
     files.open(has_checkpoint=False)
-    tensors = (("array_000", (2,), "parameter"), ("array_001", (), "parameter"))
+    tensors = (("array_000", (2,), "weight"), ("array_001", (), "weight"))
     files.write_layout(ScriptLayout(tensors, arrays=(("train.weight", "float64"), ("a/count", "int64"))))
     task = ScriptWeights(tmp_path)
     model = task.model()
