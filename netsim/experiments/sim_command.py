@@ -63,7 +63,7 @@ def sim(
         return
     if scenario is None:
         raise ConfigError("name a scenario; `murmuration sim --list` shows the bundled ones")
-    if fail or data or (Path(scenario).is_dir() and scenario not in scenario_names()):
+    if fail or data or (Path(scenario, "peer.toml").is_file() and scenario not in scenario_names()):
         from netsim.experiments.own_swarm import OwnSwarm
 
         swarm = OwnSwarm(Path(scenario), data)

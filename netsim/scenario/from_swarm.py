@@ -7,9 +7,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from peer.config.components import ComponentChoice, check_conflicts
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
 from peer.train.team.task_files import with_absolute_paths
+from topology.errors import BadParameterError
 
 SHARED = ("recipe", "protocol", "method", "rounds", "limits", "privacy")
 
@@ -22,5 +24,13 @@ def swarm_tables(swarm: SwarmFile, folder: Path) -> dict[str, Any]:
         "task": as_tables(with_absolute_paths(swarm.task, folder)),
         "topology": {"family": as_tables(swarm.topology), "sampler": as_tables(swarm.sampler), "upkeep": "overlay"},
         "membership": as_tables(replace(swarm.membership, admission="open", founder="")),  # peers have other keys
-        "stop": {"version": True},
+        "stop": {"version": _has_common_model(swarm)},
     }
+
+
+def _has_common_model(swarm: SwarmFile) -> bool:
+    try:
+        check_conflicts("versions", ComponentChoice(swarm.method), "{}")
+    except BadParameterError:
+        return False
+    return True

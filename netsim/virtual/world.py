@@ -179,7 +179,7 @@ class World:
         self.workload = Workload(scenario, self.queue, lambda: sum(self.wire.bytes_out), self.stop)
         self.learning = make_learning(self)
         cohort = getattr(self.learning, "cohort", None)  # a task's loader may have its own batch size
-        self._batch_size: int = cohort.batch_size if cohort else scenario.method.batch_size
+        self._batch_size: int = getattr(cohort, "batch_size", scenario.method.batch_size)
         self.batteries = Batteries(self)
         self.protocol = make_exchange(scenario.protocol, self)
         self.wire.endpoints = self.protocol.peers

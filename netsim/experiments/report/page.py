@@ -236,10 +236,12 @@ def _ranking(pools: Sequence[Pool]) -> str:
     if ratio(low.mean) == ratio(high.mean):
         return f"All {len(ranked)} settings end at a mean accuracy of {ratio(high.mean)}."
     is_open = high.mean - low.mean < high.half_width + low.half_width  # False for single runs, whose width is NaN
+    second = ranked[-2].final("accuracy_mean")
+    is_close = not is_open and high.mean - second.mean < high.half_width + second.half_width
     return (
         f"Mean accuracy ends highest with {best.label} ({ratio(high.mean)}) and lowest with {worst.label} "
         f"({ratio(low.mean)}){', but their confidence intervals overlap' * is_open}."
-    )
+    ) + f" The lead over {ranked[-2].label} is uncertain." * is_close
 
 
 def _outcome(pool: Pool) -> str:

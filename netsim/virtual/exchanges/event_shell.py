@@ -156,4 +156,4 @@ def unit_of(world: WorldAccess) -> float:
         for peer in world.everybody()
         if (steps := world.learning.num_steps(peer))
     ]
-    return math.fsum(durations) / len(durations) if durations else step_s
+    return math.fsum(durations) / len(durations) if durations else max(step_s, world.scenario.rounds.interval_s)

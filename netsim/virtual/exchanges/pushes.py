@@ -73,7 +73,9 @@ class PushPeer(EventPeer[PushSumCore]):
         self._mix()
         now = self.world.queue.now
         duration_s = self.protocol.unit_s if self.has_trained else self.training_time()
-        self.trained_at = now + max(duration_s, self.world.scenario.rounds.interval_s)
+        if not self.has_trained and self.protocol.learning.num_steps(self.index):  # a unit has the interval already
+            duration_s = max(duration_s, self.world.scenario.rounds.interval_s)
+        self.trained_at = now + duration_s
         self.later(self.trained_at, self._trained)
 
     def _mix(self) -> None:

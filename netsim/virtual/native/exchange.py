@@ -22,7 +22,6 @@ from netsim.virtual.population import distribution
 from netsim.virtual.wire import Wire, WireEndpoint
 from netsim.virtual.workload import counts_work, has_work_limit
 from netsim.virtual.world_access import WorldAccess
-from peer.config.protocols import traits_of
 
 PLAYED, PLAN_IS_FULL, _ = range(3)
 
@@ -47,8 +46,6 @@ def needs_cores(world: WorldAccess) -> str:
         "rounds wait for slow peers": scenario.rounds.max_wait_s > 0,
         "messages are routed, or the graph moves": world.wire.routes is not None or graph_moves(scenario),
         "a budget ends the run": has_work_limit(scenario),
-        "local steps keep an interval": scenario.rounds.interval_s > 0
-        and traits_of(scenario.protocol.name).is_asynchronous,
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 
@@ -85,7 +82,7 @@ class NativeExchange(ABC):
         if step_time.least == step_time.mean and not counts_work(
             world.scenario
         ):  # otherwise C requests it in each round
-            self.arrays["training_s"] = np.array([world.training_time(peer, 0) for peer in range(n)])
+            self.arrays["training_s"] = np.array([self._training_time(peer, 0) for peer in range(n)])
 
     def _begin_world(self, state: ctypes.Structure, wire: Wire) -> None:
         """Start the C code with the struct `state`, and give the world this `wire`."""
@@ -107,6 +104,9 @@ class NativeExchange(ABC):
     def __del__(self) -> None:
         if hasattr(self, "_where"):
             self._function("end_world")(self._where)
+
+    def _training_time(self, peer: int, round: int) -> float:
+        return self.world.training_time(peer, round)
 
     def _function(self, name: str) -> Any:
         return getattr(self._native, self.prefix + name)
@@ -216,7 +216,7 @@ class NativeExchange(ABC):
     def _steps_changed(self, peer: int) -> None:
         self.arrays["num_steps"][peer] = self.world.learning.num_steps(peer)
         if "training_s" in self.arrays:
-            self.arrays["training_s"][peer] = self.world.training_time(peer, 0)
+            self.arrays["training_s"][peer] = self._training_time(peer, 0)
 
     def measured(self, peers: Sequence[int]) -> list[int]:
         return list(peers)

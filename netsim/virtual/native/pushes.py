@@ -123,7 +123,7 @@ class NativePushes(NativeExchange):
             cancel_retry_max_s=config.cancel_retry.cap_s,
             silence_s=world.scenario.links.silence_s,
             share_bytes=self._models.exchange_bytes,
-            ask_training_s=_AskTime(self._guarded(world.training_time)),
+            ask_training_s=_AskTime(self._guarded(self._training_time)),
             ask_latency_s=_AskTime(self._guarded(world.wire.latency_s)),
             ask_receivers=_AskReceivers(self._guarded(self._draw)),
             ask_size=_AskSize(self._guarded(_size_of)),
@@ -137,6 +137,9 @@ class NativePushes(NativeExchange):
         for place, name in enumerate(drawn):
             into[place] = self.world.index_of[name]
         return len(drawn)
+
+    def _training_time(self, peer: int, round: int) -> float:
+        return max(super()._training_time(peer, round), self.world.scenario.rounds.interval_s)
 
     def _plan(self) -> Plan:
         state = self._state

@@ -19,6 +19,7 @@ from netsim.virtual.model_interface import RoundModels
 from netsim.virtual.models.events import PlannedEvents
 from netsim.virtual.run import BY_EVENTS, fitted_to_graph
 from netsim.virtual.world import World
+from peer.config.protocols import traits_of
 from peer.config.swarm_file import RoundSettings
 from peer.core.timers import Backoff, UnitTime
 from peer.learning.protocols.events import EventLearning, EventSettings, TrainerChanges
@@ -54,7 +55,7 @@ def world_of(setting: Setting) -> World:
         method = Composition(algorithm=algorithm, step=scenario.method.step).build()
         cohort = cast(Any, TheirOwnSteps(trainers, scenario.method.local_steps))
         codec = scenario.method.codec
-        planned = BY_EVENTS[scenario.protocol.name](
+        planned = BY_EVENTS[traits_of(scenario.protocol.name).delivery](
             cohort,
             method,
             swarm=setting.swarm,

@@ -33,6 +33,8 @@ class Diary:
     def num_steps(self, peer, round=0):
         return self._steps[peer]
 
+    samples = num_steps
+
     def forget_data(self, peer):
         self._steps[peer] = 0
 

@@ -21,6 +21,7 @@ SMALL: dict[str, dict[str, Any]] = {
     "demo": {"peers.count": 12, "timeline[0].at_round": 1},
     "diurnal": {"peers.count": 12, "stop.time_s": 7200.0, "rounds.total": 2},
     "epidemic-cifar10": {"task": {"name": "digits-mlp"}},
+    "five-methods-hub-loss": {"timeline[0].at_s": 1.0},
     "flash-crowd": {"peers.count": 16, "timeline[0].at_round": 1},
     "secret-merge": {"timeline[0].at_round": 1},
     "partition-heal": {"peers.count": 10, "timeline[0].at_s": 1.0, "timeline[0].event.for_s": 5.0},
