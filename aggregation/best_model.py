@@ -16,7 +16,10 @@ and in every `EVERY`-th round:
 The kept model is m while candidates win, and otherwise `best`. Both losses are measured on the current rows, so new
 data or members need no reset. The tolerance τ is the sites' mean of ½ / held-out rows. It prefers the later model where
 few rows cannot tell the two apart. On a complete graph all sites decide alike. The votes travel in the model's buffer
-`VOTES`, and a model without that buffer is left alone.
+`VOTES`.
+
+A model without that buffer can keep only m, at the rate clip(`WARM_UP`/k, 1/`method.mean_rounds`, 1). With unlike
+sites, z swings between their classes from round to round, and m does not.
 
 Source: the running mean of [Polyak & Juditsky 1992, Acceleration of Stochastic Approximation by Averaging], and early
 stopping as in [Prechelt 1998, Early Stopping - But When?]. The votes are ours.
@@ -28,13 +31,14 @@ from typing import cast
 
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, HeldOutEvaluator
+from aggregation.outer.round_momentum import NEXT_ROUND
 from aggregation.param_space import ParamSpace
-from aggregation.round_momentum import NEXT_ROUND
 from aggregation.store import Store
 
 # B nodes, D entries of the model
 
 VOTES = "held_out_votes"
+WARM_UP = 8  # rounds before a model without votes is averaged, because early models are soon outdated
 EVERY = 5  # rounds
 PATIENCE = 50  # rounds
 MIN_RATE = 0.08  # r
@@ -91,6 +95,22 @@ def keep(st: Store, ctx: Ctx) -> None:
         st[ITERATE][ids, votes] = _votes(st, ctx)[ids].to(st["x"])
     has_stopped_B = st[HAS_WON] & (st[LOSING] > 0)
     st["x"] = torch.where(has_stopped_B[:, None], st[BEST], st[MEAN])
+
+
+def begin_mean(st: Store) -> None:
+    """Start the running mean of a model without votes from x."""
+    st[ITERATE] = st["x"].clone()
+    st[MEAN] = st["x"].clone()
+    st[MIXES] = st["x"].new_zeros(st.num_nodes, dtype=torch.int64)
+
+
+def keep_mean(st: Store, rounds: int) -> None:
+    """Record the mixed model x as the iterate, and replace it with the mean of about `rounds` iterates."""
+    st[ITERATE].copy_(st["x"])
+    rate_B = (WARM_UP / (st[MIXES] + 1)).clamp(1 / rounds, 1.0)
+    st[MEAN].lerp_(st[ITERATE], rate_B[:, None])
+    st[MIXES] += 1
+    st["x"] = st[MEAN].clone()
 
 
 def rounds_without_progress(st: Store) -> int | None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from aggregation import best_model, round_momentum, running_mean
+from aggregation import best_model
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import Algorithm
 from aggregation.algorithms.shared_squares import SharedSquares
@@ -29,6 +29,7 @@ from aggregation.mixers import registry as mixers
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Meta
 from aggregation.outer import registry as outer
+from aggregation.outer import round_momentum
 from aggregation.outer.base import Outer
 from aggregation.param_space import ParamSpace
 from aggregation.step_counts import registry as step_counts
@@ -219,7 +220,7 @@ class Method:
     keeps_best: bool = False
     """Whether x is the best model so far between two rounds (`aggregation.best_model`)."""
     mean_rounds: int = 1
-    """With `keeps_best`, the memory of `aggregation.running_mean`."""
+    """With `keeps_best`, the memory of the running mean of a model without votes."""
 
     def init(self, st: Store, ctx: Ctx) -> None:
         """Create the state of new nodes. `st["x"]` must exist."""
@@ -231,7 +232,7 @@ class Method:
     def _forget_models(self, st: Store, space: ParamSpace) -> None:
         round_momentum.forget(st)
         if self._keeps_mean(space):
-            running_mean.begin(st)
+            best_model.begin_mean(st)
         elif self.keeps_best:
             best_model.begin(st, space)
 
@@ -317,7 +318,7 @@ class Method:
             return
         round_momentum.extrapolate(st, ctx)
         if self._keeps_mean(ctx.space):
-            running_mean.keep(st, self.mean_rounds)
+            best_model.keep_mean(st, self.mean_rounds)
         elif self.keeps_best:
             best_model.keep(st, ctx)
 

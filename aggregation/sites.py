@@ -43,7 +43,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     gradient: float = 1.0  # the factor of its gradients
     stretch: float = 1.0  # c: each of its steps may replace this many
     smallness: float = 1.0  # n_mean / n_i, if that is above 1
-    momentum: float = 0.0  # μ of `aggregation.round_momentum`
+    momentum: float = 0.0  # μ of `aggregation.outer.round_momentum`
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
         """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""

@@ -677,7 +677,7 @@ class Trainer(Learner):
         arrived = {}
         if received.arrived is not None:
             arrived["x"] = received.arrived
-        inbox = Inbox(meta, self._message.unpack(received.models), arrived, self._shares(slots))
+        inbox = Inbox(meta, self._message.unpack(received.models), arrived, self._hop_weights(slots))
         if self._labels is not None and slots:
             are_sums = any(slot.is_sum for slot in slots)
             neighbours = inbox.neighbourhood("x", self._state.store["x"])
@@ -692,7 +692,7 @@ class Trainer(Learner):
             return {}
         return dict(zip(authors, map(ModelWeight, given.planned[0].tolist(), given.got[0].tolist()), strict=True))
 
-    def _shares(self, slots: Sequence[Slot]) -> Tensor | None:
+    def _hop_weights(self, slots: Sequence[Slot]) -> Tensor | None:
         """Return the weights [1, K] of the sums in a hop. A local model that lacks rounds gets no weight."""
         shares = [slot.summand.share for slot in slots if slot.summand is not None]
         if not shares:

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from aggregation.round_momentum import LAST_MEAN
+from aggregation.outer.round_momentum import LAST_MEAN
 from netsim.scenario.reading import scenario_of
 from netsim.virtual.run import learning_of
 from netsim.virtual.world import World
