@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 
 from aggregation.steps import registry as steps
@@ -48,21 +49,27 @@ class Workload:
         self._queue = queue
         self._bytes_sent = bytes_sent
         self._stop = stop
+        self._lives: Counter[int] = Counter()
         self._used = 0.0  # share of the budget
         self._used_at = 0.0
         self._round_s = scenario.rounds.interval_s  # the longest one
 
-    def begin_steps(self, gradients: float, duration_s: float) -> None:
+    def begin_steps(self, peer: int, gradients: float, duration_s: float) -> None:
         """Note local steps that begin now."""
         if self._has_limit:
             self._round_s = max(self._round_s, duration_s)
-            self._queue.after(duration_s, self._end_steps, gradients)
+            self._queue.after(duration_s, self._end_steps, peer, self._lives[peer], gradients)
         else:
             self.gradients += gradients
 
-    def _end_steps(self, gradients: float) -> None:
-        self.gradients += gradients
-        self.check()
+    def drop_steps(self, peer: int) -> None:
+        """Keep the unfinished steps of a peer that goes offline out of the budget."""
+        self._lives[peer] += 1
+
+    def _end_steps(self, peer: int, life: int, gradients: float) -> None:
+        if life == self._lives[peer]:
+            self.gradients += gradients
+            self.check()
 
     def check(self) -> None:
         """Stop the run if its budget is used up, or will never be."""

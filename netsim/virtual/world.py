@@ -394,6 +394,7 @@ class World:
             self.directory.stop(peer, says_goodbye=says_goodbye)
             self.wire.stop(peer, says_goodbye=says_goodbye)
             self.batteries.stop(peer)
+            self.workload.drop_steps(peer)
             self.watch.forget(peer)
         self._paths_changed(has_new=False)
         self.look_at_rounds()
@@ -498,7 +499,7 @@ class World:
             return self.scenario.rounds.deadline_s
         duration_s = self._time_of(steps, peer, round)
         self.batteries.train(peer, duration_s)
-        self.workload.begin_steps(self._gradients(peer, steps), duration_s)
+        self.workload.begin_steps(peer, self._gradients(peer, steps), duration_s)
         return duration_s
 
     def step_time(self, peer: int, round: int) -> float:

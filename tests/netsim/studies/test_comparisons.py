@@ -78,6 +78,11 @@ def test_a_budget_of_bytes_ends_the_run_within_a_round(study):
     assert 300_000 <= run.totals[-1].bytes_sent < 400_000
 
 
+def test_steps_that_a_crash_interrupts_use_no_budget(study):
+    crash = 'timeline = [{ at_s = 0.05, event = { name = "crash", who = { name = "random", count = 2 } } }]'
+    assert study.run(SMALL + crash, {"stop.gradients": 1e6, "rounds.total": 1}).record.gradients == 4 * 32
+
+
 def test_a_budget_that_is_never_used_ends_the_run(study):
     world = study.world("peers.count = 1\nstop.bytes = 1e6\nrounds.interval_s = 50.0")
     world.play()
