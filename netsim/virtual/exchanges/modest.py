@@ -39,7 +39,7 @@ FOUNDER = PeerId("founder")
 class ModestPeer(Peer[ModestCore]):
     """The shell of one peer. `round` is the round of its newest averaged model."""
 
-    __slots__ = ("_deliveries", "_held", "_training", "has_trained")
+    __slots__ = ("_deliveries", "_held", "_saved", "_training", "has_trained")
 
     protocol: ModestProtocol
 
@@ -48,6 +48,7 @@ class ModestPeer(Peer[ModestCore]):
         self.has_trained = False  # since it adopted the last mean
         self._training: int | None = None
         self._held: set[Version] = set()
+        self._saved = protocol.first_model  # the newest mean, which a daemon keeps on its disk
 
     def make_core(self) -> ModestCore:
         self._deliveries = Deliveries(self.protocol.config.ping_timeout_s)
@@ -55,13 +56,17 @@ class ModestPeer(Peer[ModestCore]):
         return ModestCore(self.protocol.config, self.name, rng=self.rng, now=now, first_idx=self.round)
 
     def begin(self) -> None:
-        core, world, first = self.core, self.world, self.protocol.first_model
+        core, world, first = self.core, self.world, self._saved
         assert core is not None
         members = [world.names[i] for i in sorted(world.directory.members)]
+        if not self.holds(version_of(first.digest)):  # a newer mean has replaced it while the peer waited
+            first = self.protocol.first_model
         self._hold(first)
         if world.queue.now == 0.0:
             core.start(members, first, world.queue.now)
         else:
+            if first is not self.protocol.first_model:
+                core.check_progress(world.queue.now)
             core.join(members, first, world.queue.now)
         self.act(world.queue.now)
 
@@ -71,11 +76,13 @@ class ModestPeer(Peer[ModestCore]):
             self.act(self.world.queue.now)
 
     def stop(self) -> None:
+        if self.core is not None and self.core.newest is not None:
+            self._saved = self.core.newest
         super().stop()
         self._training = None
-        for version in sorted(self._held):
+        for version in sorted(self._held - {version_of(self._saved.digest)}):
+            self._held.remove(version)
             self.world.learning.release(version)
-        self._held.clear()
 
     @property
     def is_done(self) -> bool:

@@ -37,6 +37,13 @@ def test_modest_learns_only_the_labels_that_a_path_reaches(study):
     assert physical.accuracy_min < physical.accuracy_max < 0.4 < overlay.accuracy_mean
 
 
+def test_modest_resumes_from_its_newest_mean_after_all_peers_crash(study):
+    crash = '{ name = "crash", who = { name = "random", share = 1.0 }, for_s = 5.0 }'
+    text = f'recipe = "modest"\npeers.count = 4\ntimeline = [{{ at_s = 8.0, event = {crash} }}]\n'
+    rows = study.run(text + "stop.time_s = 20.0\nmeasure.every_s = 7.0").totals
+    assert min(row.accuracy_mean for row in rows[2:]) > rows[1].accuracy_mean - 0.1 > 0.3
+
+
 def test_a_transfer_takes_a_detour_and_fails_without_a_path(study):
     text = on_graph(study, "ring.txt", "0 1\n1 2\n2 3\n3 4\n4 0\n") + 'topology.network = "physical"\n'
     world = study.world(text + 'topology.upkeep = "repair"\nlinks.latency_s = { name = "constant", value = 0.1 }')
