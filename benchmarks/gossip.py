@@ -121,7 +121,12 @@ def run_of(folder: Path, settings: Settings, seed: int) -> RunSpec:
     scenario = folder / "sites.toml"
     scenario.write_text(f'name = "sites"\nrounds = {{ total = {ROUNDS} }}\n')
     data = {"path": f"{folder}/site-*.npz", "how": "groups", "test": f"{folder}/test.npz"}
-    settings = {"data": data, "peers.count": len(list(folder.glob("site-*.npz"))), **settings}
+    settings = {
+        "measure.adaptive": False,
+        "data": data,
+        "peers.count": len(list(folder.glob("site-*.npz"))),
+        **settings,
+    }
     grid = {key: [value] for key, value in {**settings, "seeds": [seed]}.items()}
     (run,) = run_specs(load_scenario(str(scenario)), grid, str(scenario))
     return run
