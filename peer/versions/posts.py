@@ -14,6 +14,7 @@ import trio
 
 from peer.admission.register import JOINED, NAME
 from peer.admission.service import AdmissionService
+from peer.config.declarations import Section, declared_settings
 from peer.config.disclosure import Disclosure
 from peer.config.sites import counts_rows, is_plain_mean, site_rule
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
@@ -25,6 +26,7 @@ from peer.core.versions.posts import Approval, Candidates, FounderOrder, MemberP
 from peer.core.versions.survey import Survey
 from peer.identity import peer_id_of, public_key_of, verify
 from peer.node.node import Node
+from peer.release import numbers
 from peer.state.schema import Entries, as_text, read
 from peer.state.shared_state import SharedState
 
@@ -43,8 +45,17 @@ def settings_stamp(swarm: SwarmFile) -> bytes:
 
 
 def _spelled_stamp(swarm: SwarmFile) -> bytes:
-    """Return the stamp that version 0.4.0 has written into the log."""
-    return stamp_of(msgspec.json.encode([swarm.method, swarm.rounds, swarm.topology], order="sorted"))
+    """Return the stamp that version 0.4.0 has written into the log. Later settings count only if they are set."""
+    stamped = [_without_later_defaults(swarm.method), _without_later_defaults(swarm.rounds), swarm.topology]
+    return stamp_of(msgspec.json.encode(stamped, order="sorted"))
+
+
+def _without_later_defaults(section: Section) -> dict[str, Any]:
+    values = msgspec.structs.asdict(section)
+    for name, setting in declared_settings(type(section)).items():
+        if numbers(setting.since) > (0, 4, 0) and values[name] == setting.default:
+            del values[name]
+    return values
 
 
 class PostBoard:

@@ -7,8 +7,8 @@ from peer.versions.posts import settings_stamp
 from topology.registry import ComponentSpec
 
 
-def stamp_with(lr):
-    method = MethodSettings(step=ComponentSpec("sgd", {"lr": lr}))
+def stamp_with(lr, **settings):
+    method = MethodSettings(step=ComponentSpec("sgd", {"lr": lr}), **settings)
     return settings_stamp(SwarmFile(name="s", task=ComponentSpec("digits-mlp"), method=method))
 
 
@@ -19,6 +19,7 @@ def test_equal_settings_have_one_stamp_in_every_spelling():
 def test_stamp_of_settings_is_that_of_release_0_4_0():
     """Another stamp would wake each resting swarm after an upgrade, and undo its rollback."""
     assert stamp_with(0.5).hex() == "5d87f76d3a42a5a0"
+    assert stamp_with(0.5, round_momentum=0.5) != stamp_with(0.5)
 
 
 def test_digest_of_files_follows_their_bytes_and_class_folders(tmp_path):
