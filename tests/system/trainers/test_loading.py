@@ -67,12 +67,13 @@ def test_data_that_cannot_be_sent_there(tmp_path: Path) -> None:
         trainer.train(0)
 
 
+# Each line is one write, because two processes share the pipe.
 TELLING = """
     class Telling(Dataset):
         def __len__(self): return 40
         def __getitem__(self, index):
             import os
-            if torch.utils.data.get_worker_info(): print("read by", os.getpid(), flush=True)
+            if torch.utils.data.get_worker_info(): os.write(1, b"read by %d\\n" % os.getpid())
             return torch.zeros(4), 1
     def data(path): return Telling()
 """

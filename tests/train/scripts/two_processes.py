@@ -48,7 +48,7 @@ def train(rank):
                 os.kill(os.getpid(), signal.SIGKILL)
             swarm.step(loss)
     with torch.no_grad():
-        print(f"rank {rank}: {float(score(model.eval())):.6f}", flush=True)
+        print(f"rank {rank}: {float(score(model.eval())):.6f}\n", end="", flush=True)  # one write to the shared pipe
 
 
 def start(rank):
