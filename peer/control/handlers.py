@@ -22,7 +22,7 @@ from starlette.types import Send
 
 from peer.admission.settings import LiveSettings, RoundPace
 from peer.admission.tickets import InvitationTerms
-from peer.config.changes import differing, setting_at
+from peer.config.changes import differing
 from peer.config.components import end_of_join
 from peer.config.protocols import warnings_of_unused
 from peer.config.swarm_file import SwarmFile
@@ -53,7 +53,7 @@ from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError, StateError, StoreError
 from peer.identity import peer_id_of
 from peer.state.key_values import CurrentValue
-from peer.state.member_report import capability_for
+from peer.state.member_report import needed_capabilities
 from peer.state.shared_state import SharedState
 from peer.status.content import (
     CallProgress,
@@ -212,7 +212,7 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
 
     def outcome(written: DatedRevision, paths: dict[str, Any]) -> Changed:
         now, rows = pace(), [row for row in members().peers if row.state in ("here", "alive", "suspected")]
-        needed = {capability_for(setting) for path in paths if (setting := setting_at(path))}
+        needed = needed_capabilities(paths, settings.coming())
         unaware = [row.peer for row in rows if row.state != "here" and not needed.issubset(row.capabilities)]
         from_round = written.revision.from_round
         return Changed(

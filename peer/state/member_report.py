@@ -19,12 +19,13 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Annotated
 
 import msgspec
 import trio
 
+from peer.config.changes import setting_at
 from peer.config.declarations import Setting, settings_by_path
 from peer.config.swarm_file import SwarmFile
 from peer.core.messages import Digest, PeerId, PublicKey
@@ -63,12 +64,22 @@ SETTLE_S = 0.5  # after the first document with a model, because the others arri
 KNOWS_SETTINGS = "can:settings"  # a capability: the member follows changed settings, unlike the first release
 KNOWS_LIMIT = "can:limit"  # a capability since 0.4.0: the member follows a changed `limits.max_members`
 KNOWS_SITES = "can:sites"  # a capability since 0.4.0: the member weighs sites, and waits for slow ones
+KNOWS_HOPS = "can:0.5.0"  # a capability: the member has the graph `hops`
 _OF_RELEASE = {"0.1.0": KNOWS_SETTINGS, "0.2.0": KNOWS_SETTINGS, "0.4.0": KNOWS_SITES}
 
 
 def capability_for(setting: Setting) -> str:
     """Return the capability of the members that follow a change of `setting`."""
     return _OF_RELEASE.get(setting.since, f"can:{setting.since}")
+
+
+def needed_capabilities(paths: Iterable[str], after: SwarmFile) -> set[str]:
+    """Return the capabilities of the members that follow a change of these paths to the settings `after`."""
+    settings = [setting for path in paths if (setting := setting_at(path))]
+    needed = set(map(capability_for, settings))
+    if setting_at("topology") in settings and after.topology.name == "hops":
+        needed.add(KNOWS_HOPS)
+    return needed
 
 
 _FOR_CHANGES = [capability_for(one) for one in settings_by_path(SwarmFile).values() if one.change != "never"]
