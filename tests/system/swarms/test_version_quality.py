@@ -1,6 +1,7 @@
 """The default version is right on fresh rows of every site, after outages, disasters and attacks."""
 
 import pytest
+import trio
 
 from peer.config.peer_file import AttackerSettings
 from tests.node import quality_worlds
@@ -20,7 +21,7 @@ def test_no_site_is_forgotten_in_a_random_world(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "disaster", "members"),
-    [*((method, disaster, 7) for method in METHODS for disaster in DISASTERS), ("d-psgd", "partition", 50)],
+    [*((method, disaster, 7) for method in METHODS for disaster in DISASTERS), ("hops", "partition", 50)],
 )
 def test_swarm_ends_with_a_version_as_good_as_its_members_models(method, disaster, members):
     found = outcome(method, disaster, members)
@@ -50,7 +51,36 @@ def test_offline_site_keeps_its_class_and_wakes_the_swarm_when_it_returns():
         world.start(south)
         assert await world.until_rest() == first, "the same rows are no new data"
 
-    played(Setting(1, "d-psgd", [Site("ab", 200), Site("ab", 200), Site("abcc", 400)], 5, LINEAR), story)
+    played(Setting(1, "hops", [Site("ab", 200), Site("ab", 200), Site("abcc", 400)], 5, LINEAR), story)
+
+
+@pytest.mark.slow
+def test_rollback_in_hops_removes_wrong_labels_although_a_member_misses_it():
+    async def story(world):
+        founder, absent, *_, large = world.devices
+        path = large.plan.data[large.index].path
+        right = path.read_text()
+
+        async def restart_with(text):
+            await world.stop(large)
+            path.write_text(text)
+            world.start(large)
+            return await world.until_rest()
+
+        world.start(*world.devices)
+        first = await world.until_rest()
+        spoiled = await restart_with(right.replace(",a\n", ",b\n"))
+        assert world.accuracy(founder.saved().path(spoiled), [founder]) < 0.8
+        await world.stop(absent)
+        await founder.versions.roll_back(first.number)
+        assert await world.until_rest() == first
+        world.start(absent)
+        await trio.sleep(5.0)
+        last = await restart_with(right)
+        assert len(last.present) == len(world.devices)
+        assert min(world.accuracies(absent.saved().path(last), world.devices)) > 0.9
+
+    played(Setting(1, "hops", [*[Site("ab", 150)] * 9, Site("ab", 3000)], 5, LINEAR), story)
 
 
 def test_survivors_get_a_provisional_version_and_a_founder_gives_it_a_number():
@@ -69,7 +99,7 @@ def test_survivors_get_a_provisional_version_and_a_founder_gives_it_a_number():
         await world.until_rest()
         assert len(founder.saved().log.voters) == 4
 
-    played(Setting(1, "d-psgd", [Site("ab", 150)] * 4, 5, LINEAR), story)
+    played(Setting(1, "hops", [Site("ab", 150)] * 4, 5, LINEAR), story)
 
 
 @pytest.mark.parametrize(
