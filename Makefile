@@ -132,7 +132,7 @@ methods: dev     ## Every method, simulated and with real daemons (three hours; 
 	$(BIN)/python -m netsim.emulation.methods --recipes --write runs/recipes.md
 	$(BIN)/python -m netsim.emulation.methods --write runs/methods.md
 
-soak: dev        ## Thousands of random worlds against the invariants (an hour)
+soak: dev        ## Thousands of random worlds against the invariants (hours)
 	$(BIN)/python -m tests.netsim.soak 1000
 	$(BIN)/python -m tests.node.worlds 2000
 	$(BIN)/python -m tests.node.version_worlds 300

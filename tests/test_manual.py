@@ -135,6 +135,11 @@ def test_links_and_pictures_lead_somewhere(page: Path) -> None:
     assert broken(links, page) == []
 
 
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_rows_of_tables_are_whole(page: Path) -> None:
+    assert re.findall(r"^\|.*[^|\n]$", page.read_text(encoding="utf-8"), re.MULTILINE) == []
+
+
 def test_links_of_released_versions_still_work() -> None:
     assert broken(RELEASED_LINKS, ROOT / "docs" / "tasks.md") == []
 
