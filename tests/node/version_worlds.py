@@ -76,11 +76,8 @@ def drawn(seed: int) -> Plan:
 
 
 @dataclass
-class VersionedDevice(Device):
-    """A device with a shared state and versions. `known` has the hashes of the versions that it has ever had."""
-
-    versions: VersionService | None = None
-    known: dict[int, bytes] = field(default_factory=dict)
+class DeviceWithState(Device):
+    """A device with a shared state, as every daemon has."""
 
     async def _start_more(self, parts: DeviceParts, nursery: trio.Nursery) -> None:
         node = parts.node
@@ -100,11 +97,23 @@ class VersionedDevice(Device):
         )
         await nursery.start(state.run)
         state.put({JOINED: "1"})
+
+
+@dataclass
+class VersionedDevice(DeviceWithState):
+    """A device with versions. `known` has the hashes of the versions that it has ever had."""
+
+    versions: VersionService | None = None
+    known: dict[int, bytes] = field(default_factory=dict)
+
+    async def _start_more(self, parts: DeviceParts, nursery: trio.Nursery) -> None:
+        await super()._start_more(parts, nursery)
+        swarm = self.plan.swarm
         admission: Any = SimpleNamespace(
             settings=SimpleNamespace(genesis=swarm, present=swarm, coming=lambda: swarm),
             policy=SimpleNamespace(founders=(swarm.membership.founder,), banned=frozenset()),
         )
-        self.versions = VersionService(parts, state, admission)
+        self.versions = VersionService(parts, parts.node.state, admission)
         nursery.start_soon(self.versions.run)
 
     async def _learn(self, node: Node, next_loop: Callable[[], LearningLoop]) -> None:

@@ -377,11 +377,11 @@ class Device:
         return (await self.learning.supervisor.retry_until_done(WriteSnapshot())).path.read_bytes()
 
 
-async def play(plan: Plan, folder: Path) -> list[Device]:
+async def play(plan: Plan, folder: Path, kind: type[Device] = Device) -> list[Device]:
     """Play a world by a virtual clock, and return its survivors. A broken invariant raises `AssertionError`."""
     network = MemoryNetwork(lambda one, other: plan.latency_s)
     devices = [
-        Device(index, folder / str(index), plan, network, Identity(f"{plan.seed}/{index}".encode().ljust(32, b".")))
+        kind(index, folder / str(index), plan, network, Identity(f"{plan.seed}/{index}".encode().ljust(32, b".")))
         for index in range(len(plan.speeds))
     ]
     async with trio.open_nursery() as nursery:
