@@ -111,7 +111,7 @@ class Registry(Generic[T]):
         """
         config = self.config(name)
         given = _sorted(params or {})
-        fields = [field.encode_name for field in msgspec.structs.fields(config)]
+        fields = list(config.__struct_encode_fields__)
         for key in given:
             if key not in fields:
                 valid = _listing("parameters", fields) if fields else "it takes no parameters"

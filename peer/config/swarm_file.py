@@ -7,6 +7,7 @@ compute the id without having the component installed.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from typing import Annotated, Any, Literal
 
@@ -687,9 +688,12 @@ def example_swarm() -> SwarmFile:
     return SwarmFile(name="digits", task=ComponentSpec("digits-mlp"), rounds=RoundSettings(interval_s=1.0))
 
 
+_fields_of = functools.cache(msgspec.structs.fields)  # it evaluates all annotations
+
+
 def _without_defaults(section: Section) -> dict[str, Any]:
     settings: dict[str, Any] = {}
-    for field in msgspec.structs.fields(section):
+    for field in _fields_of(type(section)):
         value = getattr(section, field.name)
         if value != field.default:
             settings[field.name] = (
