@@ -144,6 +144,8 @@ def drawn(seed: int) -> Plan:
         kind = rng.choice([kind for kind in FAULTS if kind != "gone" or all(one.kind != kind for one in faults)])
         at_s = rng.uniform(0.0, total * max(speeds) + 5.0)  # most faults hit the rounds or the merge
         faults.append(Fault(at_s, kind, device, other, rng.uniform(0.0, 20.0), rng.randrange(24)))
+    if protocol.params.get("secret") and count == 3:  # two survivors rightly never merge
+        faults = [dataclasses.replace(fault, kind="kill") if fault.kind == "gone" else fault for fault in faults]
     survivors = count - any(fault.kind == "gone" for fault in faults)
     swarm = SwarmFile(
         name="world",
