@@ -150,6 +150,7 @@ class LearningFactory:
                 now=trio.current_time(),
                 first_idx=self._incarnation.number * SEQ_PER_INCARNATION,
                 admits=node.membership.is_alive,
+                ranks_results=not swarm.rounds.versions,  # a version merges the results of all parts
             )
 
         return ModestLearning(

@@ -56,6 +56,12 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     digest: ContentName = b""
     trained_s: Count = 0  # 0 from older versions
     rows: Count = 0  # the weight of a trained model in the mean; 0: all have the same weight
+    reach: Count = 0  # of a mean: the members that its aggregator could reach; 0 from older versions
+
+    @property
+    def rank(self) -> tuple[int, bytes]:
+        """Of two final models, the one with the higher rank wins."""
+        return self.reach, self.digest
 
 
 class ViewEntry(msgspec.Struct, frozen=True, array_like=True):

@@ -24,6 +24,7 @@ In the paper, training stops if all aggregators or too many participants of a ro
 - *Shrunken swarm.* With fewer than s unsuspected members, an aggregator expects fewer models, but at least two if there
   are two members. So two survivors of a large swarm keep learning.
 - *Result.* Only the last sample receives the final model. Other devices request it from that sample.
+- *Two results.* Parts of a split swarm may each end the last round. With `ranks_results`, the larger part wins.
 - *Isolation.* A device that reaches none of its known members waits. Otherwise its round would run ahead and win when
   it reconnects.
 
@@ -107,6 +108,7 @@ class ModestCore(QueuedCore[ModestEvent]):
         first_idx: int = 0,
         id_bytes: Callable[[PeerId], bytes] = utf8,
         admits: Callable[[PeerId], bool] = admit_all,
+        ranks_results: bool = False,
     ) -> None:
         super().__init__()
         self.config = config
@@ -135,6 +137,7 @@ class ModestCore(QueuedCore[ModestEvent]):
         self._searches = SampleSearches(config, self.view, self._suspicion, rng)
         self._joining = JoinProtocol(config, self.view, self._queue, self.counters, rng, now)
         self._lost_in: dict[PeerId, int] = {}  # unreachable members, and the newest round at that time
+        self._ranks_results = ranks_results
         self._results_wanted = 0  # requests for the result so far
         self._may_want_result_at = now  # time of the next one
 
@@ -187,6 +190,17 @@ class ModestCore(QueuedCore[ModestEvent]):
         """Ping a member whose link has closed. If that cannot be delivered, the shell calls `lose_member`."""
         if self.is_member:
             self._ping([peer], nonce=0)
+
+    def offer_result(self, peers: Iterable[PeerId]) -> None:
+        """Offer the final model to members that may have ended with another one."""
+        if self.is_member and (result := self._ranked_result()) is not None:
+            self._events.extend(SendModel(peer, result, ()) for peer in peers)
+
+    def correct_result(self, ref: ModelRef, sender: PeerId) -> None:
+        """Answer the offer of a final model with a better one. The sender may have missed that during its start."""
+        result = self._ranked_result()
+        if result is not None and (ref.round, ref.kind) == (result.round, result.kind) and ref.rank < result.rank:
+            self.offer_result([sender])
 
     def suspect_members(self, members: Iterable[PeerId], now: float) -> None:
         """Suspect members that the swarm has lost, until they send a message."""
@@ -264,7 +278,7 @@ class ModestCore(QueuedCore[ModestEvent]):
             return self._is_gathered(ref.round) and self._pools.takes(ref.round, sender)
         total = self.config.total_rounds
         begins = self.participant.classify(ref.round, self._newest_round(), total) is ModelInput.AHEAD
-        return begins or ref.round > self._newest_round()
+        return begins or self._supersedes(ref)
 
     def fetch_begins(self, ref: ModelRef, sender: PeerId, now: float) -> None:
         """Report that a wanted model is being fetched. `receive_model` or `fetch_failed` must follow."""
@@ -444,10 +458,20 @@ class ModestCore(QueuedCore[ModestEvent]):
         return act
 
     def _take_newest(self, ref: ModelRef) -> None:
-        if ref.round > self._newest_round():
+        if self._supersedes(ref):
             self.newest = ref
             self._events.append(RoundProgress(ref.round, ref))
             self._drop_overtaken(ref.round)
+
+    def _supersedes(self, ref: ModelRef) -> bool:
+        """Return whether an aggregated model replaces the newest one."""
+        if (result := self._ranked_result()) is not None and ref.round == result.round:
+            return ref.rank > result.rank
+        return ref.round > self._newest_round()
+
+    def _ranked_result(self) -> ModelRef | None:
+        """Return the final model, if a better one may replace it."""
+        return self.newest if self._ranks_results and 0 < self.config.total_rounds < self._newest_round() else None
 
     def _newest_round(self) -> int:
         return self.newest.round if self.newest is not None else 0

@@ -111,6 +111,11 @@ class ModestExchange(CoreShell[ModestCore]):
         self.core.aggregated(round, model, trio.current_time())
         self._node.flush()
 
+    def offer_result(self) -> None:
+        """Offer the final model on all links."""
+        self.core.offer_result(sorted(self._linked))
+        self._node.flush()
+
     def leave(self) -> None:
         """Leave, so that members that wait for this device choose another one."""
         self.core.leave(trio.current_time())
@@ -121,6 +126,7 @@ class ModestExchange(CoreShell[ModestCore]):
 
     def link_up(self, peer: PeerId, now: float) -> None:  # noqa: ARG002  the interface
         self._linked.add(peer)
+        self.core.offer_result([peer])
 
     def link_down(self, peer: PeerId, now: float) -> None:
         """Links also close when the graph changes, so only a failed dial shows that a member is lost."""
@@ -146,6 +152,7 @@ class ModestExchange(CoreShell[ModestCore]):
             case ModelHeader(ref=model, view=view):
                 self._node.send_to_member(sender, HeaderAck(model.digest))
                 self.core.receive_message(ViewDelta(view), sender, now)
+                self.core.correct_result(model, sender)
                 if self._has_room_for(sender) and self.core.wants(model, sender):
                     self._fetching[sender] += 1
                     self.core.fetch_begins(model, sender, now)
@@ -286,9 +293,11 @@ class ModestLearning:
                     core.check_progress(trio.current_time())
                 self.exchange.begin(enter, first)
                 await self._keep_newest(core, transfers)
-                await self._finish(core, transfers)
-                await self._executor.over()
-                await trio.sleep_forever()
+                await self._finish(self.exchange)
+                self._nursery.start_soon(self._executor.over)
+                while True:  # another part of the swarm may have a better result
+                    await self._news.wait()
+                    await self._finish(self.exchange)
         finally:
             if self.exchange is not None:
                 self.exchange.leave()
@@ -309,7 +318,8 @@ class ModestLearning:
         if stored is None:
             return None
         log.info("goes_on_with_newest_model", round=stored.root.round)
-        return ModelRef(stored.root.round, "aggregated", self._node.membership.own_id, stored.digest)
+        reach = self._rounds.start_members // 2  # it is not saved, so the model yields to that of a majority
+        return ModelRef(stored.root.round, "aggregated", self._node.membership.own_id, stored.digest, reach=reach)
 
     async def _write_model(
         self, transfers: ModelTransfers, request: TrainerRequest[SnapshotWritten], round: int, kind: ModelKind
@@ -388,7 +398,8 @@ class ModestLearning:
             **self.progress.auc_field,
         )
         self._idle()
-        self.exchange.aggregated(event.round, model)
+        reachable = set(self._node.membership.learners()).difference(self.exchange.core.suspects())
+        self.exchange.aggregated(event.round, msgspec.structs.replace(model, reach=len(reachable)))
 
     def _note_weights(self, core: ModestCore, event: AggregateModels, weights: Sequence[float]) -> None:
         """Record which weight was due to each member of the sample in this mean, and which it gets."""
@@ -443,9 +454,12 @@ class ModestLearning:
             self.progress.saved_at = trio.current_time()
             self.progress.save_error = ""
 
-    async def _finish(self, core: ModestCore, transfers: ModelTransfers) -> None:
+    async def _finish(self, exchange: ModestExchange) -> None:
         """Write the final model as a local snapshot."""
+        core, transfers = exchange.core, exchange.transfers
         assert core.newest is not None
+        self._news = trio.Event()
+        exchange.offer_result()
         await self._save(transfers, core.newest)
         path = transfers.path(core.newest.digest)
         result = await self.supervisor.retry_until_done(AverageModels((path,)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import typing
 
 import pytest
@@ -27,6 +28,7 @@ from peer.core.modest.messages import (
     ViewEntry,
     ViewStatus,
 )
+from peer.core.modest.protocol import ModestCore
 from peer.core.modest.work import MAX_POOLS, TRANSITIONS, Deliveries, ModelInput, TrainingState
 from tests.core.modest.by_hand import (
     ME,
@@ -579,3 +581,15 @@ def test_the_same_bytes_under_a_later_label_are_waited_for_anew() -> None:
     deliveries.begin(SendModel(A, model(2), ()), 3.0)
     assert deliveries.late(5.0) == []
     assert deliveries.late(8.0) == [(A, model(2))]
+
+
+@pytest.mark.parametrize(("reach", "ranks", "kept"), [(4, True, b"other"), (2, True, b"own"), (4, False, b"own")])
+def test_the_final_model_of_the_larger_part_wins(reach, ranks, kept):
+    own = ModelRef(4, "aggregated", ME, b"own", reach=3)
+    other = ModelRef(4, "aggregated", "p0", b"other", reach=reach)
+    me = ModestCore(ModestConfig(total_rounds=3), ME, rng=random.Random(1), now=0.0, ranks_results=ranks)
+    me.join(peers(6), own, 0.0)
+    me.correct_result(other, "p0")
+    assert of_type(SendModel, events(me)) == [SendModel("p0", own, ())] * (reach < 3)
+    me.receive_model(other, (), "p0", 1.0)
+    assert me.newest.digest == kept

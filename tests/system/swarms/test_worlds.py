@@ -18,6 +18,11 @@ def test_invariants_hold(seed):
     worlds.play_seed(seed)
 
 
+@pytest.mark.parametrize("seed", [66, 102, 129, 1866])
+def test_modest_ends_with_one_model_although_two_parts_finish(seed):
+    worlds.play_seed(seed)
+
+
 def test_these_worlds_have_every_fault():
     assert {fault.kind for seed in SEEDS for fault in worlds.drawn(seed).faults} == set(worlds.FAULTS)
 
