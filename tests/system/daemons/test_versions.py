@@ -204,7 +204,8 @@ def test_twenty_daemons_reach_one_hash(devices: Devices) -> None:
     founder, *others = names
     linear = ("--param", "ridge=0.1", "--param", "embeds=false")
     does(devices, "swarm", "new", founder, "--data", f"{founder}.csv", "-y", *linear, *LISTEN)
-    set_before_start(devices, founder, start_members=20, version_patience=5, deadline_s=60.0)
+    step = '{ name = "sgd", lr = 0.5 }'  # flat after few rounds, which take ten seconds each on two cores
+    set_before_start(devices, founder, start_members=20, version_patience=5, deadline_s=60.0, step=step)
     devices.starts(founder, "run", founder)
     for name in others:
         devices.starts(name, "join", ticket_of(devices, founder), name, "--data", f"{name}.csv", "-y", *LISTEN)
