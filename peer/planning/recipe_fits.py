@@ -38,11 +38,15 @@ TABLE_MODELS: Mapping[str, Settings] = {
 
 _OFTEN_WHOLE: Settings = {"model_every": 10}  # a table's model is small, and a newcomer needs it
 
+_DAMPED_ADAM: Settings = {"name": "adam", "lr": 0.02, "epsilon": 0.1, "weight_decay": 0.01}
+"""Plain Adam enlarges the tiny gradients of the sites that lack a class, so they outvote the site that has it."""
+
 TABLE_METHODS: Mapping[str, Settings] = {
     "demo": {"step": {"lr": 0.01}, "algorithm": {"ratio": 0.1, **_OFTEN_WHOLE}},
     "dgc": {"algorithm": {"ratio": 0.01, **_OFTEN_WHOLE}},
     "distributed-lion": {"step": {"lr": 0.003}, "algorithm": _OFTEN_WHOLE},
     "eager-diloco": {"local_steps": 100},
+    "modest": {"step": _DAMPED_ADAM},
     "monna": {"step": {"lr": 0.2, "beta": 0.9}, "batch_size": 128},
     "one-bit-adam": {"algorithm": _OFTEN_WHOLE},
     "qsr": {"step_count": {"most": 200}},

@@ -13,7 +13,7 @@ LINEAR = ("--param", "ridge=0.1", "--param", "embeds=false")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [*range(6), 9])
 def test_no_site_is_forgotten_in_a_random_world(seed):
     played(quality_worlds.drawn(seed), quality_worlds.outages)
 
@@ -26,6 +26,16 @@ def test_no_site_is_forgotten_in_a_random_world(seed):
 def test_swarm_ends_with_a_version_as_good_as_its_members_models(method, disaster, members):
     found = outcome(method, disaster, members)
     assert found.version >= found.own_models - MAX_BEHIND
+
+
+@pytest.mark.slow
+def test_modest_learns_the_class_that_only_one_site_has():
+    async def story(world):
+        world.start(*world.devices)
+        version = await world.until_rest()
+        assert min(world.accuracies(world.devices[0].saved().path(version), world.devices)) > 0.75
+
+    played(quality_worlds.drawn(9)._replace(method="modest"), story)
 
 
 def test_offline_site_keeps_its_class_and_wakes_the_swarm_when_it_returns():
