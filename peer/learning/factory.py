@@ -161,6 +161,7 @@ class LearningFactory:
             describe=self._describe,
             rounds=swarm.rounds,
             has_more_rounds=has_more_rounds,
+            result_record=None if swarm.rounds.versions else self._peer.store.folder / "result",
             monitor=ProgressMonitor(patience_of(swarm)),
             sites=self._sites,
             restart=self._restart,

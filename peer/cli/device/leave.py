@@ -50,6 +50,7 @@ STATE_FILES = frozenset(
         "pause.json",
         "public-nodes.json",
         "python-call",
+        "result",
         "secret-mean",
         "secret-merge",
         "secret-merge-2",

@@ -19,6 +19,7 @@ import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import structlog
@@ -51,6 +52,7 @@ from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
 from peer.store.content import Describe
+from peer.store.record import read_record, write_record
 from peer.train.client.requests import (
     AverageModels,
     Executor,
@@ -242,6 +244,7 @@ class ModestLearning:
         describe: Callable[[SnapshotWritten, int], Describe],
         rounds: RoundSettings,
         has_more_rounds: bool = False,
+        result_record: Path | None = None,
         monitor: ProgressMonitor | None = None,
         sites: Sites | None = None,
         restart: Backoff,
@@ -258,6 +261,7 @@ class ModestLearning:
         self._describe = describe
         self._rounds = rounds
         self._has_more_rounds = has_more_rounds
+        self._result_record = result_record  # keeps the rank of the final model, if results are ranked
         self._nursery: trio.Nursery | None = None
         self._news = trio.Event()
         self._is_done = False
@@ -318,8 +322,16 @@ class ModestLearning:
         if stored is None:
             return None
         log.info("goes_on_with_newest_model", round=stored.root.round)
-        reach = self._rounds.start_members // 2  # it is not saved, so the model yields to that of a majority
+        reach = await self._saved_reach(stored.digest)
         return ModelRef(stored.root.round, "aggregated", self._node.membership.own_id, stored.digest, reach=reach)
+
+    async def _saved_reach(self, digest: bytes) -> int:
+        """Return the reach of a saved model. Without its record, the model yields to that of a majority."""
+        if self._result_record is not None:
+            result = await self._node.offload(read_record, self._result_record, ModelRef)
+            if result is not None and result.digest == digest:
+                return result.reach
+        return self._rounds.start_members // 2
 
     async def _write_model(
         self, transfers: ModelTransfers, request: TrainerRequest[SnapshotWritten], round: int, kind: ModelKind
@@ -445,6 +457,8 @@ class ModestLearning:
         self.progress.model_file = transfers.path(newest.digest)
         try:
             await transfers.mark(newest.digest)
+            if self._result_record is not None and 0 < self._rounds.total < newest.round:
+                await self._node.offload(write_record, self._result_record, newest)
             stored = await self._node.offload(self._node.store.get, newest.digest)  # a watchdog may have relabelled it
         except StoreError as error:
             self.progress.save_error = str(error)

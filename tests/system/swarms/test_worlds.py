@@ -23,6 +23,16 @@ def test_modest_ends_with_one_model_although_two_parts_finish(seed):
     worlds.play_seed(seed)
 
 
+def test_the_larger_part_of_a_modest_swarm_wins_although_it_has_restarted():
+    larger, smaller = (0, 1, 2), (3, 4)
+    cuts = [worlds.Fault(3.0, "cut", one, other, for_s=400.0) for one in larger for other in smaller]
+    restarts = [worlds.Fault(300.0, "kill", one, for_s=5.0) for one in larger]
+    plan = worlds.drawn(129)
+    swarm = replace(plan.swarm, rounds=replace(plan.swarm.rounds, start_members=2))
+    devices = worlds.played(dataclasses.replace(plan, swarm=swarm, faults=cuts + restarts))
+    assert [device.learning.exchange.core.newest.reach for device in devices] == [3] * 5
+
+
 def test_these_worlds_have_every_fault():
     assert {fault.kind for seed in SEEDS for fault in worlds.drawn(seed).faults} == set(worlds.FAULTS)
 
