@@ -7,6 +7,7 @@ The model is kept, and usually the trainer process too.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 
 import structlog
@@ -17,6 +18,7 @@ from peer.config.changes import differing
 from peer.config.protocols import traits_of, warnings_of_unused
 from peer.config.swarm_file import SwarmFile, swarm_id
 from peer.core.layouts import ModelLayout
+from peer.errors import StoreError
 from peer.learning.factory import LearningFactory
 from peer.learning.gain import SiteGain
 from peer.learning.held_out import HeldOutMetric
@@ -39,6 +41,21 @@ from topology.registry import ComponentSpec
 STUCK_LOOK_S = 15.0
 
 log = structlog.get_logger()
+
+
+async def end_loop(learning: LearningLoop | None, parts: DeviceParts) -> None:
+    """Detach a loop that has stopped, and start a new incarnation, as after a restart. That waits for a full disk."""
+    if learning is None:
+        return
+    parts.node.detach()
+    for failures in itertools.count():
+        try:
+            number = parts.incarnation.renew()
+        except StoreError as error:
+            await learning.supervisor.wait_for_disk(error, failures)
+        else:
+            parts.node.membership.update_own(incarnation=number)
+            return
 
 
 class CurrentLearning:
@@ -115,6 +132,7 @@ class CurrentLearning:
         try:
             while True:
                 if self._settings.present is not self.swarm:
+                    await end_loop(self.learning, self._parts)
                     self._apply(self._settings.present)
                 with trio.CancelScope() as self._scope:
                     if self.learning is not None:
@@ -125,7 +143,8 @@ class CurrentLearning:
                             nursery.start_soon(self.gain.run, self.learning)
                             await self._versions.train(self.learning, self.swarm)
                             nursery.cancel_scope.cancel()
-                        self._replace_loop(has_more_rounds=False)  # a version has ended it
+                        await end_loop(self.learning, self._parts)  # a version has stopped it
+                        self._replace_loop(has_more_rounds=False)
                     else:
                         await trio.sleep_forever()
         finally:
@@ -187,7 +206,7 @@ class CurrentLearning:
         )
 
     def _apply(self, swarm: SwarmFile) -> None:
-        """Switch to new settings. The learning loop starts a new incarnation, as after a restart."""
+        """Switch to new settings, after `end_loop`."""
         changes = differing(self.swarm, swarm)
         log.info("settings_changed", **{path: value for path, (_, value) in changes.items()})
         were_over = self.learning is not None and 0 < self.swarm.rounds.total <= self.learning.round
@@ -199,8 +218,6 @@ class CurrentLearning:
 
     def _replace_loop(self, *, has_more_rounds: bool) -> None:
         if self._executor is not None:
-            self._node.detach()
-            self._node.membership.update_own(incarnation=self._parts.incarnation.renew())
             config = train_config(self._parts.peer, self.swarm, self._parts.identity)
             self._executor.configure({name: getattr(config, name) for name in SWARM_FIELDS})
             if self.learning is not None:

@@ -159,7 +159,6 @@ class TrainerSupervisor:
 
     async def retry_until_done(self, work: Work[T]) -> T:
         """Run `work` until it succeeds, through trainer crashes and a full disk."""
-        state = self.progress.state
         save_error = self.progress.save_error
         failures = 0
         while True:
@@ -168,17 +167,25 @@ class TrainerSupervisor:
             except TrainerError:
                 continue  # already logged; the next try opens a new trainer
             except StoreError as error:
-                self.wait_state(f"{DISK}{error}")
-                self.progress.save_error = str(error)
-                log.warning("snapshot_not_saved", error=str(error))
-                await trio.sleep(DISK_RETRY.delay(failures, self._rng))
+                await self.wait_for_disk(error, failures)
                 failures += 1
-                self.progress.state = state
-                self.progress.waiting_for = ""
             else:
                 if failures:
                     self.progress.save_error = save_error
                 return result
+
+    async def wait_for_disk(self, error: StoreError, failures: int) -> None:
+        """Report a failed write, and wait until the next try is due. `failures` counts the earlier tries."""
+        progress = self.progress
+        before = (progress.state, progress.waiting_for)
+        self.wait_state(f"{DISK}{error}")
+        progress.save_error = str(error)
+        log.warning("snapshot_not_saved", error=str(error))
+        await trio.sleep(DISK_RETRY.delay(failures, self._rng))
+        if progress.state != "waiting":  # another task has gone on meanwhile
+            progress.waiting_for = ""
+        elif progress.waiting_for.startswith(DISK):
+            progress.state, progress.waiting_for = before
 
     async def attempt(self, work: Work[T]) -> T | None:
         """Run `work`, or return None if it crashes the trainer `MAX_TRIES` times."""

@@ -35,7 +35,7 @@ from peer.identity import Identity, peer_id_of, public_key_of, verify
 from peer.learning.shell import LearningLoop
 from peer.net.transport import inline
 from peer.node.device_parts import DeviceParts
-from peer.node.node import Node
+from peer.runner import end_loop
 from peer.state.shared_state import SharedState, WallClock
 from peer.train.client.requests import WriteModel
 from peer.versions.best import BestModel
@@ -116,13 +116,13 @@ class VersionedDevice(DeviceWithState):
         self.versions = VersionService(parts, parts.node.state, admission)
         nursery.start_soon(self.versions.run)
 
-    async def _learn(self, node: Node, next_loop: Callable[[], LearningLoop]) -> None:
+    async def _learn(self, parts: DeviceParts, next_loop: Callable[[], LearningLoop]) -> None:
         assert self.versions is not None
         versions = self.versions
         while self.learning is not None:
             await versions.train(self.learning, self.plan.swarm)
             await trio.lowlevel.checkpoint()  # a killed device ends here
-            node.detach()
+            await end_loop(self.learning, parts)
             self.learning = next_loop()
 
     @property

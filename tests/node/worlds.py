@@ -59,7 +59,7 @@ from peer.net.transport import inline
 from peer.node.content import SwarmContent
 from peer.node.device_parts import DeviceParts
 from peer.node.net_options import link_settings, membership_config
-from peer.node.node import Node, new_membership
+from peer.node.node import new_membership
 from peer.status.notices import Notices
 from peer.store import content_objects
 from peer.store.content import ContentStore
@@ -346,19 +346,14 @@ class Device:
                 await nursery.start(node.run)
                 await nursery.start(content.run)
                 links.add_bootstrap([f"/memory/device-{i}" for i in range(len(self.plan.speeds)) if i != self.index])
-
-                def next_loop() -> LearningLoop:
-                    membership.update_own(incarnation=incarnation.renew())
-                    return factory.learning()
-
-                await self._learn(node, next_loop)
+                await self._learn(parts, factory.learning)
         finally:
             store.close()
 
     async def _start_more(self, parts: DeviceParts, nursery: trio.Nursery) -> None:
         """Start further parts before the node."""
 
-    async def _learn(self, node: Node, next_loop: Callable[[], LearningLoop]) -> None:
+    async def _learn(self, parts: DeviceParts, next_loop: Callable[[], LearningLoop]) -> None:
         await self.learning.run()
 
     def _check_files(self, store: ContentStore) -> None:
