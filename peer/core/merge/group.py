@@ -17,12 +17,13 @@ majorities overlap, so a settled list is never replaced. A member that missed th
 with MergeDecided.
 
 *The group.* `group` is a hash of the epoch and the members. Until it has joined a ballot, a device adopts the member
-list of any MergePrepare for its epoch, so views may differ by a newcomer. If the members split evenly between two
-lists, neither settles. A member that arrives after the end gets the result too, even if it has a different list.
+list of any MergePrepare for its epoch, so views may differ by a newcomer. A member that arrives after the end gets the
+result too, even if it has a different list. A device leaves a failing group for a larger one, such as that of all
+online members. Of two lists of one length, the one that sorts last wins, if it has all online members.
 
 *Small groups.* An isolated device or minority settles alone. That result does not bind a larger group in which it is
-not the majority, so all merge again with their original parts. A device also leaves a failing group for a larger one.
-If too few members are online for `forget_s`, they merge among themselves.
+not the majority, so all merge again with their original parts. If too few members are online for `forget_s`, they merge
+among themselves. If the larger group omits a member of the smaller one, that member can keep the earlier result.
 
 *Durability.* Before the shell sends messages, it saves the `journal`, the frozen copy and all results of events
 atomically.
@@ -322,7 +323,7 @@ class GroupCore(QueuedCore[GroupEvent]):
         """
         listed, self._met = tuple(sorted(set(members))), ()
         self._online = frozenset(listed)
-        if len(listed) > MAX_GROUP or not self._is_outgrown_by(listed):
+        if not self._is_outgrown_by(listed):
             self._skip_offline(now)
             return
         if not self._state.is_settled:
@@ -389,7 +390,7 @@ class GroupCore(QueuedCore[GroupEvent]):
     def _consider(self, gather: MergePrepare, sender: PeerId, now: float) -> bool:
         """Adopt the sender's member list for the same epoch, unless this device has joined a ballot.
 
-        Return False if the list is invalid, or if its group is too late and was sent the local result.
+        Return False if the list is invalid or cannot work, or if its group is too late and was sent the local result.
         """
         state, listed = self._state, gather.members
         if gather.group != group_of(gather.epoch, listed) or tuple(sorted(set(listed))) != listed:
@@ -398,12 +399,14 @@ class GroupCore(QueuedCore[GroupEvent]):
         if gather.epoch != state.epoch or gather.group == self._group:
             return True
         are_in = {sender, self.own_id} <= set(listed)
-        if are_in and self._is_outgrown_by(listed):
+        if are_in and self._is_outgrown_by(listed, is_invited=state.joined > 0):
+            if self._are_too_few(listed):
+                return False  # that group cannot settle, and the local result does not bind it
             self._merge_again(listed, now)
         elif state.is_settled:
             self._send(sender, MergeDecided(gather.group, state.parts), now)
             return False
-        elif are_in and not state.joined and not (state.is_again and self._are_too_few(listed)):
+        elif are_in and self._may_adopt(listed):
             self._change(members=listed)
             self._group, self._holding = gather.group, None
         return True
@@ -412,14 +415,35 @@ class GroupCore(QueuedCore[GroupEvent]):
         """Return whether too few of these members are known to be online for a merge."""
         return self._online is not None and len(self._online.intersection(listed)) < self._least(listed)
 
-    def _is_outgrown_by(self, listed: Collection[PeerId]) -> bool:
-        """Return whether to leave the current group permanently for this larger one."""
+    def _is_outgrown_by(self, listed: tuple[PeerId, ...], *, is_invited: bool = False) -> bool:
+        """Return whether to leave the current group permanently for this larger one.
+
+        `is_invited` means that the larger group holds a ballot, which would leave out a member that hesitates.
+        """
         state = self._state
-        if len(listed) <= len(state.members):
+        if len(listed) > MAX_GROUP:
             return False
         if not state.is_settled:
-            return (state.is_again or self._attempts > 1) and not self._are_too_few(listed)
+            is_larger = self._rank(listed) > self._rank(state.members)
+            is_eager = state.is_again or (is_invited and self._has_all(listed))
+            may_leave = self._attempts > 1 or (is_eager and not state.voted)  # a vote may have settled the group
+            return is_larger and may_leave and not self._are_too_few(listed)
+        if len(listed) <= len(state.members):
+            return False
         return 2 * len({part.peer for part in state.parts}.intersection(listed)) <= len(listed)
+
+    def _rank(self, listed: tuple[PeerId, ...]) -> tuple[int, tuple[PeerId, ...]]:
+        """Order lists by length. Only a list with all online members can win a tie."""
+        return len(listed), listed if self._has_all(listed) else ()
+
+    def _has_all(self, listed: Collection[PeerId]) -> bool:
+        return self._online is not None and self._online.issubset(listed)
+
+    def _may_adopt(self, listed: tuple[PeerId, ...]) -> bool:
+        """Return whether to take another member's list. A device that has left a group keeps a list that can work."""
+        state = self._state
+        is_better = self._are_too_few(state.members) and not self._are_too_few(listed)
+        return not state.joined and (not state.is_again or is_better)
 
     def _merge_again(self, listed: tuple[PeerId, ...], now: float) -> None:
         """Enter a group of these members with the same part as before."""
@@ -580,13 +604,16 @@ class GroupCore(QueuedCore[GroupEvent]):
         self._holding = None
         self._timer = now + self.config.retry.delay(self._attempts, self._rng)
         self._attempts += 1
-        if self._online is None or not self._are_too_few(self._state.members):
+        online = tuple(sorted(self._online or ()))
+        if self._is_outgrown_by(online):
+            self._merge_again(online, now)
+        if not self._are_too_few(self._state.members):
             self._alone_since = math.inf
             return
         self._alone_since = min(self._alone_since, now)
         if now >= self._alone_since + self.config.forget_s:
             self._alone_since = math.inf
-            self._merge_again(tuple(sorted(self._online)), now)
+            self._merge_again(online, now)
 
     def _send(self, peer: PeerId, message: Message, now: float) -> None:
         """Send a message. One for this device is handled at once."""

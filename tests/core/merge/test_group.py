@@ -362,6 +362,31 @@ def test_members_that_begin_with_different_lists_all_end(seed: int) -> None:
     assert len({shell.value for shell in shells}) == 1
 
 
+@pytest.mark.parametrize("lists", [("abc", "acd"), ("abcde", "abcdf")])
+def test_members_that_split_evenly_between_two_lists_end_with_one_result(lists: tuple[str, str]) -> None:
+    made, members = world(6, dataclasses.replace(CONFIG, least_share=0.7))
+    shells = members[:4]
+    for place, shell in enumerate(shells):
+        shell.handle(lambda shell=shell, listed=lists[place // 2]: shell.core.begin(0, listed, made.now))
+    while not all(shell.core.journal().joined for shell in shells):
+        made.wait(1.0)
+        made.flying.clear()
+    meet(shells)
+    made.calm(seconds=2.0, times=100)
+    assert {parts_of(shell) for shell in shells} == {"abcd"}
+
+
+def test_a_group_of_lost_members_neither_undoes_nor_gets_a_result() -> None:
+    made, shells = world(3)
+    begin(shells[:2])
+    made.calm(seconds=3.0)
+    meet(shells)
+    core, listed = shells[0].core, tuple("abcdefg")
+    core.receive_message(MergePrepare(group_of(0, listed), 2, 0, listed), "c", made.now)
+    assert core.journal().is_settled
+    assert not core.messages_to_send(made.now)
+
+
 def test_nobody_waits_for_who_is_known_to_be_gone() -> None:
     made, shells = world(5)
     shells[3].die()

@@ -33,6 +33,10 @@ def test_the_larger_part_of_a_modest_swarm_wins_although_it_has_restarted():
     assert [device.learning.exchange.core.newest.reach for device in devices] == [3] * 5
 
 
+def test_a_device_stays_done_although_an_earlier_write_still_waits_for_the_disk():
+    worlds.play_seed(350)
+
+
 def test_these_worlds_have_every_fault():
     assert {fault.kind for seed in SEEDS for fault in worlds.drawn(seed).faults} == set(worlds.FAULTS)
 
@@ -58,7 +62,7 @@ def test_a_missing_fsync_is_found_and_the_failure_names_its_seed(monkeypatch, ca
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, *range(3, 9), 130))]
+    "seed", [0, 2, 187, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, *range(3, 9), 130, 262, 297))]
 )
 def test_versions_agree_and_none_is_lost(seed):
     worlds.play_seed(seed, version_worlds.WITH_VERSIONS)
