@@ -328,7 +328,7 @@ class ModestLearning:
     async def _saved_reach(self, digest: bytes) -> int:
         """Return the reach of a saved model. Without its record, the model yields to that of a majority."""
         if self._result_record is not None:
-            result = await self._node.offload(read_record, self._result_record, ModelRef)
+            result: ModelRef | None = await self._node.offload(read_record, self._result_record, ModelRef)
             if result is not None and result.digest == digest:
                 return result.reach
         return self._rounds.start_members // 2
