@@ -23,7 +23,7 @@ online members. Of two lists of one length, the one that sorts last wins, if it 
 
 *Small groups.* An isolated device or minority settles alone. That result does not bind a larger group in which it is
 not the majority, so all merge again with their original parts. If too few members are online for `forget_s`, they merge
-among themselves. If the larger group omits a member of the smaller one, that member can keep the earlier result.
+among themselves. A device that gives up a result brings the online members of its group along.
 
 *Durability.* Before the shell sends messages, it saves the `journal`, the frozen copy and all results of events
 atomically.
@@ -402,14 +402,24 @@ class GroupCore(QueuedCore[GroupEvent]):
         if are_in and self._is_outgrown_by(listed, is_invited=state.joined > 0):
             if self._are_too_few(listed):
                 return False  # that group cannot settle, and the local result does not bind it
-            self._merge_again(listed, now)
-        elif state.is_settled:
+            widened = self._with_partners(listed)
+            if widened == listed or self._is_outgrown_by(widened):
+                self._merge_again(widened, now)
+                return True
+        if state.is_settled:
             self._send(sender, MergeDecided(gather.group, state.parts), now)
             return False
-        elif are_in and self._may_adopt(listed):
+        if are_in and self._may_adopt(listed):
             self._change(members=listed)
             self._group, self._holding = gather.group, None
         return True
+
+    def _with_partners(self, listed: tuple[PeerId, ...]) -> tuple[PeerId, ...]:
+        """Add the online members of the settled group, because they would otherwise keep its result."""
+        if not self._state.is_settled or self._online is None:
+            return listed
+        widened = tuple(sorted({*listed, *self._online.intersection(self._state.members)}))
+        return widened if len(widened) <= MAX_GROUP else listed
 
     def _are_too_few(self, listed: Collection[PeerId]) -> bool:
         """Return whether too few of these members are known to be online for a merge."""

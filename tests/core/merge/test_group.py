@@ -376,6 +376,19 @@ def test_members_that_split_evenly_between_two_lists_end_with_one_result(lists: 
     assert {parts_of(shell) for shell in shells} == {"abcd"}
 
 
+@pytest.mark.parametrize(("larger", "expected"), [("abdef", "abcde"), ("abde", "abc")])
+def test_a_larger_group_leaves_no_member_of_a_smaller_one_with_the_old_result(larger: str, expected: str) -> None:
+    made, members = world(6, dataclasses.replace(CONFIG, least_share=0.7))
+    shells = members[:5]
+    begin(shells[:3])
+    made.calm(seconds=3.0)
+    begin(shells[3:], [made.shells[name] for name in larger])
+    meet(shells)
+    made.calm(seconds=2.0, times=100)
+    results = {"".join(part.peer for part in shell.core.journal().parts) for shell in shells}
+    assert results == {expected}
+
+
 def test_a_group_of_lost_members_neither_undoes_nor_gets_a_result() -> None:
     made, shells = world(3)
     begin(shells[:2])
