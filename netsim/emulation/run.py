@@ -213,11 +213,16 @@ class Emulation:
         interrupt, began = None, 0.0
         with ThreadPoolExecutor(max_workers=min(16, len(self.devices))) as pool:
             self.queue.run(0.0)
-            self._wait_until_begun(stage, pool)
+            held = self._wait_until_begun(stage, pool)
             began = time.monotonic()
             self._schedule.plan_events(self._when_round)
             try:
-                measures.measure(0.0)
+                try:
+                    measures.measure(0.0)  # it can take seconds, in which running peers would pass their events
+                finally:
+                    for device in held:
+                        device.signal_trainer(signal.SIGCONT)
+                began = time.monotonic()
                 while not self.reason:
                     self._step(stage, measures, pool, time.monotonic() - began)
                     time.sleep(POLL_S)
@@ -228,8 +233,8 @@ class Emulation:
         measures.finish(self.queue.now)
         return interrupt
 
-    def _wait_until_begun(self, stage: EmulatedWorld, pool: ThreadPoolExecutor) -> None:
-        """Wait until all initial peers have begun. Early trainers are stopped in their first step until then."""
+    def _wait_until_begun(self, stage: EmulatedWorld, pool: ThreadPoolExecutor) -> list[LivePeer]:
+        """Wait until all initial peers have begun. Return those whose trainers were stopped in their first step."""
         deadline = time.monotonic() + START_S
         first = [device for device in self.devices if device.is_wanted]
         held = [] if self._is_sampled else first  # in MoDeST only a sample trains
@@ -243,8 +248,7 @@ class Emulation:
                 why = self.died[0] if self.died else f"they do not know each other after {START_S:g} s"
                 raise SwarmError(f"the daemons did not come up: {why}")
             time.sleep(POLL_S)
-        for device in held:
-            device.signal_trainer(signal.SIGCONT)
+        return held
 
     def _step(self, stage: EmulatedWorld, measures: LiveRecorder, pool: ThreadPoolExecutor, now_s: float) -> None:
         """Poll all daemons, fire due events, measure if due, and check for the end."""

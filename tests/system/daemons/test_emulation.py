@@ -10,11 +10,14 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import ANY, Mock, call, create_autospec
 
 import msgspec
 import pytest
 
 from netsim.emulation import command
+from netsim.emulation.measures import LiveRecorder
+from netsim.emulation.stage import LivePeer
 from netsim.experiments.report.page import write_report
 from netsim.results.run_folder import read_run
 from netsim.scenario.reading import read_scenario
@@ -36,7 +39,14 @@ def test_one_file_live_and_simulated_on_one_page(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = of_a_team(tmp_path, f"{BEFALLS}\n[measure]\ntrained = true\n")
+    calls = Mock()
+    for owner, name in ((LivePeer, "signal_trainer"), (LiveRecorder, "measure")):
+        spy = create_autospec(getattr(owner, name), side_effect=getattr(owner, name))
+        calls.attach_mock(spy, name)
+        monkeypatch.setattr(owner, name, spy)
     command.emulate([str(path), "--out", str(tmp_path / "live")], standalone_mode=False)
+    order = calls.mock_calls  # peers that train during the first measurement would pass their events
+    assert order.index(call.measure(ANY, 0.0)) < order.index(call.signal_trainer(ANY, signal.SIGCONT))
     assert "latencies are ignored" in capsys.readouterr().out
     (folder,) = (tmp_path / "live").iterdir()
     live, scenario = read_run(folder), read_scenario(path)
