@@ -218,7 +218,7 @@ class Emulation:
             self._schedule.plan_events(self._when_round)
             try:
                 try:
-                    measures.measure(0.0)  # it can take seconds, in which running peers would pass their events
+                    measures.measure(0.0)  # trainers wait for this, or their events would come late
                 finally:
                     for device in held:
                         device.signal_trainer(signal.SIGCONT)
