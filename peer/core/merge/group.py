@@ -23,7 +23,8 @@ online members. Of two lists of one length, the one that sorts last wins, if it 
 
 *Small groups.* An isolated device or minority settles alone. That result does not bind a larger group in which it is
 not the majority, so all merge again with their original parts. If too few members are online for `forget_s`, they merge
-among themselves. A device that gives up a result brings the online members of its group along.
+among themselves. A device that gives up a result brings the online members of its group along. An offline member can
+keep the earlier result.
 
 *Durability.* Before the shell sends messages, it saves the `journal`, the frozen copy and all results of events
 atomically.

@@ -377,7 +377,7 @@ def test_members_that_split_evenly_between_two_lists_end_with_one_result(lists: 
 
 
 @pytest.mark.parametrize(("larger", "expected"), [("abdef", "abcde"), ("abde", "abc")])
-def test_a_larger_group_leaves_no_member_of_a_smaller_one_with_the_old_result(larger: str, expected: str) -> None:
+def test_all_get_one_result_although_a_larger_group_omits_a_settled_member(larger: str, expected: str) -> None:
     made, members = world(6, dataclasses.replace(CONFIG, least_share=0.7))
     shells = members[:5]
     begin(shells[:3])
