@@ -140,19 +140,22 @@ async def test_each_way_to_die_has_its_line(new: New, tmp_path: Path, how: str) 
 
 
 async def test_after_a_crash_open_starts_the_next_one(new: New, tmp_path: Path) -> None:
-    executor = new(rogue(tmp_path, "SIGKILL", after=2 * 2 + 1))
+    executor = new(rogue(tmp_path, "say"))
     with trio.fail_after(OTHERS_GUARD_S):
         first = await executor.open()
         for number in (0, 1):
             await executor.do(Train(number))
             await executor.do(Mix(number, number + 1, 0))
+        trained = await executor.do(Train(2))  # only this answer promises that the checkpoint of round 2 is on disk
+        os.kill(executor.pid, signal.SIGKILL)
         with pytest.raises(TrainerError):
-            await executor.do(Train(2))
+            await executor.do(Mix(2, 3, 0))
         with pytest.raises(TrainerError, match="killed by signal 9"):
             await executor.do(CheckSnapshot(tmp_path, None))  # type: ignore[arg-type]  # nobody is there to look at it
         again = await executor.open()
         assert (again.round, again.resumed, again.space) == (2, True, first.space)
-        assert (await executor.do(Train(2))).steps == 6
+        repeated = await executor.do(Train(2))
+        assert (repeated.steps, repeated.sha256) == (6, trained.sha256)
     assert executor.num_starts == 2
 
 
