@@ -60,7 +60,7 @@ def emulate(
     from rich.console import Console
 
     from netsim.containers.temporary_engine import found_or_started
-    from netsim.emulation.run import emulate_all, tasks_for, write_network
+    from netsim.emulation.campaign import emulate_all, tasks_for, write_network
 
     tasks = tasks_for(scenario, world, seeds, settings, runs_here=write is None)
     if write is not None:

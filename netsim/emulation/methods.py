@@ -19,8 +19,8 @@ import msgspec
 from rich.console import Console
 
 from aggregation.recipes import RECIPES
+from netsim.emulation.campaign import emulate_all
 from netsim.emulation.command import WORLDS
-from netsim.emulation.run import emulate_all
 from netsim.experiments.campaign import RunSpec
 from netsim.experiments.findings.experiment import Claim, Variation, VariationRuns, accuracy, band, final, mean_shown
 from netsim.experiments.report.curves import MeanEstimate, estimate

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from aggregation.recipes import RECIPES
+from netsim.emulation.campaign import tasks_for
 from netsim.emulation.methods import (
     CALM,
     HIT,
@@ -20,7 +21,6 @@ from netsim.emulation.methods import (
 )
 from netsim.emulation.methods import RECIPE_CALM as CALM_RECIPES
 from netsim.emulation.methods import RECIPE_HIT as HIT_RECIPES
-from netsim.emulation.run import tasks_for
 from netsim.experiments.findings.experiment import Variation, VariationRuns
 from netsim.experiments.report.curves import estimate
 from netsim.namespaces.spaces import why_not

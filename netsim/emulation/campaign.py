@@ -1,0 +1,196 @@
+"""The work of `murmuration emulate`: run a scenario with real daemons, or write it as a compose project."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+from rich.console import Console
+
+from netsim.containers.compose_file import NETWORKS, ROUTER, ComposeService, Program, compose_file
+from netsim.demo.results import Display
+from netsim.emulation.backends import (
+    LIVE_WORLDS,
+    Refusal,
+    address_of,
+    links_of,
+    net_at,
+    reads_of,
+    write_router_setup,
+)
+from netsim.emulation.population import LivePopulation
+from netsim.emulation.run import Emulation, fill_folders, make_folders
+from netsim.emulation.stage import NUM_BOOTSTRAP, LivePeer
+from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
+from netsim.experiments.running import parse_setting, print_line
+from netsim.local_swarm import SwarmError
+from netsim.namespaces.plan import PUBLIC
+from netsim.results.run_folder import (
+    PART,
+)
+from netsim.results.run_order import note_order
+from netsim.scenario.network import graph_moves, is_physical
+from netsim.scenario.reading import graph_file, warn_once
+from netsim.scenario.scenario_file import BASELINES, Scenario
+from peer.config.template import peer_toml
+from peer.config.toml_text import toml_value
+from peer.errors import ConfigError
+from peer.planning.checks import check_components
+
+FILE = "compose.yaml"
+DATA = "data"
+PROGRAM = Program("murmuration", "python3")
+HEAD = """\
+# The devices of {title}, and the network between them. Build the image first, in a checkout of Murmuration:
+#
+#   docker build -t murmuration .
+#   docker compose up --detach                                    # in this folder; older: docker-compose
+#   docker compose exec {first} murmuration status /device
+#   docker compose kill {first}                                 # a crash
+#   docker compose exec internet python3 -m netsim.containers.wires '{{"sides": {sides}}}'         # a partition
+#   docker compose exec internet python3 -m netsim.containers.wires '{{"lines": {{"0": {{"loss": 0.3}}}}}}'
+#   docker compose down --volumes
+#
+# The scenario's timeline is not played here: `murmuration emulate --in compose` does that.
+"""
+
+
+def write_network(task: RunSpec, folder: Path) -> None:
+    """Write a compose project into a new folder. All its devices start at once. Raises `ConfigError`."""
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise ConfigError(f"{folder} exists and is not empty; name another folder with --write")
+    folder.mkdir(parents=True, exist_ok=True)
+    population = LivePopulation(task.scenario, task.seed)
+    count = len(population.names)
+    networks = NETWORKS[1 : count + 1]
+    folders = make_folders(population, folder)
+    fill_folders(population, folders, count)
+    nats = population.roles.nats
+    places = [address_of(network, nat) for network, nat in zip(networks, nats, strict=True)]
+    known = [f"{place}/p2p/{one.peer_id}" for place, one in zip(places, population.identities, strict=True)]
+    public = [address for address, nat in zip(known, nats, strict=True) if nat == PUBLIC]
+    for peer, place in enumerate(places):
+        others = tuple(address for address in public[: NUM_BOOTSTRAP + 1] if address != known[peer])[:NUM_BOOTSTRAP]
+        (folders[peer] / "peer.toml").write_text(peer_toml(population.peer_file(peer, others, net_at(place))))
+    write_router_setup(folder / ROUTER, networks, links_of(population))
+    services = [
+        ComposeService(
+            name, f"./{folders[peer].name}", tuple(_copied(reads_of(population, peer), folder / DATA)), nats[peer]
+        )
+        for peer, name in enumerate(population.names)
+    ]
+    user = f"{os.getuid()}:{os.getgid()}"
+    text = compose_file(PROGRAM, services, networks, router_folder=f"./{ROUTER}", user=user)
+    sides = [int(peer >= count // 2) for peer in range(count)]
+    head = HEAD.format(title=f"{task.scenario.name!r}, seed {task.seed}", first=population.names[0], sides=sides)
+    (folder / FILE).write_text(f"{head}\n{text}")
+
+
+def _copied(paths: Iterable[Path], data: Path) -> Iterable[str]:
+    """Copy data next to the compose file, and yield a `source:target` mount for each copy."""
+    for path in paths:
+        copy = data / str(path).strip("/").replace("/", "_")
+        if not copy.exists():
+            data.mkdir(exist_ok=True)
+            shutil.copytree(path, copy) if path.is_dir() else shutil.copy(path, copy)
+        yield f"./{DATA}/{copy.name}:{path}"
+
+
+MAX_PEERS = 64
+NO_PUBLIC_PEER = "all peers are behind NATs and cannot find each other; leave one peer without `nat` as their relay"
+SAME_FAMILY = "seconds are real, and a seed gives another graph of the same family"
+
+
+def tasks_for(
+    source: str, world: str, seeds: Sequence[int], settings: Sequence[str], *, runs_here: bool = True
+) -> list[RunSpec]:
+    """Return the runs of a scenario. The abilities of this machine are checked only if `runs_here`.
+
+    Raises `ConfigError` with the path of the key for a setting that real daemons do not support.
+    """
+    changed: dict[str, Sequence[object]] = {key: (value,) for key, value in map(parse_setting, settings)}
+    read = load_scenario(source, seeds)
+    if read.variants and not read.variant:
+        changed.setdefault("variant", tuple(name for name in read.variants if name not in BASELINES))
+    tasks = run_specs(read, changed, source)
+    for task in tasks:
+        here = LIVE_WORLDS[world].refusals(task.scenario) if runs_here else ()
+        for path, reason in (*_refusals(task.scenario), *here):
+            raise ConfigError(f"{source}: {path}: {reason}")
+        if is_physical(task.scenario) or ((file := graph_file(task.scenario)) and file.places.degrees):
+            warn_once("unlike in the simulation, any two daemons can connect, and their latency ignores the map")
+        population = LivePopulation(task.scenario, task.seed)
+        check_components(population.swarm_file(task.scenario.peers.count), Path(source))
+        if PUBLIC not in population.roles.nats:
+            raise ConfigError(f"{source}: peers.classes: {NO_PUBLIC_PEER}")
+    return tasks
+
+
+def _refusals(scenario: Scenario) -> Iterator[Refusal]:
+    if not 2 <= scenario.peers.count <= MAX_PEERS:
+        yield "peers.count", f"between 2 and {MAX_PEERS} daemons run at once; --set peers.count=8"
+    only_simulated = {
+        "variant": scenario.variant in BASELINES,
+        "topology.family": graph_moves(scenario),
+        "links.latency_matrix": scenario.links.latency_matrix,
+        "stop.gradients": scenario.stop.gradients,
+        "stop.bytes": scenario.stop.bytes,
+    }
+    for path in filter(only_simulated.get, only_simulated):
+        yield path, "only `murmuration sim` has baselines, moving graphs, latency matrices and budgets of work"
+    if scenario.battery.who is not None:
+        yield "battery.who", "daemons use no charge that could be counted; only `murmuration sim` has batteries"
+    for number, entry in enumerate(scenario.timeline):
+        if entry.event.name == "slow-down" and entry.event.params.get("factor", 5.0) < 1.0:
+            yield f"timeline[{number}].event", "factor: a real device can be slowed down, not made faster"
+
+
+def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Console, *, keeps: bool = False) -> None:
+    """Do the runs in turn. `keeps` leaves their containers running.
+
+    Raises `SwarmError` if a daemon ended unexpectedly, after the results are written.
+    """
+    died = []
+    print_line(console, f"Unlike in the simulation, {SAME_FAMILY}; {LIVE_WORLDS[world].unlike_simulation}.")
+    for task in tasks:
+        options = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in task.settings.items())
+        replay = f"murmuration emulate {shlex.quote(task.source)} --in {world} --seed {task.seed}{options}"
+        folder = _free(out, f"{task.folder}-{world}")
+        print_line(console, f"{task.title}: {task.scenario.peers.count} daemons start")
+        with Display(console) as display:
+            watch = partial(_show, display)
+            run = Emulation(task.scenario, task.seed, world, folder, replay=replay, watch=watch, keeps=keeps)
+            try:
+                run.play()
+            finally:
+                if folder.exists():
+                    print_line(console, f"{task.title}: {folder} ({run.reason})")
+        note_order(out, task.sweep)
+        if run.kept:
+            print_line(console, run.kept)
+        died += run.died
+    if died:
+        raise SwarmError(f"{len(died)} daemons ended by themselves; the log of the first ends with:\n{died[0]}")
+
+
+def _free(out: Path, name: str) -> Path:
+    """Return the first unused folder for this name. Live runs are never reused, because each one differs."""
+    names = (name if number == 1 else f"{name}-{number}" for number in count(1))
+    return next(out / one for one in names if not (out / one).exists() and not (out / f"{one}{PART}").exists())
+
+
+def _show(display: Display, run: Emulation) -> None:
+    rounds = sorted(device.round for device in run.devices)
+    online = sum(device.is_wanted for device in run.devices)
+    line = f"{display.elapsed_s:5.0f} s: {online} online, rounds {rounds[0]} to {rounds[-1]}"
+    rows = [(device.daemon.peer_id, device.status, _absent(device)) for device in run.devices]
+    display.show(rows, run.note, f"{line}. {run.note}" if run.note else line)
+
+
+def _absent(device: LivePeer) -> str:
+    return "frozen" if device.is_frozen else "starting" if device.is_wanted else "gone"
