@@ -10,4 +10,5 @@
     methods      the comparison of simulated and real runs
 
 The scenario's clock starts when all initial peers know each other. `at_round` has the same meaning as in virtual time.
+The daemons are polled, so an event can miss a short round. The run then warns, and counts it in `events_late`.
 """

@@ -103,6 +103,7 @@ def _copied(paths: Iterable[Path], data: Path) -> Iterable[str]:
 
 MAX_PEERS = 64
 NO_PUBLIC_PEER = "all peers are behind NATs and cannot find each other; leave one peer without `nat` as their relay"
+LATE = "the event for round {planned} came in round {actual}; raise `world.step_s` for longer rounds"
 SAME_FAMILY = "seconds are real, and a seed gives another graph of the same family"
 
 
@@ -170,6 +171,8 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
             finally:
                 if folder.exists():
                     print_line(console, f"{task.title}: {folder} ({run.reason})")
+        for planned, actual in run.late:
+            print_line(console, f"{task.title}: warning: {LATE.format(planned=planned, actual=actual)}")
         note_order(out, task.sweep)
         if run.kept:
             print_line(console, run.kept)

@@ -118,6 +118,8 @@ class Emulation:
         """The text of the latest event."""
         self.died: list[str] = []
         """The last log lines of each daemon that ended unexpectedly."""
+        self.late: list[tuple[int, int]] = []
+        """The planned and the actual round of each event that came late. Daemons train on between two polls."""
         self.kept = ""
         self._keeps = keeps
         self._scenario = scenario
@@ -258,7 +260,10 @@ class Emulation:
             is_common = self._is_sampled  # all peers count as being in the newest round
             self._reached = max(self._reached, rounds[0 if is_common else len(rounds) // 2])
         while self._at_round and self._at_round[0][0] <= self._reached:
-            self._at_round.pop(0)[1]()
+            planned, action = self._at_round.pop(0)
+            if planned < self._reached:
+                self.late.append((planned, self._reached))
+            action()
 
     def _over(self, now_s: float, accuracy: float) -> str:
         """Return the reason why the run is over, or an empty string."""
@@ -299,6 +304,8 @@ class Emulation:
         counters = sum((device.counts for device in self.devices), stage.counters)
         if roles.has_nats:
             counters.update(measures.paths())
+        if self.late:
+            counters["events_late"] = len(self.late)
 
         return RunRecord(
             name=scenario.name,

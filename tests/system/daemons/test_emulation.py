@@ -81,6 +81,22 @@ def test_one_file_live_and_simulated_on_one_page(
     assert "virtual time" in page
 
 
+def test_an_event_that_misses_its_round_is_reported(tmp_path, capsys, monkeypatch):
+    look = LivePeer.look
+
+    def miss_rounds(device):
+        look(device)
+        device.round = 12 if device.round >= 12 else 0
+
+    monkeypatch.setattr(LivePeer, "look", miss_rounds)
+    slow = "{ name = 'slow-down', who = { name = 'listed', peers = ['peer-0001'] }, factor = 1.0 }"
+    path = small(tmp_path, happening(slow, "at_round = 2") + happening(slow, "at_round = 12"))
+    command.emulate([str(path), "--set=peers.count=2", "--out", str(tmp_path / "live")], standalone_mode=False)
+    (folder,) = (tmp_path / "live").iterdir()
+    assert "the event for round 2 came in round 12" in capsys.readouterr().out
+    assert read_run(folder).record.counters["events_late"] == 1
+
+
 @pytest.fixture
 def short_folder() -> Iterator[Path]:
     """Control sockets have short paths."""
