@@ -25,6 +25,7 @@ from peer.train.client.requests import (
     Executor,
     Mix,
     Mixed,
+    Save,
     SavedCheckpoint,
     SnapshotWritten,
     Train,
@@ -398,12 +399,14 @@ async def test_a_full_disk_loses_nothing_but_the_file(new: New, small_disk: Path
         assert mixed.num_mixed == 1
         with pytest.raises(StoreError, match="the disk is full"):
             await executor.do(Train(2))
-    trained = await executor.do(Train(2))
-    assert trained.steps == 3 * first.steps
-    assert trained.saved is not None
-    assert (trained.saved.round, "the disk is full" in trained.saved.error) == (0, True)
-    await executor.do(Mix(2, 3, 0))
-    assert without_age((await executor.do(Train(3))).saved) == SavedCheckpoint(3)
+        saved = (await executor.do(Mix(2, 3, 0))).saved
+        assert (saved.round, "the disk is full" in saved.error) == (0, True)
+        for request in (Train(3), Save()):  # `Save` waits for the background write, which must meet the full disk
+            with pytest.raises(StoreError, match="the disk is full"):
+                await executor.do(request)
+    assert (await executor.do(Train(3))).steps == 4 * first.steps
+    await executor.do(Mix(3, 4, 0))
+    assert without_age((await executor.do(Train(4))).saved) == SavedCheckpoint(4)
 
 
 async def test_too_small_a_bound_is_said_not_exceeded(new: New, tmp_path: Path) -> None:
