@@ -30,9 +30,7 @@ from netsim.experiments.campaign import RunSpec, load_scenario, run_specs
 from netsim.experiments.running import parse_setting, print_line
 from netsim.local_swarm import SwarmError
 from netsim.namespaces.plan import PUBLIC
-from netsim.results.run_folder import (
-    PART,
-)
+from netsim.results.run_folder import PART
 from netsim.results.run_order import note_order
 from netsim.scenario.network import graph_moves, is_physical
 from netsim.scenario.reading import graph_file, warn_once
@@ -171,8 +169,8 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
             finally:
                 if folder.exists():
                     print_line(console, f"{task.title}: {folder} ({run.reason})")
-        for planned, actual in run.late:
-            print_line(console, f"{task.title}: warning: {LATE.format(planned=planned, actual=actual)}")
+                for planned, actual in run.late:
+                    print_line(console, f"{task.title}: warning: {LATE.format(planned=planned, actual=actual)}")
         note_order(out, task.sweep)
         if run.kept:
             print_line(console, run.kept)
