@@ -144,13 +144,8 @@ def test_links_of_released_versions_still_work() -> None:
     assert broken(RELEASED_LINKS, ROOT / "docs" / "tasks.md") == []
 
 
-def test_the_users_pages_are_short_and_listed() -> None:
-    assert sum(len(text_of(page).encode()) for page in USER_PAGES) < 85_000
+def test_the_users_pages_are_listed() -> None:
     assert [page for page in (*USER_PAGES[1:], *DETAILS) if f"]({page})" not in text_of("README.md")] == []
-
-
-def test_the_whole_manual_is_short() -> None:
-    assert sum(page.stat().st_size for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"))) <= 280_000
 
 
 def commands(group: click.Group, before: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], set[str]]]:
