@@ -4,7 +4,7 @@ All sites do the same local steps: epochs over the *typical* size Σ n_j² / Σ 
 row's site. A round then makes the progress of one of FedAvg. With steps that grow with the rows, a large site would
 count twice, and would be the slowest one. A site with n_i rows gets its share n_i / Σ n_j in one of three ways:
 
-    mix        w_ij ← w_ij n_j / Σ_k w_ik n_k      on a complete graph or in hops, where this is FedAvg
+    mix        w_ij ← w_ij n_j / Σ_k w_ik n_k      on a complete graph, in hops or in a sample; this is FedAvg
     progress   x ← x⁰ + (n_i / n_max) (x − x⁰)     on other graphs; mixing stays as it is
     gradient   g ← (n_i / n_max) g                 for algorithms that track or correct gradients
 
@@ -92,7 +92,7 @@ class SiteRule(NamedTuple):
         return Sizes(typical, cap, sum(min(one, cap) for one in found) / len(found))
 
     def weighting(self, rows: int, sizes: Sizes, *, is_complete: bool) -> Weighting:
-        """Return how a site with `rows` counts. `is_complete`: each mix has the models of all members."""
+        """Return how a site with `rows` counts. `is_complete`: all members get the same mean."""
         momentum = self.momentum if is_complete else 0.0
         if self.way == "equal" or not sizes.typical:
             return Weighting(typical=sizes.typical, momentum=momentum)

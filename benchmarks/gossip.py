@@ -73,14 +73,14 @@ def read_images(fashion: Path, part: str) -> tuple[npt.NDArray[np.float32], Rows
     return avg_pool2d(torch.tensor(pixels).view(-1, 1, 28, 28) / 255, 2).flatten(1).numpy(), labels.astype(np.int64)
 
 
-def unequal_sites(labels: Rows, count: int, seed: int) -> list[Rows]:
+def unequal_sites(labels: Rows, count: int, seed: int, mean_rows: int = 0) -> list[Rows]:
     """Return the rows of each site. All sites together have equal classes, as the test set has."""
     rng = np.random.default_rng(seed)
     sizes = rng.permutation(np.geomspace(1, SPAN, count))
     wanted = rng.dirichlet([ALPHA] * 10, count)
     for _ in range(50):
         wanted /= wanted.sum(axis=0)
-        wanted *= (MEAN_ROWS * sizes / sizes.mean() / wanted.sum(axis=1))[:, None]
+        wanted *= ((mean_rows or MEAN_ROWS) * sizes / sizes.mean() / wanted.sum(axis=1))[:, None]
     return dealt(labels, wanted, rng)
 
 
@@ -91,14 +91,14 @@ def dealt(labels: Rows, wanted: npt.NDArray[np.float64], rng: np.random.Generato
     return [rng.permutation(np.concatenate(site)) for site in zip(*pieces, strict=True)]
 
 
-def write_sites(fashion: Path, folder: Path, sites: Sequence[Rows]) -> Path:
+def write_sites(fashion: Path, folder: Path, sites: Sequence[Rows], tests: int = 0) -> Path:
     """Write a file for each site and the test set into the new `folder`, and return it."""
     folder.mkdir()
     images, labels = read_images(fashion, "train")
     for number, rows in enumerate(sites):
         np.savez(folder / f"site-{number:03}", x=images[rows], y=labels[rows])
     images, labels = read_images(fashion, "t10k")
-    np.savez(folder / "test", x=images[:TESTS], y=labels[:TESTS])
+    np.savez(folder / "test", x=images[: tests or TESTS], y=labels[: tests or TESTS])
     return folder
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from aggregation.sites import SiteRule, Sizes, Weighting
 from netsim.virtual.world_access import WorldAccess
-from peer.config.sites import hops_of, sample_size
+from peer.config.sites import has_one_mean
 
 COUNTERS = ("arrivals", "departures", "crashes", "data_losses")  # of the events that change the online sites
 
@@ -18,9 +18,8 @@ class SiteSizes:
         self.rule = rule
         self._world = world
         self._online = online
-        self._sample_size = sample_size(world.scenario)
         topology = world.scenario.topology
-        self._has_hops = hops_of(world.scenario, topology.family, topology.sampler) is not None
+        self._has_one_mean = has_one_mean(world.scenario, topology.family, topology.sampler)
         self._sizes = Sizes(0, 0.0, 0.0)
         self._counted_at: list[int] = []
         self._known: dict[tuple[int, bool], Weighting] = {}  # by peer, and whether its graph is complete
@@ -41,9 +40,7 @@ class SiteSizes:
 
     def _is_complete(self, peer: int) -> bool:
         directory = self._world.directory
-        if self._has_hops:
+        if self._has_one_mean:
             return True
-        if self._sample_size:
-            return len(self._online() or self._world.names) <= self._sample_size
         knows_all = len(directory.neighbours(peer)) == directory.knows(peer) - 1
         return knows_all and directory.graph.is_complete()

@@ -67,6 +67,11 @@ def hops_of(settings: SharedSettings, topology: ComponentSpec, sampler: Componen
     return cast(Hops, families.build(topology.name, topology.params))
 
 
+def has_one_mean(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> bool:
+    """Return whether each round ends with one mean for all members, even if their graph is not complete."""
+    return bool(sample_size(settings)) or hops_of(settings, topology, sampler) is not None
+
+
 def squares_every(settings: SharedSettings) -> int:
     """Return `method.squares_every`, or 0 if messages cannot contain the squares. `swarm set` never changes this."""
     method = settings.method

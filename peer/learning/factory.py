@@ -14,7 +14,7 @@ from aggregation.algorithms.pairwise import needs_exchanges
 from peer.config.components import SCRIPT_TASK, codec_name
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
-from peer.config.sites import counts_rows, hops_of, sample_size, site_rule
+from peer.config.sites import counts_rows, has_one_mean, hops_of, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.core.merge.group import GroupConfig
 from peer.core.messages import Manifest, PeerId
@@ -131,8 +131,7 @@ class LearningFactory:
             site_rule(swarm, swarm.sampler),
             is_hidden=not Disclosure.for_swarm(swarm).allows(Source.SIZE),
             all_report=swarm.method.site_weights != "off",
-            sample_size=sample_size(swarm),
-            has_hops=self._hops is not None,
+            has_one_mean=has_one_mean(swarm, swarm.topology, swarm.sampler),
             influence=by_exchanges if traits_of(swarm.protocol.name).is_asynchronous else None,
         )
 

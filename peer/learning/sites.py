@@ -26,8 +26,7 @@ class Sites:
 
     is_hidden      the size of the local data stays on this device
     all_report     all members have a version that publishes its size, so a member without one is still starting
-    sample_size    the most members in one mean; 0: the graph decides
-    has_hops       each round adds up the models of all members, although the graph is not complete
+    has_one_mean   each round ends with one mean for all members, by hops or from a sample
     """
 
     def __init__(
@@ -37,16 +36,16 @@ class Sites:
         *,
         is_hidden: bool = False,
         all_report: bool = False,
-        sample_size: int = 0,
-        has_hops: bool = False,
+        has_one_mean: bool = False,
         influence: Influence | None = None,
     ) -> None:
         self.rule = rule
         self.influence = influence or Influence(node.membership.own_id)
         self.newest = Weighting()  # the last result of `weighting`
         self._node = node
-        self._has_hops = has_hops
-        self._is_hidden, self._all_report, self._sample_size = is_hidden, all_report, sample_size
+        self._has_one_mean = has_one_mean
+        self._is_hidden = is_hidden
+        self._all_report = all_report
         self._own_rows: int | None = None
         self._offered: Mapping[PeerId, int] = {}
         self._published: dict[PeerId, int] = {}
@@ -69,9 +68,7 @@ class Sites:
         self.publish(samples)
         self._offered = offered or {}
         if self.rule is not None:
-            size, node = self._sample_size, self._node
-            is_complete = len(node.membership.learners()) <= size if size else node.graph.is_complete()
-            is_complete |= self._has_hops
+            is_complete = self._has_one_mean or self._node.graph.is_complete()
             self.newest = self.rule.weighting(samples, self.rule.sizes(self.rows().values()), is_complete=is_complete)
         return self.newest
 

@@ -73,6 +73,18 @@ class _Joined(ConcatDataset[Any]):
         return at_once([place - begin for place in places])
 
 
+def _joined(parts: Sequence[Any]) -> Any:
+    """Return the samples of several files as one set. Tensors are concatenated, so that a batch is read at once."""
+    if len(parts) == 1:
+        return parts[0]
+    if any(type(part) is not TensorDataset for part in parts):
+        return _Joined(parts)
+    forms = {tuple((tensor.shape[1:], tensor.dtype) for tensor in part.tensors) for part in parts}
+    if len(forms) > 1:
+        return _Joined(parts)
+    return TensorDataset(*map(torch.cat, zip(*(part.tensors for part in parts), strict=True)))
+
+
 class UserDataset:
     """The samples of the files in `data.path`. Raises `ConfigError` if they cannot be split.
 
@@ -97,7 +109,7 @@ class UserDataset:
         if any(sets.is_stream for sets in found):
             raise ConfigError("data.path: data() returns a stream, which has no samples to deal out")
         self._sizes = [len(sets.train) for sets in found]
-        self._samples = found[0].train if len(found) == 1 else _Joined([sets.train for sets in found])
+        self._samples = _joined([sets.train for sets in found])
         self._loader = found[0].loader
         self._is_unseen = np.concatenate([held_out_mask(sets.train, settings.holdout) for sets in found])
         self._is_held_out = np.zeros_like(self._is_unseen) if test else self._is_unseen

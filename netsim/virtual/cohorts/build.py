@@ -47,7 +47,7 @@ from peer.train.oracles.base import (
     shares_of_labels,
 )
 from peer.train.oracles.batch_norm import averaged_layers
-from peer.train.oracles.local import LocalOracle
+from peer.train.oracles.local import LocalOracle, evaluated_at_once
 from peer.train.task import Data, Task, tasks
 from peer.train.tasks.public_sets import DatasetTask
 from peer.train.trainer.prototypes import ClassSums
@@ -315,12 +315,12 @@ class _CohortBuilder:
         config = self._trainer_config(DataSettings().measured)
 
         @cache
-        def oracle_of(peer: int) -> GradientOracle:
+        def oracle_of(peer: int) -> LocalOracle:
             sets = own.with_held_out(shares[peer])
             return LocalOracle(model, space, task, sets, None, config, _device_of(model), _ignore)
 
         def loss(peer: int, x_D: Tensor) -> float | None:
-            measured = oracle_of(peer).accuracy(x_D).own
+            measured = oracle_of(peer).on_all_held_out(x_D)
             return None if measured is None else loss_of(measured)
 
         return loss
@@ -333,7 +333,8 @@ class _CohortBuilder:
         tensors = None if averaged_layers(model, space) else own.tensors()
         if tensors is not None:
             train, test = tensors
-            if (stacked := _stacked(PairTask(task, each_round.batch_size), model, space, train)) is not None:
+            at_once = evaluated_at_once(task, model, train, each_round.batch_size)
+            if (stacked := _stacked(PairTask(task, at_once), model, space, train)) is not None:
                 first = space.flatten(model)
                 return StackedCohort(stacked, train, test, first, shares, each_round, threads=self.threads)
         config = self._trainer_config(own.num_tests or self.scenario.measure.test_samples or STREAMED)

@@ -81,6 +81,7 @@ def train_rows(
     num_chunks = -(-len(rows) // chunk_rows)
     turn = threading.Lock()
 
+    @_without_denormals()
     def train(places: Tensor) -> None:
         ids = rows[places]
         ctx = ctx_of(ids)
@@ -115,6 +116,16 @@ def finite_rows(x: Tensor) -> Tensor:
     doubtful = (~fine_B).nonzero()[:, 0]  # a sum may overflow, too
     fine_B[doubtful] = x[doubtful].isfinite().all(dim=1)
     return fine_B
+
+
+@contextlib.contextmanager
+def _without_denormals() -> Iterator[None]:
+    """Round numbers below 10⁻³⁸ to zero in this thread. The momentum of a dead unit ends there, and they are slow."""
+    torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(False)
 
 
 @contextlib.contextmanager

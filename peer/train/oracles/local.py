@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -105,7 +105,8 @@ class LocalOracle(GradientOracle):
         self._at_once = config.train.micro_batch or self.batch_size
         self._is_plain = self._is_stacked and not any(map(task.has_own, ("loss", "metric", "answers")))
         self._puts_channels_last = self._is_plain and channels_last.gains_from_it(model, device)
-        self._plain_at_once = self._fitting_samples()
+        tensors = tensors_of(sets.train) if self._is_plain and team is None else ()
+        self._plain_at_once = evaluated_at_once(task, model, tensors, self.batch_size)
         self._binding = Binding(model, space)
         self._order = _Order()
         self._stream: Iterator[Any] | None = None
@@ -121,16 +122,6 @@ class LocalOracle(GradientOracle):
         self.num_samples = self.batch_size * config.local_steps if sets.is_stream else len(sets.train)
         if self._at_once < self.batch_size:
             self._report_micro_batch("micro_batch")
-
-    def _fitting_samples(self) -> int:
-        """Return the batch size for evaluation. It is larger than in training only if that cannot change a result."""
-        tensors = tensors_of(self._sets.train) if self._is_plain and self._sets.loader is None else ()
-        if not tensors or not tensors[0].is_floating_point():  # few tokens can have a large output
-            return self.batch_size
-        if any(getattr(layer, "track_running_stats", None) is False for layer in self._model.modules()):
-            return self.batch_size
-        entries = sum(tensor.shape[1:].numel() for tensor in tensors)
-        return max(self.batch_size, min(MAX_EVALUATED, MAX_EVALUATED_ENTRIES // max(1, entries)))
 
     def label_counts(self) -> dict[int, int]:
         try:
@@ -297,6 +288,13 @@ class LocalOracle(GradientOracle):
         if common is None and self._common is not None:
             raise TrainerError(f"{self.task.config.test}: the common test set has no samples; name a file with some")
         return Accuracy(common, self.releases.counted(self._measured(self.releases.held_out.samples, HELD_OUT)))
+
+    @torch.no_grad()
+    def on_all_held_out(self, x: Tensor) -> EvaluationResult | None:
+        """Evaluate `x` [D] without choosing the persons of a release. A real device must not publish the result."""
+        self._load_for_eval(x)
+        self._fit_statistics()
+        return self._measured(self._sets.held_out, HELD_OUT)
 
     @property
     def has_own_statistics(self) -> bool:
@@ -482,6 +480,18 @@ class LocalOracle(GradientOracle):
         """Return `look(model, batch)` for each batch, with the model at `x` [D]."""
         self._load_for_eval(x)
         return [self._evaluated(look, batch) for batch in batches]
+
+
+def evaluated_at_once(task: LocalTask, model: nn.Module, tensors: Sequence[Tensor], batch_size: int) -> int:
+    """Return the batch size for evaluating samples in `tensors`. It exceeds `batch_size` only if no result changes."""
+    if task.has_own("loss") or task.has_own("metric"):
+        return batch_size
+    if not tensors or not tensors[0].is_floating_point():  # few tokens can have a large output
+        return batch_size
+    if any(getattr(layer, "track_running_stats", None) is False for layer in model.modules()):
+        return batch_size
+    entries = sum(tensor.shape[1:].numel() for tensor in tensors)
+    return max(batch_size, min(MAX_EVALUATED, MAX_EVALUATED_ENTRIES // max(1, entries)))
 
 
 class LocalTaskEvaluator:
