@@ -39,6 +39,7 @@ from aggregation.steps import scheduled
 from aggregation.steps.gradient_step import LocalStep, Oracle
 from aggregation.steps.optimizers import Adam
 from aggregation.store import ANCHOR, Channel, Delivery, Store
+from aggregation.traits import Trait, declared_traits
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, weigh
 from topology.errors import BadParameterError
@@ -387,6 +388,7 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
         Raises `ComponentError` for unknown names, parameters, and rules for unknown channels.
         """
         algorithm = algorithms.build(self.algorithm.name, self.algorithm.params)
+        is_gossip = Trait.PLAIN in declared_traits(type(algorithm))
         count = self.step_count
         rules = {channel.name: self.mixers.get(channel.name, self.mixer) for channel in algorithm.channels}
         if unknown := sorted(set(self.mixers) - set(rules)):
@@ -395,7 +397,7 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
             )
         step = steps.build(self.step.name, scheduled(self.step, total_rounds).params)
         if squares_every:
-            is_plain = rules["x"].name == "linear"
+            is_plain = Trait.LINEAR in declared_traits(mixers.piece(rules["x"].name))
             algorithm = SharedSquares(squares_every, step.config.beta2 if is_plain and isinstance(step, Adam) else None)
         return Method(
             algorithm=algorithm,
@@ -405,6 +407,6 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
             outer=None if self.outer is None else outer.build(self.outer.name, self.outer.params),
             step_count=None if count is None else step_counts.build(count.name, count.params),
             gossip_steps=self.gossip_steps,
-            keeps_best=may_keep_best and self.algorithm.name == "gossip" and self.outer is None,
+            keeps_best=may_keep_best and is_gossip and self.outer is None,
             mean_rounds=mean_rounds,
         )

@@ -11,6 +11,9 @@ count twice, and would be the slowest one. A site with n_i rows gets its share n
 Weights in the mix fail on a sparse graph, because a small site between small sites is far from the large ones. Scaled
 progress works on any graph, but keeps only n_mean / n_max of the progress. Its rounds have more steps by the inverse.
 
+A sample of small sites would undo the work of a large one. So a sample keeps only a share of its progress: its rows,
+divided by those of the largest possible sample. Over many rounds, each site then counts by its rows.
+
 A site with less than the mean size may save work. It does 1/c of the steps at c times the learning rate, with
 c ≤ n_mean / n_i. So none of its steps moves the swarm's model farther than a step of a site of mean size.
 
@@ -21,8 +24,9 @@ Federated Optimization]. Scaled progress and the bound of c are ours.
 
 from __future__ import annotations
 
+import heapq
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -61,6 +65,12 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     def counted(self, rows: int) -> float:
         """Return the weight in a mean of a model that was trained on `rows`. Only ratios of weights matter."""
         return min(rows, self.cap) if self.cap else 1.0
+
+    def in_sample(self, rows: Sequence[int], size: int) -> Weighting:
+        """Return how the site counts if only a sample trains. `rows` has all sites, the `size` sampled ones first."""
+        counted = [self.counted(one) for one in rows]
+        most = math.fsum(heapq.nlargest(size, counted))
+        return msgspec.structs.replace(self, progress=math.fsum(counted[:size]) / most) if self.cap and most else self
 
 
 UNWEIGHTED = Weighting()

@@ -45,7 +45,7 @@ from netsim.virtual.run import run_scenario
 METHODS = ("hops", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao")
 SEEDS = {"8": (11, 12, 13), "24": (11,), "table": (11,), "cnn": (11,), "attacks": (11, 12, 13)}
 MEMBERS = {"8": 8, "24": 24, "table": 8, "cnn": 4, "attacks": 8}
-GRADIENTS_PER_ROW = 1500
+GRADIENTS_PER_ROW = 1000
 IMAGES, TEST_IMAGES = 300, 4000
 ROWS, TEST_ROWS = 500, 3000
 TABLE_FOUNDER = 2  # this site has all classes

@@ -17,6 +17,7 @@ import click
 
 from peer.cli.daemon_process import PROGRAM
 from peer.cli.main import EXIT_CONFIG
+from peer.config.toml_text import toml_value
 from peer.errors import ConfigError, MurmurationError
 from peer.train.flower.project import config_text
 
@@ -73,6 +74,9 @@ def options_for(command: click.Command, keywords: Mapping[str, Any], *, reserved
             words += _parameters({keyword: value})
         elif name == "--param" and isinstance(value, Mapping):
             words += _parameters(value)
+        elif name == "--set" and isinstance(value, Mapping):
+            settings = json.loads(json.dumps(dict(value), default=_plain))
+            words += [f"--set={key}={toml_value(one)}" for key, one in settings.items()]
         elif name in ("--node-config", "--run-config") and isinstance(value, Mapping):
             words.append(f"{name}={config_text(json.loads(json.dumps(dict(value), default=_plain)))}")
         else:

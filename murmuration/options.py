@@ -37,6 +37,8 @@ class CreateOptions(DeviceOptions, total=False):
     keep_optimizer: bool
     start: Folder
     method: str
+    attackers: int
+    set: Mapping[str, Any]
     site_weights: Literal["rows", "equal"]
     max_share: float
     start_members: int

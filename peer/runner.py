@@ -15,8 +15,9 @@ import trio
 
 from peer.admission.settings import LiveSettings, RoundPace, median_round
 from peer.config.changes import differing
-from peer.config.protocols import traits_of, warnings_of_unused
+from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.config.unused import warnings_of_swarm
 from peer.core.layouts import ModelLayout
 from peer.errors import StoreError
 from peer.learning.factory import LearningFactory
@@ -100,7 +101,7 @@ class CurrentLearning:
             self.learning.supervisor.note_saved(newest_checkpoint(peer))
 
     def _new_learning(self, executor: Executor, *, has_more_rounds: bool = False) -> LearningLoop:
-        for warning in warnings_of_unused(self.swarm, self.swarm.protocol):
+        for warning in warnings_of_swarm(self.swarm):
             log.warning("setting_unused", reason=warning)
         factory = LearningFactory(
             self._parts,

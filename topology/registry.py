@@ -93,6 +93,11 @@ class Registry(Generic[T]):
         """Return whether a component is built in. Then its settings can be read without its heavy dependencies."""
         return name in self._builtin
 
+    def builtin_name(self, cls: type) -> str:
+        """Return the name under which a class is built in, or ""."""
+        reference = f"{cls.__module__}:{cls.__qualname__}"
+        return next((name for name, known in self._builtin.items() if known == reference), "")
+
     def piece(self, name: str) -> type[T]:
         """Return the class for `name`, and import it if necessary."""
         if name not in self._loaded:

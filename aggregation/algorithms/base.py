@@ -22,6 +22,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Store
+from aggregation.traits import Traits
 from aggregation.wrappers import SentPacket
 from topology.registry import ComponentSpec
 
@@ -86,7 +87,7 @@ class Algorithm(ABC):
     def channels(self) -> tuple[Channel, ...]:
         """The channels that the algorithm sends."""
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:  # noqa: B027  optional hook
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:  # noqa: B027
         """Raise `ConditionError` for a local step or an outer optimizer that the algorithm cannot be used with."""
 
     def init(self, st: Store, ctx: Ctx) -> None:  # noqa: B027  optional hook

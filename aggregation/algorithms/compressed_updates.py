@@ -22,6 +22,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.outer.base import row_norms
 from aggregation.store import Channel, Delivery, Store
+from aggregation.traits import Trait, Traits
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
@@ -172,6 +173,8 @@ class DeepGradientCompression(CompressedUpdates, Component):
     Source: [Lin, Han, Mao, Wang & Dally 2018, Deep Gradient Compression].
     """
 
+    traits = frozenset({Trait.COMMON_START, Trait.ONE_MESSAGE})
+
     entry: ClassVar[str] = "dgc"
 
     class Config(wrappers.DGCWrapper.Config, frozen=True):
@@ -251,6 +254,8 @@ class OneBitAdam(CompressedUpdates, Component):
     Source: [Tang et al. 2021, 1-bit Adam: Communication Efficient Large-Scale Training with Adam's Convergence Speed].
     """
 
+    traits = frozenset({Trait.COMMON_START, Trait.ONE_MESSAGE})
+
     entry: ClassVar[str] = "one-bit-adam"
 
     class Config(Parameters, frozen=True):
@@ -277,8 +282,8 @@ class OneBitAdam(CompressedUpdates, Component):
     def channels(self) -> tuple[Channel, ...]:
         return self._channels(self.config.model_every, "x", "v")
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
-        if step.name != "sgd":
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
+        if Trait.SGD not in step_traits:
             raise ConditionError(f"algorithm 'one-bit-adam' is an optimizer itself: use step 'sgd', not {step.name!r}")
 
     def direction(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:

@@ -15,6 +15,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store
+from aggregation.traits import Trait
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
 
@@ -101,10 +102,12 @@ class Dadao(Algorithm):
     The peers converge to the point with Σ_i g_i = −Σ_i z_i, so Σ z must stay 0. A one-sided exchange would shift that
     point permanently. If peers leave, the others still solve the problem of the original set, unless all of them
     restart (`on_view`: x̃ = x, y = ỹ = z = z̃ = 0). In the middle of training, their z is far from its limit, and the
-    shift can ruin the model. So daemons with versions call `on_churn`, which is ours.
+    shift can ruin the model. So daemons and simulations with versions call `on_churn`, which is ours.
     Channel: q, PAIR. Cost: O(B·D) per event, memory 5 D besides x, and one vector each way per exchange.
     Source: [Nabli & Oyallon 2023, DADAO: Decoupled Accelerated Decentralized Asynchronous Optimization].
     """
+
+    traits = frozenset({Trait.FITS_GRAPH, Trait.PACED})  # no site may scale its loss, which would lower its μ
 
     class Config(Parameters, frozen=True):
         mu: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)]

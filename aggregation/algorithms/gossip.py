@@ -17,6 +17,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.store import Channel, Store, model_channel
+from aggregation.traits import Trait, Traits
 from topology.errors import GraphError
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
@@ -61,6 +62,8 @@ class Gossip(Algorithm, Component):
     adapting as in [Cattivelli & Sayed 2010, Diffusion LMS Strategies for Distributed Estimation].
     """
 
+    traits = frozenset({Trait.PLAIN, Trait.BY_PROGRESS, Trait.TAKES_PARTS, Trait.KEEPS_NOISE})
+
     @property
     def channels(self) -> tuple[Channel, ...]:
         return (model_channel(),)
@@ -90,6 +93,8 @@ class AcceleratedGossip(Algorithm, Component):
     Source: [Liu & Morse 2011, Accelerated Linear Iterations for Distributed Averaging]; as the procedure FastMix in
     [Ye, Luo, Zhou & Zhang 2020, Multi-consensus Decentralized Accelerated Gradient Descent].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS, Trait.KEEPS_NOISE})
 
     class Config(Parameters, frozen=True):
         second_eigenvalue: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
@@ -161,6 +166,8 @@ class QuasiGlobalMomentum(Gossip):
     Heterogeneous Data].
     """
 
+    traits = frozenset({Trait.BY_GRADIENT, Trait.KEEPS_NOISE})
+
     class Config(Parameters, frozen=True):
         momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
         """μ, memory of about 1 / (1 - momentum)² rounds. Larger: steadier under heterogeneous data, later to turn; the
@@ -171,9 +178,9 @@ class QuasiGlobalMomentum(Gossip):
     def direction(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:
         return g.add(st.state(MOMENTUM, st["x"]), alpha=self.config.momentum)
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
-        super().require(step, outer)
-        if step.name == "growing-batches":
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
+        super().require(step, outer, step_traits)
+        if Trait.WRAPS_STEP in step_traits:
             raise ConditionError("algorithm 'qgm' counts local steps, and 'growing-batches' makes fewer of them")
 
     def local_done(self, st: Store, x0: Tensor, H: Tensor, ctx: Ctx) -> None:
@@ -211,6 +218,8 @@ class Stiefel(Gossip):
     Source: [Chen, Garcia, Hong & Shahrampour 2021, Decentralized Riemannian Gradient Descent on the Stiefel Manifold],
     DRSGD; here with the polar factor as the retraction.
     """
+
+    traits = frozenset({Trait.NO_MEAN})
 
     class Config(Parameters, frozen=True):
         tensors: str = ""

@@ -17,6 +17,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Values
 from aggregation.store import Channel, Delivery, Store, model_channel
+from aggregation.traits import Trait, Traits
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
@@ -44,6 +45,8 @@ class DesLoc(Algorithm, Component):
     Source: [Iacob et al. 2025, DES-LOC: Desynced Low Communication Adaptive Optimizers for Training Foundation Models].
     """
 
+    traits = frozenset({Trait.BY_PROGRESS, Trait.SENDS_SQUARES})
+
     class Config(Parameters, frozen=True):
         mean_every: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 3
         """Period of the running mean of gradients, in exchanges. Larger: less traffic, more drift. It must divide
@@ -66,8 +69,8 @@ class DesLoc(Algorithm, Component):
             Channel("s", Delivery.LATEST, lambda space: space.width, every=self.config.squares_every),
         )
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
-        if step.name not in ("adam", "qh-adam"):
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
+        if Trait.ADAM_MOMENTS not in step_traits:
             raise ConditionError(
                 f"algorithm 'des-loc' averages the moments of local step 'adam' or 'qh-adam', not {step.name!r}"
             )
@@ -116,6 +119,8 @@ class Eager(Gossip):
     Source: [Kale, Douillard & Donchev 2025, Eager Updates for Overlapped Communication and Computation in DiLoCo];
     here with a separate anchor at each peer.
     """
+
+    traits = frozenset({Trait.BY_PROGRESS})
 
     def init(self, st: Store, ctx: Ctx) -> None:
         st[START] = st["x"].clone()
@@ -197,6 +202,8 @@ class NoLoCo(Algorithm, Component):
     Source: [Kolehmainen et al. 2025, NoLoCo: No-all-reduce Low Communication Training Method for Large Models].
     """
 
+    traits = frozenset({Trait.BY_PROGRESS, Trait.EXCLUSIVE})
+
     class Config(Parameters, frozen=True):
         alpha: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.5
         """Momentum. Larger: faster where progress is steady, less pull."""
@@ -270,6 +277,8 @@ class StreamingDiLoCo(Algorithm, Component):
     Source: [Douillard et al. 2025, Streaming DiLoCo with overlapping communication]; there all peers mix, and local
     progress is that of the moment when the fragment was sent.
     """
+
+    traits = frozenset({Trait.BY_PROGRESS, Trait.TAKES_PARTS})
 
     class Config(Parameters, frozen=True):
         lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.4

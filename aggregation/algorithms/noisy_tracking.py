@@ -15,6 +15,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood
 from aggregation.store import Channel, Delivery, Store
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B nodes, K slots, D entries of the model, N bytes of a packet
@@ -49,6 +50,8 @@ class VraDgt(Algorithm):
     Source: [Zhao & Liu 2025, Efficient Gradient Tracking Algorithms for Distributed Optimization Problems with Inexact
     Communication].
     """
+
+    traits = frozenset({Trait.BY_GRADIENT, Trait.ONE_MESSAGE})
 
     in_step: ClassVar[bool] = True
 

@@ -30,6 +30,7 @@ from aggregation.neighbourhood import Ctx, Inbox, block
 from aggregation.seeding import rng
 from aggregation.steps.variants import SEED, SLOPES, directions
 from aggregation.store import Channel, Delivery, Store
+from aggregation.traits import Trait, Traits
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
@@ -78,6 +79,8 @@ class OneByteZO(Algorithm):
     Decentralized Language Model Finetuning Using Shared Randomness]; its code sums float32 and sends nine bits.
     """
 
+    traits = frozenset({Trait.COMMON_START, Trait.NO_MEAN})
+
     class Config(Parameters, frozen=True):
         lr: Annotated[float, msgspec.Meta(gt=0, le=10)] = 0.01
         """η of one entry. Larger: faster, noisier; falls with peers and D/K."""
@@ -104,9 +107,9 @@ class OneByteZO(Algorithm):
             Channel("entries", Delivery.LATEST, lambda _: width, dtype="u8", codec=False),
         )
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
         directions = step.params.get("directions", type(self.config)().directions)
-        if step.name != "zeroth-order" or directions != self.config.directions:
+        if Trait.SLOPES not in step_traits or directions != self.config.directions:
             raise ConditionError(
                 "one-byte-zo sends the slopes of zeroth-order steps: set method.step ="
                 f' {{ name = "zeroth-order", directions = {self.config.directions} }}'

@@ -19,6 +19,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store
+from aggregation.traits import Trait, Traits
 from topology.errors import BadParameterError
 from topology.graph import Graph, Node
 from topology.parameters import Parameters
@@ -60,17 +61,14 @@ class Fitted(Generic[Node]):
         return self.needed * math.fsum(rate for edge, rate in self.rates.items() if node in edge)
 
 
-def asks_for_graph(algorithm: ComponentSpec) -> bool:
+def asks_for_graph(algorithm: ComponentSpec, traits: Traits) -> bool:
     """Return whether the algorithm still needs its constants from the graph."""
-    return algorithm.name in ("acid", "dadao") and algorithm.params.get("chi1") is None
+    return Trait.FITS_GRAPH in traits and algorithm.params.get("chi1") is None
 
 
-def needs_exchanges(algorithm: ComponentSpec) -> bool:
-    """Return whether the algorithm diverges with fewer exchanges than its constants assume."""
-    return algorithm.name == "dadao"
-
-
-def fit_to_graph(algorithm: ComponentSpec, graph: Graph[Node], rate: float, *, is_optimal: bool) -> Fitted[Node]:
+def fit_to_graph(
+    algorithm: ComponentSpec, traits: Traits, graph: Graph[Node], rate: float, *, is_optimal: bool
+) -> Fitted[Node]:
     """Fit edge rates and algorithm to `graph`, for a mean of `rate` exchanges per node and unit of time.
 
         λ_e = rate · n / 2 · share_e / Σ share
@@ -88,11 +86,11 @@ def fit_to_graph(algorithm: ComponentSpec, graph: Graph[Node], rate: float, *, i
         shares = dict.fromkeys(graph.edges, 1.0)
     scale = rate * len(graph) / 2 / sum(shares.values())
     needed = 0.0
-    if asks_for_graph(algorithm):
+    if asks_for_graph(algorithm, traits):
         from topology.spectra import chi  # loads numpy
 
         chi1, chi2 = chi(graph, shares)
-        if needs_exchanges(algorithm):
+        if Trait.PACED in traits:
             least = math.sqrt(2 * chi1 * chi2)
             scale = max(scale, SPARE * least)
             needed = least / scale
@@ -114,6 +112,8 @@ class AdPsgd(Algorithm, Component):
     Channel: x, PAIR. Cost: O(B·D), and one model each way per exchange.
     Source: [Lian, Zhang, Zhang & Liu 2018, Asynchronous Decentralized Parallel Stochastic Gradient Descent].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS})
 
     pattern: ClassVar[Pattern] = Pattern.PAIR
 
@@ -143,6 +143,8 @@ class NetworkLasso(AdPsgd):
     Channel: x, PAIR. Cost: O(B·D).
     Source: [Hallac, Leskovec & Boyd 2015, Network Lasso: Clustering and Optimization in Large Graphs].
     """
+
+    traits = frozenset({Trait.PERSONAL})
 
     class Config(Parameters, frozen=True):
         pull: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 0.1
@@ -193,6 +195,8 @@ class Acid(Algorithm, Component):
     Source: [Nabli, Belilovsky & Oyallon 2023, A²CiD²: Accelerating Asynchronous Communication in Decentralized Deep
     Learning].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS, Trait.FITS_GRAPH})
 
     class Config(Parameters, frozen=True):
         chi1: Annotated[float, msgspec.Meta(ge=1e-9, le=1e9)] | None = None

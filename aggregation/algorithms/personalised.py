@@ -17,6 +17,7 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Public, Values, block
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Delivery, Store, model_channel
+from aggregation.traits import Trait, Traits
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
 
@@ -47,6 +48,8 @@ class FedCAC(Algorithm, Component):
     Source: [Wu et al. 2023, Bold but Cautious: Unlocking the Potential of Personalized Federated Learning through
     Cautiously Aggressive Collaboration].
     """
+
+    traits = frozenset({Trait.PERSONAL})
 
     class Config(Parameters, frozen=True):
         critical: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.5
@@ -124,7 +127,6 @@ def _overlap(mask_BD: Tensor, masks: Values, present_BM: Tensor) -> Tensor:
 
 
 FACTOR = "pbt.factor"
-SCALE_FREE = ("adam", "lion")
 
 
 class PopulationBasedTraining(Algorithm, Component):
@@ -156,8 +158,8 @@ class PopulationBasedTraining(Algorithm, Component):
     def channels(self) -> tuple[Channel, ...]:
         return model_channel(), Channel("factor", Delivery.LATEST, lambda _: 1, codec=False, trust=False)
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
-        if step.name in SCALE_FREE:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
+        if Trait.SCALE_FREE in step_traits:
             raise ConditionError(
                 f"algorithm 'pbt' scales gradients, which changes nothing for local step {step.name!r}"
             )
@@ -227,6 +229,8 @@ class KnFu(Algorithm, Component):
     of P·C entries, and memory for K such slots. No state.
     Source: [Seyedmohammadi, Atapour, Abouei & Mohammadi 2024, KnFu: Effective Knowledge Fusion].
     """
+
+    traits = frozenset({Trait.PERSONAL})
 
     class Config(Parameters, frozen=True):
         samples: Annotated[int, msgspec.Meta(ge=1)]
@@ -364,6 +368,8 @@ class Prototypes(Algorithm, Component):
     Learning]; nearest means as in [Snell, Swersky & Zemel 2017, Prototypical Networks for Few-shot Learning].
     """
 
+    traits = frozenset({Trait.COMMON_START})
+
     class Config(Parameters, frozen=True):
         peers: Annotated[int, msgspec.Meta(ge=1, le=65_536)] = 32
         """M, number of devices whose samples can count, including those that left. With more devices, all use the same
@@ -376,7 +382,7 @@ class Prototypes(Algorithm, Component):
     def channels(self) -> tuple[Channel, ...]:
         return (Channel("entries", Delivery.LATEST, lambda space: self.config.peers * _length(space), codec=False),)
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
         if outer is not None:
             raise ConditionError("prototypes are exact as they are: leave method.outer out")
 

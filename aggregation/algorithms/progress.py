@@ -24,6 +24,7 @@ from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, Neighbourhood, Va
 from aggregation.outer.base import row_norms
 from aggregation.param_space import ParamSpace
 from aggregation.store import ANCHOR, Channel, Delivery, Store
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B nodes, K slots, D entries of the model, N bytes of a packet
@@ -62,6 +63,8 @@ class SharedProgress(Algorithm, Component):
     2 D.
     Source: [Sun et al. 2024, CO2: Efficient Distributed Training with Full Communication-Computation Overlap].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS})
 
     class Config(Parameters, frozen=True):
         model_every: ModelEvery = 10
@@ -205,6 +208,8 @@ class DiLoCoX(SharedProgress):
     for each message, O(D·r₁) for the rank of D̄, memory 2 D plus D for each neighbour.
     Source: [Qi et al. 2025, DiLoCoX: A Low-Communication Large-Scale Training Framework for Decentralized Cluster].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS})
 
     class Config(SharedProgress.Config, frozen=True):
         model_every: ModelEvery = 50

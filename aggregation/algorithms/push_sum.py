@@ -14,6 +14,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Values, block
 from aggregation.store import Channel, Delivery, Store, model_channel
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B nodes, K slots, D and W entries of the model, S parts
@@ -41,6 +42,8 @@ class PushSum(Algorithm, Component):
     Source: [Assran, Loizou, Ballas & Rabbat 2019, Stochastic Gradient Push for Distributed Deep Learning];
     [Kempe, Dobra & Gehrke 2003, Gossip-Based Computation of Aggregate Information].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS})
 
     @property
     def channels(self) -> tuple[Channel, ...]:
@@ -139,6 +142,8 @@ class GossipLearning(Algorithm, Component):
     Source: [Hegedűs, Danner & Jelasity 2021, Decentralized learning works: An empirical comparison of gossip learning
     and federated learning]; [Ormándi, Hegedűs & Jelasity 2013, Gossip learning with linear models].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS})
 
     class Config(Parameters, frozen=True):
         parts: Annotated[int, msgspec.Meta(ge=1, le=4096)] = 1

@@ -20,6 +20,7 @@ from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, block
 from aggregation.param_space import ParamSpace
 from aggregation.steps.optimizers import vote
 from aggregation.store import Channel, Delivery, Store
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 models, D entries of the model, C columns of a piece, N bytes of a packet, E entries of
@@ -74,6 +75,8 @@ class DecoupledMomentum(Algorithm, Component):
     exchanges, all LATEST. Cost: that of the codec for each message, memory 3 D.
     Source: [Peng, Quesnelle & Kingma 2024, DeMo: Decoupled Momentum Optimization].
     """
+
+    traits = frozenset({Trait.COMMON_START})
 
     class Config(Parameters, frozen=True):
         decay: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.999
@@ -197,6 +200,8 @@ class DistributedLion(Algorithm, Component):
     Source: [Liu et al. 2024, Communication Efficient Distributed Training with Distributed Lion].
     """
 
+    traits = frozenset({Trait.COMMON_START})
+
     class Config(Parameters, frozen=True):
         beta1: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.9
         """Share of the momentum in the vote. Larger: less noise, later to turn."""
@@ -270,6 +275,8 @@ class FRL(Algorithm, Component):
     to Resist Poisoning Attacks]; edge-popup: [Ramanujan et al. 2020, What's Hidden in a Randomly Weighted
     Neural Network?].
     """
+
+    traits = frozenset({Trait.COMMON_START, Trait.NO_MEAN})
 
     class Config(Parameters, frozen=True):
         keep: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.5

@@ -20,6 +20,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store, model_channel
+from aggregation.traits import Trait, Traits
 from aggregation.wrappers import SentPacket, Streaming, contraction_of
 from aggregation.wrappers import registry as wrappers
 from topology.parameters import Parameters
@@ -60,6 +61,8 @@ class GradientTracking(Algorithm, Component):
     Time-Varying Graphs], DIGing; stochastic gradients in [Pu & Nedić 2021, Distributed Stochastic Gradient
     Tracking Methods]; both channels combined after adapting.
     """
+
+    traits = frozenset({Trait.BY_GRADIENT})
 
     in_step: ClassVar[bool] = True
 
@@ -116,6 +119,8 @@ class D2(Algorithm, Component):
     Learning, Part I].
     """
 
+    traits = frozenset({Trait.BY_PROGRESS})
+
     in_step: ClassVar[bool] = True
 
     class Config(Parameters, frozen=True):
@@ -163,6 +168,8 @@ class Extra(Algorithm, Component):
     Channel: x, LATEST. Cost: that of the rule and O(B·D), memory 2 D.
     Source: [Shi, Ling, Wu & Yin 2015, EXTRA: An Exact First-Order Algorithm for Decentralized Consensus Optimization].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS})
 
     in_step: ClassVar[bool] = True
 
@@ -215,6 +222,8 @@ class Choco(PublicCopies):
     Source: [Koloskova, Stich & Jaggi 2019, Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
     Communication].
     """
+
+    traits = frozenset({Trait.BY_PROGRESS, Trait.KEEPS_NOISE})
 
     class Config(Parameters, frozen=True):
         codec: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "top-k"})
@@ -302,6 +311,8 @@ class Beer(Choco):
     Communication Compression]; here both are mixed after the local step.
     """
 
+    traits = frozenset({Trait.BY_GRADIENT})
+
     in_step: ClassVar[bool] = True
 
     @property
@@ -354,9 +365,9 @@ class CDProxSGT(Beer):
 
     config: Config
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None) -> None:
-        super().require(step, outer)
-        if step.name == "growing-batches":
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
+        super().require(step, outer, step_traits)
+        if Trait.WRAPS_STEP in step_traits:
             raise ConditionError("algorithm 'cdproxsgt' counts local steps, and 'growing-batches' makes fewer of them")
 
     def local_done(self, st: Store, x0: Tensor, H: Tensor, ctx: Ctx) -> None:

@@ -22,6 +22,7 @@ from aggregation.codecs.packing import (
 from aggregation.errors import PacketError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B rows, W width, C columns of a piece, M blocks of a piece, n entries of a block
@@ -38,6 +39,8 @@ class IdentityCodec(Codec):
     Shapes: values [B, W] float32 or bfloat16. Bytes per parameter: 4 or 2. Cost: O(B·W).
     Source: [Kalamkar et al. 2019, A Study of BFLOAT16 for Deep Learning Training] for the short form.
     """
+
+    traits = frozenset({Trait.PRECISE})
 
     class Config(Parameters, frozen=True):
         dtype: Literal["float32", "bfloat16"] = "float32"
@@ -82,6 +85,8 @@ class Half(Codec, Component):
     Source: [Micikevicius et al. 2018, Mixed Precision Training], which keeps the exact model beside it as we do.
     """
 
+    traits = frozenset({Trait.PRECISE})
+
     carries = "whole"
     projection = True
     by_piece = True
@@ -119,6 +124,8 @@ class BlockQuant(Codec):
     Source: [Dettmers, Lewis, Shleifer & Zettlemoyer 2022, 8-bit Optimizers via Block-wise Quantization];
     stochastic rounding as in [Alistarh et al. 2017, QSGD].
     """
+
+    traits = frozenset({Trait.PRECISE})
 
     class Config(Parameters, frozen=True):
         bits: Literal[8, 4] = 8

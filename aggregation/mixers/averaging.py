@@ -10,6 +10,7 @@ from aggregation.mixers.stats import Stats, require_finite
 from aggregation.neighbourhood import Ctx, Neighbourhood
 from aggregation.param_space import Segment
 from aggregation.store import Store
+from aggregation.traits import Trait
 
 # B nodes, K slots, M = K + 1 with the local vector first, W width of the channel, C columns of a piece, R rank of an
 # adapter, I inputs and O outputs of its layer, P and Q at most M·R
@@ -26,6 +27,8 @@ class Linear(CoefMixer, Component):
     result arbitrarily (breakdown point 0). Cost: O(B·K·W).
     Source: [Lian et al. 2017, Can Decentralized Algorithms Outperform Centralized Algorithms?].
     """
+
+    traits = frozenset({Trait.TRUSTING, Trait.WEIGHTED, Trait.SYMMETRIC, Trait.LINEAR})
 
     def coef(self, s: Stats, ctx: Ctx) -> Tensor:
         return s.meta.w
@@ -44,6 +47,8 @@ class CoverageMean(CoordMixer, Component):
     Source: [Hegedűs, Danner & Jelasity 2021, Decentralized learning works: An empirical comparison of gossip learning
     and federated learning, subsampling and partitioned models].
     """
+
+    traits = frozenset({Trait.TRUSTING, Trait.WEIGHTED})
 
     def coord(self, z_MBC: Tensor, ok_MBC: Tensor, w_MB: Tensor, ctx: Ctx) -> Tensor:
         weight_MBC = w_MB[:, :, None].masked_fill(~ok_MBC, 0.0)
@@ -83,6 +88,8 @@ class LoraSvd(FullMixer, Component):
     Source: [Lee et al. 2025, FedSVD: Adaptive Orthogonalization for Private Federated Learning with LoRA], the SVD of
     the mean product; decentralized, at every mixing, and the choice of factors is ours.
     """
+
+    traits = frozenset({Trait.TRUSTING, Trait.WEIGHTED})
 
     def __call__(self, h: Neighbourhood, ctx: Ctx, st: Store | None = None) -> Tensor:
 

@@ -14,6 +14,7 @@ from aggregation.mixers.stats import Stats, require_finite, stats_of
 from aggregation.neighbourhood import Ctx, Evaluator, Neighbourhood
 from aggregation.param_space import Segment
 from aggregation.store import Store
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 with the local model first, W width of the channel, C classes
@@ -125,6 +126,8 @@ class Bristle(FullMixer, Component):
     Source: [Verbraeken, de Vos & Pouwelse 2021, Bristle: Decentralized Federated Learning in Byzantine, Non-i.i.d.
     Environments]; constants as in the authors' jverbraeken/trustchain-superapp.
     """
+
+    traits = frozenset({Trait.READS_DATA, Trait.PERSONAL})
 
     class Config(Parameters, frozen=True):
         classes_per_peer: Annotated[int, msgspec.Meta(ge=0)] = 0

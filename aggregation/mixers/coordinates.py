@@ -28,6 +28,7 @@ from aggregation.mixers.base import CoordMixer, ok_with_self
 from aggregation.mixers.stats import require_fitting
 from aggregation.neighbourhood import Ctx, Neighbourhood, block
 from aggregation.store import Store
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 wires with the local vector first, C columns of a piece
@@ -276,6 +277,8 @@ class SignVote(CoordMixer, Component):
     Source: [Bernstein et al. 2019, signSGD with Majority Vote is Communication Efficient and Fault Tolerant;
     Liu et al. 2024, Communication Efficient Distributed Training with Distributed Lion].
     """
+
+    traits = frozenset({Trait.TRUSTING})
 
     class Config(Parameters, frozen=True):
         weighted: bool = False

@@ -11,6 +11,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import CoefMixer, ranks
 from aggregation.mixers.stats import Stats
 from aggregation.neighbourhood import Ctx
+from aggregation.traits import Trait
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
 
@@ -38,6 +39,8 @@ class NearestNeighbours(CoefMixer, Component):
     mean. The bound above still holds. Cost: O(K·W).
     Source: [Farhadkhani et al. 2023, Robust Collaborative Learning with Linear Gradient Overhead].
     """
+
+    traits = frozenset({Trait.HAS_GATE})
 
     class Config(Parameters, frozen=True):
         f: Annotated[int, msgspec.Meta(ge=0)] = 1

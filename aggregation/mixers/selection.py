@@ -14,6 +14,7 @@ from aggregation.mixers.base import CoefMixer, ids_with_self, ok_with_self, rank
 from aggregation.mixers.stats import Stats
 from aggregation.neighbourhood import Ctx, Neighbourhood, Values
 from aggregation.store import Store
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B nodes, K slots, M = K + 1 with the local vector first, L = min(M, 12) vectors searched, W width of the channel
@@ -201,6 +202,8 @@ class UpdateClustering(CoefMixer, Component):
     Source: [Sattler, Müller & Samek 2020, Clustered Federated Learning]: cosine similarity of updates;
     a threshold and a slow anchor at each node in place of the server's bipartition of updates from one model.
     """
+
+    traits = frozenset({Trait.PERSONAL, Trait.COMMON_START})
 
     class Config(Parameters, frozen=True):
         threshold: Annotated[float, msgspec.Meta(ge=-1, lt=1)] = 0.3

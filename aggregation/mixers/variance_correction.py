@@ -15,6 +15,7 @@ from aggregation.mixers.base import CoefMixer, FullMixer, combine
 from aggregation.mixers.stats import require_fitting
 from aggregation.neighbourhood import Ctx, Neighbourhood
 from aggregation.store import Store
+from aggregation.traits import Trait
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
 
@@ -46,6 +47,8 @@ class VarianceCorrected(FullMixer):
     Source: [Tian, Al-Ars, Kitsak & Hofstee 2024, Vanishing Variance Problem in Fully Decentralized Neural-Network
     Systems, variance-corrected model averaging]; the upper bound of s is ours.
     """
+
+    traits = frozenset({Trait.WRAPS_RULE})
 
     class Config(Parameters, frozen=True):
         rule: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "linear"})

@@ -2,6 +2,7 @@
 
 from aggregation.steps.gradient_step import Direction, LocalStep, Oracle
 from aggregation.steps.schedule import RateConfig
+from aggregation.traits import Trait, declared_traits
 from topology.registry import ComponentSpec, Registry
 
 __all__ = ["Direction", "LocalStep", "Oracle", "check_schedule", "registry", "scheduled"]
@@ -38,12 +39,12 @@ def scheduled(step: ComponentSpec, total_rounds: int) -> ComponentSpec:
 
 def check_schedule(step: ComponentSpec, total_rounds: int) -> None:
     """Raise `ComponentError` if the schedule of a built-in step does not fit `total_rounds`. Loads no torch."""
-    if registry.is_builtin((_inner_of(step) or step).name):
+    if registry.is_builtin(step.name) and registry.is_builtin((_inner_of(step) or step).name):
         scheduled(step, total_rounds)
 
 
 def _inner_of(step: ComponentSpec) -> ComponentSpec | None:
-    table = step.params.get("step") if step.name == "growing-batches" else None
+    table = step.params.get("step") if Trait.WRAPS_STEP in declared_traits(registry.piece(step.name)) else None
     return (
         None
         if table is None

@@ -22,6 +22,7 @@ from aggregation.steps.gradient_step import (
     widened,
 )
 from aggregation.store import Store
+from aggregation.traits import Trait
 from topology.parameters import Parameters
 
 # B nodes, D entries of the model
@@ -40,6 +41,8 @@ class SGD(GradientStep):
     Source: [Polyak 1964, Some methods of speeding up the convergence of iteration methods]; restart of v per round as
     in DFedAvgM [Sun, Li & Wang 2021, Decentralized Federated Averaging].
     """
+
+    traits = frozenset({Trait.SGD})
 
     class Config(GradientConfig, frozen=True):
         momentum: HeavyBall = 0.0
@@ -117,6 +120,8 @@ class Adam(GradientStep):
     Hutter 2019, Decoupled Weight Decay Regularization].
     """
 
+    traits = frozenset({Trait.BOUNDED, Trait.SCALE_FREE, Trait.ADAM_MOMENTS})
+
     class Config(GradientConfig, frozen=True):
         lr: Annotated[float, msgspec.Meta(gt=0, le=1000)] = 0.001
         """Highest learning rate. Larger: faster, less stable."""
@@ -172,6 +177,8 @@ class QuasiHyperbolicAdam(Adam):
     Yarats 2019, Quasi-hyperbolic momentum and Adam for deep learning].
     """
 
+    traits = frozenset({Trait.ADAM_MOMENTS})
+
     class Config(Adam.Config, frozen=True):
         beta1: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.999
         """Memory of the slow momentum. Larger: less drift, later to turn."""
@@ -197,6 +204,8 @@ class Lion(GradientStep):
     per step: one gradient and O(B·D), memory for m.
     Source: [Chen et al. 2023, Symbolic Discovery of Optimization Algorithms].
     """
+
+    traits = frozenset({Trait.SCALE_FREE})
 
     class Config(GradientConfig, frozen=True):
         lr: Annotated[float, msgspec.Meta(gt=0, le=1000)] = 0.0003
@@ -239,6 +248,8 @@ class GrowingBatches:
     Source: [Kutuzov et al. 2025, AdLoCo: Adaptive Batching Significantly Improves Communications Efficiency and
     Convergence for Large Language Models], its adaptive batches with accumulated gradients.
     """
+
+    traits = frozenset({Trait.WRAPS_STEP})
 
     class Config(Parameters, frozen=True):
         step: dict[str, Any] = msgspec.field(default_factory=lambda: {"name": "sgd"})

@@ -25,6 +25,7 @@ from aggregation.steps.gradient_step import (
 from aggregation.steps.sam import ascent_point
 from aggregation.steps.schedule import RateConfig
 from aggregation.store import Store
+from aggregation.traits import Trait
 from topology.errors import BadParameterError
 
 # B nodes, D entries of the model, K directions, R seeds
@@ -216,6 +217,8 @@ class ZerothOrder(GradientStep):
     Source: [Spall 1992, Multivariate Stochastic Approximation Using a Simultaneous Perturbation Gradient
     Approximation]; [Nesterov & Spokoiny 2017, Random Gradient-Free Minimization of Convex Functions].
     """
+
+    traits = frozenset({Trait.SLOPES})
 
     class Config(GradientConfig, frozen=True):
         epsilon: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1e-3

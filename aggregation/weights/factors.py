@@ -11,6 +11,7 @@ from aggregation.errors import build_nested, check_nested
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, Meta
 from aggregation.store import Store, assign_columns
+from aggregation.traits import Trait
 from aggregation.weights import registry
 from aggregation.weights.base import follows_scores, is_discount
 from topology.graph import metropolis
@@ -29,6 +30,8 @@ class UniformWeights(Component):
     Source: [de Vos et al. 2023, Epidemic Learning: Boosting Decentralized Learning with Randomized Communication].
     """
 
+    traits = frozenset({Trait.EVEN})
+
     def factor(self, meta: Meta, st: Store | None, ctx: Ctx) -> Tensor:
         num_received_B = meta.ok.sum(dim=1, keepdim=True).double()
         return (1.0 / (1.0 + num_received_B)).expand(meta.shape)
@@ -45,6 +48,8 @@ class Metropolis(Component):
     so the local weight is never below 1/(1 + d_i). Cost: O(B·K).
     Source: [Xiao, Boyd & Lall 2006, Distributed average consensus with time-varying Metropolis weights].
     """
+
+    traits = frozenset({Trait.EVEN})
 
     def factor(self, meta: Meta, st: Store | None, ctx: Ctx) -> Tensor:
         own_B = ctx.neighbours.maximum(meta.ok.sum(dim=1))

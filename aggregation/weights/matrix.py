@@ -8,6 +8,7 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, Meta
 from aggregation.seeding import peer_number
 from aggregation.store import Store
+from aggregation.traits import Trait
 from topology.graph import metropolis
 from topology.parameters import Parameters
 
@@ -26,6 +27,8 @@ class MatrixWeights:
     that is not in `members` has its Metropolis weight. Cost: O(B·K).
     Source: [Lian et al. 2017, Can Decentralized Algorithms Outperform Centralized Algorithms?].
     """
+
+    traits = frozenset({Trait.GIVEN})
 
     class Config(Parameters, frozen=True):
         members: tuple[str, ...] = ()

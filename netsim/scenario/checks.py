@@ -44,8 +44,8 @@ from peer.config.protocols import (
     protocols,
     traits_of,
     unused_setting,
-    warnings_of_unused,
 )
+from peer.config.unused import warnings_of_unused
 from peer.core.merge.group import MAX_GROUP
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
@@ -239,14 +239,14 @@ def _check_area(event: ComponentSpec, scenario: Scenario, first: _FirstSeed) -> 
 
 def _warn_about_unused(scenario: Scenario) -> None:
     if not scenario.variant:  # variants share settings that only some of them use
-        for line in warnings_of_unused(scenario, scenario.protocol):
+        for line in warnings_of_unused(scenario, scenario.topology.family, scenario.topology.sampler):
             warn_once(line)
     if scenario.swarm:
         warn_once(f"{scenario.name}: tickets, pauses by rounds.patience, and versions after the first are not played")
     elif scenario.rounds.patience:
         warn_once("rounds.patience has no effect in a simulation")
     if scenario.rounds.versions and not scenario.stop.version:
-        warn_once("rounds.versions has no effect; --set stop.version=true ends the run with a version")
+        warn_once("rounds.versions has no effect on the end; --set stop.version=true ends the run with a version")
 
 
 def _check_codec(scenario: Scenario) -> None:

@@ -26,6 +26,7 @@ from peer.config.reading import read_swarm_file, read_toml, settings_of
 from peer.config.recipes import without_recipe
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
+from peer.config.traits import REGISTRIES, plug_ins, with_recorded_traits
 from peer.core.messages import PeerId
 from peer.errors import ConfigError
 from peer.quoting import listed
@@ -255,7 +256,8 @@ def _sites_in(pattern: str, source: str) -> tuple[Site, ...]:
 
 def scenario_of(given: Mapping[str, Any], name: str) -> Scenario:
     """Turn parsed TOML into a scenario. Raises `ConfigError`, whose message begins with `name`."""
-    return settings_of(given, Scenario, name, places=IN_SCENARIOS)
+    scenario = settings_of(given, Scenario, name, places=IN_SCENARIOS)
+    return msgspec.structs.replace(scenario, method=with_recorded_traits(scenario.method))
 
 
 def scenario_hash(scenario: Scenario) -> str:
@@ -290,6 +292,10 @@ def swarm_of(scenario: Scenario) -> bytes:
     tables = _hashed_settings(scenario)
     tables["rounds"]["total"] = Scenario(name="x").rounds.total  # scenarios with the default keep their results
     tables["topology"].pop("network", None)
+    tables["method"].pop("traits", None)
+    for part, name, kind in plug_ins(scenario.method):  # a built-in class draws the same numbers under any name
+        if tables["method"][part]["name"] == name:
+            tables["method"][part]["name"] = REGISTRIES[part].builtin_name(kind) or name
     agreed = {name: tables[name] for name in ("task", "topology", "method", "rounds", "limits", "membership")}
     return hashlib.sha256(b"murmuration/virtual swarm/1\0" + msgspec.json.encode(agreed, order="sorted")).digest()
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from aggregation.best_model import FLAT
 from netsim.virtual.models.work import Evaluation
 from netsim.virtual.world import World
-from peer.config.sites import is_plain_mean, site_rule
+from peer.config.sites import is_trusting, site_rule
 from peer.core.progress import MAX_LOSS, ProgressMonitor, Verdict, WeightedCurve
 from peer.train.tensors import mean_of
 
@@ -32,7 +32,7 @@ class FirstVersion:
         self._world = world
         self._learning = learning
         self._rule = site_rule(scenario, scenario.topology.sampler)
-        self._is_robust = not is_plain_mean(scenario.method.mixer)
+        self._is_robust = not is_trusting(scenario.method)
         patience = 0 if scenario.rounds.total else scenario.rounds.version_patience
         self._monitors = [ProgressMonitor(patience) for _ in world.names]
         self._rounds = [0] * len(world.names)

@@ -163,6 +163,9 @@ class PairModels(EventModels, Protocol):
     def meet(self, peer: int, round: int, at: float, own: Version, theirs: Version) -> None:
         """Add the change that an exchange of these two copies makes to `own`."""
 
+    def churn(self, peer: int, round: int, at: float) -> None:
+        """Call the algorithm's `on_churn` for the peer."""
+
     def imbalance(self, pending: Sequence[tuple[Version, Version]]) -> float:
         """Return the relative drift of the conserved sum since the first call.
 

@@ -63,6 +63,7 @@ from netsim.virtual.workload import counts_work
 from netsim.virtual.world import World
 from peer.config.protocols import Pairs, protocols, traits_of
 from peer.config.sites import counts_rows, hops_of, site_rule, squares_every
+from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.errors import ConfigError, MurmurationError
 from peer.planning.checks import has_plain_rounds, overlap_of
@@ -504,7 +505,7 @@ def _step_counts(world: World, method: Method) -> StepCounts | None:
 def fitted_to_graph(algorithm: ComponentSpec, world: World) -> ComponentSpec:
     """Return the algorithm with the parameters that it takes from the whole graph."""
     protocol = protocols.build(world.scenario.protocol.name, world.scenario.protocol.params)
-    if not isinstance(protocol, Pairs) or not asks_for_graph(algorithm):
+    if not isinstance(protocol, Pairs) or not asks_for_graph(algorithm, traits_in(world.scenario.method, "algorithm")):
         return algorithm
     return fit_to_world(algorithm, world, protocol.config).algorithm
 

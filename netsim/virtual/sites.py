@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from aggregation.sites import SiteRule, Sizes, Weighting
 from netsim.virtual.world_access import WorldAccess
-from peer.config.sites import has_one_mean
+from peer.config.sites import has_one_mean, sample_size
 
 COUNTERS = ("arrivals", "departures", "crashes", "data_losses")  # of the events that change the online sites
 
@@ -36,7 +36,10 @@ class SiteSizes:
         if (peer, is_complete) not in self._known:
             rows = world.learning.samples(peer)
             self._known[peer, is_complete] = self.rule.weighting(rows, self._sizes, is_complete=is_complete)
-        return self._known[peer, is_complete]
+        weighting = self._known[peer, is_complete]
+        if order := world.sample_orders.get(peer):
+            return weighting.in_sample(list(map(world.learning.samples, order)), sample_size(world.scenario))
+        return weighting
 
     def _is_complete(self, peer: int) -> bool:
         directory = self._world.directory

@@ -134,6 +134,7 @@ class World:
         self.names: tuple[PeerId, ...] = tuple(sorted(self.authors))
         self.index_of = {name: i for i, name in enumerate(self.names)}
         self.counters: Counter[str] = Counter()
+        self.sample_orders: dict[int, list[int]] = {}
         self.tally = WeightTally(len(self.names))
         self.events: list[EventRecord] = []
         self.stop_reason = ""
@@ -163,7 +164,7 @@ class World:
         self.progress = RoundTracker(len(self.names))
         self._at_round: list[tuple[int, Callable[[], None]]] = []
         self._on_round: list[Callable[[int], None]] = []
-        in_step = mixes_in_step(scenario.method.algorithm)
+        in_step = mixes_in_step(scenario.method)
         self.watch = InvariantChecker(f"{scenario.name}, seed {seed}", self.queue, self.names, in_step=in_step)
         if self.population.is_limited:
             self.wire.limit(self.population.up_bytes_s, self.population.down_bytes_s)

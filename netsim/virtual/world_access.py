@@ -139,6 +139,7 @@ class WorldAccess(Protocol):
     directory: Membership
     learning: RoundModels
     watch: InvariantChecker
+    sample_orders: dict[int, list[int]]  # for a peer that trains under MoDeST: the online peers, its sample first
     tally: WeightTally
     frozen: FrozenPeers
     counters: Counter[str]

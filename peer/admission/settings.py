@@ -19,6 +19,7 @@ from peer.config.changes import can_change, change_of, changed, differing, effec
 from peer.config.column_map import command_to_add
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
+from peer.config.traits import traits_in
 from peer.core.admission.revisions import DatedRevision, Revision, in_force, superseded
 from peer.core.messages import PeerId, PublicKey
 from peer.errors import ConfigError
@@ -98,6 +99,8 @@ class LiveSettings:
                 )
         if needs_new_file(self.genesis, after):
             raise ConfigError("topology: the other members do not have this graph file; choose another graph")
+        if traits_in(after.method, "algorithm") != traits_in(self.genesis.method, "algorithm"):
+            raise ConfigError("method.traits: those of the algorithm cannot change, because they shape the messages")
         check_components(after, Path("the new settings"))
         if after == self.coming():
             raise ConfigError("the settings already have these values")

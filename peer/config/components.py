@@ -21,12 +21,14 @@ from aggregation.method import needs_memory_message
 from aggregation.mixers import registry as mixers
 from aggregation.mixers.base import FullMixer
 from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone
+from aggregation.traits import Trait
 from aggregation.wrappers import Hat
 from aggregation.wrappers import registry as wrappers
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.protocols import is_secret, protocols, traits_of
 from peer.config.swarm_file import MIN_EPSILON, MethodSettings, PrivacySettings, SwarmFile
+from peer.config.traits import Part, traits_in
 from peer.core.sources import Source
 from peer.errors import ConfigError
 from topology.errors import BadParameterError
@@ -40,15 +42,7 @@ _Component = TypeVar("_Component")
 SCRIPT_TASK = "script"
 COUNT_FILE = "privacy"  # in the folder of snapshots; counts the rounds that have spent privacy
 
-SEND_NO_MODELS = ("decoupled-momentum", "dgc", "distributed-lion", "frl", "one-bit-adam", "one-byte-zo", "prototypes")
-"""Algorithms that send updates, masks or embeddings of a common model, but not the model."""
-
-TAKES_PARTS = ("gossip", "streaming-diloco")
-"""Algorithms that can mix partial models. The others compute corrections that assume a full mix."""
-
 PRIVATE_PROTOCOLS = tuple(name for name in protocols.builtin_names() if traits_of(name).allows_noise)
-PRIVATE_ALGORITHMS = ("accelerated-gossip", "choco", "gossip", "qgm")
-"""Algorithms whose state and messages depend only on the model after noise is added."""
 
 WITH_COPIES = {"gossip": "choco", "gradient-tracking": "beer"}
 """Algorithm -> its variant in which neighbours keep public copies of each other's models."""
@@ -57,7 +51,7 @@ _OF_CHOCO = ("codec", "gamma")  # parameters of a wrapper that belong to such an
 
 @dataclass
 class ComponentChoice:
-    """The components of a swarm or scenario, and their traits. A component from another package has no traits."""
+    """The components of a swarm or scenario. Those from other packages are not built."""
 
     method: MethodSettings
     protocol: str = "rounds"
@@ -75,6 +69,10 @@ class ComponentChoice:
     @cached_property
     def mixer(self) -> object:
         return _built(mixers, self.method.mixer)
+
+    def has(self, part: Part, trait: Trait) -> bool:
+        """Return whether a component declares this trait."""
+        return trait in traits_in(self.method, part)
 
     def sends(self, test: Callable[[Any], bool]) -> bool:
         """Return whether the algorithm's channels pass `test`."""
@@ -124,28 +122,22 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
             not traits_of(c.protocol).all_members_train
         ),
         "algorithm {algorithm!r} sends no models, so different initial models never converge": (
-            lambda c: c.method.algorithm.name in SEND_NO_MODELS
+            lambda c: c.has("algorithm", Trait.COMMON_START)
         ),
         "algorithm {algorithm!r} sends only the changes to a common initial model": (
             lambda c: c.sends(public_copy_alone)
         ),
-        "mixer 'update-clustering' compares what was learned since a common start": (
-            lambda c: c.method.mixer.name == "update-clustering"
+        "mixer {mixer!r} compares what was learned since a common start": (
+            lambda c: c.has("mixer", Trait.COMMON_START)
         ),
         "codec {codec!r} omits parameters that still have their common initial value": (
             lambda c: c.codec is not None and c.codec.carries == "part" and c.codec.chooses
         ),
     },
     "versions": {
-        "algorithm {algorithm!r} gives each site a model of its own": (
-            lambda c: c.method.algorithm.name in ("fedcac", "knfu", "network-lasso")
-        ),
-        "mixer {mixer!r} gives sites different models": (
-            lambda c: c.method.mixer.name in ("bristle", "update-clustering")
-        ),
-        "algorithm {algorithm!r} cannot continue from a mean of models": (
-            lambda c: c.method.algorithm.name in ("frl", "one-byte-zo", "stiefel")
-        ),
+        "algorithm {algorithm!r} gives each site a model of its own": (lambda c: c.has("algorithm", Trait.PERSONAL)),
+        "mixer {mixer!r} gives sites different models": (lambda c: c.has("mixer", Trait.PERSONAL)),
+        "algorithm {algorithm!r} cannot continue from a mean of models": (lambda c: c.has("algorithm", Trait.NO_MEAN)),
     },
     "overlap": {
         "a script does its steps after the mixing": lambda c: c.task == SCRIPT_TASK,
@@ -174,7 +166,7 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
         "protocol {protocol!r} needs whole ones": lambda c: not traits_of(c.protocol).mixes_in_rounds,
         "algorithm {algorithm!r} corrects by what whole models would have given"
         " (codecs that send all: block-quant, identity)": (
-            lambda c: c.algorithm is not None and c.method.algorithm.name not in TAKES_PARTS
+            lambda c: c.algorithm is not None and not c.has("algorithm", Trait.TAKES_PARTS)
         ),
         "mixer {mixer!r} uses whole ones only, so it would mix nothing": (
             lambda c: isinstance(c.mixer, FullMixer) and not c.mixer.partial
@@ -184,11 +176,11 @@ CONFLICTS: Mapping[str, Mapping[str, Callable[[ComponentChoice], bool]]] = {
         "noise cannot be added to a script's training loop; choose another task": lambda c: c.task == SCRIPT_TASK,
         "protocol {protocol!r} sends models in the middle of a round, before they are hidden; choose one of "
         + ", ".join(PRIVATE_PROTOCOLS): lambda c: not traits_of(c.protocol).allows_noise,
-        "algorithm {algorithm!r} may reveal more of the data than its model does; choose one of "
-        + ", ".join(PRIVATE_ALGORITHMS): lambda c: c.method.algorithm.name not in PRIVATE_ALGORITHMS,
+        "algorithm {algorithm!r} may reveal more of the data than its model does; choose one of"
+        " accelerated-gossip, choco, gossip, qgm": lambda c: not c.has("algorithm", Trait.KEEPS_NOISE),
         # Mixers from other packages pass, because the trainer gives them no access to the data.
         "mixer {mixer!r} looks at this device's data, which no noise hides; choose another": (
-            lambda c: c.method.mixer.name == "bristle" or "loss" in getattr(c.mixer, "needs", ())
+            lambda c: c.has("mixer", Trait.READS_DATA) or "loss" in getattr(c.mixer, "needs", ())
         ),
         "contribution score {contribution!r} looks at this device's data, which no noise hides; choose 'cosine'": (
             _score_needs_data

@@ -17,9 +17,11 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.codecs import registry as codecs
 from aggregation.errors import build_nested
 from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone
+from aggregation.traits import Trait, declared_traits
 from peer.config.declarations import Section, Setting, settings_by_path, value_at
 from peer.config.net_settings import PROFILES
 from peer.config.swarm_file import MethodSettings
+from peer.config.traits import traits_in
 from peer.core.merge.secret_member import MIN_MEMBERS
 from peer.core.modest.messages import (
     ActivityWindow,
@@ -210,12 +212,12 @@ class Pairs:
     def __init__(self, config: Config) -> None:
         self.config = config
 
-    def core(self, algorithm: str) -> PairConfig:
-        """Return the settings of the core for `algorithm`."""
+    def core(self, method: MethodSettings) -> PairConfig:
+        """Return the settings of the core for the algorithm of `method`."""
         config = self.config
         return PairConfig(
             timeout_s=config.timeout_s,
-            is_exclusive=config.is_exclusive or algorithm == "noloco",
+            is_exclusive=config.is_exclusive or Trait.EXCLUSIVE in traits_in(method, "algorithm"),
             max_answers=config.max_answers,
             query_after_s=config.timeout_s,
         )
@@ -343,7 +345,7 @@ def unused_setting(protocol: ComponentSpec, method: MethodSettings) -> str:
     return next((name for name, setting in _set_in(method) if _lacks(protocol, setting.requires)), "")
 
 
-def warnings_of_unused(settings: Section, protocol: ComponentSpec) -> list[str]:
+def unused_by_protocol(settings: Any, protocol: ComponentSpec) -> list[str]:
     """Return a warning for each setting of a swarm or scenario that has no effect under its protocol."""
     unused = [path for path, setting in _set_in(settings) if _lacks(protocol, setting.used_if)]
     if value_at(settings, "rounds.versions") and "rounds.deadline_s" in unused:
@@ -386,9 +388,9 @@ def check_secret(protocol: ComponentSpec, method: MethodSettings, num_members: i
         )
 
 
-def mixes_in_step(algorithm: ComponentSpec) -> bool:
+def mixes_in_step(method: MethodSettings) -> bool:
     """Return whether both ends of an edge must mix the models that they sent each other in the same round."""
-    return algorithms.is_builtin(algorithm.name) and algorithms.piece(algorithm.name).in_step
+    return Trait.IN_STEP in traits_in(method, "algorithm")
 
 
 def protocol_for(algorithm: ComponentSpec) -> ComponentSpec:
@@ -406,7 +408,7 @@ def check_channels(protocol: ComponentSpec, algorithm: ComponentSpec) -> None:
     elif traits.all_members_train:
         is_carried = fits_one_row(channels) or public_copy_alone(channels)
     else:
-        is_carried = model_alone(channels) and algorithm.name == "gossip"
+        is_carried = model_alone(channels) and Trait.PLAIN in declared_traits(algorithms.piece(algorithm.name))
     if not is_carried:
         sent = ", ".join(f"{channel.name} ({channel.delivery.value})" for channel in channels)
         raise BadParameterError(

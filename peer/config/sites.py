@@ -1,4 +1,4 @@
-"""Decides from a swarm's settings how its sites count. `aggregation.sites` has the formulas.
+"""Decides from a swarm's settings how its sites count (`aggregation.sites`), and whether it has hops and momentum.
 
 A method that cannot use sizes is no error, because a founder may edit the method in a file from `swarm new`. Its sites
 count equally, and `status` names the reason.
@@ -6,32 +6,24 @@ count equally, and `status` names the reason.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Protocol, cast
 
+from msgspec.structs import asdict
+
 from aggregation.sites import SiteRule, Way
+from aggregation.traits import Trait
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Rounds, protocols, traits_of
 from peer.config.swarm_file import MethodSettings, PrivacySettings
+from peer.config.traits import rule_traits, traits_in
 from peer.core.sources import Source
 from topology.families import registry as families
 from topology.families.hops import Hops
 from topology.registry import ComponentSpec
 
-WEIGHTED_MEANS = ("linear", "coverage-mean", "lora-svd")
-"""Mixing rules that follow the mixing weights. Robust rules ignore sizes, because an attacker can claim any size."""
-
-BY_PROGRESS = (
-    *("gossip", "accelerated-gossip", "choco", "ad-psgd", "acid", "push-sum", "gossip-learning"),
-    *("des-loc", "eager", "noloco", "streaming-diloco", "shared-progress", "dilocox", "d2", "extra"),
-)
-"""Algorithms that see the local steps only as a change of the model."""
-
-BY_GRADIENT = ("gradient-tracking", "beer", "vra-dgt", "qgm")
-"""Algorithms that keep state from each gradient. DADAO is missing, because a scaled loss has less than its μ."""
-
-BOUNDED_STEPS = ("adam",)
-"""Local steps whose length does not grow with the gradient, so that a higher learning rate cannot make them diverge."""
+HIDDEN = "the swarm hides each site's data and size"
 
 
 class SharedSettings(Protocol):
@@ -52,17 +44,16 @@ def site_rule(settings: SharedSettings, sampler: ComponentSpec) -> SiteRule | No
     method = settings.method
     if method.site_weights == "off" or _is_hidden(settings):
         return None
-    momentum = method.round_momentum if _takes_plain_mean(settings, sampler) and method.outer is None else 0.0
+    momentum = 0.0 if why_no_momentum(settings, sampler) else method.round_momentum
     if method.site_weights == "equal" or why_not_by_rows(settings):
         return SiteRule("equal", momentum=momentum)
-    has_plain_rounds = traits_of(settings.protocol.name).mixes_in_rounds and method.algorithm.name == "gossip"
-    may_stretch = has_plain_rounds and method.step.name in BOUNDED_STEPS and settings.task.name != SCRIPT_TASK
-    return SiteRule(_way(settings, sampler), method.max_share, method.max_stretch if may_stretch else 1.0, momentum)
+    stretch = 1.0 if why_no_stretch(settings) else method.max_stretch
+    return SiteRule(_way(settings, sampler), method.max_share, stretch, momentum)
 
 
 def hops_of(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> Hops | None:
     """Return the graph family if members add up their models in hops, or None if they mix once with all neighbours."""
-    if topology.name != "hops" or not _takes_plain_mean(settings, sampler) or settings.method.contribution is not None:
+    if topology.name != "hops" or why_no_hops(settings, sampler):
         return None
     return cast(Hops, families.build(topology.name, topology.params))
 
@@ -74,26 +65,99 @@ def has_one_mean(settings: SharedSettings, topology: ComponentSpec, sampler: Com
 
 def squares_every(settings: SharedSettings) -> int:
     """Return `method.squares_every`, or 0 if messages cannot contain the squares. `swarm set` never changes this."""
+    every = settings.method.squares_every
+    return every if every and not _why_no_channel(settings) else 0
+
+
+def _why_no_channel(settings: SharedSettings) -> str:
+    """Return why messages cannot contain the squares, or ""."""
+    reasons = {
+        "method.codec is set": settings.method.codec,
+        "protocol.group is set": settings.protocol.params.get("group"),
+    }
+    return _why_no_plain_exchanges(settings) or _first(reasons)
+
+
+def why_no_squares(settings: SharedSettings) -> str:
+    """Return why members do not share Adam's squares, or ""."""
     method = settings.method
-    if not method.squares_every or not _has_plain_exchanges(settings) or method.codec is not None:
-        return 0
-    return 0 if settings.protocol.params.get("group") else method.squares_every
+    lacks_them = Trait.ADAM_MOMENTS not in traits_in(method, "step")
+    of_step = _first({f"step {method.step.name!r} has no squares": lacks_them})
+    return _why_no_channel(settings) or _why_not_mixer(method, Trait.LINEAR) or of_step
 
 
-def _has_plain_exchanges(settings: SharedSettings) -> bool:
-    """Return whether each round has local steps, and then one exchange of models."""
+def why_no_hops(settings: SharedSettings, sampler: ComponentSpec) -> str:
+    """Return why members cannot add up their models in hops, or ""."""
+    method = settings.method
+    of_scores = _first({"method.contribution is set": method.contribution})
+    return _why_not_mixer(method, Trait.LINEAR) or _why_no_common_mix(settings, sampler) or of_scores
+
+
+def why_no_momentum(settings: SharedSettings, sampler: ComponentSpec) -> str:
+    """Return why `method.round_momentum` has no effect even on a complete graph, or ""."""
+    method = settings.method
+    others = _first({"method.outer is set": method.outer, "method.site_weights is 'off'": method.site_weights == "off"})
+    return _why_not_mixer(method, Trait.SYMMETRIC) or _why_no_common_mix(settings, sampler) or others
+
+
+def why_no_stretch(settings: SharedSettings) -> str:
+    """Return why small sites cannot take fewer and longer steps, or ""."""
+    method, protocol = settings.method, settings.protocol.name
+    reasons = {
+        f"method.site_weights is {method.site_weights!r}": method.site_weights != "rows",
+        f"protocol is {protocol!r}": not traits_of(protocol).mixes_in_rounds,
+        f"step {method.step.name!r} may diverge at a higher rate": Trait.BOUNDED not in traits_in(method, "step"),
+        "a script has its own optimizer": settings.task.name == SCRIPT_TASK,
+    }
+    return why_not_by_rows(settings) or _why_not_gossip(method) or _first(reasons)
+
+
+def why_no_running_mean(settings: SharedSettings) -> str:
+    """Return why `method.mean_rounds` has no effect under protocol `rounds`, or ""."""
+    reasons = {
+        "method.outer is set": settings.method.outer,
+        "protocol.overlap is set": settings.protocol.params.get("overlap"),
+        "a script has its own optimizer": settings.task.name == SCRIPT_TASK,
+        HIDDEN: _is_hidden(settings),
+    }
+    return _why_not_gossip(settings.method) or _first(reasons)
+
+
+def _why_no_plain_exchanges(settings: SharedSettings) -> str:
+    """Return "" if each round has local steps, and then one exchange of models."""
     method, protocol = settings.method, protocols.build(settings.protocol.name, settings.protocol.params)
-    if not isinstance(protocol, Rounds) or protocol.config != Rounds.Config(group=protocol.config.group):
-        return False
-    return method.algorithm.name == "gossip" and method.gossip_steps == 1 and not _is_hidden(settings)
+    if not isinstance(protocol, Rounds):
+        return f"protocol is {settings.protocol.name!r}"
+    plain = asdict(Rounds.Config(group=protocol.config.group))
+    reasons = {f"protocol.{name} is set": value != plain[name] for name, value in asdict(protocol.config).items()}
+    reasons[f"method.gossip_steps is {method.gossip_steps}"] = method.gossip_steps > 1
+    reasons[HIDDEN] = _is_hidden(settings)
+    return _why_not_gossip(method) or _first(reasons)
 
 
-def _takes_plain_mean(settings: SharedSettings, sampler: ComponentSpec) -> bool:
-    """Return whether each round on a complete graph would give all members the mean of their models."""
+def _why_no_common_mix(settings: SharedSettings, sampler: ComponentSpec) -> str:
+    """Return "" if all members of a complete graph would mix the same models with the same weights."""
     method = settings.method
-    is_whole = method.codec is None or method.codec.name in ("identity", "half", "block-quant")
-    is_even = method.mixer.name == "linear" and method.weights.name in ("metropolis", "uniform")
-    return is_whole and is_even and sampler.name == "static" and _has_plain_exchanges(settings)
+    reasons = {
+        "method.codec changes the models": method.codec and Trait.PRECISE not in traits_in(method, "codec"),
+        f"method.weights is {method.weights.name!r}": Trait.EVEN not in traits_in(method, "weights"),
+        f"sampler is {sampler.name!r}": sampler.name != "static",
+    }
+    return _why_no_plain_exchanges(settings) or _first(reasons)
+
+
+def _why_not_mixer(method: MethodSettings, needed: Trait) -> str:
+    return "" if needed in traits_in(method, "mixer") else f"method.mixer {method.mixer.name!r} is not the plain mean"
+
+
+def _why_not_gossip(method: MethodSettings) -> str:
+    is_plain = Trait.PLAIN in traits_in(method, "algorithm")
+    return "" if is_plain else f"method.algorithm {method.algorithm.name!r} is not plain gossip"
+
+
+def _first(reasons: Mapping[str, object]) -> str:
+    """Return the first reason that applies, or ""."""
+    return next((reason for reason, applies in reasons.items() if applies), "")
 
 
 def sample_size(settings: SharedSettings) -> int:
@@ -111,34 +175,27 @@ def why_not_by_rows(settings: SharedSettings) -> str:
     """Return why sites cannot count by their rows with this method, or "" if they can."""
     method = settings.method
     if _is_hidden(settings):
-        return "the swarm hides each site's data and size"
-    if _averaging_rule(method.mixer) not in WEIGHTED_MEANS:
+        return HIDDEN
+    if Trait.WEIGHTED not in rule_traits(method):  # an attacker can claim any size
         return f"mixer {method.mixer.name!r} does not trust the sizes that members claim"
-    if method.algorithm.name not in (*BY_PROGRESS, *BY_GRADIENT):
+    if not traits_in(method, "algorithm") & {Trait.BY_PROGRESS, Trait.BY_GRADIENT}:
         return f"algorithm {method.algorithm.name!r} cannot weigh sites"
     return ""
 
 
-def is_plain_mean(mixer: ComponentSpec) -> bool:
+def is_trusting(method: MethodSettings) -> bool:
     """Return whether a mixing rule trusts all models, unlike the robust ones."""
-    return _averaging_rule(mixer) in (*WEIGHTED_MEANS, "sign-vote")
+    return Trait.TRUSTING in rule_traits(method)
 
 
 def _is_hidden(settings: SharedSettings) -> bool:
     return not Disclosure.for_swarm(settings).allows(Source.SIZE)
 
 
-def _averaging_rule(mixer: ComponentSpec) -> str:
-    """Return the name of the rule that weighs the neighbours."""
-    if mixer.name == "variance-corrected":
-        return str(mixer.params.get("rule", {}).get("name", "linear"))
-    return mixer.name
-
-
 def _way(settings: SharedSettings, sampler: ComponentSpec) -> Way:
     method = settings.method
-    if method.algorithm.name in BY_GRADIENT:
+    if Trait.BY_GRADIENT in traits_in(method, "algorithm"):
         return "gradient"
-    is_mean = method.algorithm.name == "gossip" and method.mixer.name in WEIGHTED_MEANS
+    is_mean = Trait.PLAIN in traits_in(method, "algorithm") and Trait.WEIGHTED in traits_in(method, "mixer")
     takes_all = not traits_of(settings.protocol.name).is_asynchronous and sampler.name == "static"
-    return "mix" if is_mean and takes_all and method.weights.name != "matrix" else "progress"
+    return "mix" if is_mean and takes_all and Trait.GIVEN not in traits_in(method, "weights") else "progress"

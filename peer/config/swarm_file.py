@@ -274,6 +274,16 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             change="between rounds",
         ),
     ] = 1
+    traits: Annotated[
+        tuple[str, ...],
+        setting(
+            'The traits that plug-ins declare, such as "mixer/my-rule/weighted". Daemons import no plug-in, so '
+            "`swarm new` and `swarm set` record them here. Simulations read them from the classes.",
+            max_length=64,
+            since="0.6.0",
+            change="with a new trainer",
+        ),
+    ] = ()
 
 
 class RoundSettings(Section, frozen=True, kw_only=True):

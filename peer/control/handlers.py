@@ -24,9 +24,9 @@ from peer.admission.settings import LiveSettings, RoundPace
 from peer.admission.tickets import InvitationTerms
 from peer.config.changes import differing
 from peer.config.components import end_of_join
-from peer.config.protocols import warnings_of_unused
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
+from peer.config.unused import warnings_of_swarm
 from peer.control import calls
 from peer.control.calls import (
     Changed,
@@ -221,7 +221,7 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
             in_s=max(0, from_round - now.round) * now.round_s,
             num_devices=len(rows) - len(unaware),
             unaware=tuple(unaware),
-            warnings=tuple(warnings_of_unused(settings.coming(), settings.coming().protocol)),
+            warnings=tuple(warnings_of_swarm(settings.coming())),
         )
 
     @routes.handle(calls.SETTINGS)

@@ -10,12 +10,13 @@ from functools import partial
 import msgspec
 import trio
 
-from aggregation.algorithms.pairwise import needs_exchanges
+from aggregation.traits import Trait
 from peer.config.components import SCRIPT_TASK, codec_name
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
 from peer.config.sites import counts_rows, has_one_mean, hops_of, site_rule
 from peer.config.swarm_file import SwarmFile
+from peer.config.traits import traits_in
 from peer.core.merge.group import GroupConfig
 from peer.core.messages import Manifest, PeerId
 from peer.core.modest.protocol import ModestCore
@@ -177,19 +178,19 @@ class LearningFactory:
             self._identity.peer_id,
             seed=swarm.seed,
             time=meetings.time,
-            is_needed=needs_exchanges(swarm.method.algorithm),
+            is_needed=Trait.PACED in traits_in(swarm.method, "algorithm"),
         )
         fit = GraphFit(
             node,
             meetings,
             pace,
-            swarm.method.algorithm,
+            swarm.method,
             rate=protocol.config.rate,
             has_optimal_rates=protocol.config.rates == "optimal",
         )
 
         def make_core(written: PairRecord) -> PairCore:
-            config = protocol.core(swarm.method.algorithm.name)
+            config = protocol.core(swarm.method)
             life = min(self._incarnation.number, MAX_LIVES - 1)
             return PairCore(config, self._identity.peer_id, life=life, rng=self._rng, now=now, journal=written.journal)
 
@@ -359,7 +360,7 @@ class LearningFactory:
                 deadline_s=rounds.deadline_s,
                 max_wait_s=rounds.max_wait_s,
                 max_age_rounds=rounds.max_age_rounds,
-                in_step=mixes_in_step(self._swarm.method.algorithm),
+                in_step=mixes_in_step(self._swarm.method),
                 request_timeout_s=timing.request_timeout_s + timing.stall_s,
                 fetch_retry=Backoff(timing.dial_backoff_s, timing.dial_backoff_max_s),
                 kept_snapshots=kept_snapshots(self._swarm.sampler),

@@ -72,6 +72,11 @@ class Sites:
             self.newest = self.rule.weighting(samples, self.rule.sizes(self.rows().values()), is_complete=is_complete)
         return self.newest
 
+    def in_sample(self, samples: int, order: Iterable[PeerId], size: int) -> Weighting:
+        """Return how this site counts in a round in which the first `size` online members of `order` train."""
+        weighting, rows = self.weighting(samples), self.rows()
+        return weighting.in_sample([rows[peer] for peer in order if peer in rows], size)
+
     def mean_weights(self, rows: Iterable[int]) -> tuple[float, ...]:
         """Return the weights of models in a mean of all, as `SiteRule.mean_weights` does."""
         return () if self.rule is None else self.rule.mean_weights(rows)

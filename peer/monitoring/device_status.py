@@ -14,6 +14,7 @@ import trio
 
 from aggregation.contribution import median_reputations
 from peer.config.swarm_file import SwarmFile, swarm_id
+from peer.config.unused import warnings_of_swarm
 from peer.core.membership.view import MembershipCore
 from peer.core.messages import PeerId, PeerRecord, PublicKey
 from peer.core.rounds.exchange import ExchangeCore
@@ -288,6 +289,7 @@ class StatusReporter:
             gain=None if members_apart else self._common.gain or site_gain,
             members_apart=int(members_apart),
             sites_count=how_sites_count(self._swarm),
+            turned_off=() if self._learning is None else tuple(warnings_of_swarm(self._swarm)),
             weights=self.weights(),
             rounds_without_mix=self._rounds_without_mix,
             why_not_common=self._common.disclosure.why_hidden,

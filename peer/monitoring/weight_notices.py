@@ -9,11 +9,15 @@ The texts contain no changing figures, because each new text is logged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+import shlex
+from collections.abc import Callable, Collection, Iterator, Mapping
 
+from aggregation.traits import Trait
 from peer.config.protocols import traits_of
 from peer.config.sites import why_not_by_rows
 from peer.config.swarm_file import SwarmFile
+from peer.config.toml_text import toml_value
+from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCause
 from peer.planning.checks import min_members
@@ -108,11 +112,22 @@ def _remedy(cause: WeightLossCause, swarm: SwarmFile) -> str:
         needs = f"This mixer needs at least {min_members(swarm.method)} members in each mix."
         return f"{needs} Invite more devices, or let a founder choose the plain mean with {plain_mean}."
     if cause is WeightLossCause.REJECTED:
-        return (
-            f"Ask the owner to check its data. If all sites are honest, a founder can mix them all with {plain_mean}."
-        )
+        mix_all = f"If all sites are honest, a founder can mix them all with {plain_mean}."
+        return " ".join(["Ask the owner to check its data.", *_dropping_fewer(swarm), mix_all])
     check = "Check with `status` on that device that it trains. " if cause is WeightLossCause.LATE else ""
     return check + _waiting_longer(swarm)
+
+
+def _dropping_fewer(swarm: SwarmFile) -> Iterator[str]:
+    """Yield the ways in which a founder keeps more honest sites under nearest-neighbour averaging."""
+    mixer = swarm.method.mixer
+    if Trait.HAS_GATE not in traits_in(swarm.method, "mixer"):
+        return
+    if mixer.params.get("neighbours_per_f") or mixer.params.get("f", 1) > 1:
+        fewer = shlex.quote(toml_value({"name": mixer.name, **mixer.params, "f": 1, "neighbours_per_f": 0}))
+        yield f"To expect only one attacker, as `--attackers 1` does, run `murmuration swarm set method.mixer {fewer}`."
+    if not mixer.params.get("gate"):
+        yield "Our gate clips unusual models, and drops only far ones: `murmuration swarm set method.mixer.gate true`."
 
 
 def _waiting_longer(swarm: SwarmFile) -> str:

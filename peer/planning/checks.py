@@ -23,6 +23,7 @@ from aggregation.selectors import registry as selectors
 from aggregation.step_counts import registry as step_counts
 from aggregation.steps import check_schedule
 from aggregation.steps import registry as steps
+from aggregation.traits import Trait
 from aggregation.weights import registry as weights
 from peer.config.components import (
     SCRIPT_TASK,
@@ -45,6 +46,7 @@ from peer.config.protocols import (
     unused_setting,
 )
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
+from peer.config.traits import traits_in
 from peer.errors import ConfigError, need, not_installed
 from peer.train.local_task import LocalTask
 from peer.train.task import task_traits, tasks
@@ -189,8 +191,10 @@ def _check_pairs(protocol: Pairs, method: MethodSettings) -> None:
         raise BadParameterError(
             f"rates: optimal ones need a solver on each device; {not_installed(['cvxpy', 'clarabel'])}"
         )
-    if method.algorithm.name == "dadao" and method.local_steps != 1:
-        raise BadParameterError("algorithm 'dadao' counts time in gradients: set method.local_steps = 1")
+    if Trait.PACED in traits_in(method, "algorithm") and method.local_steps != 1:
+        raise BadParameterError(
+            f"algorithm {method.algorithm.name!r} counts time in gradients: set method.local_steps = 1"
+        )
 
 
 def check_selector(spec: ComponentSpec) -> None:
@@ -233,18 +237,19 @@ def _check(registry: Registry[Any], spec: ComponentSpec | None) -> None:
 
 
 def check_algorithm(method: MethodSettings, task: ComponentSpec) -> None:
-    """Raise `ComponentError` or `ConditionError` if a built-in algorithm conflicts with the local step or the task."""
+    """Raise `ComponentError` or `ConditionError` if the algorithm conflicts with the local step or the task."""
     name = method.algorithm.name
+    traits = traits_in(method, "algorithm")
+    if method.gossip_steps > 1 and Trait.ONE_MESSAGE in traits:
+        raise BadParameterError(f"algorithm {name!r} sends one message in each round: leave method.gossip_steps out")
+    if Trait.PACED in traits and task_traits(task.name).has_columns and (ridge := task.params.get("ridge")):
+        convexity = ridge + method.step.params.get("weight_decay", 0.0)
+        if method.algorithm.params.get("mu", 0.0) > convexity:
+            raise BadParameterError(f"mu must be at most {convexity:g} with this ridge; `--method dadao` derives it")
     if not algorithms.is_builtin(name):
         return
     algorithm = algorithms.build(name, method.algorithm.params)
-    algorithm.require(method.step, method.outer)
-    if method.gossip_steps > 1 and name in ("dgc", "one-bit-adam", "vra-dgt"):
-        raise BadParameterError(f"algorithm {name!r} sends one message in each round: leave method.gossip_steps out")
-    if name == "dadao" and task_traits(task.name).has_columns and (ridge := task.params.get("ridge")):
-        convexity = ridge + method.step.params.get("weight_decay", 0.0)
-        if method.algorithm.params["mu"] > convexity:
-            raise BadParameterError(f"mu must be at most {convexity:g} with this ridge; `--method dadao` derives it")
+    algorithm.require(method.step, method.outer, traits_in(method, "step"))
     reads_files = tasks.is_builtin(task.name) and issubclass(tasks.piece(task.name), LocalTask)
     if algorithm.public is None or not reads_files:
         return

@@ -21,6 +21,7 @@ from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
 from peer.planning.hop_fits import for_model_size, for_task, without_hops
+from peer.planning.method_fits import ROUND_S, SHORT_ROUND_S, with_fitted_method
 from peer.planning.recipe_fits import fit
 from peer.planning.site_fits import BOUNDED, counted_by_rows, with_every_site
 from peer.train.client.trial import MIN_STEPS, Trial, batch_size_for
@@ -30,9 +31,8 @@ from peer.train.team.task_files import reads_local_data
 from topology.registry import ComponentSpec
 
 PATIENCE = 200  # `rounds.patience` of new swarms
-ROUND_S = 30.0  # target duration of the local steps, if the data are a stream or very large
 LONG_ROUND_S = 600.0
-SHORT_STEPS, SHORT_BATCH, SHORT_ROUND_S = 5, 192, 0.2  # for a table's network; longer rounds lose on unlike sites
+SHORT_STEPS, SHORT_BATCH = 5, 192  # for a table's network; longer rounds lose on unlike sites
 SHORT_REST_S = 3600.0  # its best model is kept, so rounds without news gain nothing
 LARGE_MODEL = 10_000_000
 """From this many trained parameters, models are by default sent in half precision and to one neighbour a round."""
@@ -70,7 +70,7 @@ def with_method(name: str, task: ComponentSpec) -> SwarmFile:
         **fits,
         "rounds": {"interval_s": example.rounds.interval_s, **fits.get("rounds", {})},
     }
-    swarm = settings_of(table, SwarmFile, "--method", places=IN_SWARM)
+    swarm = with_fitted_method(settings_of(table, SwarmFile, "--method", places=IN_SWARM))
     if not traits_of(swarm.protocol.name).mixes_in_rounds or swarm.rounds.patience:
         return swarm
     return msgspec.structs.replace(swarm, rounds=msgspec.structs.replace(swarm.rounds, patience=PATIENCE))

@@ -26,6 +26,7 @@ from peer.config.template import swarm_toml
 from peer.core.admission.messages import MAX_SWARM_FILE_BYTES
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
+from peer.planning.choices import with_attackers, with_own_settings
 from peer.planning.chosen_task import ChosenTask, chosen_task, is_file, starting_from
 from peer.planning.fitting import (
     draft_settings,
@@ -36,8 +37,9 @@ from peer.planning.fitting import (
     with_method,
     with_size_limit,
 )
+from peer.planning.method_fits import METHOD_FITS, compares_rates, with_tried_steps
 from peer.planning.private_fits import LINEAR_TABLE, check_recipe, with_guarantee, with_person
-from peer.planning.recipe_fits import needed_of_task
+from peer.planning.recipe_fits import NOT_CONVEX, needed_of_task, recipe_for
 from peer.planning.site_fits import with_choice
 from peer.planning.trial import try_task, wants_trial
 from peer.train.client.trial import Trial
@@ -48,6 +50,7 @@ from topology.errors import ComponentError
 from topology.registry import ComponentSpec
 
 PRIVATE_MEMBERS = 2  # that a swarm with epsilon waits for; a site that joins after the last round adds nothing
+UNTRIED_RATE = "No learning rates were compared on your data. If the loss does not fall, change method.step.lr."
 
 Admission = Literal["open", "invite", "allow-list"]
 
@@ -64,6 +67,8 @@ class SwarmRequest:
     added: tuple[str, ...] = ()  # classes that only other devices have
     start: Path | None = None
     method: str | None = None
+    attackers: int | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)  # by path; they override the planner
     site_weights: SiteWeights | None = None
     max_share: float | None = None
     start_members: int | None = None
@@ -81,6 +86,13 @@ class SwarmPlan:
     task: ChosenTask
     is_settled: bool = False  # a trial must not change the settings
     notes: tuple[str, ...] = ()
+    has_new_method: bool = True  # so the trial fits its steps, even in a settled plan
+    own_settings: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def _compares_rates(self) -> bool:
+        has_own_rate = not self.own_settings.keys().isdisjoint(("method.step", "method.step.lr"))
+        return self.has_new_method and not has_own_rate and compares_rates(self.swarm)
 
     def try_on(self, device: str = "auto") -> Trial:
         """Try the task on the founder's data. Raises `ConfigError` with the cause if it does not train."""
@@ -88,14 +100,27 @@ class SwarmPlan:
             check_packages(self.task.in_place, Path())
         data = DataSettings(path=self.task.data)
         fits_batches = not self.is_settled and may_fit_batches(self.swarm)
-        return try_task(self.swarm, self.task.in_place, data, TrainSettings(device=device), fits_batches=fits_batches)
+        return try_task(
+            self.swarm,
+            self.task.in_place,
+            data,
+            TrainSettings(device=device),
+            fits_batches=fits_batches,
+            compares_rates=self._compares_rates,
+        )
 
     def fitted(self, trial: Trial | None) -> SwarmPlan:
         """Return the plan with its final settings for training. `trial` is None if the task was not tried."""
-        swarm = self.swarm if self.is_settled else fit_settings(self.swarm, trial)
+        swarm, notes = self.swarm, self.notes
+        if trial is not None and self.has_new_method:
+            swarm = with_own_settings(with_tried_steps(swarm, trial), self.own_settings)
+        if not self.is_settled:
+            swarm = with_own_settings(fit_settings(swarm, trial), self.own_settings)
+        if self._compares_rates and wants_trial(self.task) and (trial is None or trial.rate is None):
+            notes += (UNTRIED_RATE,)
         if trial is not None and message_bytes(swarm, trial) > swarm.limits.model_max_bytes:  # as after further classes
             swarm = with_size_limit(swarm, trial)
-        return dataclasses.replace(self, swarm=swarm)
+        return dataclasses.replace(self, swarm=swarm, notes=notes)
 
     def founded_by(self, founder: str, request: SwarmRequest) -> SwarmPlan:
         """Return the plan with rules for admission, and with versions unless the method has no common model."""
@@ -105,7 +130,7 @@ class SwarmPlan:
         try:
             check_versions(swarm)
         except ComponentError as error:
-            return dataclasses.replace(self, swarm=swarm, notes=(str(error),))
+            return dataclasses.replace(self, swarm=swarm, notes=(*self.notes, str(error)))
         return dataclasses.replace(self, swarm=replace(swarm, rounds=replace(swarm.rounds, versions=True)))
 
 
@@ -142,7 +167,9 @@ def draft_plan(
     request: SwarmRequest, task: ChosenTask, old: SwarmFile | None = None, path: Path = Path("swarm.toml")
 ) -> SwarmPlan:
     """Return the plan before the trial. It continues the swarm `old`, if given. `ConfigError` names the file `path`."""
-    method = recipe_name(request.method or DEFAULT)
+    asked = recipe_name(request.method or DEFAULT)
+    method = asked if request.epsilon else recipe_for(asked, task.piece, request.params)
+    notes = () if method == asked else (NOT_CONVEX,)
     if request.epsilon and method == DEFAULT:  # hops need the sizes of the sites, and momentum would amplify the noise
         method = PLAIN
     members = request.start_members
@@ -153,15 +180,17 @@ def draft_plan(
         named = draft_settings(method, task.piece) if request.method else None
         swarm = with_classes_of(successor_settings(old, task.piece, named), task.piece)
     if request.epsilon:
-        swarm = with_guarantee(swarm, request.epsilon, per_person=bool(request.person))
         members = members or PRIVATE_MEMBERS
+        swarm = with_guarantee(_starting_with(swarm, members), request.epsilon, per_person=bool(request.person))
     swarm = with_choice(swarm, request.site_weights, request.max_share)
     swarm = _starting_with(swarm, members)
     swarm = replace(swarm, name=request.name or swarm.name)
+    own = with_attackers(swarm, request.settings, request.attackers)
+    swarm = with_own_settings(swarm, own)
     _check_size(swarm)
     check_components(swarm, path)
     is_settled = old is not None or bool(request.epsilon)  # a trial would reveal the number of records
-    return SwarmPlan(swarm, task, is_settled)
+    return SwarmPlan(swarm, task, is_settled, notes, old is None or bool(request.method), own)
 
 
 def _fit_task(task: ChosenTask, method: str, request: SwarmRequest) -> ChosenTask:
@@ -216,7 +245,10 @@ def successor_settings(old: SwarmFile, task: ComponentSpec, method: SwarmFile | 
             old.rounds.patience if traits_of(method.protocol.name).mixes_in_rounds else 0
         )  # other protocols have no pauses
         rounds = replace(old.rounds, patience=patience, versions=False)  # `swarm new` decides again
-        if (old.recipe == DEFAULT) != (method.recipe == DEFAULT):  # its graph is a part of this method
+        if method.recipe in METHOD_FITS:
+            rounds = replace(rounds, quorum=max(rounds.quorum, method.rounds.quorum))
+        has_own_graph = {old.recipe, method.recipe} & {DEFAULT, *METHOD_FITS}
+        if has_own_graph and not old.recipe == method.recipe == DEFAULT:
             old = replace(old, topology=method.topology, sampler=method.sampler)
         old = replace(old, recipe=method.recipe, method=method.method, protocol=method.protocol, rounds=rounds)
     return replace(old, task=task)

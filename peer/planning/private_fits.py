@@ -15,7 +15,7 @@ from peer.config.protocols import traits_of
 from peer.config.recipes import PLAIN
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.errors import ConfigError
-from peer.planning.site_fits import with_every_site
+from peer.planning.site_fits import MAX_COMPLETE, with_every_site
 from peer.train.task import task_traits
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
@@ -100,6 +100,8 @@ def with_person(params: Mapping[str, Any], person: str) -> dict[str, Any]:
 
 def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> SwarmFile:
     """Return the settings for DP-SGD. The falling learning rate averages the noise of the last rounds."""
+    if draft.topology.name == "hops":
+        draft = _with_gossip_steps(draft)
     sizes = _step_sizes(draft.task)
     step = draft.method.step.name if draft.method.step.name in KEPT_STEPS else "sgd"
     num_gradients = ROUNDS * LOCAL_STEPS * (2 if step == "sam" else 1)
@@ -111,12 +113,21 @@ def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> Swa
         batch_size=sizes.batch_size,
         site_weights="off",
         max_stretch=1.0,
+        mean_rounds=1,
     )
     privacy = PrivacySettings(
         epsilon=epsilon, unit="person" if per_person else "record", steps=num_gradients, clip=sizes.clip
     )
     rounds = replace(draft.rounds, total=ROUNDS, patience=0, deadline_s=DEADLINE_S)
     return with_every_site(replace(draft, method=method, privacy=privacy, rounds=rounds), None)
+
+
+def _with_gossip_steps(draft: SwarmFile) -> SwarmFile:
+    """Replace hops, which need the sizes of the sites. Few members get their exact mean in one gossip step."""
+    is_small = draft.rounds.start_members <= MAX_COMPLETE
+    steps = 1 if is_small else RECIPES[draft.recipe].composition.gossip_steps
+    topology = ComponentSpec("regular", {"degree": 4, "complete_up_to": MAX_COMPLETE})
+    return replace(draft, topology=topology, method=replace(draft.method, gossip_steps=steps))
 
 
 def _step_sizes(task: ComponentSpec) -> StepSizes:

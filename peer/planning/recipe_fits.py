@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
+from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
 from peer.train.task import task_traits, tasks
 from peer.train.tasks.table.config import ROUNDED, TableTaskConfig
@@ -19,8 +20,18 @@ Settings = Mapping[str, Any]
 
 RIDGE = 0.1
 
-WITH_NETWORK = ("hops", "d-psgd", "epidemic-learning", "fedau", "g-rank")
-"""Recipes that average, and leave the local steps open. A table's network needs Adam and short rounds."""
+WITH_NETWORK = (
+    "hops",
+    "d-psgd",
+    "epidemic-learning",
+    "fedau",
+    "g-rank",
+    "a2cid2",
+    "dfedsam-mgs",
+    "modest",
+    "vc-average",
+)
+"""Recipes that average, and whose local steps are open or fitted. A table's network needs short rounds."""
 
 _CONSTANT_SCALES: Settings = {"scales": ROUNDED, "sends_scales": False}
 _MEASURE_DISTANCES = ("balance", "clipped-gossip", "fixing-by-mixing", "ubar", "update-clustering")
@@ -38,16 +49,11 @@ TABLE_MODELS: Mapping[str, Settings] = {
 
 _OFTEN_WHOLE: Settings = {"model_every": 10}  # a table's model is small, and a newcomer needs it
 
-_DAMPED_ADAM: Settings = {"name": "adam", "lr": 0.02, "epsilon": 0.1, "weight_decay": 0.01}
-"""Plain Adam enlarges the tiny gradients of the sites that lack a class, so they outvote the site that has it."""
-
 TABLE_METHODS: Mapping[str, Settings] = {
     "demo": {"step": {"lr": 0.01}, "algorithm": {"ratio": 0.1, **_OFTEN_WHOLE}},
     "dgc": {"algorithm": {"ratio": 0.01, **_OFTEN_WHOLE}},
     "distributed-lion": {"step": {"lr": 0.003}, "algorithm": _OFTEN_WHOLE},
     "eager-diloco": {"local_steps": 100},
-    "modest": {"step": _DAMPED_ADAM},
-    "monna": {"step": {"lr": 0.2, "beta": 0.9}, "batch_size": 128},
     "one-bit-adam": {"algorithm": _OFTEN_WHOLE},
     "qsr": {"step_count": {"most": 200}},
     "ubar": {"mixer": {"rho": 0.7}},  # with fewer candidates, four sites form two pairs
@@ -64,13 +70,19 @@ NEED_CLASSES = ("knfu", "prototypes")
 FOLLOWING_F: Settings = {"f": 0, "neighbours_per_f": 3}
 """The largest f with n ≥ 3f + 1, for the n members that are online."""
 
+LOWER_PRICE = "See --attackers N, and --set method.mixer.gate=true."
+NOT_CONVEX = "DADAO needs a convex loss. This swarm runs A²CiD² (a2cid2), its authors' Poisson gossip for networks."
+
 DADAO_BATCH = 4096  # the paper uses all samples; the gradient of this many rows has little noise
 DADAO_INTERVAL_S = 0.25  # a round is one gradient, and a model needs more than a hundred
 
 
-def limits_of(recipe: str, task: ComponentSpec) -> Iterator[str]:
+def limits_of(swarm: SwarmFile) -> Iterator[str]:
     """Yield the facts that a founder must know about a fitted recipe."""
-    if recipe == "monna":
+    recipe, task = swarm.recipe, swarm.task
+    if recipe == "monna" and not swarm.method.mixer.params.get("gate"):
+        yield f"MoNNA also drops honest sites with unusual data. {LOWER_PRICE}"
+    if recipe == "monna" and swarm.method.mixer.params.get("neighbours_per_f"):
         yield "MoNNA withstands 1 attacker among 4 members, 2 among 7, and so on, if the honest ones have similar data."
     if recipe == "modest":
         yield "Training begins when a second device has joined."
@@ -86,11 +98,18 @@ def limits_of(recipe: str, task: ComponentSpec) -> Iterator[str]:
             yield "For a large table, --param ridge=0 adds a perceptron."
 
 
+def recipe_for(recipe: str, task: ComponentSpec, given: Settings) -> str:
+    """Return the recipe that runs if the founder asks for `recipe`, and has `given` these parameters of the task."""
+    ridge = {**task.params, **needed_of_task(recipe, task, given)}.get("ridge")
+    is_convex = task_traits(task.name).has_columns and ridge
+    return "a2cid2" if recipe == "dadao" and not is_convex else recipe
+
+
 def needed_of_task(recipe: str, task: ComponentSpec, given: Settings) -> Settings:
     """Return the parameters that `task` needs for the recipe. Those that the founder has `given` take precedence."""
     if not task_traits(task.name).has_columns or task.params.get("start"):  # a model that exists already cannot change
         return {}
-    settled = {*given, "ridge"} if given.get("hidden") or given.get("with_linear") else set(given)
+    settled = {*given, "ridge"} if any(map(given.get, ("hidden", "with_linear", "embeds"))) else set(given)
     needed = {**({} if recipe in WITH_NETWORK else {"embeds": False}), **TABLE_MODELS.get(recipe, {})}
     return {name: value for name, value in needed.items() if name not in settled}
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from aggregation.algorithms import registry as algorithms
 from peer.config.protocols import traits_of
-from peer.config.sites import WEIGHTED_MEANS, site_rule, why_not_by_rows
+from peer.config.sites import is_trusting, site_rule, why_no_stretch, why_not_by_rows
 from peer.config.swarm_file import RoundSettings, SiteWeights, SwarmFile
 from peer.errors import ConfigError
 from peer.train.task import task_traits
@@ -27,7 +27,7 @@ COMPLETE_BYTES = 16e6  # that a device may send in one round of a complete graph
 def counted_by_rows(swarm: SwarmFile) -> SwarmFile:
     """Return the settings with sites that count by their rows. The trial does not depend on these."""
     method = replace(swarm.method, site_weights="rows", evaluate_local_every=EVALUATE_LOCAL_EVERY)
-    if task_traits(swarm.task.name).trains_from_scratch and method.step.name == "adam":
+    if task_traits(swarm.task.name).trains_from_scratch and not why_no_stretch(replace(swarm, method=method)):
         method = replace(method, max_stretch=MAX_STRETCH)
     if _has_unbounded_steps(swarm):
         method = replace(method, step_count=BOUNDED)
@@ -82,5 +82,4 @@ def _may_wait(swarm: SwarmFile) -> bool:
     """Return False for methods that are made for late models, and for those that expect attackers, who could stall."""
     usual, method = RoundSettings(), swarm.method
     expects_late = swarm.rounds.quorum < usual.quorum or swarm.rounds.max_age_rounds > usual.max_age_rounds
-    is_trusting = method.mixer.name in (*WEIGHTED_MEANS, "variance-corrected", "sign-vote")
-    return traits_of(swarm.protocol.name).mixes_in_rounds and is_trusting and not expects_late
+    return traits_of(swarm.protocol.name).mixes_in_rounds and is_trusting(method) and not expects_late

@@ -22,7 +22,13 @@ def wants_trial(chosen: ChosenTask) -> bool:
 
 
 def try_task(
-    swarm: SwarmFile, task: ComponentSpec, data: DataSettings, train: TrainSettings, *, fits_batches: bool = False
+    swarm: SwarmFile,
+    task: ComponentSpec,
+    data: DataSettings,
+    train: TrainSettings,
+    *,
+    fits_batches: bool = False,
+    compares_rates: bool = False,
 ) -> Trial:
     """Return the measured size and speed. Raises `ConfigError` with the cause if the task does not train."""
     with tempfile.TemporaryDirectory(prefix="murmuration-") as folder:
@@ -44,4 +50,4 @@ def try_task(
             max_bytes=2**60,
             privacy=swarm.privacy if swarm.privacy.epsilon else PrivacySettings(),
         )
-        return run_trial(config, fits_batches=fits_batches, temporary=Path(folder))
+        return run_trial(config, fits_batches=fits_batches, compares_rates=compares_rates, temporary=Path(folder))

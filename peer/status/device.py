@@ -207,6 +207,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     why_not_common: str = ""  # why devices must not share sums; "": they may
     members_apart: int = 0  # above 0: this many have models unlike the others', so `common` and `gain` are None
     sites_count: str = ""  # how sites of unequal size count, in words
+    turned_off: tuple[str, ...] = ()  # a line for each setting that keeps other settings from having an effect
     weights: tuple[WeightRow, ...] = ()  # of this device and its recent neighbours, the largest due first
     rounds_without_mix: int = 0  # in a row, although this device had neighbours
     loss: float | None = None

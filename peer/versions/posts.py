@@ -16,7 +16,7 @@ from peer.admission.register import JOINED, NAME
 from peer.admission.service import AdmissionService
 from peer.config.declarations import Section, declared_settings
 from peer.config.disclosure import Disclosure
-from peer.config.sites import counts_rows, is_plain_mean, site_rule
+from peer.config.sites import counts_rows, is_trusting, site_rule
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.core.messages import PeerId, PublicKey
 from peer.core.progress import LossCurve
@@ -137,7 +137,7 @@ class PostBoard:
             settings=stamp,
             has_last_round=coming.rounds.total > 0,
             rule=rule if counts_rows(rule) else None,
-            is_robust=not is_plain_mean(coming.method.mixer),
+            is_robust=not is_trusting(coming.method),
             spelled_settings=spelled,
         )
 

@@ -8,7 +8,9 @@ from typing import Any, TypeVar, cast
 import pytest
 import trio
 
+from aggregation.algorithms.dadao import Dadao
 from aggregation.algorithms.pairwise import SPARE, fit_to_graph
+from peer.config.swarm_file import MethodSettings
 from peer.core.messages import PeerId
 from peer.core.rounds.partners import EdgeClocks
 from peer.core.step_throttle import StepThrottle
@@ -67,7 +69,9 @@ async def told_of(
     place, told = Place(), Told()
     meetings = EdgeClocks(PeerId("p00"), rate=1.0, seed=1, time=UnitTime(0.0, 1.0))
     pace = StepThrottle(PeerId("p00"), seed=1, time=meetings.time, is_needed=False)
-    fit = GraphFit(cast(Node, place), meetings, pace, algorithm, rate=1.0, has_optimal_rates=is_optimal)
+    fit = GraphFit(
+        cast(Node, place), meetings, pace, MethodSettings(algorithm=algorithm), rate=1.0, has_optimal_rates=is_optimal
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(fit.run, cast(TrainerChanges, told))
         for graph in graphs:
@@ -116,7 +120,7 @@ async def test_edges_have_optimal_rates_as_long_as_those_can_be_found(
 def test_dadao_gets_the_meetings_that_it_needs_and_the_chi_that_is_right_for_them(family: str, rate: float) -> None:
     """2 χ₁ χ₂ ≤ 1 at the rates of the edges, with χ₁ as the authors have it: at the least rates that do."""
     graph = graph_of(12, family)
-    fit = fit_to_graph(DADAO, graph, rate, is_optimal=False)
+    fit = fit_to_graph(DADAO, Dadao.traits, graph, rate, is_optimal=False)
     chi1, chi2 = chi(graph, fit.rates)
     assert 2 * chi1 * chi2 <= 1 / SPARE**2 + 1e-9
     assert sum(fit.rates.values()) == pytest.approx(max(rate * 12 / 2, SPARE * least_rate(graph) * len(graph.edges)))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from aggregation.recipes import RECIPES
 from peer.config.changes import can_change
 from peer.config.declarations import settings_by_path
-from peer.config.protocols import protocols, warnings_of_unused
+from peer.config.protocols import protocols, unused_by_protocol
 from peer.config.sites import site_rule
 from peer.config.swarm_file import PrivacySettings, RoundSettings, SwarmFile
 from peer.errors import ConfigError
@@ -66,7 +66,7 @@ def test_a_change_to_hops_needs_members_that_have_this_graph(path, graph, is_new
 @pytest.mark.parametrize("protocol", BY_PROTOCOL)
 def test_a_quorum_gets_a_warning_unless_the_protocol_has_one(protocol):
     swarm = replace(draft_settings(BY_PROTOCOL[protocol], TABLE), rounds=RoundSettings(quorum=0.5, interval_s=2))
-    named = [warning.split()[0] for warning in warnings_of_unused(swarm, swarm.protocol)]
+    named = [warning.split()[0] for warning in unused_by_protocol(swarm, swarm.protocol)]
     assert named == ([] if protocol == "rounds" else ["rounds.quorum"])
 
 
@@ -80,7 +80,7 @@ def planned(recipe, task):
 def test_no_recipe_has_a_setting_without_effect():
     swarms = [swarm for recipe in RECIPES if (swarm := planned(recipe, TABLE))]
     assert len(swarms) > 40
-    assert [warning for swarm in swarms for warning in warnings_of_unused(swarm, swarm.protocol)] == []
+    assert [warning for swarm in swarms for warning in unused_by_protocol(swarm, swarm.protocol)] == []
 
 
 @contextmanager

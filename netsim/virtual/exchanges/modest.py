@@ -181,7 +181,11 @@ class ModestPeer(Peer[ModestCore]):
         if core is None or self._training != round:
             return
         self._training = None
+        if self.world.scenario.method.site_weights == "rows":
+            order = (self.protocol.peers[self.world.index_of[name]] for name in core.view.ordered(round))
+            self.world.sample_orders[self.index] = [peer.index for peer in order if peer.is_online]
         self.world.learning.train(self.index, round)
+        self.world.sample_orders.pop(self.index, None)
         self.has_trained = True
         self.world.counters["node_rounds"] += 1
         version = self.world.learning.publish(self.index, round)

@@ -9,11 +9,15 @@ from __future__ import annotations
 import math
 from typing import cast
 
-from aggregation.algorithms.pairwise import Fitted, fit_to_graph, needs_exchanges
+from aggregation.algorithms import Algorithm
+from aggregation.algorithms import registry as algorithms
+from aggregation.algorithms.pairwise import Fitted, fit_to_graph
+from aggregation.traits import Trait
 from netsim.virtual.exchanges.event_shell import EventPeer, EventPeers
 from netsim.virtual.model_interface import PairModels, Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Pairs
+from peer.config.traits import traits_in
 from peer.core.messages import Message, PeerId
 from peer.core.pairs.messages import (
     Aborted,
@@ -37,7 +41,7 @@ from topology.registry import ComponentSpec
 class PairPeer(EventPeer[PairCore]):
     """The shell of one peer."""
 
-    __slots__ = ("_began_with", "_has_agreed", "_held", "_is_waiting", "pace")
+    __slots__ = ("_began_with", "_has_agreed", "_held", "_is_waiting", "_lives", "num_starts", "pace")
 
     protocol: PairProtocol
 
@@ -48,6 +52,8 @@ class PairPeer(EventPeer[PairCore]):
         self._is_waiting = False  # for the exchanges to catch up
         self._began_with: Version | None = None
         self._held: dict[ExchangeId, list[Version]] = {}  # the copies of open exchanges
+        self._lives: dict[PeerId, int] = {}  # `num_starts` of each member in the last round
+        self.num_starts = 0
 
     def make_core(self) -> PairCore:
         now = self.world.queue.now
@@ -55,6 +61,7 @@ class PairPeer(EventPeer[PairCore]):
 
     def start(self) -> None:
         self.pace = self.protocol.make_pace(self.name)
+        self.num_starts += 1
         super().start()
 
     def stop(self) -> None:
@@ -97,6 +104,8 @@ class PairPeer(EventPeer[PairCore]):
             self._is_waiting = False
             now, duration_s = self.world.queue.now, self.training_time()
             pause_s = max(0.0, self.world.scenario.rounds.interval_s - duration_s)
+            if self.protocol.reports_churn:
+                self._report_churn()
             self.pace.begins(now)
             if pause_s:
                 self.later(now + pause_s, self._begin_steps)
@@ -104,6 +113,14 @@ class PairPeer(EventPeer[PairCore]):
                 self._begin_steps()
             self.trained_at = now + pause_s + duration_s
             self.later(self.trained_at, self._trained)
+
+    def _report_churn(self) -> None:
+        """Let the algorithm repair its state if a member has left, joined or restarted, as a daemon does."""
+        world, peers = self.world, self.protocol.peers
+        lives = {name: peers[world.index_of[name]].num_starts for name in world.directory.view(self.index)}
+        if self.round and lives != self._lives:
+            self.protocol.learning.churn(self.index, self.round, self.at)
+        self._lives = lives
 
     def _begin_steps(self) -> None:
         learning = self.protocol.learning
@@ -200,7 +217,8 @@ def fit_to_world(algorithm: ComponentSpec, world: WorldAccess, config: Pairs.Con
         return Fitted({}, algorithm)
     nodes = max(graph.components(), key=len)
     largest = within(graph, nodes)
-    fit = fit_to_graph(algorithm, largest, config.rate, is_optimal=config.rates == "optimal")
+    traits = traits_in(world.scenario.method, "algorithm")
+    fit = fit_to_graph(algorithm, traits, largest, config.rate, is_optimal=config.rates == "optimal")
     others = dict.fromkeys((edge for edge in graph.edges if edge[0] not in largest), max(fit.rates.values()))
     return Fitted({**fit.rates, **others}, fit.algorithm, fit.needed)
 
@@ -215,7 +233,9 @@ class PairProtocol(EventPeers[PairPeer]):
         algorithm, config = world.scenario.method.algorithm, spec.config
         self.learning = cast(PairModels, world.learning)
         self.gradients_at = config.gradients_at
-        self.config = spec.core(algorithm.name)
+        self.config = spec.core(world.scenario.method)
+        has_versions = world.scenario.rounds.versions or world.scenario.stop.version
+        self.reports_churn = has_versions and algorithms.piece(algorithm.name).on_churn is not Algorithm.on_churn
         self._uniform = config.rate * len(world.names) / max(1, 2 * len(world.directory.whole.edges))
         self._time = UnitTime(0.0, self.unit_s)
         self._fit = fit_to_world(algorithm, world, config)
@@ -225,7 +245,7 @@ class PairProtocol(EventPeers[PairPeer]):
 
     def make_pace(self, name: PeerId) -> StepThrottle:
         """Return the pacing of a peer that starts. It delays local steps and keeps the algorithm's time."""
-        is_needed = needs_exchanges(self.world.scenario.method.algorithm)
+        is_needed = Trait.PACED in traits_in(self.world.scenario.method, "algorithm")
         return StepThrottle(name, seed=self.world.seed, time=self._time, is_needed=is_needed)
 
     def neighbours_changed(self, peer: int) -> None:

@@ -526,7 +526,7 @@ def config_of(world: WorldAccess, protocol: Rounds) -> ExchangeConfig:
         deadline_s=scenario.rounds.deadline_s,
         max_wait_s=scenario.rounds.max_wait_s,
         max_age_rounds=scenario.rounds.max_age_rounds,
-        in_step=mixes_in_step(scenario.method.algorithm),
+        in_step=mixes_in_step(scenario.method),
         request_timeout_s=timing.request_timeout_s + timing.stall_s,
         fetch_retry=Backoff(timing.dial_backoff_s, timing.dial_backoff_max_s),
         kept_snapshots=KEPT + num_more,

@@ -242,6 +242,10 @@ class PlannedPairs(PlannedEvents):
     def meet(self, peer: int, round: int, at: float, own: Version, theirs: Version) -> None:
         self._plan("meet", peer, round, at, reads=(own, theirs))
 
+    def churn(self, peer: int, round: int, at: float) -> None:
+        self._conserved = None  # the repair changes the sum on purpose
+        self._plan("churn", peer, round, at)
+
     def imbalance(self, pending: Sequence[tuple[Version, Version]]) -> float:
         if self._conserved is None:
             return 0.0
@@ -257,6 +261,8 @@ class PlannedPairs(PlannedEvents):
     def _do(self, kind: str, work: Sequence[PlannedEvent], sub: Store, ctx: Ctx) -> None:
         if kind == "freeze":
             self._copies.put(torch.tensor([one.writes[0] for one in work]), sub)
+        elif kind == "churn":
+            self._method.algorithm.on_churn(sub)
         elif kind == "meet":
             before, after = self._exchanged([one.reads[0] for one in work], [one.reads[1] for one in work], ctx)
             sub.add(after.changes_since(before))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -9,9 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from peer.cli.formatting import UNKNOWN, plain_table, print_wide, seconds
 from peer.cli.swarm.new import new
+from peer.cli.swarm.values import value_in
 from peer.cli.swarm.versions import finish, rollback
 from peer.cli.terminal import command_for, echo_json, folder_argument, json_option, peer_file_in
 from peer.cli.tickets import (
@@ -27,11 +30,13 @@ from peer.cli.tickets import (
     ticket_in,
     warning_about,
 )
+from peer.config.changes import changed as with_changes
 from peer.config.declarations import declared_settings
 from peer.config.peer_file import PeerFile
-from peer.config.reading import read_swarm_file
+from peer.config.reading import read_swarm_file, settings_of
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import toml_value
+from peer.config.traits import with_recorded_traits
 from peer.control import calls
 from peer.control.calls import (
     Call,
@@ -47,7 +52,6 @@ from peer.core.admission.ticket import SHORT_ID, read_ticket, ticket_text
 from peer.errors import ConfigError
 from peer.quoting import escape_unprintable, short_id
 from peer.status.members import BanRow, FounderRow, MemberRow, TicketRow
-from topology.nesting import TooDeepError, parse_toml
 
 Cells = Callable[[Any, Mapping[str, str]], tuple[str, ...]]
 """Turns a row of the register, and the names of peers, into the cells of a table."""
@@ -213,7 +217,9 @@ def set_(key: str, value: str, folder: Path) -> None:
     settings cannot change in a running swarm; the command then explains the alternative.
     """
     peer = peer_file_in(folder)
-    _report_change(peer, calls.CHANGE_SETTINGS.send(peer, ChangeRequest(set={key: _value_in(value, key)})))
+    parsed = value_in(value, key)
+    changes = {key: parsed, **_new_traits(peer, key, parsed)}
+    _report_change(peer, calls.CHANGE_SETTINGS.send(peer, ChangeRequest(set=changes)))
 
 
 @swarm.command()
@@ -238,27 +244,24 @@ def settings(folder: Path, history: bool, undo: bool, as_json: bool) -> None:
         click.echo("\n".join(_as_toml(found)))
 
 
-def _value_in(text: str, key: str) -> Any:
-    """Parse a value as TOML. A bare word is a text, or the name of a component."""
-    try:
-        value = parse_toml(f"value = {text}")["value"]
-    except TooDeepError as error:
-        raise ConfigError(f"{key}: the value {error}") from None
-    except ValueError:
-        value = text
-    section, _, name = key.rpartition(".")
-    table = declared_settings(SwarmFile).get(section) if section else None
-    declared = (
-        declared_settings(table.section)
-        if table is not None and table.section is not None
-        else declared_settings(SwarmFile)
-    )
-    is_component = name in declared and declared[name].is_component and (not section or table is not None)
-    return {"name": value} if is_component and isinstance(value, str) else value
+def _new_traits(peer: PeerFile, key: str, value: Any) -> dict[str, Any]:
+    """Return the change of `method.traits` for a setting that names a plug-in, which the daemon must not import."""
+    named = re.fullmatch(r"method\.(mixer|step|weights)(\.rule)?(\.name|\.gate)?", key)
+    if named is None:
+        return {}
+    view = calls.SETTINGS.send(peer)
+    method = with_changes(settings_of(view.settings, SwarmFile, "the settings"), {key: value}).method
+    recorded = [row.set["method.traits"] for row in view.history if row.holds and "method.traits" in row.set]
+    if recorded:  # the newest change may still wait for its round
+        method = replace(method, traits=tuple(recorded[-1]))
+    traits = with_recorded_traits(method, [named[1]]).traits
+    has_gate = "gate" in method.mixer.params  # it would break older members, but they skip a change that has traits
+    return {"method.traits": list(traits)} if has_gate or traits != method.traits else {}
 
 
 def _report_change(peer: PeerFile, changed: Changed) -> None:
-    settings = ", ".join(_shown(path, value) for path, value in changed.set.items())
+    chosen = {path: value for path, value in changed.set.items() if path != "method.traits" or value} or changed.set
+    settings = ", ".join(_shown(path, value) for path, value in chosen.items())
     devices = "This device switches" if changed.num_devices == 1 else f"{changed.num_devices} devices switch"
     when = "at once" if not changed.from_round else f"in round {changed.from_round:,}"
     soon = f", in about {seconds(changed.in_s)}" if changed.in_s >= 1 else ""

@@ -36,6 +36,7 @@ from peer.cli.swarm.founder import (
 from peer.cli.swarm.guarantee import checked_epsilon, declare_public, show_guarantee
 from peer.cli.swarm.successor import settings_now, successor_task
 from peer.cli.swarm.trial import after_trial, device_option, prepare_trial
+from peer.cli.swarm.values import settings_in
 from peer.cli.terminal import command_for, folder_argument, is_terminal, peer_file_in
 from peer.cli.tickets import public_network_option
 from peer.config.column_map import command_to_add
@@ -43,6 +44,7 @@ from peer.config.components import SCRIPT_TASK, run_command
 from peer.config.peer_file import FlowerSettings
 from peer.config.recipes import DEFAULT
 from peer.config.swarm_file import SwarmFile
+from peer.config.unused import warnings_of_swarm
 from peer.errors import ConfigError, need_to_train
 from peer.identity import Identity
 from peer.planning.checks import min_members
@@ -124,6 +126,19 @@ class Invocation(NamedTuple):
 )
 @click.option("--method", help=f"A published method (`murmuration methods recipes`); default: {DEFAULT}.")
 @click.option(
+    "--attackers",
+    type=click.IntRange(0, 21),
+    metavar="N",
+    help="The hostile members that a robust method must withstand; default for monna: under a third.",
+)
+@click.option(
+    "--set",
+    "settings",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="A setting that overrides the fitted one, such as method.mixer=my-rule. Repeatable.",
+)
+@click.option(
     "--site-weights",
     type=click.Choice(["rows", "equal"]),
     help="How much each site counts: by its rows (the default), or all the same.",
@@ -176,6 +191,7 @@ def new(**options: Any) -> None:
     options["flower"] = given_app(options["flower"], options.pop("flower_python"), options.pop("node_config"))
     call = Invocation._make(map(options.pop, Invocation._fields))
     device = DeviceOptions._make(map(options.pop, DeviceOptions._fields))
+    options["settings"] = settings_in(options["settings"])
     request = SwarmRequest(**options, params=parameters(call.param))
     folder = call.folder
     _check_options(call, request, trains=not device.no_train)
@@ -309,8 +325,11 @@ def _show_notes(call: Invocation, request: SwarmRequest, plan: SwarmPlan) -> Non
     _show_privacy(swarm, peer_file_in(call.folder).train.max_epsilon)
     if (least := min_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
-    for note in (*plan.notes, *limits_of(swarm.recipe, swarm.task)):
+    for note in (*plan.notes, *limits_of(swarm)):
         click.echo(f"note    {note}")
+    if request.settings:
+        for warning in warnings_of_swarm(swarm):
+            click.echo(f"warning {warning}", err=True)
     has_chosen_classes = not call.yes or plan.is_settled or request.added or "classes" in request.params
     if plan.task.classes and not has_chosen_classes and not is_brief():
         _warn_of_other_classes(call.folder, plan.task.classes)

@@ -379,7 +379,9 @@ class ModestLearning:
         start = transfers.path(event.start_from.digest)
         with scope:
             self.progress.state, self.progress.waiting_for = "training", ""
-            model, site = None, self.sites.weighting(self.progress.samples)
+            core = self.exchange.core
+            site = self.sites.in_sample(self.progress.samples, core.view.ordered(round), core.config.sample_size)
+            model = None
             while model is None:
                 with trio.CancelScope() as self._steps:
                     model = await self._write_model(transfers, TrainFrom(start, round, site), round, "trained")

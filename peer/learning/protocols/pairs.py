@@ -18,6 +18,8 @@ import structlog
 import trio
 
 from aggregation.algorithms.pairwise import Fitted, asks_for_graph, fit_to_graph
+from peer.config.swarm_file import MethodSettings
+from peer.config.traits import traits_in
 from peer.core.messages import Message, PeerId
 from peer.core.pairs.messages import (
     Aborted,
@@ -60,7 +62,6 @@ from peer.train.client.requests import (
 )
 from topology.errors import TopologyError
 from topology.graph import Graph
-from topology.registry import ComponentSpec
 
 PAUSE_S = 1.0  # between two fits, because the graph changes often while a swarm starts
 MAX_OPTIMAL = 24  # members; optimal rates take half a minute for these, and larger graphs get uniform rates
@@ -80,7 +81,7 @@ class GraphFit:
         node: Node,
         meetings: EdgeClocks,
         pace: StepThrottle,
-        algorithm: ComponentSpec,
+        method: MethodSettings,
         *,
         rate: float,
         has_optimal_rates: bool,
@@ -88,14 +89,15 @@ class GraphFit:
         self._node = node
         self._edge_clocks = meetings
         self._pace = pace
-        self._algorithm = algorithm
+        self._algorithm = method.algorithm
+        self._traits = traits_in(method, "algorithm")
         self._rate = rate
         self._has_optimal_rates = has_optimal_rates
 
     async def run(self, changes: TrainerChanges[ExchangeChange]) -> None:
         """Follow the graph until cancelled. Return at once if neither the rates nor the algorithm depend on it."""
         seen: Graph[PeerId] = Graph({})
-        while self._has_optimal_rates or asks_for_graph(self._algorithm):
+        while self._has_optimal_rates or asks_for_graph(self._algorithm, self._traits):
             changed, graph = self._node.view_changed, self._node.graph
             if graph == seen or not graph.edges:
                 if not graph.edges:  # no neighbour is left
@@ -126,7 +128,7 @@ class GraphFit:
 
     def _fitted(self, graph: Graph[PeerId]) -> Fitted[PeerId]:
         is_optimal = self._has_optimal_rates and len(graph) <= MAX_OPTIMAL
-        return fit_to_graph(self._algorithm, graph, self._rate, is_optimal=is_optimal)
+        return fit_to_graph(self._algorithm, self._traits, graph, self._rate, is_optimal=is_optimal)
 
 
 def name_of(key: ExchangeId) -> str:

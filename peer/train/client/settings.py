@@ -7,11 +7,13 @@ from typing import Annotated, Final
 
 import msgspec
 
+from aggregation.traits import Trait
 from peer.config.changes import change_of
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import AttackerSettings, DataSettings, TrainSettings
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import MethodSettings, PrivacySettings
+from peer.config.traits import traits_in
 from peer.core.messages import Digest
 from peer.core.sources import Source
 from topology.registry import ComponentSpec
@@ -63,7 +65,8 @@ class TrainConfig(MethodSettings, frozen=True, kw_only=True):
     @property
     def may_keep_best(self) -> bool:
         """Whether the members can vote on their best model by held-out losses."""
-        return self.takes_turns and self.disclosure.allows(Source.VOTES)
+        is_gossip = Trait.PLAIN in traits_in(self, "algorithm")
+        return is_gossip and self.takes_turns and self.disclosure.allows(Source.VOTES)
 
 
 def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:

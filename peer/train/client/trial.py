@@ -38,6 +38,7 @@ class TrialRequest(msgspec.Struct, frozen=True):
     config: TrainConfig
     fits_batches: bool
     temporary: Path
+    compares_rates: bool = False
 
 
 class Trial(msgspec.Struct, frozen=True):
@@ -55,6 +56,7 @@ class Trial(msgspec.Struct, frozen=True):
     device: str
     mean_bytes: tuple[tuple[int, int], ...] = ()  # (first exchange, mean message) of each stage; empty: `model_bytes`
     skipped_gpus: tuple[str, ...] = ()  # the reason for each
+    rate: float | None = None  # the learning rate that suits the model; None: no rates were compared
 
     def bytes_in(self, exchanges: float) -> float:
         """Return the bytes of the messages in the first `exchanges`."""
@@ -90,13 +92,15 @@ def dismiss(prewarmed: PrewarmedTrainer) -> None:
         prewarmed.child.wait(EXIT_S)
 
 
-def run_trial(config: TrainConfig, *, fits_batches: bool = False, temporary: Path | None = None) -> Trial:
+def run_trial(
+    config: TrainConfig, *, fits_batches: bool = False, compares_rates: bool = False, temporary: Path | None = None
+) -> Trial:
     """Try a task in a child process that writes to `config.folder`. Raises `ConfigError` if the task fails.
 
     If `fits_batches`, the number of samples determines the batch size, unless the team's DataLoader sets it.
     If this process is killed, the child removes `temporary`, which is `config.folder` by default.
     """
-    request = TrialRequest(config, fits_batches, temporary or config.folder)
+    request = TrialRequest(config, fits_batches, temporary or config.folder, compares_rates)
     config.folder.mkdir(parents=True, exist_ok=True)
     with contextlib.nullcontext() if _prepared else prewarm_trial(config.train.threads):
         prewarmed = _prepared.pop()

@@ -365,13 +365,15 @@ class LocalOracle(GradientOracle):
 
         If `part` is set, each batch has at most `part` samples from across the set. Otherwise batches are in order.
         """
-        is_lasting = any(samples is one for one in (*self._sets, self.releases.held_out.samples, self._common))
-        if not (self.task.evaluated_at_once and is_lasting and is_indexable(samples)):
+        if not (self.task.evaluated_at_once and is_indexable(samples) and self._is_lasting(samples)):
             return self._loaded(samples, count, part)
         key = id(samples), count, part
         if key not in self._kept:
             self._kept[key] = list(self._loaded(samples, count, part))
         return iter(self._kept[key])
+
+    def _is_lasting(self, samples: Any) -> bool:
+        return any(samples is one for one in (*self._sets, self._common)) or samples is self.releases.held_out.samples
 
     def _loaded(self, samples: Any, count: int, part: int) -> Iterator[Any]:
         size = part or self._evaluated_at_once

@@ -33,7 +33,8 @@ from aggregation.param_space import ParamSpace
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
-from peer.config.sites import WEIGHTED_MEANS
+from aggregation.traits import Trait
+from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import ModelWeight
 from peer.errors import ConfigError, TrainerError
@@ -466,7 +467,7 @@ class ScriptTrainer(Trainer):
     @property
     def _may_choose_start(self) -> bool:
         """Whether this is a client of Flower that may trust one neighbour's model, as it would trust a server."""
-        is_trusting = self._config.mixer.name in WEIGHTED_MEANS and self._privacy is None
+        is_trusting = {Trait.TRUSTING, Trait.WEIGHTED} <= traits_in(self._config, "mixer") and self._privacy is None
         is_whole = self._format.is_whole and not isinstance(self._format, PublicCopyFormat)
         return self._script.measure is not None and is_trusting and is_whole
 

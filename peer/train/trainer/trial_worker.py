@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 
 import msgspec
+import torch
 
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.base import PublicCopies
-from aggregation.store import MessageLayout
+from aggregation.store import MessageLayout, Store
 from peer.store.privacy_ledger import PrivacyLedger
 from peer.train.client import protocol
 from peer.train.client.settings import TrainConfig
@@ -20,10 +22,14 @@ from peer.train.failures import describe_error, user_traceback
 from peer.train.local_task import LocalTask
 from peer.train.oracles.local import LocalOracle
 from peer.train.tensors import packet_layout
+from peer.train.trainer.rate_search import USUAL_RUNS, rate_factor
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.setup import LoadedData
 from peer.train.trainer.snapshots import snapshot_form
 from topology.registry import ComponentSpec
+
+RATE_STEPS, MIN_RATE_STEPS = 30, 3  # in each half of a run that tries a rate
+RATES_S = 90.0  # for the usual runs together
 
 
 class TrialTrainer(Trainer):
@@ -69,10 +75,12 @@ class TrialTrainer(Trainer):
         )
         return LoadedData(oracle)
 
-    def result(self) -> Trial:
+    def result(self, *, compares_rates: bool = False) -> Trial:
         """Run one round and evaluate. Exceptions from the team's code propagate."""
         opened = self.open()
+        start = self._state.store["x"].clone() if compares_rates else None
         trained = self.train(0)
+        step_s = (self._step_times[-1] - self._step_times[-2]) * getattr(self._method.step, "passes", 1)
         own = self._oracle if isinstance(self._oracle, LocalOracle) else None
         parameters = list(self._model.parameters())
         return Trial(
@@ -84,11 +92,41 @@ class TrialTrainer(Trainer):
             parameters=sum(parameter.numel() for parameter in parameters),
             trained=sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
             model_bytes=max(trained.size_bytes, self._message_bytes()),
-            step_s=self._step_times[-1] - self._step_times[-2],
+            step_s=step_s,
             device=opened.device,
             mean_bytes=self._mean_bytes(),
             skipped_gpus=tuple(self._skipped_gpus),
+            rate=None if start is None else self._suited_rate(start, step_s),
         )
+
+    def _suited_rate(self, start_1D: torch.Tensor, step_s: float) -> float | None:
+        """Compare learning rates on the same batches. Return None if the steps are too slow for that."""
+        steps = min(RATE_STEPS, int(RATES_S / (2 * USUAL_RUNS * step_s)))
+        if steps < MIN_RATE_STEPS:
+            return None
+        usual = float(self._config.step.params["lr"])
+
+        def loss_with(factor: float) -> float:
+            store = Store(x=start_1D.clone())
+            try:
+                self._mean_loss(store, 0, steps, factor * usual)
+                return self._mean_loss(store, 1, steps, factor * usual)
+            except (RuntimeError, ValueError, AssertionError):  # some losses reject the outputs of a diverged model
+                return torch.inf
+
+        first_loss = self._mean_loss(Store(x=start_1D.clone()), 1, steps, 0.0)
+        return float(f"{usual * rate_factor(first_loss, loss_with):.2g}")
+
+    def _mean_loss(self, store: Store, round: int, steps: int, rate: float) -> float:
+        """Do local steps on `store`, and return their mean loss."""
+        ctx = self._ctx(round, degree=0)
+        ctx = replace(ctx, lr=torch.full_like(ctx.lr, rate))
+        self._oracle.begin_round(lambda epoch: ctx.rng(0, f"batches of epoch {epoch}"), lambda _: steps)
+        try:
+            with self._seeded("training", round=round):
+                return float(self._step_on_device().step(store, self._oracle, torch.tensor([steps]), ctx)[0])
+        finally:
+            self._oracle.end_round()
 
     def _mean_bytes(self) -> tuple[tuple[int, int], ...]:
         """Return `Trial.mean_bytes`. Many algorithms send their largest channels rarely, or only in a warm-up."""
@@ -108,7 +146,7 @@ def report_on(request: TrialRequest) -> protocol.CommandDone | protocol.CommandF
     stages: deque[str] = deque(maxlen=1)
     try:
         trainer = TrialTrainer(request.config, fits_batches=request.fits_batches, on_stage=stages.append)
-        return protocol.CommandDone(1, protocol.encode_result(trainer.result()))
+        return protocol.CommandDone(1, protocol.encode_result(trainer.result(compares_rates=request.compares_rates)))
     except Exception as error:  # the team's code may raise anything
         message = describe_error(error)
         if stages:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from aggregation.algorithms import registry
 from aggregation.algorithms.base import Pattern
 from aggregation.algorithms.dadao import STATE
-from aggregation.algorithms.pairwise import asks_for_graph, fit_to_graph
+from aggregation.algorithms.pairwise import Acid, asks_for_graph, fit_to_graph
 from aggregation.mixers import registry as mixers
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta
 from aggregation.store import Delivery, Store
@@ -181,13 +181,15 @@ def test_momentum_is_fitted_to_a_graph_when_it_is_known():
     unfitted = ComponentSpec("acid")
     plain = registry.build(unfitted.name, unfitted.params).config
     assert (plain.eta, plain.alpha_tilde) == (0.0, 0.5)
-    assert asks_for_graph(unfitted)
+    assert asks_for_graph(unfitted, Acid.traits)
     graph = cycle(8)
-    fit = fit_to_graph(unfitted, graph, 1.0, is_optimal=False)
+    fit = fit_to_graph(unfitted, Acid.traits, graph, 1.0, is_optimal=False)
     assert fit.algorithm.params == RING8, "each is in two edges, which are used half a time each"
     assert fit.least_of(graph.nodes[0]) == 0.0, "it does not diverge"
     assert registry.build("acid", fit.algorithm.params).config.alpha_tilde == pytest.approx(0.988, abs=0.001)
-    assert fit_to_graph(fit.algorithm, graph, 9.0, is_optimal=False).algorithm == fit.algorithm, "what was given stays"
+    assert fit_to_graph(fit.algorithm, Acid.traits, graph, 9.0, is_optimal=False).algorithm == fit.algorithm, (
+        "what was given stays"
+    )
     with pytest.raises(BadParameterError, match="both chi1 and chi2, or neither"):
         registry.check("acid", {"chi1": 1.0})
 

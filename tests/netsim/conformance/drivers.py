@@ -170,7 +170,7 @@ class Setting:
             quorum=rounds.quorum,
             deadline_s=rounds.deadline_s,
             max_age_rounds=rounds.max_age_rounds,
-            in_step=mixes_in_step(self.scenario.method.algorithm),
+            in_step=mixes_in_step(self.scenario.method),
             kept_snapshots=2 + (len(self.identities).bit_length() if self.draws else 0),
         )
 

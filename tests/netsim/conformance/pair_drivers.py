@@ -12,9 +12,10 @@ from unittest.mock import patch
 
 import trio
 
-from aggregation.algorithms.pairwise import needs_exchanges
+from aggregation.traits import Trait
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.exchanges.pairs import PairPeer, PairProtocol
+from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.core.pairs.messages import Committed, PairConfig, PairEvent
 from peer.core.pairs.protocol import PairCore
@@ -123,8 +124,8 @@ async def start_peer(
     params = setting.scenario.protocol.params
     rate, is_optimal = params.get("rate", 1.0), params.get("rates") == "optimal"
     meetings = EdgeClocks(own_id, rate=rate, seed=setting.scenario.seeds[0], time=SteadyTime(START_S, unit_s))
-    algorithm = setting.scenario.method.algorithm
-    seed, is_needed = setting.scenario.seeds[0], needs_exchanges(algorithm)
+    method = setting.scenario.method
+    seed, is_needed = setting.scenario.seeds[0], Trait.PACED in traits_in(method, "algorithm")
     pace = StepThrottle(own_id, seed=seed, time=meetings.time, is_needed=is_needed)
     learning = TimedPairs(
         node,
@@ -134,7 +135,7 @@ async def start_peer(
         make_transfers=make_transfers,
         meetings=meetings,
         pace=pace,
-        fit=GraphFit(node, meetings, pace, algorithm, rate=rate, has_optimal_rates=is_optimal),
+        fit=GraphFit(node, meetings, pace, method, rate=rate, has_optimal_rates=is_optimal),
     )
     learning.train_s = setting.train_s[index]
     nursery.start_soon(learning.run)

@@ -1,0 +1,42 @@
+"""Applies the founder's `--set` and `--attackers`, which override the settings that the planner has fitted."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from aggregation.mixers import registry as mixers
+from peer.config.changes import changed
+from peer.config.swarm_file import SwarmFile
+from peer.config.traits import with_recorded_traits
+from peer.errors import ConfigError
+from topology.errors import ComponentError
+
+SECTIONS = ("method", "protocol", "rounds", "sampler", "topology")
+
+
+def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFile:
+    """Return the swarm with these values, and with the traits of its plug-ins. Raises `ConfigError`."""
+    for path in settings:
+        if path.partition(".")[0] not in SECTIONS or path in ("rounds.versions", "method.traits"):
+            raise ConfigError(f"--set cannot choose {path}; it takes most settings of {', '.join(SECTIONS)}")
+    if settings:
+        swarm = replace(changed(swarm, settings), recipe=swarm.recipe)
+    return replace(swarm, method=with_recorded_traits(swarm.method))
+
+
+def with_attackers(swarm: SwarmFile, settings: Mapping[str, Any], attackers: int | None) -> Mapping[str, Any]:
+    """Return the founder's `settings` with a fixed f for the mixing rule. Raises `ConfigError` if it has no f."""
+    if attackers is None:
+        return settings
+    mixer = with_own_settings(swarm, settings).method.mixer
+    try:
+        parameters = mixers.config(mixer.name).__struct_fields__
+    except ComponentError as error:
+        raise ConfigError(f"method.mixer: {error}") from error
+    if "f" not in parameters:
+        raise ConfigError(f"--attackers: mixer {mixer.name!r} takes no number of attackers. Use --method monna")
+    fixed = {"method.mixer.neighbours_per_f": 0} if "neighbours_per_f" in parameters else {}
+    return {**settings, **fixed, "method.mixer.f": attackers}

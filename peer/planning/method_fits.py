@@ -1,0 +1,114 @@
+"""Fits the rate, the steps, the graph and the running mean of the main methods to the task of a new swarm.
+
+The papers chose theirs for other models, and for far more rounds. No rate here falls to zero, because a swarm must
+still learn new data after a year. No setting depends on the number of members, which a founder rarely knows. Instead,
+the graphs and MoNNA's f follow the members that are online. `benchmarks/methods.py` measures the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from aggregation.traits import Trait
+from peer.config.changes import changed
+from peer.config.components import SCRIPT_TASK
+from peer.config.swarm_file import SwarmFile
+from peer.config.toml_text import as_tables
+from peer.config.traits import traits_in
+from peer.train.client.trial import Trial
+from peer.train.local_task import LocalTask
+from peer.train.task import tasks
+
+Changes = Mapping[str, Any]
+"""New values of settings, by their paths."""
+
+ROUND_S = 30.0  # target duration of the local steps, if they are slow
+SHORT_ROUND_S = 0.2  # for a table's network; longer rounds lose on unlike sites
+
+
+class MethodFit(NamedTuple):
+    """The changes to one recipe."""
+
+    always: Changes
+    for_table: Changes
+    takes_any_step: bool = False  # so a pretrained model keeps the optimizer of its task
+
+
+_ROUND: Changes = {"method.local_steps": 20, "method.batch_size": 32, "method.local_epochs": 1}
+_SHORT_ROUND: Changes = {"method.local_steps": 5, "method.batch_size": 128, "rounds.interval_s": SHORT_ROUND_S}
+_RUNNING_MEAN: Changes = {"method.mean_rounds": 8}
+
+_DAMPED_ADAM: Changes = {"method.step": {"name": "adam", "lr": 0.02, "epsilon": 0.1, "weight_decay": 0.01}}
+"""Plain Adam enlarges the tiny gradients of the sites that lack a class, so they outvote the site that has it."""
+
+METHOD_FITS: Mapping[str, MethodFit] = {
+    "dfedsam-mgs": MethodFit(
+        always={
+            **_RUNNING_MEAN,
+            "method.step.lr": 0.05,
+            "method.step.decay": 1.0,
+            "method.gossip_steps": 1,
+            "topology": {"name": "hops"},  # each hop is a gossip step, and there are as many as the exact mean needs
+        },
+        for_table={"method.step.lr": 0.1},
+    ),
+    "modest": MethodFit(
+        always={"method.step": {"name": "sgd", "lr": 0.05, "momentum": 0.9}},
+        for_table=_DAMPED_ADAM,
+        takes_any_step=True,
+    ),
+    "vc-average": MethodFit(
+        always={**_RUNNING_MEAN, "method.step.lr": 0.05},
+        for_table={},
+        takes_any_step=True,
+    ),
+    "monna": MethodFit(
+        always={
+            **_RUNNING_MEAN,
+            "method.step.lr": 0.2,
+            "method.step.beta": 0.9,
+            "method.step.hold": 0,
+            "method.local_steps": 10,
+            "rounds.quorum": 1.0,  # otherwise it would lose the slowest models besides the f farthest ones
+        },
+        for_table={},
+    ),
+    "a2cid2": MethodFit(
+        always={"method.step.lr": 0.03, "protocol.rate": 2.0},
+        for_table={},
+        takes_any_step=True,
+    ),
+}
+
+
+def with_fitted_method(swarm: SwarmFile) -> SwarmFile:
+    """Return the settings with the changes to their recipe. A script keeps its optimizer and its steps."""
+    fit = METHOD_FITS.get(swarm.recipe)
+    if fit is None or swarm.task.name == SCRIPT_TASK:
+        return swarm
+    fitted = changed(swarm, {**_ROUND, **fit.always})
+    kind = tasks.piece(swarm.task.name)
+    if issubclass(kind, LocalTask) and kind.traits.has_columns:
+        fitted = changed(fitted, {**_SHORT_ROUND, **fit.for_table})
+    elif issubclass(kind, LocalTask) and fit.takes_any_step and not kind.traits.trains_from_scratch:
+        fitted = changed(fitted, {"method.step": as_tables(kind.step_for(swarm.task.params))})
+    return replace(fitted, recipe=swarm.recipe)
+
+
+def compares_rates(swarm: SwarmFile) -> bool:
+    """Return whether the trial should look for a rate. Adam needs none, and under epsilon it would reveal data."""
+    is_scaled = "lr" in swarm.method.step.params and Trait.SCALE_FREE not in traits_in(swarm.method, "step")
+    return swarm.recipe in METHOD_FITS and is_scaled and not swarm.privacy.is_on
+
+
+def with_tried_steps(swarm: SwarmFile, trial: Trial) -> SwarmFile:
+    """Return the settings with the rate that the trial has found, and with fewer steps if they are slow."""
+    if swarm.recipe not in METHOD_FITS or swarm.privacy.is_on:
+        return swarm
+    changes: dict[str, float] = {"method.local_steps": min(swarm.method.local_steps, 1 + int(ROUND_S / trial.step_s))}
+    if trial.rate is not None:
+        changes["method.step.lr"] = trial.rate
+    return replace(changed(swarm, changes), recipe=swarm.recipe)
