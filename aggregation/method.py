@@ -347,14 +347,14 @@ def _scale_progress(x_BD: Tensor, x0_BD: Tensor, ctx: Ctx) -> None:
     """Keep each site's share of the way from `x0_BD` to `x_BD`, in place.
 
     The first round keeps its running statistics whole. Their initial values are arbitrary, and a cumulative average
-    would never forget them.
+    would never forget them. A site that counts by its rows in the mix always keeps them whole.
     """
     undone_B1 = x_BD.new_tensor([[1.0 - site.progress] for site in ctx.sites])
     for span in ctx.space.parameters:
         x_BD[:, span].lerp_(x0_BD[:, span], undone_B1)
-    is_later_B1 = (ctx.t > 0).to(x_BD)[:, None]
+    is_scaled_B1 = (ctx.t > 0).to(x_BD)[:, None] * x_BD.new_tensor([[not site.cap] for site in ctx.sites])
     for span in ctx.space.spans("buffer"):
-        x_BD[:, span].lerp_(x0_BD[:, span], undone_B1 * is_later_B1)
+        x_BD[:, span].lerp_(x0_BD[:, span], undone_B1 * is_scaled_B1)
 
 
 def _first_fitting(reported: Sequence[Tensor], meta: Meta) -> Tensor:

@@ -32,9 +32,8 @@ class Damped(CoefMixer, Component):
         arrived = pad(s.meta.ok, (1, 0), value=True)  # the local model comes first
         theirs = s.meta.w.masked_fill(~s.meta.ok, 0.0)
         weight = torch.cat([1 - theirs.sum(dim=1, keepdim=True), theirs], dim=1)
-        gram = pad(s.gram, (1, 0, 1, 0))
-        squared = gram.diagonal(dim1=1, dim2=2)
-        distance = (squared[:, :, None] + squared[:, None] - 2 * gram).clamp_min(0).sqrt()
+        squared = s.gram.diagonal(dim1=1, dim2=2)
+        distance = (squared[:, :, None] + squared[:, None] - 2 * s.gram).clamp_min(0).sqrt()
         distance = distance.masked_fill(~(arrived[:, :, None] & arrived[:, None]), torch.nan)
         apart = distance.nanquantile(0.5, dim=2)
         limit = self.config.reach * apart.nanquantile(0.5, dim=1, keepdim=True)

@@ -77,7 +77,7 @@ METHOD_FITS: Mapping[str, MethodFit] = {
         for_table={},
     ),
     "a2cid2": MethodFit(
-        always={"method.step.lr": 0.03, "protocol.rate": 2.0},
+        always={"method.step.lr": 0.05, "protocol.rate": 2.0},
         for_table={},
         takes_any_step=True,
     ),

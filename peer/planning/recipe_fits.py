@@ -18,19 +18,9 @@ from topology.registry import ComponentSpec
 
 Settings = Mapping[str, Any]
 
-RIDGE = 0.1
+RIDGE = 0.01
 
-WITH_NETWORK = (
-    "hops",
-    "d-psgd",
-    "epidemic-learning",
-    "fedau",
-    "g-rank",
-    "a2cid2",
-    "dfedsam-mgs",
-    "modest",
-    "vc-average",
-)
+WITH_NETWORK = ("hops", "d-psgd", "epidemic-learning", "fedau", "g-rank", "dfedsam-mgs", "modest", "vc-average")
 """Recipes that average, and whose local steps are open or fitted. A table's network needs short rounds."""
 
 _CONSTANT_SCALES: Settings = {"scales": ROUNDED, "sends_scales": False}
@@ -40,6 +30,7 @@ _MIX_NO_STATISTICS = ("demo", "dgc", "distributed-lion", "knfu", "one-bit-adam",
 TABLE_MODELS: Mapping[str, Settings] = {
     **dict.fromkeys(_MEASURE_DISTANCES, _CONSTANT_SCALES),  # the columns' variances would outweigh all weights
     **dict.fromkeys(_MIX_NO_STATISTICS, _CONSTANT_SCALES),  # each device would scale its columns differently
+    "a2cid2": _CONSTANT_SCALES,  # pairs keep the sum of all models, so also the empty statistics of a late member
     "dadao": {"ridge": RIDGE},
     "frl": {**_CONSTANT_SCALES, "with_linear": False},  # it selects among random weights, and `Blend` begins with zeros
     "monna": {**_CONSTANT_SCALES, "ridge": RIDGE},  # it drops the most unusual site, which a perceptron misses more
@@ -74,7 +65,7 @@ LOWER_PRICE = "See --attackers N, and --set method.mixer.gate=true."
 NOT_CONVEX = "DADAO needs a convex loss. This swarm runs A²CiD² (a2cid2), its authors' Poisson gossip for networks."
 
 DADAO_BATCH = 4096  # the paper uses all samples; the gradient of this many rows has little noise
-DADAO_INTERVAL_S = 0.25  # a round is one gradient, and a model needs more than a hundred
+DADAO_INTERVAL_S = 0.25  # a round is one gradient, and a model needs several hundred
 
 
 def limits_of(swarm: SwarmFile) -> Iterator[str]:
@@ -108,6 +99,8 @@ def recipe_for(recipe: str, task: ComponentSpec, given: Settings) -> str:
 def needed_of_task(recipe: str, task: ComponentSpec, given: Settings) -> Settings:
     """Return the parameters that `task` needs for the recipe. Those that the founder has `given` take precedence."""
     if not task_traits(task.name).has_columns or task.params.get("start"):  # a model that exists already cannot change
+        return {}
+    if recipe == "a2cid2" and given.get("embeds"):  # the network cannot have constant scales
         return {}
     settled = {*given, "ridge"} if any(map(given.get, ("hidden", "with_linear", "embeds"))) else set(given)
     needed = {**({} if recipe in WITH_NETWORK else {"embeds": False}), **TABLE_MODELS.get(recipe, {})}

@@ -1,5 +1,7 @@
 """The formulas by which sites count."""
 
+from itertools import permutations
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -61,3 +63,22 @@ def test_a_small_site_does_fewer_and_longer_steps(rows, steps, factor):
     weighting = rule.weighting(rows, rule.sizes([5000, 600, 100, 100, 100, 1300]), is_complete=True)
     assert weighting.shortened(128) == (steps, factor)
     assert weighting.shortened(6) == (6, 1.0)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 4, 10])
+def test_over_all_samples_each_site_counts_by_its_rows(size):
+    rule, rows = SiteRule("mix"), [3000, 400, 200, 100]
+    weights = dict.fromkeys(rows, 0.0)
+    for order in permutations(rows):
+        for own, weight in zip(order[:size], rule.mean_weights(order[:size]), strict=True):
+            weights[own] += (
+                weight * rule.weighting(own, rule.sizes(rows), is_complete=True).in_sample(order, size).progress
+            )
+    assert [weight / sum(weights.values()) for weight in weights.values()] == pytest.approx(
+        [one / 3700 for one in rows]
+    )
+
+
+def test_an_eleventh_member_does_not_shorten_a_sample_that_has_the_large_site():
+    rule, rows = SiteRule("mix"), [3000, *[200] * 10]
+    assert rule.weighting(200, rule.sizes(rows), is_complete=True).in_sample(rows, 10).progress == 1.0

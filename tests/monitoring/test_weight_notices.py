@@ -1,8 +1,13 @@
 """The warnings about members that count too little, with their causes and remedies."""
 
+import re
+import shlex
+
 import pytest
 from msgspec.structs import replace
 
+from peer.cli.swarm.values import value_in
+from peer.config.changes import changed
 from peer.config.swarm_file import MethodSettings, example_swarm
 from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCause
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
@@ -64,3 +69,18 @@ def test_the_founder_of_an_old_swarm_learns_that_sizes_are_ignored(swarm, rows, 
 
 def test_status_says_why_a_robust_rule_ignores_rows():
     assert mentions(how_sites_count(ROBUST), "equally … 'nna'")
+
+
+def test_the_advice_for_dropped_sites_offers_a_lower_f_and_the_gate_until_both_are_taken():
+    def offered(swarm):
+        notices = Notices()
+        dropped = RecentWeights(0.25, 0.0, WeightLossCause.REJECTED, is_left_out=True)
+        note_weights(notices, swarm, {"zurich": dropped}, 0, str)
+        return [shlex.split(words) for words in re.findall("`murmuration swarm set (.*?)`", notices.all()[0].do)]
+
+    swarm = changed(ROBUST, {"method.mixer.neighbours_per_f": 3})
+    *remedies, plain_mean = offered(swarm)
+    for key, text in remedies:
+        swarm = changed(swarm, {key: value_in(text, key)})
+    assert swarm.method.mixer == ComponentSpec("nna", {"f": 1, "neighbours_per_f": 0, "gate": True})
+    assert offered(swarm) == [plain_mean]

@@ -63,11 +63,10 @@ def test_a_founder_can_have_monna_with_a_perceptron(given: str, tmp_path: Path) 
     assert not params.get("ridge")
 
 
-def test_dadao_names_its_alternative_for_other_models(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="--method a2cid2"):
-        draft_settings("dadao", ComponentSpec("digits-mlp"))
-    with pytest.raises(ConfigError, match="--method a2cid2"):
-        created(["--method", "dadao", "--param", "hidden=[8]"], tmp_path)
+@pytest.mark.parametrize("given", ["hidden=[8]", "ridge=0", "embeds=true"])
+def test_dadao_becomes_a2cid2_for_a_table_that_is_not_linear(given: str, tmp_path: Path) -> None:
+    swarm = created(["--method", "dadao", "--param", given], tmp_path)
+    assert (swarm.recipe, swarm.method.algorithm.name) == ("a2cid2", "acid")
 
 
 @pytest.mark.parametrize("options", [(), AMOUNT, ("--param", "ridge=0.02")])
@@ -100,8 +99,8 @@ def test_mu_and_l_bound_the_curvature_on_rows_unlike_the_founders(options: tuple
 
 def test_a_smaller_ridge_needs_a_smaller_mu(tmp_path: Path) -> None:
     swarm = created(["--method", "dadao"], tmp_path)
-    with pytest.raises(BadParameterError, match=r"mu must be at most 0\.01"):
-        check_algorithm(swarm.method, ComponentSpec("table", {**swarm.task.params, "ridge": 0.01}))
+    with pytest.raises(BadParameterError, match=r"mu must be at most 0\.001"):
+        check_algorithm(swarm.method, ComponentSpec("table", {**swarm.task.params, "ridge": 0.001}))
 
 
 def test_dadao_scales_no_gradients_because_that_would_lower_mu(tmp_path: Path) -> None:

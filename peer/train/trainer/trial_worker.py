@@ -78,7 +78,7 @@ class TrialTrainer(Trainer):
     def result(self, *, compares_rates: bool = False) -> Trial:
         """Run one round and evaluate. Exceptions from the team's code propagate."""
         opened = self.open()
-        start = self._state.store["x"].clone() if compares_rates else None
+        start = self._saved_start() if compares_rates else None
         trained = self.train(0)
         step_s = (self._step_times[-1] - self._step_times[-2]) * getattr(self._method.step, "passes", 1)
         own = self._oracle if isinstance(self._oracle, LocalOracle) else None
@@ -99,7 +99,20 @@ class TrialTrainer(Trainer):
             rate=None if start is None else self._suited_rate(start, step_s),
         )
 
-    def _suited_rate(self, start_1D: torch.Tensor, step_s: float) -> float | None:
+    def _saved_start(self) -> Callable[[], Store]:
+        """Return a function that returns to the present model. It also resets the buffers that are not exchanged."""
+        x_1D = self._state.store["x"].clone()
+        buffers = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
+
+        def restart() -> Store:
+            for name, buffer in buffers.items():
+                layer, _, attribute = name.rpartition(".")
+                setattr(self._model.get_submodule(layer), attribute, buffer.clone())
+            return Store(x=x_1D.clone())
+
+        return restart
+
+    def _suited_rate(self, restart: Callable[[], Store], step_s: float) -> float | None:
         """Compare learning rates on the same batches. Return None if the steps are too slow for that."""
         steps = min(RATE_STEPS, int(RATES_S / (2 * USUAL_RUNS * step_s)))
         if steps < MIN_RATE_STEPS:
@@ -107,14 +120,14 @@ class TrialTrainer(Trainer):
         usual = float(self._config.step.params["lr"])
 
         def loss_with(factor: float) -> float:
-            store = Store(x=start_1D.clone())
+            store = restart()
             try:
                 self._mean_loss(store, 0, steps, factor * usual)
                 return self._mean_loss(store, 1, steps, factor * usual)
             except (RuntimeError, ValueError, AssertionError):  # some losses reject the outputs of a diverged model
                 return torch.inf
 
-        first_loss = self._mean_loss(Store(x=start_1D.clone()), 1, steps, 0.0)
+        first_loss = self._mean_loss(restart(), 1, steps, 0.0)
         return float(f"{usual * rate_factor(first_loss, loss_with):.2g}")
 
     def _mean_loss(self, store: Store, round: int, steps: int, rate: float) -> float:

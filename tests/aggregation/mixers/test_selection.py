@@ -16,12 +16,34 @@ from aggregation.mixers import registry
 from aggregation.neighbourhood import Ctx, Meta, Neighbourhood
 from aggregation.store import Store
 from tests.aggregation.mixers.one_node import NO_CONTEXT, cloud, coefficients, mix
+from tests.conformance import mixer_checks
 from tests.conformance.cases import case, space
 from topology.errors import BadParameterError
 
 # Nearest-neighbour averaging against the golden selections, its formula, and what MoNNA promises.
 
 GOLDEN = json.loads((Path(__file__).parents[2] / "golden" / "monna_nna.json").read_text())["cases"]
+
+
+@pytest.mark.parametrize(
+    ("values", "f", "expected"),
+    [
+        ([0, 1, -2, 3], 1, (1 - 2 + 2) / 4),  # 3 is clipped to the distance of -2
+        ([0, 1, -2, 5], 1, (1 - 2) / 3),  # 5 is more than twice as far
+        ([0, 1, -2, 3, 1e9], 2, (1 - 2 + 2) / 4),
+        ([0, 1, -2, 5], 0, 1),
+        ([0, 0, 0, 5], 1, 0),
+        ([0, 5], 1, 0),
+    ],
+)
+def test_the_gate_clips_near_vectors_and_drops_far_ones(values, f, expected):
+    assert mix("nna", np.array(values)[:, None], {"f": f, "gate": True}) == pytest.approx([expected])
+
+
+def test_the_gate_passes_the_checks_of_all_rules():
+    rule = registry.build("nna", {"gate": True})
+    for check in mixer_checks.checks_for(rule):
+        check(rule)
 
 
 def nna_plain(z_MW, ids, f):

@@ -297,3 +297,43 @@ def test_an_algorithm_of_pairs_or_shares_says_what_it_conserves(name):
     algorithm = example(algorithms, name)
     if {channel.delivery for channel in algorithm.channels} & {Delivery.PAIR, Delivery.MASS}:
         assert type(algorithm).conserved is not Algorithm.conserved
+
+
+MEAN_TASK = """
+from pathlib import Path
+import torch
+
+def model():
+    return torch.nn.Linear(1, 1, bias=False)
+
+def data(path):
+    return torch.utils.data.TensorDataset(torch.ones(2, 1), torch.full((2, 1), float(Path(path).read_text())))
+
+def loss(model, batch):
+    return (model(batch[0]) - batch[1]).square().mean() / 2
+"""
+
+
+@pytest.mark.parametrize("has_versions", [False, True])
+def test_with_versions_dadao_finds_the_optimum_of_the_peers_that_are_left(tmp_path, has_versions):
+    (tmp_path / "task.py").write_text(MEAN_TASK)
+    values = (0, 0, 4, 4)
+    for peer, value in enumerate(values):
+        (tmp_path / f"site-{peer}").write_text(str(value))
+    told = scenario(
+        4,
+        task={"name": "file", "file": str(tmp_path / "task.py")},
+        data={"path": str(tmp_path / "site-*"), "test": str(tmp_path / "site-0"), "how": "groups"},
+        protocol={"name": "pairs"},
+        method={"algorithm": {"name": "dadao", "mu": 1.0, "smoothness": 1.0}, "local_steps": 1},
+        topology={"family": {"name": "complete"}},
+        world={"step_s": {"name": "constant", "value": 1.0}},
+        rounds={"total": 130, "versions": has_versions},
+        timeline=[{"at_round": 30, "event": {"name": "leave", "who": {"name": "random", "share": 0.25}}}],
+    )
+    played = World(told, 1, lambda world: learning_of(world, 1))
+    played.play()
+    left = [values[int(played.learning.cohort.files_of(peer)[0][-1])] for peer in played.online()]
+    assert len(left) == 3
+    optimum = sum(left) / 3 if has_versions else 2.0
+    assert played.learning.models(played.online()).flatten().tolist() == pytest.approx([optimum] * 3, abs=0.1)
