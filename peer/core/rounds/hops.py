@@ -170,27 +170,31 @@ class HopCore(ExchangeCore):
         """Offer the result of the local steps or of the last hop, and gather the next one."""
         if self.phase is not Phase.TRAINING:
             raise ValueError(f"publish in phase {self.phase.value}")
+        self._make_room()
         if not self.hop:
             self._follow_plan(now)
             self._begin_gathering(self.round, self._site().counted(manifest.samples), now)
         weight = min(self._gathering.weight, MAX_WEIGHT)
         self._sums.append(SumOffer(manifest, self.hop, weight, tuple(sorted(self.missing)[:MAX_MISSING])))
-        while len(self._sums) > self.num_kept:
-            self._sums.popleft()
         self._answer_requests()
         if self.has_hops:
+            self._offers.withdraw()  # sums displace the snapshots of the last complete graph
             self.phase = Phase.GATHERING
             self._close_round_if_ready(now)
         else:
             super().publish(manifest, now, is_alone=is_alone)
 
     def publish_final(self, manifest: Manifest, now: float) -> None:
+        self._make_room()
         self._follow_plan(now)
         super().publish_final(manifest, now)
         self._final = manifest
+        self._answer_requests()
+
+    def _make_room(self) -> None:
+        """Forget the sums that the caller has dropped for the new snapshot, before a new plan changes `num_kept`."""
         while len(self._sums) >= self.num_kept:
             self._sums.popleft()
-        self._answer_requests()
 
     def mixed(self) -> None:
         round = self.round

@@ -344,6 +344,11 @@ class Offers:
                 outgoing.append(self.send_offer(receiver, now))
         return outgoing
 
+    def withdraw(self) -> None:
+        """Forget the published snapshots, so that later receivers are not offered them. There must be no receivers."""
+        self._published = ()
+        self._offer = None
+
     def set_receivers(
         self, peers: Iterable[PeerId], linked: Set[PeerId], now: float, *, from_next: bool
     ) -> list[Outgoing]:

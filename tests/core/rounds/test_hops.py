@@ -8,7 +8,7 @@ import pytest
 
 from aggregation.sites import Weighting
 from peer.core.interface import Misbehaved
-from peer.core.messages import FileHeader, Manifest, SumOffer, SumRequest
+from peer.core.messages import FileHeader, Manifest, Offer, SumOffer, SumRequest
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.snapshots import CheckModel, ExchangeConfig, RoundReady
@@ -29,6 +29,7 @@ class Swarm:
         self.models = {name: float(number) for number, name in enumerate(self.names)}
         self.now, self.files, self.num_transfers = 0.0, [], 0
         self.rng, self.loss = random.Random(1), loss
+        self.kept = {name: [] for name in self.names}  # the files that a shell still has
         self.change = lambda sender, message: message
         self.cores = {name: self.new_core((rounds or {}).get(name, 20)) for name in self.names}
         for name in self.names:
@@ -51,6 +52,7 @@ class Swarm:
     def publish(self, name):
         core, seq = self.cores[name], len(self.files)
         self.files.append(self.models[name])
+        self.kept[name] = [*self.kept[name], seq][-core.num_kept :]
         author = name.encode().ljust(32)
         manifest = Manifest(bytes(32), bytes(32), author, seq, core.round, 0, self.rows[name], 0, 4, seq.to_bytes(32))
         core.publish(manifest, self.now)
@@ -90,6 +92,8 @@ class Swarm:
             while event := core.next_event():
                 self.handle(name, event)
             for to, message in core.messages_to_send(self.now):
+                if isinstance(message, Offer | SumOffer):
+                    assert message.manifest.seq in self.kept[name]
                 if to in names and self.rng.random() >= self.loss:
                     self.num_transfers += isinstance(message, FileHeader)
                     sent = msgspec.msgpack.encode(self.change(name, message))
@@ -166,6 +170,33 @@ def test_a_swarm_crosses_the_size_of_the_complete_graph_in_both_directions():
         mean = swarm.mean(names)
         assert swarm.play_round(names) == pytest.approx([mean] * len(names))
     assert swarm.now == 0
+
+
+@pytest.mark.parametrize("rounds", [1, 3])
+@pytest.mark.parametrize(("count", "cut"), [(9, 8), (12, 6), (17, 8)])
+def test_parts_cross_that_size_again_and_again_and_offer_only_files_that_exist(count, cut, rounds):
+    swarm = Swarm(count)
+    for names in 2 * [swarm.names[:cut], swarm.names[cut:], swarm.names]:
+        for name in names:
+            swarm.know(name, names)
+            swarm.models[name] = swarm.rng.random()
+        mean = swarm.mean(names)
+        for _ in range(rounds):
+            assert swarm.play_round(names) == pytest.approx([mean] * len(names))
+
+
+@pytest.mark.parametrize("phase", [Phase.TRAINING, Phase.GATHERING])
+@pytest.mark.parametrize("sizes", [(8, 9, 8, 9), (9, 8, 9, 8)])
+def test_that_size_can_be_crossed_within_a_round(sizes, phase):
+    swarm = Swarm(9)
+    for size in sizes:
+        for name in swarm.names[:size]:
+            if phase is Phase.GATHERING and swarm.cores[name].phase is Phase.TRAINING:
+                swarm.publish(name)
+            swarm.know(name, swarm.names[:size])
+        before = swarm.cores["m000"].round
+        swarm.play_freely(4)
+        assert swarm.cores["m000"].round > before
 
 
 @pytest.mark.parametrize("round", [0, 15, 19])
