@@ -8,6 +8,7 @@ for all online members to receive it. An offline member gets it with the first d
 
 from __future__ import annotations
 
+import contextlib
 import math
 import shlex
 from collections.abc import Callable, Collection, Mapping
@@ -17,6 +18,7 @@ from typing import Any, NamedTuple, Protocol
 from peer.admission.statements import Changes, announce_revision, delete_revisions
 from peer.config.changes import can_change, change_of, changed, differing, effective_settings, needs_new_file
 from peer.config.column_map import command_to_add
+from peer.config.earlier_defaults import completions
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
 from peer.config.traits import traits_in
@@ -90,6 +92,22 @@ class LiveSettings:
                 "task.classes cannot change in a swarm that runs, because the model has one output for each class. "
                 f"Continue in a new swarm, which keeps the model: `{command_to_add(['CLASS'])}`"
             )
+        changes = self._completed(changes)
+        if self._checked(changes) == self.coming():
+            raise ConfigError("the settings already have these values")
+        return await self._publish(Revision(dict(changes), self._begins(pace, changes)))
+
+    def _completed(self, changes: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the first valid one of `changes` and their completions, or else the last one."""
+        *earlier, last = changes, *completions(self.coming(), changes)
+        for candidate in earlier:
+            with contextlib.suppress(ConfigError):
+                self._checked(candidate)
+                return candidate
+        return last
+
+    def _checked(self, changes: Mapping[str, Any]) -> SwarmFile:
+        """Return the settings after `changes`. Raises `ConfigError`."""
         after = changed(self.coming(), changes)
         for path in changes:
             if not can_change(path):
@@ -102,9 +120,7 @@ class LiveSettings:
         if traits_in(after.method, "algorithm") != traits_in(self.genesis.method, "algorithm"):
             raise ConfigError("method.traits: those of the algorithm cannot change, because they shape the messages")
         check_components(after, Path("the new settings"))
-        if after == self.coming():
-            raise ConfigError("the settings already have these values")
-        return await self._publish(Revision(dict(changes), self._begins(pace, changes)))
+        return after
 
     async def undo(self, pace: RoundPace) -> DatedRevision:
         """Undo the newest change that is still in force. Raises `ConfigError` if there is none."""

@@ -235,7 +235,8 @@ def settings_routes(settings: LiveSettings, pace: Callable[[], RoundPace], membe
 
     @routes.handle(calls.CHANGE_SETTINGS)
     async def change(request: ChangeRequest) -> Changed:
-        return outcome(await settings.set(request.set, pace()), request.set)
+        written = await settings.set(request.set, pace())
+        return outcome(written, written.revision.set)
 
     @routes.handle(calls.UNDO_SETTINGS)
     async def undo(_: Empty) -> Changed:
