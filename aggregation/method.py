@@ -378,7 +378,13 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
     gossip_steps: int = 1
 
     def build(
-        self, total_rounds: int = 0, *, may_keep_best: bool = False, mean_rounds: int = 1, squares_every: int = 0
+        self,
+        total_rounds: int = 0,
+        *,
+        may_keep_best: bool = False,
+        mean_rounds: int = 1,
+        squares_every: int = 0,
+        squares_as_bytes: bool = False,
     ) -> Method:
         """Return the method. `total_rounds` is the default length of the learning rate's schedule.
 
@@ -398,7 +404,8 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
         step = steps.build(self.step.name, scheduled(self.step, total_rounds).params)
         if squares_every:
             is_plain = Trait.LINEAR in declared_traits(mixers.piece(rules["x"].name))
-            algorithm = SharedSquares(squares_every, step.config.beta2 if is_plain and isinstance(step, Adam) else None)
+            beta2 = step.config.beta2 if is_plain and isinstance(step, Adam) else None
+            algorithm = SharedSquares(squares_every, beta2, squares_as_bytes, total_rounds)
         return Method(
             algorithm=algorithm,
             step=step,

@@ -573,6 +573,7 @@ class Daemon:
                 self._alone.own,
                 self._alone.measured,
                 self.reporting.is_apart,
+                self.reporting.gradients.has_nan,
                 self.current.gain.newest is None,
             )
 
@@ -602,6 +603,8 @@ class Daemon:
             alone=self._alone.own,
             alone_here=self._alone.measured,
             is_apart=self.reporting.is_apart,
+            gradient_scale=self.reporting.gradients.scale,
+            has_nan_steps=self.reporting.gradients.has_nan,
             log_loss=None if held_out is None else held_out.log_loss,
             histograms=held_out.histograms if held_out is not None and self.current.common.shares_histograms else (),
         )

@@ -235,7 +235,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
     squares_every: Annotated[
         int,
         setting(
-            "Rounds between two exchanges of Adam's mean squared gradients, which have the size of the model. They "
+            "Rounds between two exchanges of Adam's mean squared gradients, in a coarse form. They "
             "protect classes that few sites have. Only with the plain mean and no codec. 0: never.",
             unit="rounds",
             ge=0,
@@ -246,6 +246,14 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.5.0",
         ),
     ] = 0
+    squares_as_bytes: Annotated[
+        bool,
+        setting(
+            "Whether each of these squares takes one byte instead of four. They are coarse in both forms.",
+            used_if="mixes_in_rounds",
+            since="0.6.0",
+        ),
+    ] = False
     mean_rounds: Annotated[
         int,
         setting(

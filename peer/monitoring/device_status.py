@@ -31,6 +31,7 @@ from peer.learning.protocols.events import EventLearning
 from peer.learning.protocols.rounds import RoundLearning
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_supervisor import LearningProgress
+from peer.monitoring.gradient_notices import note_gradients
 from peer.monitoring.metrics_history import LOOK_S
 from peer.monitoring.notice_texts import note_labels, why_labels_are_unchecked
 from peer.monitoring.weight_notices import how_sites_count, note_sizes, note_weights
@@ -41,7 +42,7 @@ from peer.node.discovery import Discovery
 from peer.quoting import short_id
 from peer.release import AGENT, version_in
 from peer.state.held_out import sums_in
-from peer.state.member_report import samples_in
+from peer.state.member_report import NAN_STEPS, gradient_scale_in, samples_in
 from peer.state.schema import CONTRIBUTION_PREFIX, read
 from peer.state.shared_state import SharedState
 from peer.status.device import NeighbourRow, SavedStatus, SharedStatus, SourceStatus, Status, TrainerStatus, WeightRow
@@ -51,7 +52,7 @@ from peer.status.picture import SwarmGraph
 from peer.status.prometheus import DaemonMetrics
 from peer.status.versions import VersionStatus
 from peer.train.client.process import ProcessExecutor
-from peer.train.client.requests import Executor
+from peer.train.client.requests import Executor, GradientHealth
 from peer.train.team.task_files import consent_needed
 
 MAX_VERSIONS = 8  # in the status; a limit is needed because members can claim any version
@@ -201,7 +202,7 @@ class StatusReporter:
             self.metrics.mixed_age_seconds.observe(slot.age_s)
 
     async def watch_weights(self) -> None:
-        """Keep the notices about members' weights up to date, until cancelled."""
+        """Keep the notices about members' weights and gradients up to date, until cancelled."""
         while True:
             await trio.sleep(LOOK_S)
             if self._learning is not None:
@@ -209,6 +210,19 @@ class StatusReporter:
                 note_weights(self._notices, self._swarm, self._recent(), self._rounds_without_mix, self._name)
                 is_founder = state is not None and public_key_of(self._peer_id) in state.retention.founders
                 note_sizes(self._notices, self._swarm, sites.rows().values(), is_founder=is_founder)
+            note_gradients(self._notices, self._published_gradients() | {self._peer_id: self.gradients}, self._name)
+
+    @property
+    def gradients(self) -> GradientHealth:
+        """The health of this device's last local steps."""
+        trained = None if self._learning is None else self._learning.progress.trained
+        return GradientHealth() if trained is None else trained.gradients
+
+    def _published_gradients(self) -> dict[PeerId, GradientHealth]:
+        if (state := self._node.state) is None:
+            return {}
+        documents = {peer: state.documents.entries(public_key_of(peer)) for peer in self._node.membership.learners()}
+        return {peer: GradientHealth(gradient_scale_in(one), NAN_STEPS in one) for peer, one in documents.items()}
 
     def weights(self) -> tuple[WeightRow, ...]:
         """Return the recent weights of online members, the largest due first."""

@@ -86,6 +86,8 @@ _FOR_CHANGES = [capability_for(one) for one in settings_by_path(SwarmFile).value
 CAPABILITIES = tuple(dict.fromkeys([KNOWS_SETTINGS, KNOWS_LIMIT, *_FOR_CHANGES]))
 SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it is hidden
 APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
+GRADIENT_SCALE = ("bench", "gradient-scale")  # the root of the member's mean squared gradient, a power of 2
+NAN_STEPS = ("bench", "nan-steps")  # present while the member's local steps give NaN
 MAX_SAMPLES = 2**53
 MAX_JUDGED = 24  # scores that a member publishes; each takes 100 bytes on every device
 MAX_ALONE = 4  # models that a member measures for the gain of their authors
@@ -108,6 +110,8 @@ class MemberReport(msgspec.Struct, frozen=True):
     is_apart: Annotated[bool, Source.PUBLIC] = False  # see `APART`
     log_loss: Annotated[float | None, Source.HELD_OUT] = None  # on the same rows as `held_out`
     histograms: Annotated[Histograms, Source.HELD_OUT_HISTOGRAMS] = ()  # of the same rows
+    gradient_scale: Annotated[float | None, Source.SQUARES] = None
+    has_nan_steps: Annotated[bool, Source.TRAINING_ERROR] = False
 
 
 async def publish_report(
@@ -151,6 +155,12 @@ def samples_in(entries: Entries) -> int | None:
     return None if text is None else int(min(max(0.0, read(*SAMPLES, text).value), MAX_SAMPLES))
 
 
+def gradient_scale_in(entries: Entries) -> float | None:
+    """Return the scale of the gradients that the author of a document publishes."""
+    text = entries.get(GRADIENT_SCALE)
+    return None if text is None else abs(float(read(*GRADIENT_SCALE, text).value))
+
+
 def _fixed_report(state: SharedState, name: str) -> Changes:
     own = state.own_entries
     devices = [word for word in capabilities_in(own) if not word.startswith("can:")]
@@ -170,6 +180,8 @@ def _current_report(state: SharedState, report: MemberReport) -> Changes:
             if value is not None and math.isfinite(value):
                 changes["bench", metric] = as_text(MetricValue(report.round, float(f"{value:.4g}")))
         changes[APART] = as_text(MetricValue(0, 1.0)) if report.is_apart else None
+        health = {GRADIENT_SCALE: report.gradient_scale, NAN_STEPS: float(report.has_nan_steps)}
+        changes.update({key: as_text(MetricValue(0, value)) if value else None for key, value in health.items()})
         alone = _solo_metrics(report)
         changes.update(
             dict.fromkeys(
@@ -177,7 +189,7 @@ def _current_report(state: SharedState, report: MemberReport) -> Changes:
             )
         )
         changes.update({("bench", key): as_text(figure) for key, figure in alone.items()})
-        room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_METRICS - len(alone))
+        room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_METRICS - len(alone) - sum(map(bool, health.values())))
         changes.update(_changed_scores(state, report.round, report.standings, room))
         changes.update(shared_sums(report.held_out, report.round, state.own_entries))
         changes.update(_shared_scores(report, state.own_entries))

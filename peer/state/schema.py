@@ -8,6 +8,7 @@ A document has these maps. Each value is a JSON text.
     bench      metric -> newest value and its round
                "samples" -> the size of the author's training set
                "apart" -> 1, while the author's model gets too little of the others' models
+               "gradient-scale" -> the rough size of the author's gradients; "nan-steps" -> 1, while they give NaN
                "contribution/peer id" -> the author's score for that peer's models, 0..1
                "held-out/kind/place" -> a sum over rows that the author never trains on
                "alone/CID" -> the rounds that the author trained this model before it first mixed

@@ -391,7 +391,14 @@ class EventLearning(ABC, Generic[E]):
         progress, num_exchanges = self.progress, self.num_exchanges
         self._round_number = finished.round
         progress.trained = SnapshotWritten(
-            Path(), b"", 0, finished.steps, finished.loss, finished.accuracy, learning_rate=finished.learning_rate
+            Path(),
+            b"",
+            0,
+            finished.steps,
+            finished.loss,
+            finished.accuracy,
+            learning_rate=finished.learning_rate,
+            gradients=finished.gradients,
         )
         progress.accuracy = finished.accuracy
         progress.has_contributed = True

@@ -79,6 +79,13 @@ class DifferenceFile(msgspec.Struct, frozen=True):
     state: Digest  # and after it
 
 
+class GradientHealth(msgspec.Struct, frozen=True):
+    """Signs of a mistake in a site's data."""
+
+    scale: float | None = None  # the root of the mean squared gradient, rounded to a power of 2
+    has_nan: bool = False  # recent local steps were undone
+
+
 class SnapshotWritten(msgspec.Struct, frozen=True):
     """A snapshot file that the trainer has written."""
 
@@ -95,6 +102,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     privacy: PrivacyStatus | None = None
     is_alone: bool = False  # the model has learned only from this device's data, and other members can `Measure` it
     learning_rate: float | None = None  # of the last local steps; None: unknown
+    gradients: GradientHealth = GradientHealth()
 
 
 class SnapshotVerdict(msgspec.Struct, frozen=True):
@@ -291,6 +299,7 @@ class StepsFinished(msgspec.Struct, frozen=True, tag=True):
     num_safe: int = 0
     own_accuracy: EvaluationResult | None = None
     learning_rate: float | None = None
+    gradients: GradientHealth = GradientHealth()
 
 
 class Evaluated(msgspec.Struct, frozen=True, tag=True):

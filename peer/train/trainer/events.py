@@ -143,10 +143,12 @@ class EventTrainer(SlicedTrainer):
         if math.isfinite(norm(after["x"][0])):
             self._apply_steps(before.store, after)
             state.steps += num_steps
+            self._gradients.note_steps(self._method.algorithm, before.store, after)
         else:  # such a model would never recover; the next exchanges may help
             self._on_notice("training_diverged", f"round {state.round}: the model is not finite; its steps are undone")
             state.restore_local(before)
             state.loss = math.nan
+            self._gradients.note_undone_steps()
         state.begin(state.round + 1)
         accuracy = self._accuracy()
         return StepsFinished(
@@ -158,6 +160,7 @@ class EventTrainer(SlicedTrainer):
             num_safe=self._num_safe,
             own_accuracy=self._measured.own,
             learning_rate=self._rate,
+            gradients=self._gradients.health,
         )
 
     @abstractmethod

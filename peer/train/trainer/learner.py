@@ -47,6 +47,7 @@ from peer.train.readers.changes import stamps_of, version_of, written_stamps
 from peer.train.task import tasks
 from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.checkpoint import TrainerState, heartbeats
+from peer.train.trainer.gradient_watch import GradientWatch
 from peer.train.trainer.optimizer_state import moments_of, start_moments
 from peer.train.trainer.pace import StepPacer
 from peer.train.trainer.prototypes import ClassSums
@@ -109,6 +110,7 @@ class Learner:
         self._warn_of_untrained_tensors()
 
         self._data = self._first_data()
+        self._gradients = GradientWatch()
         self._site = Weighting()  # from the newest request that has local steps or a mix
         self._measured = Accuracy(None)  # the newest evaluation
 
@@ -205,6 +207,7 @@ class Learner:
         split = self._data.split
         try:
             if split is not None and split != SavedSplit.read(self._config.folder):
+                self._gradients.note_new_data()
                 split.write(self._config.folder)
         except StoreError as error:
             self._on_notice("split_not_saved", str(error))

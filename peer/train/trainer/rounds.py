@@ -238,6 +238,7 @@ class Trainer(Learner):
             privacy=self._privacy_status(),
             is_alone=self._state.is_alone and self._can_measure_others and not self._has_gain,
             learning_rate=self._rate,
+            gradients=self._gradients.health,
         )
 
     def measure(self, path: Path) -> requests.SnapshotScore:
@@ -577,6 +578,9 @@ class Trainer(Learner):
                 self._checkpoints.wait()
                 state.restore(before)
                 state.loss = math.nan
+                self._gradients.note_undone_steps()
+            else:
+                self._gradients.note_steps(self._method.algorithm, before.store, state.store)
             if self._privacy is not None and num_steps:
                 self._privacy.hide(before.store["x"], state.store["x"], self._ctx(round, degree=0))
         except BaseException:

@@ -47,6 +47,8 @@ from peer.train.tensors import (
     tensor_file,
 )
 
+FRACTION_BITS = 23  # of a float32, below the eight of its exponent
+
 
 class ReceivedMessages(NamedTuple):
     """The messages of one mix. `arrived` [1, K, W] marks the entries that were sent, and None means all.
@@ -126,7 +128,7 @@ class _Part(NamedTuple):
 
 
 class MultiChannelFormat(SnapshotFormat):
-    """A tensor for each channel: bits for masks and signs, int32 for ranks, uint8 for bytes, and otherwise float32.
+    """A tensor for each channel: bits for masks and signs, int32 for ranks, uint8 for bytes and exponents, or float32.
 
     A file has the channels of one level of the message.
     """
@@ -164,6 +166,8 @@ class MultiChannelFormat(SnapshotFormat):
                     values = values.int()
                 case "u8":
                     values = values.to(torch.uint8)
+                case "exponent":
+                    values = (values.view(torch.int32) >> FRACTION_BITS).to(torch.uint8)
             tensors[channel.name] = values
         return tensor_file(tensors)
 
@@ -211,6 +215,8 @@ class MultiChannelFormat(SnapshotFormat):
             values = packet.fields[channel.name][0]
             if channel.dtype in ("bit", "sign"):
                 values = unpack_bits(values, span.stop - span.start)
+            elif channel.dtype == "exponent":
+                values = (values.int() << FRACTION_BITS).view(torch.float32)
             elif channel.lengths:
                 values = torch.cat([values, values.new_zeros(span.stop - span.start - len(values))])
             row[span] = values.float() * 2 - 1 if channel.dtype == "sign" else values.float()
@@ -224,7 +230,7 @@ def _field(channel: Channel, span: slice) -> Field:
             return Field(channel.name, "uint8", (packed_bytes(width),))
         case "perm":
             return Field(channel.name, "int32", (width,))
-        case "u8":
+        case "u8" | "exponent":
             return Field(channel.name, "uint8", (width,))
     return Field(channel.name, "float32", (width,))
 

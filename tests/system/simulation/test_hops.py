@@ -27,7 +27,7 @@ def played(count, total, **tables):
 
 
 def test_hops_give_the_models_of_the_complete_graph_for_half_of_its_bytes(monkeypatch):
-    monkeypatch.setattr("aggregation.algorithms.shared_squares.MIN_KEPT", 0.0)  # each hop applies this bound
+    monkeypatch.setattr("aggregation.coarse_squares.MAX_RATIO", 1e30)  # each hop applies this bound
     hops = played(9, 5)
     monkeypatch.setattr(Hops, "_num_halvings", lambda *_: 0)  # another scenario would draw other models
     complete = played(9, 5)

@@ -1,0 +1,79 @@
+"""The arithmetic of shared squares: what a site may send, and how far it may change the steps of other sites.
+
+If one record alone has activated a unit, the root of that unit's exact squared gradients is the record. Such a unit has
+small squares, so a site withholds the small ones and rounds the others. That is no guarantee of privacy.
+
+Each tensor is treated separately. Its *size* is the mean of its squares.
+"""
+
+from __future__ import annotations
+
+from aggregation.lazy_torch import Tensor, torch
+from aggregation.param_space import ParamSpace
+
+# B nodes, M members of a mix with the local one first, D entries of the model, E entries of a tensor, U its units,
+# I inputs of a unit
+
+SMALL = 0.03  # of a tensor's size
+OCTAVES = 4  # squares are powers of 16, so their roots are powers of 4
+ROUNDING_GAIN = 1.35  # the mean factor of that rounding, (4 − 1/4) / ln 16, which would shorten all steps
+MAX_EXPONENT = 120  # of 2, within the normal numbers of float32
+MAX_RATIO = 30.0  # between the median size and one that counts fully
+MIN_KEPT = 0.01  # of the local squares, so that no message makes a step more than ten times as long
+
+
+def rounded(squares: Tensor, octaves: int) -> Tensor:
+    """Round to the nearest power of 2^`octaves`. Zeros stay."""
+    exponents = squares.log2().div_(octaves).round_().mul_(octaves)
+    return exponents.clamp_(-MAX_EXPONENT, MAX_EXPONENT).exp2_().masked_fill_(squares <= 0, 0.0)
+
+
+def coarse(squares_BD: Tensor, space: ParamSpace) -> Tensor:
+    """Return the squares that may leave a site. A withheld one is 0.
+
+    Rounding does not hide a record of zeros and ones, and at a small site its unit is not small. So each unit below
+    the tensor's size gets the mean pattern of all units.
+    """
+    kept_BD = torch.empty_like(squares_BD)
+    for segment in (one for one in space.segments if one.size):
+        num_units = segment.shape[0] if segment.shape else 1
+        squares_BUI = squares_BD[:, segment.span].reshape(len(squares_BD), num_units, -1)
+        unit_BU1 = squares_BUI.mean(dim=2, keepdim=True)
+        size_B11 = unit_BU1.mean(dim=1, keepdim=True)
+        usual_BUI = unit_BU1 / size_B11 * squares_BUI.mean(dim=1, keepdim=True)
+        kept_BUI = usual_BUI.where(unit_BU1 < size_B11, squares_BUI)
+        is_small_BUI = kept_BUI.minimum(unit_BU1) < SMALL * size_B11
+        kept_BD[:, segment.span] = kept_BUI.masked_fill_(is_small_BUI, 0.0).flatten(1)
+    return rounded(kept_BD.div_(ROUNDING_GAIN), OCTAVES)
+
+
+def bounded_mean(squares_BME: Tensor, w_BM: Tensor) -> Tensor:
+    """Return the weighted mean [B, E] of one tensor's squares. Its size is at most `MAX_RATIO` times the median.
+
+    A member beyond that ratio, in either direction, loses weight in proportion. Large squares are also scaled down.
+    The local size decides between two medians, so the bound also holds for two members, or for two sums in a hop.
+    """
+    size_BM = squares_BME.mean(dim=2).nan_to_num().to(w_BM)
+    size_BM = size_BM.where((size_BM > 0) & (w_BM > 0), torch.nan)
+    low_B1 = size_BM.nanmedian(dim=1, keepdim=True).values
+    high_B1 = -(-size_BM).nanmedian(dim=1, keepdim=True).values
+    ratio_BM = size_BM / size_BM[:, :1].nan_to_num().clamp(low_B1, high_B1)
+    scale_BM = (MAX_RATIO / ratio_BM).clamp_max(1.0)
+    trusted_BM = w_BM * scale_BM.minimum(MAX_RATIO * ratio_BM)
+    factor_BM = (scale_BM * trusted_BM / trusted_BM.nansum(dim=1, keepdim=True)).nan_to_num()
+    mean_BE = torch.zeros_like(squares_BME[:, 0])
+    for squares_BE, factor_B in zip(squares_BME.unbind(1), factor_BM.to(mean_BE).unbind(1), strict=True):
+        mean_BE += factor_B[:, None] * squares_BE  # in a fixed order, so that empty slots change no bit
+    return mean_BE
+
+
+def usable(shared_BD: Tensor, local_BD: Tensor, coarse_BD: Tensor, space: ParamSpace) -> Tensor:
+    """Return the squares for a site's next steps: the shared ones, but no less than a share of the local ones.
+
+    The share is 1 for squares that the mean lacks: the withheld ones, and those of a site far above `MAX_RATIO`.
+    """
+    kept_BD = torch.empty_like(local_BD)
+    for span in (segment.span for segment in space.segments):
+        ratio_B1 = local_BD[:, span].mean(dim=1, keepdim=True) / shared_BD[:, span].mean(dim=1, keepdim=True)
+        kept_BD[:, span] = (MIN_KEPT * (ratio_B1 / MAX_RATIO).square()).nan_to_num(1.0).clamp(MIN_KEPT, 1.0)
+    return shared_BD.maximum(kept_BD.masked_fill_(coarse_BD == 0, 1.0) * local_BD)

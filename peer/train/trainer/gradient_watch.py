@@ -1,0 +1,60 @@
+"""Watches the local gradients for signs of a mistake in this site's data. Imports torch."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+
+from aggregation.algorithms import Algorithm
+from aggregation.algorithms.shared_squares import ADDED, MIXED_AT, SHARED, SQUARES, STEPS, SharedSquares
+from aggregation.steps.optimizers import Adam
+from aggregation.store import Store
+from peer.train.client.requests import GradientHealth
+
+REMEMBERED_ROUNDS = 10  # after steps that gave NaN, because not every round meets the faulty record
+OUTDATED = 100.0  # Adam's mean of squares, relative to the squares of new data
+
+
+class GradientWatch:
+    """Keeps the `health` that members compare. Only swarms that share squares have a scale."""
+
+    def __init__(self) -> None:
+        self.health = GradientHealth()
+        self._finite_rounds = REMEMBERED_ROUNDS
+        self._has_new_data = False
+
+    def note_new_data(self) -> None:
+        self._has_new_data = True
+
+    def note_undone_steps(self) -> None:
+        self._finite_rounds = 0
+        self.health = GradientHealth(has_nan=True)
+
+    def note_steps(self, algorithm: Algorithm, before: Store, after: Store) -> None:
+        """Measure the steps that led to `after`, and restart Adam there if corrected data has far smaller gradients.
+
+        Adam would otherwise remember the wrong scale, and this site would hardly learn for thousands of steps.
+        """
+        self._finite_rounds += 1
+        scale = None
+        if isinstance(algorithm, SharedSquares) and algorithm.beta2 is not None:
+            if self._has_new_data and _is_outdated(before, after, algorithm.beta2):
+                for name in after.keys() & {*Adam.moments, ADDED, MIXED_AT, SHARED}:
+                    after[name].zero_()
+            scale = _rounded_root(float(algorithm.local_squares(after).mean(dtype=torch.float64)))
+        self._has_new_data = False
+        self.health = GradientHealth(scale, has_nan=self._finite_rounds < REMEMBERED_ROUNDS)
+
+
+def _is_outdated(before: Store, after: Store, beta2: float) -> bool:
+    if STEPS not in before:
+        return False
+    old, new = (float(st[SQUARES].sum(dtype=torch.float64)) for st in (before, after))
+    left = beta2 ** int(after[STEPS] - before[STEPS])
+    filled = 1 - beta2 ** int(before[STEPS])
+    return math.isinf(old) or OUTDATED * filled * (new - left * old) < (1 - left) * old
+
+
+def _rounded_root(square: float) -> float | None:
+    return 2.0 ** round(math.log2(square) / 2) if square else None

@@ -1,0 +1,98 @@
+"""Shared squares show no record, and one site changes the steps of the others only within a bound."""
+
+import pytest
+import torch
+from torch import nn
+
+from aggregation.algorithms.shared_squares import SHARED, SQUARES, STEPS, SharedSquares
+from aggregation.coarse_squares import MAX_RATIO, bounded_mean
+from aggregation.method import Composition
+from aggregation.neighbourhood import Ctx
+from aggregation.param_space import ParamSpace
+from aggregation.store import MessageLayout, Store
+from peer.system.atomic import atomic_write
+from peer.train.stored.records import recognised
+from peer.train.trainer.gradient_watch import GradientWatch
+from peer.train.trainer.snapshots import MultiChannelFormat
+from tests.aggregation.test_round_momentum import ADAM, Member
+
+RECORDS = {
+    "pixels": lambda: torch.rand(20, 48),
+    "categories": lambda: nn.functional.one_hot(torch.randint(4, (20, 12))).flatten(1).float(),
+    "embeddings": lambda: torch.randn(9, 8)[torch.randint(9, (20, 6))].flatten(1),
+}
+
+
+def members(count):
+    return [Member(Composition(step=ADAM).build(squares_every=1)) for _ in range(count)]
+
+
+@pytest.mark.parametrize("as_bytes", [False, True])
+@pytest.mark.parametrize("kind", RECORDS)
+def test_a_decoded_snapshot_shows_no_record_that_alone_has_activated_a_unit(kind, as_bytes, tmp_path):
+    torch.manual_seed(1)
+    records = RECORDS[kind]()
+    activity = torch.cat([torch.eye(20), torch.rand(44, 20)])
+    squares = activity @ records.square()
+    space, algorithm = ParamSpace.from_module(nn.Linear(48, 64, bias=False)), SharedSquares(1, 0.999, as_bytes)
+    store = Store({"x": torch.zeros(1, space.width), SQUARES: squares.view(1, -1), STEPS: torch.tensor([9])})
+    ctx = Ctx.single(t=0, lr=0.1, neighbours=1, space=space, rng=None)
+    layout = MessageLayout(algorithm.channels, space)
+    form, sent, path = MultiChannelFormat(layout), algorithm.outbox(store, ctx, None), tmp_path / "snapshot"
+    atomic_write(path, form.written(store, layout.pack(sent), ctx).write, durable=False)
+    decoded = form.read([path], store["x"][0]).models.slot(0, layout.spans["s"], torch.device("cpu"))
+    assert path.stat().st_size // space.width == (5 if as_bytes else 8)
+    assert decoded.equal(sent["s"])
+    assert set((decoded[decoded > 0].log2() % 4).tolist()) == {0.0}
+    assert len(recognised(squares.sqrt(), records.abs())) == 20
+    assert not recognised(decoded.view(64, 48).sqrt(), records.abs())
+
+
+@pytest.mark.parametrize("count", [2, 3, 8])
+@pytest.mark.parametrize("weight", [0.05, 0.95])
+@pytest.mark.parametrize("wrong", [0.0, 1e-9, 100.0, 1e9, 3e38])
+def test_one_member_or_sum_moves_the_mean_only_within_the_bound(count, weight, wrong):
+    squares = torch.ones(1, count, 4)
+    squares[0, -1] = wrong
+    weights = torch.tensor([[(1 - weight) / (count - 1)] * (count - 1) + [weight]], dtype=torch.float64)
+    assert 0.99 < bounded_mean(squares, weights).mean() <= MAX_RATIO
+
+
+@pytest.mark.parametrize("slope", [4.0, 16.0, 1e6])
+def test_the_bound_does_not_grow_from_exchange_to_exchange_or_in_a_forwarded_sum(slope):
+    right, wrong = members(2)
+    for round in range(10):
+        of_right, of_wrong = right.train(round, 1.0, 64.0), wrong.train(round, slope, 64.0)
+        wrong.mix(round, of_right)
+        right.mix(round, of_wrong, last=False)
+    forwarded = right.method.outbox(right.store, right.ctx(9), None)["s"]
+    assert of_right["s"][0, 0] == 64**2
+    assert 64**2 <= forwarded[0, 0] <= MAX_RATIO * 64**2
+
+
+def test_a_site_with_another_scale_takes_no_longer_steps_than_alone():
+    right, wrong = members(2)
+    wrong.train(0, 1e6, 1.0)
+    before, _ = wrong.mix(0, right.train(0, 1.0, 1.0), share=1.0)
+    assert wrong.train(1, 1e6, 1.0)["x"][0, 0] - before == pytest.approx(0.01, rel=0.01)
+
+
+def test_rounding_does_not_freeze_the_squares():
+    (member,) = members(1)
+    for round in range(20):
+        member.mix(round, member.train(round, 1.0 if round < 10 else 4.0, 64.0))
+    assert member.store[SHARED][0, 0] == 16 * 64**2
+
+
+@pytest.mark.parametrize(("slope", "steps"), [(1.0, 4), (1024.0, 1)])
+def test_only_corrected_data_restarts_adam_and_ends_the_wrong_scale(slope, steps):
+    (member,), watch = members(1), GradientWatch()
+    for round in range(4):
+        before = member.store.copied()
+        if round == 2:
+            watch.note_new_data()
+        member.train(round, slope if round < 2 else 1.0, 90.0)
+        watch.note_steps(member.method.algorithm, before, member.store)
+        member.mix(round, member.method.outbox(member.store, member.ctx(round), None))
+        assert round != 1 or watch.health.scale == 64 * slope
+    assert (watch.health.scale, member.store[STEPS]) == (64, steps)
