@@ -24,6 +24,34 @@ class SharedFigure(msgspec.Struct, frozen=True, kw_only=True):
     why_withheld: str = ""  # "": the device shares it
 
 
+class RecordCount(msgspec.Struct, frozen=True):
+    """The recognisable records in one part of the messages."""
+
+    part: str
+    used: int
+    unused: int  # the control: training has not seen these
+
+
+class RecordTest(msgspec.Struct, frozen=True, kw_only=True):
+    """The search for `used` and `unused` records in the messages of several rounds."""
+
+    rounds: int = 0
+    used: int = 0
+    unused: int = 0
+    counts: tuple[RecordCount, ...] = ()
+    untested: tuple[str, ...] = ()  # parts of the messages
+    why_not: str = ""  # why there was no search
+
+    @property
+    def has_matches(self) -> bool:
+        return any(one.used for one in self.counts)
+
+    @property
+    def exceeds_control(self) -> bool:
+        """Whether a part shows more than twice the share of used records as of unused ones."""
+        return any(one.used * max(1, self.unused) > 2 * one.unused * self.used for one in self.counts)
+
+
 class AuditResult(msgspec.Struct, frozen=True, kw_only=True):
     """The best of all attacks on one message. For texts, `error` is the share of guessed words that are in the data."""
 

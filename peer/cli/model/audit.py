@@ -9,6 +9,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,10 +22,12 @@ from peer.cli.model.source import ModelSource, device_in, running_user_code
 from peer.cli.terminal import echo_json, folder_argument
 from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import traits_of
+from peer.config.sites import site_rule
 from peer.errors import ConfigError, need
-from peer.evaluation.audits import AuditResult, SharedFigure
+from peer.evaluation.audits import AuditResult, RecordTest, SharedFigure
 from peer.identity import Identity
 from peer.quoting import escape_unprintable
+from peer.store.privacy_ledger import open_ledger
 from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
 from peer.train.client.settings import TrainConfig
 
@@ -36,6 +39,7 @@ SHOWN_IMAGES, SHOWN_ROWS = 16, 5
 CLOSE, FAINT = 0.9, 0.3
 """Thresholds between chance (0) and the truth (1). Samples are recognisable from CLOSE, rough shapes from FAINT."""
 
+ONLY_SCRIPT = "only the training script can read the data"
 NAMES = {"first-layer": "closed form", "dlg": "gradient search (DLG)", "sme": "update search (SME)"}
 
 
@@ -77,9 +81,35 @@ def meaning(found: AuditResult) -> str:
     elif found.found >= FAINT:
         verdict = "others can learn a good part of this device's data"
     else:
-        return f"{known}: these attacks learn little of single samples, which does not prove that others fail."
-    harder = "more noise" if found.is_private else "noise"
-    return f"{known}: {verdict}; {harder} makes it harder ([privacy] in swarm.toml)."
+        return f"{known}: these attacks on the weights of one round fail, which does not prove that others do."
+    if found.is_private:
+        return f"{known}: {verdict}; more noise makes it harder ([privacy] in swarm.toml)."
+    return f"{known}: {verdict}; noise makes it harder (`--epsilon`)."
+
+
+def _show_records(test: RecordTest, *, has_epsilon: bool) -> None:
+    click.echo()
+    if test.counts:
+        heads = (f"recognisable records in {test.rounds} round{'s' * (test.rounds > 1)}", "used", "unused (control)")
+        rows = [(one.part, f"{one.used} of {test.used:,}", f"{one.unused} of {test.unused:,}") for one in test.counts]
+        print_wide(plain_table(heads, rows, right=heads[1:]))
+    if test.untested:
+        click.echo(f"Not searched for records: {'; '.join(test.untested)}.")
+    click.echo(records_meaning(test))
+    if not has_epsilon:
+        click.echo("Only noise bounds what messages reveal: `murmuration swarm new --epsilon 3`.")
+
+
+def records_meaning(test: RecordTest) -> str:
+    """Return the verdict of the search for records."""
+    if not test.counts:
+        reason = test.why_not or "the audit cannot read those of this method"
+        return f"The messages may show records. They were not searched, because {reason}."
+    if test.exceeds_control:
+        return "Other members can recognise single records of this device in its messages."
+    if test.has_matches:
+        return "Unused records match too, so this search cannot tell whether the messages show records."
+    return "This search recognised no record. Other rounds or other attacks may still show some."
 
 
 def _print_rows(pairs: Reconstructions, params: Mapping[str, Any]) -> None:
@@ -136,20 +166,21 @@ def _side_by_side(real: Any, rebuilt: Any, low: float, high: float) -> Any:
 @click.command()
 @folder_argument
 @click.option(
-    "--seconds", type=click.FloatRange(1, 86_400), default=60, show_default=True, help="Time limit of the search."
+    "--seconds", type=click.FloatRange(1, 86_400), default=60, show_default=True, help="Time limit of each search."
 )
 @click.option(
     "-o", "--output", type=click.Path(path_type=Path, dir_okay=False), help=f"Picture to write. Default: DIR/{PICTURE}"
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object; write a picture only with --output.")
 def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> None:
-    """List the figures that the device in DIR (default: here) shares, and attack its next message.
+    """List the figures that the device in DIR (default: here) shares, and search its next messages for records.
 
-    The attack trains one round from the newest model on this device's data. It sends nothing and does not change the
-    device. The daemon need not be running.
+    The audit trains up to 40 rounds from the newest model on this device's data. It sends nothing and does not change
+    the device. The daemon need not be running.
     """
     device = device_in(folder, None, None)
     with running_user_code(), tempfile.TemporaryDirectory(prefix="murmuration-") as empty:
+        from peer.train.stored.audit import NoAttackError
         from peer.train.stored.shared_figures import shared_figures
 
         config = _config(device, Path(empty))
@@ -158,16 +189,24 @@ def audit(folder: Path, seconds: float, output: Path | None, as_json: bool) -> N
         if not as_json:
             _show_figures(figures, device.swarm.task.params.get("person", ""))
         why_not = _why_no_attack(config)
-        found, pairs = (None, None) if why_not else _attack(config, seconds)
+        try:
+            found, pairs = (None, None) if why_not else _attack(config, seconds)
+        except NoAttackError as error:
+            found, pairs, why_not = None, None, str(error)
+        records = _search_records(device, seconds)
     path = output or (None if as_json else folder / PICTURE)
     has_images = found is not None and found.kind == "image"
     written = path is not None and pairs is not None and has_images and write_picture(path, pairs)
     if as_json:
-        echo_json({**(msgspec.to_builtins(found) or {}), "figures": figures, "why_no_attack": why_not})
-    elif found is None:
-        click.echo(f"No attack is tried, because {why_not}.")
+        echo_json(
+            {**(msgspec.to_builtins(found) or {}), "figures": figures, "why_no_attack": why_not, "records": records}
+        )
+        return
+    if found is None:
+        click.echo(f"No attack tries to rebuild a whole round, because {why_not}.")
     else:
         show(found, pairs, device.swarm.task.params, path if written else None)
+    _show_records(records, has_epsilon=bool(config.privacy.epsilon))
 
 
 def _show_figures(figures: Sequence[SharedFigure], person: str) -> None:
@@ -194,6 +233,19 @@ def _attack(config: TrainConfig, seconds: float) -> tuple[AuditResult, Reconstru
         return attack(subject, message, samples, seconds=seconds, on_step=on_step)
 
 
+def _search_records(device: ModelSource, seconds: float) -> RecordTest:
+    from peer.train.stored.rehearsal import search_messages
+
+    if device.swarm.task.name == SCRIPT_TASK:
+        return RecordTest(why_not=ONLY_SCRIPT)
+    rule = site_rule(device.swarm, device.swarm.sampler)
+    with tempfile.TemporaryDirectory(prefix="murmuration-") as state, progress(is_shown=sys.stderr.isatty()) as on_step:
+        open_ledger(Path(state))  # these rounds send nothing, so they must not spend the device's budget
+        empty = Path(state, "snapshots")
+        empty.mkdir()
+        return search_messages(_config(device, empty), rule, seconds, partial(on_step, "searching for records"))
+
+
 def _why_no_attack(config: TrainConfig) -> str:
     from peer.train.trainer.kinds import trainer_kind
     from peer.train.trainer.rounds import Trainer
@@ -201,7 +253,7 @@ def _why_no_attack(config: TrainConfig) -> str:
     if config.privacy.epsilon:
         return "this swarm's ε already bounds every such attack; `murmuration status` shows it"
     if config.task.name == SCRIPT_TASK:
-        return "only the training script can read the data"
+        return ONLY_SCRIPT
     channels = algorithms.build(config.algorithm.name, config.algorithm.params).channels
     has_model = any(channel.name == "x" for channel in channels)
     has_rounds = traits_of(config.protocol).mixes_in_rounds

@@ -78,6 +78,14 @@ class PrivateOracle(LocalOracle):
         self._num_steps = self._num_paid = self.budget.pay(usual if count is None else count(usual))
         return self._num_steps
 
+    def hold_back_control(self) -> tuple[Any, Any]:
+        """Stop training on a fifth of the units, for an audit. Return the remaining records, and theirs."""
+        is_used_N = self._unit_N % 5 < 4
+        used, unused = (Subset(self._records, np.flatnonzero(mask).tolist()) for mask in (is_used_N, ~is_used_N))
+        self._records = used
+        self._unit_N = self._unit_N[is_used_N]
+        return used, unused
+
     def privacy_status(self) -> PrivacyStatus:
         return self.budget.status()
 

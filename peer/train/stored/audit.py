@@ -37,6 +37,10 @@ from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.setup import share_of_public_set
 
 
+class NoAttackError(TrainerError):
+    """No attack suits this task."""
+
+
 class ObservedUpdate(NamedTuple):
     """The model [D] before a round, and after it as the neighbours decode it."""
 
@@ -147,12 +151,12 @@ class Reconstructions(NamedTuple):
 def audit(
     subject: AuditedModel, message: ObservedUpdate, samples: AuditSamples, *, seconds: float, on_step: OnStep
 ) -> tuple[AuditResult, Reconstructions | None]:
-    """Attack `message` for about `seconds`. Raises `TrainerError` if audits do not support this task."""
+    """Attack `message` for about `seconds`. Raises `NoAttackError` or another `TrainerError`."""
     if isinstance(samples.batch, Mapping):
         return _words(subject, message, samples), None
     inputs, labels = samples.batch
     if not isinstance(inputs, Tensor) or not inputs.is_floating_point():
-        raise TrainerError("audits need samples that are numbers, images or texts; this task has others")
+        raise NoAttackError("it needs samples that are numbers, images or texts, and this task has others")
     view = _View(subject, message.sent)
     others = None if samples.others is None else view.seen(samples.others[0])
     attack = _Attack(subject, message, view, on_step)
@@ -181,10 +185,7 @@ def _words(subject: AuditedModel, message: ObservedUpdate, samples: AuditSamples
     """Guess the words in the data: those whose embedding rows changed most in the round."""
     table = next((s for s in subject.space.segments if s.kind == "embedding" and not s.is_frozen), None)
     if table is None:
-        raise TrainerError(
-            "this swarm cannot be audited, because it does not train or send the word embeddings. The audit of texts"
-            " examines only that layer"
-        )
+        raise NoAttackError("it needs the word embeddings, which this swarm does not train or send")
     moved_V = (message.sent - message.before)[table.span].view(table.shape).norm(dim=1)
     there = samples.batch["input_ids"].unique()
     named = moved_V.topk(len(there)).indices

@@ -1,16 +1,18 @@
 """`murmuration audit`: what comes out of a device's next message, while nothing of the device changes."""
 
 import json
+import random
 import re
 import stat
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from peer.cli.model.audit import meaning
+from peer.cli.model.audit import meaning, records_meaning
 from peer.config.swarm_file import MethodSettings, PrivacySettings
 from peer.core.sources import Source
-from peer.evaluation.audits import AuditResult
+from peer.evaluation.audits import AuditResult, RecordCount, RecordTest
 from tests.cli.trained_device import file_task, make_device, trained
 from tests.wording import mentions
 from topology.registry import ComponentSpec
@@ -49,6 +51,89 @@ def model():
 def data(path):
     return [(torch.full((1, 8, 8), i / 40), i % 2) for i in range(40)]
 """
+
+
+WIDE = """
+import torch
+from sklearn.datasets import load_digits
+from torch import nn
+
+def model():
+    return nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
+
+def data(path):
+    x, y = (torch.tensor(part[:40]) for part in load_digits(return_X_y=True))
+    return torch.utils.data.TensorDataset(x.float() / 16, y)
+"""
+
+
+@pytest.fixture(autouse=True)
+def few_rounds(monkeypatch):
+    monkeypatch.setattr("peer.train.stored.rehearsal.ROUNDS", 2)
+
+
+@pytest.fixture
+def wide(says, monkeypatch):
+    """Return a function that audits a wide perceptron under a method."""
+    monkeypatch.setattr("peer.cli.model.audit._why_no_attack", lambda _: "it takes long")
+
+    def audit(privacy=None, **method):
+        Path("none").touch()
+        task, data = file_task(Path("one"), WIDE), Path("none").absolute()
+        settings = MethodSettings(local_steps=2, **method)
+        make_device(Path("one"), task, data=data, method=settings, privacy=privacy or PrivacySettings())
+        before = files(Path("one"))
+        said = says("audit", "one")
+        assert files(Path("one")) == before
+        return said
+
+    return audit
+
+
+def recognisable(said, source):
+    return tuple(map(int, re.search(rf"{source.value} +(\d+) of \d+ +(\d+) of [1-9]", said).groups()))
+
+
+@pytest.mark.parametrize("is_exact", [True, False])
+def test_records_are_found_in_exact_squares_but_not_in_coarse_ones(wide, monkeypatch, is_exact):
+    if is_exact:  # as in version 0.5.0
+        monkeypatch.setattr("aggregation.algorithms.shared_squares.coarse", lambda squares, _: squares)
+    said = wide(step=ComponentSpec("adam"), squares_every=2, squares_as_bytes=not is_exact)
+    used, unused = recognisable(said, Source.SQUARES)
+    assert (used > 0, unused) == (is_exact, 0)
+
+
+@pytest.mark.parametrize("decay", [0.0, 0.1])
+def test_records_are_found_in_the_weights_of_momentum_sgd(wide, decay):
+    said = wide(step=ComponentSpec("sgd", {"lr": 0.01, "momentum": 0.9, "weight_decay": decay}))
+    used, unused = recognisable(said, Source.MODEL)
+    assert used > unused == 0
+    assert mentions(said, "can recognise single records")
+    assert "--epsilon" in said
+
+
+def test_no_record_is_found_under_epsilon_and_no_budget_is_spent(wide, monkeypatch):
+    rng = random.Random(1)
+    monkeypatch.setattr("peer.train.private.budget.fresh_seed", lambda: rng.randbytes(32))
+    said = wide(PrivacySettings(epsilon=3.0), step=ComponentSpec("sgd", {"lr": 0.01, "momentum": 0.9}))
+    assert recognisable(said, Source.MODEL) == (0, 0)
+
+
+def test_that_result_is_due_to_the_noise(wide, monkeypatch):
+    rng = random.Random(1)
+    monkeypatch.setattr("peer.train.private.budget.fresh_seed", lambda: rng.randbytes(32))
+    monkeypatch.setattr("peer.train.private.oracle.normal", lambda _, count: np.zeros(count))
+    used, unused = recognisable(wide(PrivacySettings(epsilon=3.0)), Source.MODEL)
+    assert used > unused == 0
+
+
+def test_a_part_that_no_searched_round_contains_is_named(wide):
+    assert f"Not searched for records: {Source.SQUARES.value}" in wide(step=ComponentSpec("adam"), squares_every=3)
+
+
+def test_no_verdict_reassures_without_a_search_or_accuses_against_the_control():
+    assert "may show records" in records_meaning(RecordTest(why_not="it is a script"))
+    assert "cannot tell" in records_meaning(RecordTest(used=90, unused=10, counts=(RecordCount("x", 9, 1),)))
 
 
 def files(folder):
@@ -129,9 +214,9 @@ def test_the_network_of_a_table_is_audited(says, monkeypatch):
         "table", params | {"with_linear": True, "embeds": True, "quantiles": {"age": [20.0, 120.0, 219.0]}}
     )
     make_device(Path("clinic"), task, data=Path("ill.csv").absolute(), method=ONE_SAMPLE)
-    (real,) = (
-        line.split() for line in says("audit", "clinic", "--seconds", "60").splitlines() if line.startswith("row ")
-    )
+    said = says("audit", "clinic", "--seconds", "60")
+    (real,) = (line.split() for line in said.splitlines() if line.startswith("row "))
+    assert recognisable(said, Source.MODEL)[0] > 0
     assert real[2] == "m"
 
 

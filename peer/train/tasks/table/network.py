@@ -164,6 +164,15 @@ class NetworkBlend(Blend):
         weights_NC = functional.embedding(places.T, self.category_weights()).sum(dim=0)
         return self.parts_of(numbers, ranks, weights_NC, functional.embedding(places, self.vectors).flatten(1))
 
+    def layer_inputs(self, rows: Tensor) -> dict[str, Tensor]:
+        """Return the inputs of each part's first layer, by the name of its weight. `parts` never builds them whole."""
+        numbers, ranks, places = self.encoded(rows)
+        chosen = numbers.new_zeros(len(rows), len(self.is_present)).scatter(1, places, 1.0) * self.is_present
+        vectors = self.vectors[places].flatten(1)
+        if self.num_numbers:
+            vectors = torch.cat([self._vectors_of(numbers, ranks), vectors], dim=1)
+        return {"linear.weight": torch.cat([numbers, chosen], dim=1), "perceptron.0.weight": vectors}
+
     def category_weights(self) -> Tensor:
         """Return the linear model's weights of each category, [categories, C]. A missing one has none."""
         return (self.linear.weight[:, self.columns.width :] * self.is_present).T.contiguous()
