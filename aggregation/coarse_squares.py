@@ -18,7 +18,8 @@ SMALL = 0.03  # of a tensor's size
 OCTAVES = 4  # squares are powers of 16, so their roots are powers of 4
 ROUNDING_GAIN = 1.35  # the mean factor of that rounding, (4 − 1/4) / ln 16, which would shorten all steps
 MAX_EXPONENT = 120  # of 2, within the normal numbers of float32
-MAX_RATIO = 30.0  # between the median size and one that counts fully
+MAX_RATIO = 200.0  # of a size to the median; a bound of 30 weakens a class that only one small site has
+FAULTY_RATIO = 1000.0  # beyond it, a mistake is likelier than a rare class
 MIN_KEPT = 0.01  # of the local squares, so that no message makes a step more than ten times as long
 
 
@@ -50,7 +51,7 @@ def coarse(squares_BD: Tensor, space: ParamSpace) -> Tensor:
 def bounded_mean(squares_BME: Tensor, w_BM: Tensor) -> Tensor:
     """Return the weighted mean [B, E] of one tensor's squares. Its size is at most `MAX_RATIO` times the median.
 
-    A member beyond that ratio, in either direction, loses weight in proportion. Large squares are also scaled down.
+    Larger squares are scaled down. A member beyond `FAULTY_RATIO`, in either direction, also loses weight.
     The local size decides between two medians, so the bound also holds for two members, or for two sums in a hop.
     """
     size_BM = squares_BME.mean(dim=2).nan_to_num().to(w_BM)
@@ -59,7 +60,7 @@ def bounded_mean(squares_BME: Tensor, w_BM: Tensor) -> Tensor:
     high_B1 = -(-size_BM).nanmedian(dim=1, keepdim=True).values
     ratio_BM = size_BM / size_BM[:, :1].nan_to_num().clamp(low_B1, high_B1)
     scale_BM = (MAX_RATIO / ratio_BM).clamp_max(1.0)
-    trusted_BM = w_BM * scale_BM.minimum(MAX_RATIO * ratio_BM)
+    trusted_BM = w_BM * (FAULTY_RATIO / ratio_BM.maximum(1 / ratio_BM)).clamp_max(1.0)
     factor_BM = (scale_BM * trusted_BM / trusted_BM.nansum(dim=1, keepdim=True)).nan_to_num()
     mean_BE = torch.zeros_like(squares_BME[:, 0])
     for squares_BE, factor_B in zip(squares_BME.unbind(1), factor_BM.to(mean_BE).unbind(1), strict=True):

@@ -15,7 +15,7 @@ from peer.train.client.requests import GradientHealth
 
 UNLIKE = 30  # the ratio of a site's scale to the median, from which it is named
 
-CHECK_UNITS = "Check the units of the inputs and targets there, and correct the file. The device then reloads it."
+CHECK_UNITS = "Check the units of the inputs and targets there. Ignore this if that site only has unusual classes."
 CHECK_VALUES = "Look for missing or huge values in the data there. If there are none, lower `method.step.lr`."
 
 

@@ -50,7 +50,7 @@ def test_a_decoded_snapshot_shows_no_record_that_alone_has_activated_a_unit(kind
 
 @pytest.mark.parametrize("count", [2, 3, 8])
 @pytest.mark.parametrize("weight", [0.05, 0.95])
-@pytest.mark.parametrize("wrong", [0.0, 1e-9, 100.0, 1e9, 3e38])
+@pytest.mark.parametrize("wrong", [0.0, 1e-9, 900.0, 1e9, 3e38])
 def test_one_member_or_sum_moves_the_mean_only_within_the_bound(count, weight, wrong):
     squares = torch.ones(1, count, 4)
     squares[0, -1] = wrong
@@ -96,3 +96,22 @@ def test_only_corrected_data_restarts_adam_and_ends_the_wrong_scale(slope, steps
         member.mix(round, member.method.outbox(member.store, member.ctx(round), None))
         assert round != 1 or watch.health.scale == 64 * slope
     assert (watch.health.scale, member.store[STEPS]) == (64, steps)
+
+
+def test_a_member_of_0_5_0_that_averages_withheld_squares_as_zeros_reaches_the_same_minimum(monkeypatch):
+    monkeypatch.setattr("tests.aggregation.test_round_momentum.SPACE", ParamSpace.from_module(nn.Linear(2, 1, False)))
+    (new,), old = members(1), Member(Composition(step=ADAM).build())
+    slopes = torch.tensor([1.0, 0.01])
+    for round in range(200):
+        for member in (new, old):
+            member.method.train(
+                member.store, lambda x, _: (slopes * (x - 0.2), torch.zeros(1)), torch.tensor([1]), member.ctx(round)
+            )
+        sent, filled = new.method.outbox(new.store, new.ctx(round), None), 1 - 0.999 ** (round + 1)
+        exact = {"x": old.store["x"].clone(), "s": old.store[SQUARES] / filled}
+        assert sent["s"][0, 0] > sent["s"][0, 1] == 0
+        old.mix(round, {"x": sent["x"]})
+        if round % 4 == 3:
+            old.store[SQUARES] = (exact["s"] + sent["s"]) / 2 * filled
+        model = new.mix(round, exact)
+    assert model == pytest.approx([0.2, 0.2], abs=0.03)
