@@ -53,12 +53,15 @@ def bounded_mean(squares_BME: Tensor, w_BM: Tensor) -> Tensor:
 
     Larger squares are scaled down. A member beyond `FAULTY_RATIO`, in either direction, also loses weight.
     The local size decides between two medians, so the bound also holds for two members, or for two sums in a hop.
+    It also replaces a median that is far above it, because members of version 0.5.0 repeat a faulty site's squares.
     """
     size_BM = squares_BME.mean(dim=2).nan_to_num().to(w_BM)
     size_BM = size_BM.where((size_BM > 0) & (w_BM > 0), torch.nan)
     low_B1 = size_BM.nanmedian(dim=1, keepdim=True).values
     high_B1 = -(-size_BM).nanmedian(dim=1, keepdim=True).values
-    ratio_BM = size_BM / size_BM[:, :1].nan_to_num().clamp(low_B1, high_B1)
+    local_B1 = size_BM[:, :1]
+    median_B1 = local_B1.nan_to_num().clamp(low_B1, high_B1)
+    ratio_BM = size_BM / local_B1.where(median_B1 > FAULTY_RATIO * local_B1, median_B1)
     scale_BM = (MAX_RATIO / ratio_BM).clamp_max(1.0)
     trusted_BM = w_BM * (FAULTY_RATIO / ratio_BM.maximum(1 / ratio_BM)).clamp_max(1.0)
     factor_BM = (scale_BM * trusted_BM / trusted_BM.nansum(dim=1, keepdim=True)).nan_to_num()
