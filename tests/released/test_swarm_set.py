@@ -5,7 +5,7 @@ import json
 import pytest
 
 from peer.config.changes import effective_settings, flat_settings
-from peer.config.protocols import warnings_of_unused
+from peer.config.unused import warnings_of_unused
 from peer.errors import ConfigError
 from peer.planning.hop_fits import for_model_size
 from peer.planning.plan import SwarmRequest, plan_swarm
