@@ -384,7 +384,7 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
         may_keep_best: bool = False,
         mean_rounds: int = 1,
         squares_every: int = 0,
-        squares_as_bytes: bool = False,
+        squares_packed: bool = False,
     ) -> Method:
         """Return the method. `total_rounds` is the default length of the learning rate's schedule.
 
@@ -405,7 +405,7 @@ class Composition(msgspec.Struct, frozen=True, kw_only=True):
         if squares_every:
             is_plain = Trait.LINEAR in declared_traits(mixers.piece(rules["x"].name))
             beta2 = step.config.beta2 if is_plain and isinstance(step, Adam) else None
-            algorithm = SharedSquares(squares_every, beta2, squares_as_bytes, total_rounds)
+            algorithm = SharedSquares(squares_every, beta2, squares_packed, total_rounds)
         return Method(
             algorithm=algorithm,
             step=step,

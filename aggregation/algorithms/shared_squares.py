@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from aggregation.algorithms.coarse_squares import bounded_mean, coarse, rounded, usable
 from aggregation.algorithms.gossip import Gossip
-from aggregation.coarse_squares import bounded_mean, coarse, rounded, usable
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, block

@@ -423,7 +423,7 @@ def _new_learning(world: World, threads: int) -> RoundModels:
         may_keep_best=has_plain_rounds(scenario.protocol) and not scenario.privacy.is_on,
         mean_rounds=method.mean_rounds,
         squares_every=squares_every(scenario),
-        squares_as_bytes=method.squares_as_bytes,
+        squares_packed=method.squares_packed,
     )
     composition = with_scoring(composition, method.contribution, method.contribution_every)
     by_events = traits_of(scenario.protocol.name).is_asynchronous

@@ -15,10 +15,10 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from peer.admission.earlier_defaults import completions
 from peer.admission.statements import Changes, announce_revision, delete_revisions
 from peer.config.changes import can_change, change_of, changed, differing, effective_settings, needs_new_file
 from peer.config.column_map import command_to_add
-from peer.config.earlier_defaults import completions
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
 from peer.config.traits import traits_in

@@ -246,7 +246,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.5.0",
         ),
     ] = 0
-    squares_as_bytes: Annotated[
+    squares_packed: Annotated[
         bool,
         setting(
             "Whether each of these squares takes one byte instead of four. They are coarse in both forms.",

@@ -29,7 +29,7 @@ def for_task(swarm: SwarmFile) -> SwarmFile:
         method = replace(method, round_momentum=TABLE_MOMENTUM * keeps_best, squares_every=SQUARES_EVERY)
     else:
         method = replace(method, squares_every=SQUARES_EVERY)
-    method = replace(method, squares_as_bytes=method.squares_every > 0)
+    method = replace(method, squares_packed=method.squares_every > 0)
     return replace(swarm, method=method)
 
 
@@ -48,5 +48,5 @@ def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:
 
 def without_hops(swarm: SwarmFile) -> SwarmFile:
     """Return plain gossip, for a model that is too large for several transfers a round and three more copies."""
-    method = replace(swarm.method, round_momentum=0.0, squares_every=0, squares_as_bytes=False, mean_rounds=1)
+    method = replace(swarm.method, round_momentum=0.0, squares_every=0, squares_packed=False, mean_rounds=1)
     return replace(swarm, recipe=PLAIN, method=method, topology=SwarmFile(name=swarm.name, task=swarm.task).topology)

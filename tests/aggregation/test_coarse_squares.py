@@ -4,15 +4,15 @@ import pytest
 import torch
 from torch import nn
 
+from aggregation.algorithms.coarse_squares import MAX_RATIO, bounded_mean
 from aggregation.algorithms.shared_squares import SHARED, SQUARES, STEPS, SharedSquares
-from aggregation.coarse_squares import MAX_RATIO, bounded_mean
 from aggregation.method import Composition
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.store import MessageLayout, Store
 from peer.system.atomic import atomic_write
+from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.stored.records import recognised
-from peer.train.trainer.gradient_watch import GradientWatch
 from peer.train.trainer.snapshots import MultiChannelFormat
 from tests.aggregation.test_round_momentum import ADAM, Member
 

@@ -8,6 +8,7 @@ import pytest
 
 from peer.config.swarm_file import PrivacySettings
 from peer.daemon import Daemon
+from peer.train.client.requests import GradientHealth
 from tests.control.a_status import a_status
 from topology.registry import ComponentSpec
 
@@ -17,7 +18,7 @@ def test_no_accuracy_leaves_a_device_whose_model_does_not(is_secret: bool, told:
     progress = SimpleNamespace(own_accuracy=None, mixed=None)
     protocol = ComponentSpec("rounds", {"group": True, "secret": True} if is_secret else {})
     daemon = SimpleNamespace(
-        reporting=SimpleNamespace(status=a_status, is_apart=False),
+        reporting=SimpleNamespace(status=a_status, is_apart=False, gradients=GradientHealth()),
         _alone=SimpleNamespace(own=None, measured={}),
         content=SimpleNamespace(newest_public=None),
         current=SimpleNamespace(

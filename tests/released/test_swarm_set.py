@@ -5,7 +5,7 @@ import json
 import pytest
 
 from peer.config.changes import effective_settings, flat_settings
-from peer.config.unused import warnings_of_unused
+from peer.config.unused import warnings_of_swarm
 from peer.errors import ConfigError
 from peer.planning.hop_fits import for_model_size
 from peer.planning.plan import SwarmRequest, plan_swarm
@@ -39,7 +39,8 @@ async def fault_of(swarm, path, value):
         after = await at_members(swarm, path, value)
     except ConfigError as error:
         return str(error)
-    return "".join(warnings_of_unused(after, after.protocol)) if value_in(after, path) == value else "no effect"
+    unused = [line for line in warnings_of_swarm(after) if path in line.rpartition("turns off")[2]]
+    return "".join(unused) if value_in(after, path) == value else "no effect"
 
 
 @pytest.mark.parametrize("kind", ACCEPTED)

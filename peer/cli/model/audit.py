@@ -22,12 +22,10 @@ from peer.cli.model.source import ModelSource, device_in, running_user_code
 from peer.cli.terminal import echo_json, folder_argument
 from peer.config.components import SCRIPT_TASK
 from peer.config.protocols import traits_of
-from peer.config.sites import site_rule
 from peer.errors import ConfigError, need
 from peer.evaluation.audits import AuditResult, RecordTest, SharedFigure
 from peer.identity import Identity
 from peer.quoting import escape_unprintable
-from peer.store.privacy_ledger import open_ledger
 from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
 from peer.train.client.settings import TrainConfig
 
@@ -234,6 +232,8 @@ def _attack(config: TrainConfig, seconds: float) -> tuple[AuditResult, Reconstru
 
 
 def _search_records(device: ModelSource, seconds: float) -> RecordTest:
+    from peer.config.sites import site_rule
+    from peer.store.privacy_ledger import open_ledger
     from peer.train.stored.rehearsal import search_messages
 
     if device.swarm.task.name == SCRIPT_TASK:

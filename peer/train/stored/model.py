@@ -292,7 +292,7 @@ class _WeightLoader:
         algorithm = self._swarm.method.algorithm
         channels = algorithms.build(algorithm.name, algorithm.params).channels
         if every := squares_every(self._swarm):
-            channels = SharedSquares(every, None, self._swarm.method.squares_as_bytes).channels
+            channels = SharedSquares(every, None, self._swarm.method.squares_packed).channels
         return snapshot_form(codec, MessageLayout(channels, self._space))
 
 

@@ -42,12 +42,12 @@ from peer.train.oracles.base import (
     ignore,
 )
 from peer.train.oracles.data_changes import sharp_changes
+from peer.train.oracles.gradient_watch import GradientWatch
 from peer.train.oracles.local import LocalOracle
 from peer.train.readers.changes import stamps_of, version_of, written_stamps
 from peer.train.task import tasks
 from peer.train.tasks.table.task import TableTask
 from peer.train.trainer.checkpoint import TrainerState, heartbeats
-from peer.train.trainer.gradient_watch import GradientWatch
 from peer.train.trainer.optimizer_state import moments_of, start_moments
 from peer.train.trainer.pace import StepPacer
 from peer.train.trainer.prototypes import ClassSums

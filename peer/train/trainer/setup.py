@@ -114,7 +114,7 @@ def build_method(config: TrainConfig) -> Method:
         may_keep_best=config.may_keep_best,
         mean_rounds=mean_rounds,
         squares_every=config.squares_every,
-        squares_as_bytes=config.squares_as_bytes,
+        squares_packed=config.squares_packed,
     )
     return with_scoring(method, config.contribution, config.contribution_every)
 

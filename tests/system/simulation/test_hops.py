@@ -28,7 +28,7 @@ def played(count, total, **tables):
 
 def test_hops_give_the_models_of_the_complete_graph_for_half_of_its_bytes(monkeypatch):
     for bound in ("MAX_RATIO", "FAULTY_RATIO"):  # each hop applies them
-        monkeypatch.setattr(f"aggregation.coarse_squares.{bound}", 1e30)
+        monkeypatch.setattr(f"aggregation.algorithms.coarse_squares.{bound}", 1e30)
     hops = played(9, 5)
     monkeypatch.setattr(Hops, "_num_halvings", lambda *_: 0)  # another scenario would draw other models
     complete = played(9, 5)

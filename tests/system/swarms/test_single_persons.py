@@ -22,7 +22,7 @@ from peer.identity import Identity
 from peer.learning.held_out import HeldOutMetric
 from peer.learning.trainer_setup import train_config
 from peer.store.snapshots import committed
-from peer.train.client.requests import EvaluateModel
+from peer.train.client.requests import EvaluateModel, GradientHealth
 from peer.train.data.splits import held_out_mask
 from peer.train.task import tasks
 from peer.train.tasks.table.network import knots_for
@@ -100,7 +100,9 @@ def report_of(swarm: Any, opened: Any, loss: float) -> Any:
     progress = SimpleNamespace(own_accuracy=opened.own_accuracy, mixed=None)
     common = HeldOutMetric(swarm, None, None)
     daemon = SimpleNamespace(
-        reporting=SimpleNamespace(status=lambda: replace(a_status(), loss=loss, data=opened.data), is_apart=False),
+        reporting=SimpleNamespace(
+            status=lambda: replace(a_status(), loss=loss, data=opened.data), is_apart=False, gradients=GradientHealth()
+        ),
         _alone=SimpleNamespace(own=None, measured={}),
         content=SimpleNamespace(newest_public=None),
         current=SimpleNamespace(learning=SimpleNamespace(progress=progress), swarm=swarm, common=common),
