@@ -83,11 +83,6 @@ def ends_all_on_second_interrupt() -> Iterator[list[Killable]]:
             signal.signal(number, handler)
 
 
-def num_attackers(num_daemons: int) -> int:
-    """Return how many daemons attack in a demo: a quarter, and at least one."""
-    return max(1, num_daemons // 4)
-
-
 def round_lines(log_path: Path) -> Iterator[dict[str, Any]]:
     """Yield the fields of each `round` event in a daemon's log, in order. Damaged lines are skipped."""
     return log_events(log_path, ("round",))

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from rich.console import Console
 
+from netsim.demo.results import say
 from netsim.local_swarm import LocalDaemon
 from peer.status.device import Status
 
@@ -52,4 +53,4 @@ class Outage:
     def _tell(self, event: str, console: Console) -> None:
         self.note = f"{self._name} {event}"
         if not console.is_terminal:  # a terminal shows the note below its table
-            console.print(self.note, markup=False, highlight=False, emoji=False, soft_wrap=True)
+            say(console, self.note)

@@ -1,12 +1,8 @@
-"""The output of the demo: live table, results file, plot, summary, and the baselines for comparison.
-
-The baselines run in a child process (`python -m netsim.demo.results REQUEST`), because they import torch.
-"""
+"""The output of the demos: the live table, and for the digits the results file, the plot and the summary."""
 
 from __future__ import annotations
 
 import platform
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,13 +14,12 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from netsim.demo.baselines import BaselineRequest, Baselines, together, train_without_peers
 from netsim.experiments.report.style import own_settings
 from netsim.local_swarm import log_events, round_lines
 from peer.cli.formatting import bytes_
 from peer.config.protocols import traits_of
 from peer.config.swarm_file import SwarmFile, swarm_id
-from peer.quoting import short_id
+from peer.quoting import short_id, without_controls
 from peer.release import VERSION
 from peer.status.device import Status
 from peer.system.atomic import atomic_write
@@ -39,18 +34,23 @@ PLAIN_LINE_S = 5.0
 POLL_S = 0.4
 
 
+def say(console: Console, line: str) -> None:
+    """Print a line as it is. It may contain the user's text."""
+    console.print(without_controls(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+
 class Display:
     """A context manager that shows a live table on a terminal, and otherwise a line every `PLAIN_LINE_S`."""
 
-    def __init__(self, console: Console, began: float | None = None) -> None:
+    def __init__(self, console: Console) -> None:
         self._console = console
         self._live = Live(console=console, auto_refresh=False)
-        self._began = time.monotonic() if began is None else began
+        self._began = time.monotonic()
         self._next_line_s = 0.0
 
     def __enter__(self) -> Self:
         if self._console.is_terminal:
-            self._live.start()
+            self._live.start(refresh=True)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -257,21 +257,3 @@ def _verdict(results: Results) -> str:
         f"{-100 * worst:+.1f}); the swarm gave them {100 * min(gains):.1f} to {100 * max(gains):.1f} points over their "
         f"own data alone. {results.seconds:.1f} s, {bytes_(traffic)} sent in all."
     )
-
-
-def _main(path: Path) -> None:
-    request = msgspec.json.decode(path.read_bytes(), type=BaselineRequest)
-    folder, swarm, rounds = path.parent, request.swarm, request.rounds
-    alone = tuple(
-        train_without_peers(
-            swarm, share, rounds, folder / f"alone-{share.index}", local_epochs=swarm.method.local_epochs
-        )
-        for share in request.shares
-    )
-    everything = together(request.shares, swarm, folder / "samples.txt")
-    centralised = train_without_peers(swarm, everything, rounds, folder / "centralised", local_epochs=1)
-    sys.stdout.buffer.write(msgspec.json.encode(Baselines(alone, centralised)))
-
-
-if __name__ == "__main__":
-    _main(Path(sys.argv[1]))

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from netsim.demo.run import DemoOptions
 from peer.cli.swarm.chosen_task import parameters
 from peer.config.column_map import category_key, key
 from peer.errors import ConfigError, need_to_train
@@ -30,21 +31,14 @@ NUM_RANGES = 5  # an amount is split as if its quintiles were classes
 
 
 @dataclass(frozen=True)
-class DataOptions:
+class DataOptions(DemoOptions):
     """The options of the demo on the user's data. An empty `task` is guessed."""
 
     data: Path
-    out: Path
     by: str = ""
     task: str = ""
     params: tuple[str, ...] = ()
-    num_devices: int = 3
-    rounds: int = 50
-    seed: int = 1
-    method: str = ""  # a recipe; empty: the default of `swarm new`
-    attack: ComponentSpec | None = None  # of the last quarter of the devices
     test: Path | None = None  # None: a part of `data` is held out
-    kill_one: bool = False
 
     def is_tested(self, file: Path) -> bool:
         """Return whether a file in `data` belongs to the test set, so that no device may get it."""

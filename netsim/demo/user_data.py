@@ -1,12 +1,10 @@
 """The demo on the user's data: splits it over local daemons, and compares them with devices that train alone.
 
-    read ─▶ `swarm new -y` on all samples ─▶ hold out a test set, split the rest ─▶ daemons, and trainers alone
+    read ─▶ hold out a test set, split the rest ─▶ plan on all samples ─▶ daemons, and trainers alone
          ─▶ the version, its figure on the test set, and its report
 
-A child process (`python -m netsim.demo.user_data FOLDER ...`) trains each device's model alone, because that
-imports torch. For a table, that is the better of scikit-learn's boosting and linear model. For other data, it is the
-default method after the same number of rounds. Both sides have the same test set. If its classes are unequal, they are
-compared by AUC at the end. The daemons have it as their common test set, so it does not decide on the version.
+Both sides have the same test set. If its classes are unequal, they are compared by AUC at the end. The daemons have it
+as their common test set, so it does not decide on the version.
 """
 
 from __future__ import annotations
@@ -14,15 +12,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import io
 import json
 import re
 import shlex
 import shutil
-import subprocess
 import sys
-import tempfile
-import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from textwrap import shorten
 from typing import Any
@@ -34,18 +30,15 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from netsim.demo.outage import Outage
 from netsim.demo.outcome import MissedTargetError, await_version, has_learned, main_figure, measure_model
-from netsim.demo.results import POLL_S, Display
+from netsim.demo.results import say
+from netsim.demo.run import DemoRun, plan_demo, show_notes
 from netsim.demo.samples import MIN_SAMPLES, DataOptions, Share, divide, given_test, read_samples
 from netsim.local_swarm import (
     LocalDaemon,
     LocalSwarm,
     SwarmError,
-    die_with_parent,
-    ends_all_on_second_interrupt,
     log_events,
-    num_attackers,
     round_lines,
 )
 from peer.cli.init import quoted, relative_path
@@ -54,45 +47,53 @@ from peer.cli.swarm.versions import write_version_report
 from peer.config.column_map import category_key, key
 from peer.config.peer_file import DataSettings
 from peer.config.protocols import traits_of
-from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import MembershipSettings, SwarmFile
-from peer.config.template import swarm_toml
 from peer.errors import ConfigError
 from peer.evaluation.metrics import ACCURACY, AUC, format_metric, uncertainty
-from peer.quoting import escape_unprintable, without_controls
-from peer.status.device import CORRECTION, Status
+from peer.planning.chosen_task import Source
+from peer.planning.plan import SwarmPlan, SwarmRequest
+from peer.quoting import escape_unprintable
+from peer.status.device import Status
 from peer.status.versions import HASH_DIGITS, VersionRow
 from peer.system.atomic import atomic_write
-from peer.train.client.requests import CompareWithAlone
 from topology.registry import ComponentSpec
 
 MAX_SAMPLES = {"table": 200_000, "text": 5_000, "images": 1_000}
 """Larger data is sampled, because a pretrained model must compute each text or image in the first rounds."""
 ROUND_LIMIT_S, MIN_LIMIT_S = 1.2, 60.0  # a slow machine stops after this time for each planned round
 RESTART_LIMIT_S = 120.0  # more time, for a killed daemon to load again
+ROUNDS, DADAO_ROUNDS = 50, 200  # a round of DADAO is one short step
 LARGE_TABLE, SHORT_ROUNDS = 3000, 300  # from this number of rows, the network needs this many rounds
 UNTIMED_ROUNDS = 5  # they load the model, and a pretrained one computes each sample once
 DEADLINE_S = 3600.0  # devices on one busy machine wait for each other
-MAX_FAILURES = 3  # of a trainer in a row
-ALONE_FILE = "alone.toml"  # the settings of the devices that train alone
 REPORT_FILE = "report.html"
 LONGEST_LIST = 60  # characters of a list of names in a message or a command
 
 
-def founder_settings(data: Path, task: str, options: DataOptions) -> SwarmFile:
-    """Return the settings that `swarm new -y` chooses for `data`, for an open swarm. Raises `ConfigError`."""
-    with tempfile.TemporaryDirectory(prefix="murmuration-demo-") as folder:
-        command = [sys.executable, "-P", "-m", "peer.cli.main", "swarm", "new", folder, "-y", "--name", "demo"]
-        command += ["--data", str(data), "--task", task, *_swarm_options(options)]
-        done = subprocess.run(  # noqa: S603  # our own command
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
-        )
-        if done.returncode:
-            cause = done.stderr.rpartition("murmuration: ")[2].strip()
-            cause = cause.replace("--task language", "`swarm new --task language`")  # the demo needs labels
-            raise ConfigError(f"{cause} ({data} is a copy of {options.data})" if str(data) in cause else cause)
-        swarm: SwarmFile = read_swarm_file(Path(folder) / "swarm.toml")
-    return replace(swarm, seed=options.seed, membership=MembershipSettings())
+def founder_plan(data: Path, task: str, options: DataOptions, members: int | None = None) -> SwarmPlan:
+    """Return the plan of an open swarm for `data`. Without `members`, the task is not tried. Raises `ConfigError`."""
+    request = SwarmRequest(
+        name="demo",
+        task=task,
+        data=data.absolute(),
+        params=parameters(options.params),
+        method=options.method or None,
+        start_members=members,
+    )
+    try:
+        with contextlib.redirect_stderr(io.StringIO()):  # remarks on the columns, which `_task_line` sums up
+            plan = plan_demo(request, options.seed, tries=members is not None)
+    except ConfigError as error:
+        cause = str(error).replace("--task language", "`swarm new --task language`")  # the demo needs labels
+        raise ConfigError(f"{cause} ({data} is a copy of {options.data})" if str(data) in cause else cause) from error
+    plan = plan.founded_by("the first daemon", request)  # `LocalSwarm` fills in its peer id
+    return dataclasses.replace(plan, swarm=replace(plan.swarm, membership=MembershipSettings()))
+
+
+def _usual_rounds(swarm: SwarmFile, num_samples: int) -> int:
+    if swarm.task.params.get("embeds") and num_samples >= LARGE_TABLE:
+        return SHORT_ROUNDS
+    return DADAO_ROUNDS if swarm.recipe == "dadao" else ROUNDS
 
 
 def _swarm_options(options: DataOptions) -> list[str]:
@@ -126,41 +127,38 @@ class DemoComparison(msgspec.Struct, frozen=True, kw_only=True):
     version: VersionRow | None = None  # None: the demo ended early, or the method has no common model
 
 
-def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = False) -> None:
-    """Run the demo in the empty folder `options.out`. Raises `SwarmError`, `MissedTargetError` or `ConfigError`.
-
-    With `may_extend`, a large table gets more rounds if they are short.
-    """
-
-    def say(line: str) -> None:
-        console.print(without_controls(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
-
+def run_on_data(options: DataOptions, console: Console) -> None:
+    """Run the demo in the empty folder `options.out`. Raises `SwarmError`, `MissedTargetError` or `ConfigError`."""
     samples, folder = read_samples(options), options.out / "data"
     folder.mkdir()
     numbers = np.sort(np.random.default_rng(options.seed).permutation(samples.size)[: MAX_SAMPLES[samples.task]])
     sampled = f" The demo uses a random {len(numbers):,} of them." if len(numbers) < samples.size else ""
-    say(f"{options.data} has {samples.size:,} {samples.noun}.{sampled} Choosing a model ...")
+    say(console, f"{options.data} has {samples.size:,} {samples.noun}.{sampled} Choosing a model ...")
     whole = samples.write(numbers, folder / "all")
-    swarm = founder_settings(whole, samples.task, options)
-    needs_plain = options.method and samples.task != "table"
-    plain = founder_settings(whole, samples.task, dataclasses.replace(options, method="")) if needs_plain else swarm
-    if may_extend and swarm.task.params.get("embeds") and len(numbers) >= LARGE_TABLE:
-        options = dataclasses.replace(options, rounds=SHORT_ROUNDS)
-    say(_task_line(swarm.task.params, samples.columns))
-    labels = samples.labels(swarm.task.params)
+    task = founder_plan(whole, samples.task, options).swarm.task
+    say(console, _task_line(task.params, samples.columns))
+    labels = samples.labels(task.params)
     tested, shares = divide(numbers, labels, samples.groups, options)
-    say(_split_lines(shares, options))
-    test_set, tested = (samples, tested) if options.test is None else given_test(options, swarm.task)
+    say(console, _split_lines(shares, options))
+    test_set, tested = (samples, tested) if options.test is None else given_test(options, task)
     origin = "drawn at random" if options.test is None else f"from {options.test}"
-    say(f"The test set has {len(tested):,} {samples.noun}, {origin}. No device trains on them.")
+    say(console, f"The test set has {len(tested):,} {samples.noun}, {origin}. No device trains on them.")
+
+    plan = founder_plan(whole, samples.task, options, len(shares))
+    swarm = alone = plan.swarm
+    if options.method:
+        members = None if samples.task == "table" else len(shares)  # scikit-learn needs no trial
+        alone = founder_plan(whole, samples.task, dataclasses.replace(options, method=""), members).swarm
+    show_notes(plan, console)
 
     devices = []
     for place, share in enumerate(shares, 1):
         stem = "-".join([str(place), *re.findall(r"\w+", " ".join(share.values), re.ASCII)])[:40]
         data = samples.write(share.numbers, folder / (stem if share.values else f"device-{place}"))
         devices.append(DeviceResult(share.name, str(data), len(share.numbers)))
-    rounds = replace(swarm.rounds, total=options.rounds, start_members=len(shares), deadline_s=DEADLINE_S, patience=0)
-    num_honest = len(devices) - (0 if options.attack is None else num_attackers(len(devices)))
+    total = options.rounds or _usual_rounds(swarm, len(numbers))
+    rounds = replace(swarm.rounds, total=total, deadline_s=DEADLINE_S)
+    num_honest = options.num_honest(len(devices))
     start = DemoComparison(
         swarm=replace(swarm, rounds=rounds),
         test=str(test_set.write(tested, folder / "test")),
@@ -170,24 +168,24 @@ def run_on_data(options: DataOptions, console: Console, *, may_extend: bool = Fa
         attackers=tuple(devices[num_honest:]),
     )
     if options.method:
-        say(_method_lines(start))
-    alone = replace(plain, rounds=replace(plain.rounds, total=options.rounds, versions=False))
-    atomic_write(options.out / ALONE_FILE, swarm_toml(alone).encode())
-    found, ending = _train(start, options.out, console, kill_one=options.kill_one)
+        say(console, _method_lines(start))
+    local = _local_swarm(start, plan.task.files.values(), options)
+    run = DemoRun(local, [device.name for device in devices], options, console)
+    found, ending = _train(start, alone, run, options)
     if found.rounds:
         atomic_write(options.out / "results.json", msgspec.json.format(msgspec.json.encode(found)) + b"\n")
         if not console.is_terminal:
             console.print(comparison_table(found))
-        if found.rounds < options.rounds and ending is None:
-            say(f"This machine is slow, so the demo stopped after {found.rounds} of {options.rounds} rounds.")
-        if found.rounds < options.rounds:
-            say("The models may still improve. A larger --rounds extends the time limit.")
-        say(f"Results: {options.out / 'results.json'}\n\n{verdict(found)}.\n{caveat(found)}")
+        if found.rounds < total and ending is None:
+            say(console, f"This machine is slow, so the demo stopped after {found.rounds} of {total} rounds.")
+        if found.rounds < total:
+            say(console, "The models may still improve. A larger --rounds extends the time limit.")
+        say(console, f"Results: {options.out / 'results.json'}\n\n{verdict(found)}.\n{caveat(found)}")
         if found.version is not None:
-            say(_version_lines(found.version, options.out))
+            say(console, _version_lines(found.version, options.out))
         first = {category_key(labels[number]) for number in shares[0].numbers}
         if not isinstance(ending, MissedTargetError):
-            say(real_commands(found, options, first) + _activation())
+            say(console, real_commands(found, options, first) + _activation())
     if ending is not None:
         raise ending
 
@@ -236,66 +234,43 @@ def _split_lines(shares: Sequence[Share], options: DataOptions) -> str:
 
 
 def _train(
-    start: DemoComparison, out: Path, console: Console, *, kill_one: bool
+    start: DemoComparison, alone: SwarmFile, run: DemoRun, options: DataOptions
 ) -> tuple[DemoComparison, BaseException | None]:
     """Run the daemons and the trainers alone. Return the last comparison, and the error or interrupt that ended it."""
-    total, num_honest = start.swarm.rounds.total, len(start.devices)
-    names = [device.name for device in start.devices + start.attackers]
-    saving_s = 5.0 if kill_one else 60.0  # a killed daemon resumes from its checkpoint
-    swarm = _local_swarm(start, out / "peers", saving_s)
-    honest = swarm.daemons[:num_honest]
-    outage = Outage(swarm.daemons[num_honest - 1], names[num_honest - 1], total)
-    limit_s = max(MIN_LIMIT_S, ROUND_LIMIT_S * total) + kill_one * RESTART_LIMIT_S
-    if start.attack is not None:
-        swarm.make_attacker(range(num_honest, len(names)), start.attack)
+    total, display, outage = start.swarm.rounds.total, run.display, run.outage
+    limit_s = max(MIN_LIMIT_S, ROUND_LIMIT_S * total) + options.kill_one * RESTART_LIMIT_S
     found, stop_s = start, float("inf")
-    log, logs = out / "alone.log", [daemon.log_path for daemon in swarm.daemons]
-    trainers = _alone(honest, out / ALONE_FILE, Path(start.test), log)
+    logs = [daemon.log_path for daemon in run.swarm.daemons]
     try:
-        with ends_all_on_second_interrupt() as ended, swarm, trainers as alone, Display(console) as display:
-            ended.append(swarm)
-            display.draw(comparison_table(found, "starting"), f"Starting {len(names)} daemons ...")
-            swarm.start()
-            while True:
-                statuses = [daemon.status() for daemon in swarm.daemons]
-                if kill_one:
-                    outage.advance(statuses, console)
+        display.draw(comparison_table(found, "starting"), f"Starting {len(logs)} daemons ...")
+        with display, run.started(alone, start.test):
+            for statuses in run.polls():
                 behind = outage.victim.index if outage.is_behind(statuses) else None
-                found = compare(start, logs, log, behind)
+                found = compare(start, logs, run.alone_log, behind)
                 if found.rounds >= min(UNTIMED_ROUNDS, total):
                     stop_s = min(stop_s, display.elapsed_s + limit_s)
                 now = f"round {found.rounds} of {total}" if found.rounds else _first_round(logs)
                 now = f"{display.elapsed_s:.0f} s, {now}"
-                states = [
-                    _state(one, outage.is_down(daemon)) for daemon, one in zip(swarm.daemons, statuses, strict=True)
-                ]
+                states = [_state(statuses[daemon.index], outage.is_down(daemon)) for daemon in run.honest]
                 table = comparison_table(found, f"{now}\n{outage.note}".strip(), states)
                 display.draw(table, f"{now}. {verdict(found)}" if found.rounds else now)
-                if found.rounds >= total and behind is None:
+                if (found.rounds >= total and behind is None) or display.elapsed_s > stop_s:
                     break
-                if display.elapsed_s > stop_s:
-                    if behind is not None:
-                        raise SwarmError(f"{names[behind]} has not caught up after its kill; see {logs[behind]}")
-                    break
-                for daemon, name, status in zip(swarm.daemons, names, statuses, strict=True):
-                    if not outage.is_down(daemon):
-                        _raise_if_stuck(daemon, name, status)
-                if alone.poll():
-                    raise SwarmError(f"training alone failed; see {log}")
-                time.sleep(POLL_S)
+            if behind is not None:
+                raise SwarmError(f"{run.names[behind]} has not caught up after its kill; see {logs[behind]}")
             if start.swarm.rounds.versions:
                 display.draw(comparison_table(found, "agreeing on a version", states), "Agreeing on a version ...")
-                found = replace(found, version=await_version(honest, ends_early=found.rounds < total))
-            swarm.stop()
-            found, ending = _conclude(found, honest, log, out)
+                found = replace(found, version=await_version(run.honest, ends_early=found.rounds < total))
+            run.swarm.stop()
+            found, ending = _conclude(found, run.honest, run.alone_log, options.out)
             display.finish(comparison_table(found, outage.note))
             return found, ending
     except (KeyboardInterrupt, SwarmError) as error:
         return found, error
 
 
-def _local_swarm(start: DemoComparison, folder: Path, saving_s: float) -> LocalSwarm:
-    """Write the devices. Each gets a copy of the test set, as with `swarm new --test`."""
+def _local_swarm(start: DemoComparison, files: Iterable[Source], options: DataOptions) -> LocalSwarm:
+    """Write the devices. Each gets the task's `files` and the test set, as with `swarm new --test`."""
     test = Path(start.test)
     if test.is_dir():
         test = Path(shutil.make_archive(str(test), "zip", test))
@@ -305,9 +280,11 @@ def _local_swarm(start: DemoComparison, folder: Path, saving_s: float) -> LocalS
     data = [DataSettings(path=Path(device.data).absolute()) for device in devices]
     names = [device.name for device in devices]
     settings = replace(start.swarm, task=task)
-    swarm = LocalSwarm(folder, settings, len(data), data=data, names=names, checkpoint_every_s=saving_s)
-    for daemon in swarm.daemons:
-        shutil.copy(test, daemon.folder)
+    saving_s = 5.0 if options.kill_one else 60.0  # a killed daemon resumes from its checkpoint
+    swarm = LocalSwarm(options.out / "peers", settings, len(data), data=data, names=names, checkpoint_every_s=saving_s)
+    for path in (test, *(file.path for file in files)):
+        for daemon in swarm.daemons:
+            shutil.copy(path, daemon.folder)
     return swarm
 
 
@@ -343,71 +320,6 @@ def _state(status: Status | None, is_killed: bool) -> Text:
 def _first_round(daemon_logs: Sequence[Path]) -> str:
     have_mixed = all(any(round_lines(path)) for path in daemon_logs)
     return "the daemons train; waiting for the models alone" if have_mixed else "loading the model and the data"
-
-
-def _raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> None:
-    if not daemon.is_running:
-        raise SwarmError(f"the daemon of {name} ended; its log ends with:\n{daemon.log_tail()}")
-    if status is None:
-        return
-    if status.waiting_for.startswith(CORRECTION):
-        raise SwarmError(f"{name} needs {status.waiting_for}")
-    if status.trainer.failures >= MAX_FAILURES:
-        raise SwarmError(f"{name} cannot train: {status.trainer.last_error}")
-
-
-@contextlib.contextmanager
-def _alone(daemons: Sequence[LocalDaemon], settings: Path, test: Path, log: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run the process that trains each device's model alone and writes the rounds to `log`."""
-    folders = [str(daemon.folder.absolute()) for daemon in daemons]
-    with tempfile.TemporaryDirectory(prefix="murmuration-alone-") as scratch, log.open("wb") as file:
-        process = subprocess.Popen(  # noqa: S603  # our own command
-            [sys.executable, "-P", "-m", "netsim.demo.user_data", scratch, str(settings), str(test), *folders],
-            stdin=subprocess.DEVNULL,
-            stdout=file,
-            stderr=file,
-            start_new_session=True,
-            preexec_fn=die_with_parent,
-        )
-        try:
-            yield process
-        finally:
-            process.kill()
-            process.wait()
-
-
-def train_alone(scratch: Path, settings: Path, test: Path, folders: Sequence[Path]) -> None:
-    """Train the devices in `folders` in turns, without mixing, and print a JSON line after each round."""
-    from peer.identity import Identity
-    from peer.learning.trainer_setup import train_config
-    from peer.train.trainer.rounds import Trainer
-
-    swarm, trainers = read_swarm_file(settings), []
-    for folder in folders:
-        peer = read_peer_file(folder / "peer.toml")
-        config = train_config(peer, swarm, Identity.load(peer.identity.key))
-        trainers.append(Trainer(replace(config, folder=scratch / folder.name, data=replace(peer.data, test=test))))
-        trainers[-1].open()
-    if swarm.task.name == "table":
-        gains = [trainer.do(CompareWithAlone()).found for trainer in trainers]
-        values = [gain and gain.alone for gain in gains]
-        kinds = [gain.alternative if gain else "" for gain in gains]
-        is_auc = any(gain and gain.metric == AUC for gain in gains)
-        _print_round(round=0, next_round=swarm.rounds.total, alone=values, alternatives=kinds, is_auc=is_auc)
-        return
-    for round in range(swarm.rounds.total):
-        values = []
-        for trainer in trainers:
-            trained = trainer.train(round)
-            ranked = None if trained.own_accuracy is None else trained.own_accuracy.ranked
-            values.append(trained.accuracy if ranked is None else ranked.auc.value)
-            trainer.mix(round, round + 1, 0, ())
-        _print_round(round=round, alone=values, is_auc=ranked is not None)
-
-
-def _print_round(**fields: Any) -> None:
-    sys.stdout.write(msgspec.json.encode({"event": "round", **fields}).decode() + "\n")
-    sys.stdout.flush()
 
 
 def compare(
@@ -557,7 +469,3 @@ def _activation() -> str:
     if shutil.which("murmuration") or not script.exists():
         return ""
     return f"\nIn each new terminal, first type: . {quoted(relative_path(script))}"
-
-
-if __name__ == "__main__":
-    train_alone(Path(sys.argv[1]), Path(sys.argv[2]), Path(sys.argv[3]), [Path(name) for name in sys.argv[4:]])

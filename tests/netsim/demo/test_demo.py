@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import signal
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,25 +12,25 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from aggregation.recipes import RECIPES
 from netsim.demo import command
 from netsim.demo import command as demo
-from netsim.demo.baselines import together
-from netsim.demo.command import MARKER, DemoOptions, demo_attack, demo_data, demo_swarm
+from netsim.demo.alone import together
+from netsim.demo.command import MARKER
+from netsim.demo.digits import _last_statuses, plan_digits
 from netsim.demo.results import PeerResult, Results, RoundLine, plot_curves, summary, write_results
+from netsim.demo.run import DemoOptions, DemoRun
 from netsim.local_swarm import LocalDaemon, LocalSwarm, round_lines
 from peer.cli.main import exit_code_of
 from peer.config.peer_file import DataSettings
-from peer.config.reading import read_peer_file
+from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.swarm_file import swarm_id
 from peer.errors import ConfigError
+from peer.identity import Identity
 from peer.planning.checks import check_components
 from peer.status.device import State, Status
 from tests.wording import mentions
 from topology.registry import ComponentSpec
 
-LIVE = ("a2cid2", "d-psgd", "dfedsam", "dfedsam-mgs", "modest", "monna", "vc-average")
-"""What the demo is there to show."""
 LINE = {
     "event": "round",
     "timestamp": "2026-01-01T00:00:00Z",
@@ -49,7 +50,7 @@ def results(*, accuracy: float = 0.97, alone: float = 0.7, killed: bool = False,
     rounds = tuple(msgspec.convert(LINE | {"round": round}, RoundLine) for round in range(5))
     peers = tuple(PeerResult(f"peer-{i}", accuracy, alone, 1000, 2000, 1 + killed, rounds) for i in range(3))
     return Results(
-        swarm=demo_swarm(DemoOptions(attack=attack)),
+        swarm=plan_digits(DemoOptions()).swarm,
         attack=ComponentSpec(attack) if attack else None,
         num_attackers=2 if attack else 0,
         seed=1,
@@ -71,45 +72,29 @@ def text_of(what: object) -> str:
 
 def test_the_swarm_of_the_demo_can_be_run_with_few_and_many_peers() -> None:
     for num_peers in (2, 3, 8, 64):
-        check_components(demo_swarm(DemoOptions(num_peers=num_peers)), Path("swarm.toml"))
+        check_components(plan_digits(DemoOptions(num_devices=num_peers)).swarm, Path("swarm.toml"))
 
 
-def test_most_recipes_can_be_run_and_the_others_say_why_not() -> None:
-    refused = {}
-    for method in RECIPES:
-        try:
-            assert demo_swarm(DemoOptions(method=method)).recipe == method
-        except ConfigError as error:
-            refused[method] = str(error)
-    assert not set(refused) & set(LIVE)
-    assert mentions(refused["dadao"], "--data … --method a2cid2")
-    assert all("\n" not in line for line in refused.values())
+@pytest.mark.parametrize(("method", "pauses"), [("", False), ("monna", False), ("a2cid2", True)])
+def test_the_digits_train_with_the_settings_of_swarm_new(method: str, pauses: bool, tmp_path: Path) -> None:
+    assert exit_code_of(["swarm", "new", str(tmp_path), "-y", "--start-members", "8", "--method", method]) == 0
+    users = read_swarm_file(tmp_path / "swarm.toml")
+    swarm = plan_digits(DemoOptions(num_devices=8, method=method)).swarm
+    assert swarm.method == msgspec.structs.replace(users.method, evaluate_local_every=1)
+    assert (swarm.task, swarm.topology, swarm.protocol) == (users.task, users.topology, users.protocol)
+    assert (swarm.rounds.interval_s > 0) == pauses, "exchanges in pairs need time"
 
 
-def test_methods_are_run_by_the_protocol_that_carries_them() -> None:
-    swarm = demo_swarm(DemoOptions(method="a2cid2"))
-    assert (swarm.protocol.name, swarm.method.algorithm.name) == ("pairs", "acid")
-    assert swarm.rounds.interval_s > 0, "exchanges need time, or there are fewer than the method counts on"
-    assert demo_swarm(DemoOptions(method="monna")).protocol.name == "rounds"
-    assert exit_code_of(["demo", "--method", "a2cit"]) == 2
-
-
-def test_attackers_are_a_quarter_and_met_by_a_rule_that_expects_so_many(tmp_path: Path) -> None:
-    options = DemoOptions(num_peers=8, attack="sign-flip")
-    swarm = demo_swarm(options)
-    assert (options.num_attackers, swarm.recipe, swarm.method.mixer) == (2, "monna", ComponentSpec("nna", {"f": 2}))
-    assert demo_swarm(DemoOptions(attack="alie", method="d-psgd")).method.mixer == ComponentSpec("linear")
+def test_attackers_are_a_quarter_and_met_by_monna(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert exit_code_of(["demo", "--attack", "sing-flip"]) == 2
     assert exit_code_of(["demo", "--attack", "opt-alie"]) == 2
 
-    attack = demo_attack(options)
-    assert attack is not None
-    local = LocalSwarm(tmp_path / "peers", swarm, 4, data=demo_data(options))
-    local.make_attacker([2, 3], attack)
-    local.tell(local.daemons[3], ("/ip4/127.0.0.1/tcp/1",))
-    settings = [read_peer_file(daemon.folder / "peer.toml").attack for daemon in local.daemons]
-    assert [one.attack for one in settings] == [None, None, attack, attack]
-    assert settings[3].accomplices == (local.daemons[2].peer_id,)
+    monkeypatch.setattr(DemoRun, "started", lambda *_: signal.raise_signal(signal.SIGINT))
+    assert exit_code_of(["demo", "--attack", "sign-flip", "--out", str(tmp_path)]) == 130
+    peers = [read_peer_file(path) for path in sorted(tmp_path.glob("peers/*/peer.toml"))]
+    assert read_swarm_file(peers[0].swarm.file).recipe == "monna"
+    assert [peer.attack.attack for peer in peers] == [None] * 6 + [ComponentSpec("sign-flip")] * 2
+    assert peers[7].attack.accomplices == (Identity.load(peers[6].identity.key).peer_id,)
 
 
 def test_under_attack_the_verdict_is_about_honest_peers() -> None:
@@ -119,7 +104,7 @@ def test_under_attack_the_verdict_is_about_honest_peers() -> None:
 
 def test_with_hostile_shares_all_honest_data_is_what_is_left(tmp_path: Path) -> None:
     shares = [DataSettings(of=4, index=index) for index in range(4)]
-    swarm = demo_swarm(DemoOptions())
+    swarm = plan_digits(DemoOptions()).swarm
     assert together(shares, swarm, tmp_path / "all") == DataSettings()
     honest = together(shares[:3], swarm, tmp_path / "honest")
     assert honest.samples is not None
@@ -160,9 +145,11 @@ def test_summary_says_whether_the_target_was_reached() -> None:
     ("outcome", "code"),
     [(results(), 0), (results(accuracy=0.95), 1), (results(accuracy=0.97, alone=0.975), 1)],
 )
-def test_exit_code_tells_the_verdict(outcome: Results, code: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(demo, "run_demo", lambda _options, _console: outcome)
-    assert exit_code_of(["demo"]) == code
+def test_exit_code_tells_the_verdict(
+    outcome: Results, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(demo, "run_on_digits", lambda *_: outcome)
+    assert exit_code_of(["demo", "--out", str(tmp_path)]) == code
 
 
 @pytest.mark.parametrize(("last_round", "state"), [(50, "done"), (7, "gathering")])
@@ -177,13 +164,16 @@ def test_a_slow_swarm_is_watched_while_it_progresses(
         round = min(len(slept), last_round)
         return Status(peer=daemon.peer_id, swarm="", swarm_id="", agent="", pid=1, uptime_s=1, state=now, round=round)
 
-    monkeypatch.setattr(demo, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: 200.0 * len(slept)))
+    monkeypatch.setattr("netsim.demo.run.time", SimpleNamespace(sleep=slept.append))
+    monkeypatch.setattr("netsim.demo.results.time", SimpleNamespace(monotonic=lambda: 200.0 * len(slept)))
+    monkeypatch.setattr(DemoRun, "check_alone", lambda *_, **__: None)
     monkeypatch.setattr(LocalDaemon, "status", status)
     monkeypatch.setattr(LocalDaemon, "is_running", True)
-    options, watch, printed = DemoOptions(num_peers=2), demo.SwarmMonitor(began=0.0), io.StringIO()
-    swarm = LocalSwarm(tmp_path, demo_swarm(options), 2, data=DataSettings())
-    demo._watch_until_done(swarm, watch, options, Console(file=printed))
-    assert [status.round for status in watch.answered.values()] == [last_round] * 2
+    options, printed = DemoOptions(num_devices=2), io.StringIO()
+    console = Console(file=printed)
+    swarm = LocalSwarm(tmp_path, plan_digits(options).swarm, 2, data=DataSettings())
+    statuses = _last_statuses(DemoRun(swarm, ["a", "b"], options, console), console)
+    assert [status.round for status in statuses.values()] == [last_round] * 2
     assert ("Stopped in round 7: no progress" in printed.getvalue()) == (state != "done")
 
 
@@ -208,7 +198,9 @@ def test_our_own_folder_is_emptied(tmp_path: Path) -> None:
         demo._prepare(tmp_path)
 
 
-@pytest.mark.parametrize("arguments", [["--peers", "1"], ["--rounds", "0"], ["--peers", "many"], ["--sed", "1"]])
+@pytest.mark.parametrize(
+    "arguments", [["--peers", "1"], ["--rounds", "0"], ["--peers", "many"], ["--method", "a2cit"], ["--sed", "1"]]
+)
 def test_wrong_options(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert exit_code_of(["demo", *arguments]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1

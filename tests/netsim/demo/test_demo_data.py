@@ -17,6 +17,7 @@ from PIL import Image
 from rich.console import Console
 
 from netsim.demo import user_data
+from netsim.demo.alone import train_alone
 from netsim.demo.outage import Outage
 from netsim.demo.outcome import has_learned
 from netsim.demo.samples import DataOptions, divide, given_test, read_samples
@@ -26,9 +27,8 @@ from netsim.demo.user_data import (
     _task_line,
     caveat,
     compare,
-    founder_settings,
+    founder_plan,
     real_commands,
-    train_alone,
     verdict,
 )
 from netsim.local_swarm import LocalDaemon, LocalSwarm
@@ -37,6 +37,8 @@ from peer.config.peer_file import DataSettings
 from peer.config.swarm_file import SwarmFile
 from peer.errors import ConfigError
 from peer.evaluation.metrics import ClassRow, EvaluationResult, interval
+from peer.planning.chosen_task import ChosenTask
+from peer.planning.plan import SwarmPlan
 from peer.train.readers.profile import profiles
 from tests.control.a_status import a_status
 from tests.processes.test_quick_start import NAMES, quick_start
@@ -63,7 +65,7 @@ def comparison(*scores: tuple[float, float], task: ComponentSpec = TASK, **more:
 
 
 def test_parts_of_a_table_keep_their_numbers_and_lose_the_column_of_the_split(table: Path, tmp_path: Path) -> None:
-    samples = read_samples(DataOptions(table, tmp_path, by="hospital"))
+    samples = read_samples(DataOptions(table, out=tmp_path, by="hospital"))
     assert (samples.task, samples.groups, samples.labels(TASK.params)) == ("table", SITES, LABELS)
     weight, ill = profiles(str(samples.write(np.array([0, 2]), tmp_path / "part")))
     assert (weight.mean, ill.counts()) == (61.5, {"no": 2})
@@ -72,7 +74,7 @@ def test_parts_of_a_table_keep_their_numbers_and_lose_the_column_of_the_split(ta
 
 
 def test_texts_are_recognised_and_a_folder_is_split_by_file(tmp_path: Path) -> None:
-    samples = read_samples(DataOptions(EXAMPLES / "questions", tmp_path, by="file"))
+    samples = read_samples(DataOptions(EXAMPLES / "questions", out=tmp_path, by="file"))
     assert (samples.task, set(samples.groups)) == ("text", {"a", "b", "c", "test"})
 
 
@@ -82,19 +84,19 @@ def test_images_are_found_in_folders_of_classes_and_of_sites(tmp_path: Path) -> 
         Image.new("L", (2, 2)).save(tmp_path / "pets" / folder / "1.png")
     archive = Path(shutil.make_archive(str(tmp_path / "pets"), "zip", tmp_path, "pets"))
     for data in (tmp_path / "pets", archive):
-        samples = read_samples(DataOptions(data, tmp_path, by="folder"))
+        samples = read_samples(DataOptions(data, out=tmp_path, by="folder"))
         assert (samples.labels({}), samples.groups) == (["cat", "dog", "dog"], ["north", "north", "south"])
         part = samples.write(np.arange(3), tmp_path / f"part{data.suffix}")
-        assert read_samples(DataOptions(part, tmp_path)).labels({}) == ["cat", "dog", "dog"]
+        assert read_samples(DataOptions(part, out=tmp_path)).labels({}) == ["cat", "dog", "dog"]
     with pytest.raises(ConfigError, match="images have no columns"):
-        read_samples(DataOptions(tmp_path / "pets" / "north", tmp_path, by="folder"))
+        read_samples(DataOptions(tmp_path / "pets" / "north", out=tmp_path, by="folder"))
 
 
 @pytest.mark.parametrize(
     ("num_devices", "names"), [(3, ["north", "south", "east + west"]), (8, ["north", "south", "east", "west"])]
 )
 def test_values_stay_whole_and_no_device_gets_a_test_row(num_devices: int, names: list[str]) -> None:
-    options = DataOptions(Path(), Path(), by="hospital", num_devices=num_devices)
+    options = DataOptions(Path(), by="hospital", num_devices=num_devices)
     tested, shares = divide(np.arange(250), LABELS, SITES, options)
     assert (len(tested), [share.name for share in shares]) == (50, names)
     assert sorted(np.concatenate([tested, *(share.numbers for share in shares)])) == list(range(250))
@@ -102,13 +104,13 @@ def test_values_stay_whole_and_no_device_gets_a_test_row(num_devices: int, names
 
 
 def test_a_site_with_too_few_rows_shares_a_device() -> None:
-    options = DataOptions(Path(), Path(), by="hospital", num_devices=8, test=Path("test.csv"))
+    options = DataOptions(Path(), by="hospital", num_devices=8, test=Path("test.csv"))
     tested, shares = divide(np.arange(222), LABELS, SITES, options)
     assert (len(tested), [share.name for share in shares]) == (0, ["north", "south", "east + west"])
 
 
 def test_no_device_gets_a_given_test_set_that_lies_among_the_sites(tmp_path: Path) -> None:
-    options = DataOptions(EXAMPLES / "heart", tmp_path, by="file", test=EXAMPLES / "heart/test.csv")
+    options = DataOptions(EXAMPLES / "heart", out=tmp_path, by="file", test=EXAMPLES / "heart/test.csv")
     assert set(read_samples(options).groups) == {"budapest", "cleveland", "long-beach", "zurich"}
     _, tested = given_test(options, ComponentSpec("table", {"target": "disease", "classes": ["no", "yes"]}))
     assert len(tested) == 254
@@ -137,7 +139,7 @@ def test_one_daemon_is_killed_restarted_and_awaited(tmp_path: Path, monkeypatch:
 
 
 def test_a_random_split_has_different_mixes_and_no_unlabelled_rows() -> None:
-    tested, shares = divide(np.arange(252), [*LABELS, "", ""], [], DataOptions(Path(), Path()))
+    tested, shares = divide(np.arange(252), [*LABELS, "", ""], [], DataOptions(Path()))
     assert sorted(np.concatenate([tested, *(share.numbers for share in shares)])) == list(range(250))
     assert np.ptp([np.mean(share.numbers % 2) for share in shares]) > 0.3
 
@@ -148,7 +150,7 @@ def test_a_random_split_has_different_mixes_and_no_unlabelled_rows() -> None:
 )
 def test_data_that_cannot_be_split(count: int, groups: list[str], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
-        divide(np.arange(count), LABELS, groups, DataOptions(Path(), Path(), by="hospital" if groups else ""))
+        divide(np.arange(count), LABELS, groups, DataOptions(Path(), by="hospital" if groups else ""))
 
 
 def test_alone_and_together_are_compared_after_the_same_round(tmp_path: Path) -> None:
@@ -184,30 +186,29 @@ def test_with_modest_all_devices_have_the_newest_mean_of_any_log(tmp_path: Path)
 
 def test_under_attack_devices_get_similar_data() -> None:
     def shares_of_yes(attack: ComponentSpec | None) -> list[float]:
-        _, shares = divide(np.arange(250), LABELS, (), DataOptions(Path(), Path(), num_devices=4, attack=attack))
+        _, shares = divide(np.arange(250), LABELS, (), DataOptions(Path(), num_devices=4, attack=attack))
         return [float(np.mean(share.numbers % 2)) for share in shares]
 
     assert np.ptp(shares_of_yes(ComponentSpec("sign-flip"))) < 0.05 < 0.6 < np.ptp(shares_of_yes(None))
 
 
 def test_the_commands_for_real_devices_name_the_method(tmp_path: Path) -> None:
-    options = DataOptions(Path(), tmp_path, method="dadao")
+    options = DataOptions(Path(), out=tmp_path, method="dadao")
     assert " --method dadao\n" in real_commands(comparison((0, 0), (0, 0)), options, {"no", "yes"})
 
 
-@pytest.mark.processes
 def test_devices_alone_use_the_settings_of_swarm_new_and_one_test_set(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     wine = EXAMPLES / "wine"
-    swarm = founder_settings(wine / "test.csv", "table", DataOptions(wine, tmp_path, params=("hidden=[8]",)))
+    swarm = founder_plan(wine / "test.csv", "table", DataOptions(wine, out=tmp_path, params=("hidden=[8]",))).swarm
     assert (len(swarm.task.params["classes"]), list(swarm.task.params["hidden"])) == (3, [8])
     data = [DataSettings(path=wine / f"{name}.csv") for name in ("north", "test")]
     local = LocalSwarm(tmp_path, replace(swarm, rounds=replace(swarm.rounds, total=5)), 2, data=data)
     train_alone(
         tmp_path / "alone",
         local.daemons[0].folder / "swarm.toml",
-        wine / "test.csv",
+        str(wine / "test.csv"),
         [daemon.folder for daemon in local.daemons],
     )
     *_, last = map(json.loads, capsys.readouterr().out.splitlines())
@@ -249,7 +250,7 @@ def test_the_verdict_is_in_whole_percent() -> None:
 
 
 def test_the_first_command_names_classes_that_the_first_device_lacks(tmp_path: Path) -> None:
-    options, found = DataOptions(Path(), tmp_path), comparison((0, 0), (0, 0))
+    options, found = DataOptions(Path(), out=tmp_path), comparison((0, 0), (0, 0))
     assert "classes" not in real_commands(found, options, {"no", "yes"})
     _, new, _, join, *_ = map(shlex.split, real_commands(found, options, {"no"}).splitlines())
     assert {"my data/0.csv", 'classes=["no","yes"]'} < set(new)
@@ -277,20 +278,22 @@ def test_a_slow_or_interrupted_run_ends_with_results(
     def compared(start: DemoComparison, *_: object) -> DemoComparison:
         return comparison(*[(0.6, 0.8)] * 4, rounds=int(now_s - 3600) // 40) if now_s > 3600 else start
 
-    monkeypatch.setattr(user_data, "founder_settings", lambda *_: SwarmFile(name="demo", task=TASK))
+    plan = SwarmPlan(SwarmFile(name="demo", task=TASK), ChosenTask(TASK), notes=("The planner has a note.",))
+    monkeypatch.setattr(user_data, "founder_plan", lambda *_: plan)
     monkeypatch.setattr(user_data, "compare", compared)
     monkeypatch.setattr(user_data, "_conclude", lambda found, *_: (found, None))
     monkeypatch.setattr(user_data, "round_lines", lambda _: ())
-    monkeypatch.setattr(user_data, "_raise_if_stuck", lambda *_: None)
+    monkeypatch.setattr("netsim.demo.run._raise_if_stuck", lambda *_: None)
     monkeypatch.setattr("netsim.local_swarm.LocalSwarm.start", lambda _: "")
     monkeypatch.setattr("sys.executable", shutil.which("true"))
-    monkeypatch.setattr(user_data, "time", type("Clock", (), {"sleep": sleep}))
+    monkeypatch.setattr("netsim.demo.run.time", type("Clock", (), {"sleep": sleep}))
     monkeypatch.setattr("netsim.demo.results.Display.elapsed_s", property(lambda _: now_s))
     printed = io.StringIO()
     monkeypatch.setattr("netsim.demo.command.Console", lambda: Console(file=printed))
     code = exit_code_of(["demo", "--data", str(table), "--by", "hospital", "--out", str(tmp_path / "out")])
     assert code == (130 if is_interrupted else 0)
     assert "\nTogether 80 %, alone 60 %.\n" in printed.getvalue()
+    assert "Note: The planner has a note.\n" in printed.getvalue()
     assert "Split by hospital over 4 devices.\n" in printed.getvalue()
     assert ("stopped after 7 of 50 rounds" in printed.getvalue()) != is_interrupted
     assert json.loads((tmp_path / "out" / "results.json").read_text())["rounds"] == (1 if is_interrupted else 7)
@@ -319,7 +322,7 @@ def test_wrong_options(
 def test_printed_commands_are_those_of_the_quick_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(EXAMPLES.parent)
     devices = tuple(DeviceResult(name, f"examples/heart/{name}.csv", 10) for name in NAMES)
-    options = DataOptions(Path("examples/heart"), tmp_path, test=Path("examples/heart/test.csv"))
+    options = DataOptions(Path("examples/heart"), out=tmp_path, test=Path("examples/heart/test.csv"))
     lines = real_commands(replace(comparison(), devices=devices), options, {"no", "yes"}).splitlines()
     printed = [shlex.split(line)[1:] for line in lines if line.startswith("  murmuration ")]
     assert printed == quick_start()[:6]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from netsim.demo.baselines import BaselineRequest, measure_baselines
+from netsim.demo.alone import training_alone
 from netsim.experiments import running
 from netsim.local_swarm import LocalSwarm
 from peer.config.peer_file import DataSettings
@@ -31,8 +31,10 @@ def test_daemons_start(tmp_path: Path) -> None:
         assert swarm.start().startswith("/ip4/127.0.0.1/")
 
 
-def test_baselines_are_measured() -> None:
-    assert measure_baselines(BaselineRequest(SWARM, (DataSettings(),), rounds=1)).centralised > 0
+def test_devices_train_alone(tmp_path: Path) -> None:
+    [daemon] = LocalSwarm(tmp_path / "peers", SWARM, 1, data=DataSettings()).daemons
+    with training_alone(daemon.folder / "swarm.toml", "", [daemon.folder], tmp_path / "alone.log") as process:
+        assert process.wait() == 0
 
 
 def test_workers_of_simulations_start() -> None:

@@ -1,0 +1,130 @@
+"""The steps that both demos share.
+
+plan ─▶ start the daemons and the training alone ─▶ poll (kill one, restart it) ─▶ stop
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import Popen
+
+from msgspec.structs import replace
+from rich.console import Console
+
+from netsim.demo.alone import training_alone
+from netsim.demo.outage import Outage
+from netsim.demo.results import POLL_S, Display, say
+from netsim.local_swarm import LocalDaemon, LocalSwarm, SwarmError, ends_all_on_second_interrupt
+from peer.config.swarm_file import SwarmFile
+from peer.config.template import swarm_toml
+from peer.errors import ConfigError
+from peer.planning.checks import min_members
+from peer.planning.plan import SwarmPlan, SwarmRequest, plan_swarm
+from peer.status.device import CORRECTION, Status
+from peer.system.atomic import atomic_write
+from topology.registry import ComponentSpec
+
+MAX_FAILURES = 3  # of a trainer in a row
+
+
+@dataclass(frozen=True, kw_only=True)
+class DemoOptions:
+    """The options of both demos."""
+
+    out: Path = Path("demo-output")
+    num_devices: int = 3
+    rounds: int | None = None  # None: the demo decides
+    seed: int = 1
+    method: str = ""  # a recipe; empty: the default of `swarm new`
+    attack: ComponentSpec | None = None
+    kill_one: bool = False
+
+    def num_honest(self, num_devices: int) -> int:
+        """Return the number of devices that do not attack. The last quarter attacks, and at least one device."""
+        return num_devices if self.attack is None else num_devices - max(1, num_devices // 4)
+
+
+def plan_demo(request: SwarmRequest, seed: int, *, tries: bool = True) -> SwarmPlan:
+    """Return what `swarm new -y` chooses, for a swarm that never rests. Raises `ConfigError`."""
+    plan = plan_swarm(request, tries=tries)
+    least = min_members(plan.swarm.method)
+    if request.start_members and request.start_members < least:
+        raise ConfigError(
+            f"--method {request.method} mixes no models among {request.start_members} devices;"
+            f" leave out any --by, and use --peers {least}"
+        )
+    swarm = replace(plan.swarm, seed=seed, rounds=replace(plan.swarm.rounds, patience=0))
+    return dataclasses.replace(plan, swarm=swarm)
+
+
+def show_notes(plan: SwarmPlan, console: Console) -> None:
+    """Print the planner's notes."""
+    for note in plan.notes:
+        say(console, f"Note: {note}")
+
+
+class DemoRun:
+    """The daemons of a demo, which the user knows by `names`, and the same devices alone."""
+
+    def __init__(self, swarm: LocalSwarm, names: Sequence[str], options: DemoOptions, console: Console) -> None:
+        self.swarm = swarm
+        self.names = names
+        self.honest = swarm.daemons[: options.num_honest(len(names))]
+        victim = self.honest[-1]
+        self.outage = Outage(victim, names[victim.index], swarm.swarm.rounds.total)
+        self.display = Display(console)
+        self.alone_log = options.out / "alone.log"
+        self._options = options
+        self._console = console
+        self._alone: Popen[bytes] | None = None
+        if options.attack is not None:
+            swarm.make_attacker(range(len(self.honest), len(names)), options.attack)
+
+    @contextlib.contextmanager
+    def started(self, alone: SwarmFile, test: str = "") -> Iterator[str]:
+        """Run all processes, and yield the bootstrap address. `alone` are the settings of the devices alone."""
+        settings = self._options.out / "alone.toml"
+        rounds = replace(alone.rounds, total=self.swarm.swarm.rounds.total, versions=False)
+        atomic_write(settings, swarm_toml(replace(alone, rounds=rounds)).encode())
+        trainers = training_alone(settings, test, [daemon.folder for daemon in self.honest], self.alone_log)
+        with ends_all_on_second_interrupt() as ended, self.swarm, trainers as self._alone:
+            ended.append(self.swarm)
+            yield self.swarm.start()
+
+    def polls(self) -> Iterator[list[Status | None]]:
+        """Yield the status of all daemons without end. Raises `SwarmError` if a process cannot go on."""
+        while True:
+            with ThreadPoolExecutor(len(self.names)) as pool:
+                statuses = list(pool.map(LocalDaemon.status, self.swarm.daemons))
+            if self._options.kill_one:
+                self.outage.advance(statuses, self._console)
+            yield statuses
+            for daemon, name, status in zip(self.swarm.daemons, self.names, statuses, strict=True):
+                if not self.outage.is_down(daemon):
+                    _raise_if_stuck(daemon, name, status)
+            self.check_alone(waits=False)
+            time.sleep(POLL_S)
+
+    def check_alone(self, *, waits: bool) -> None:
+        """Raise `SwarmError` if the training alone has failed. With `waits`, wait for its end first."""
+        assert self._alone is not None, "it was started"
+        exit_code = self._alone.wait() if waits else self._alone.poll()
+        if exit_code:
+            raise SwarmError(f"training alone failed; see {self.alone_log}")
+
+
+def _raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> None:
+    if not daemon.is_running:
+        raise SwarmError(f"the daemon of {name} ended; its log ends with:\n{daemon.log_tail()}")
+    if status is None:
+        return
+    if status.waiting_for.startswith(CORRECTION):
+        raise SwarmError(f"{name} needs {status.waiting_for}")
+    if status.trainer.failures >= MAX_FAILURES:
+        raise SwarmError(f"{name} cannot train: {status.trainer.last_error}")
