@@ -235,7 +235,7 @@ def _share_of(device: Sequence[Sequence[int]], groups: Sequence[str]) -> Share:
 def given_test(options: DataOptions, task: ComponentSpec) -> tuple[UserSamples, Indices]:
     """Return the samples of `--test`, and the numbers of those to measure on. Raises `ConfigError`."""
     assert options.test is not None, "it was given"
-    samples = read_samples(DataOptions(options.test, options.out, task=task.name))
+    samples = read_samples(DataOptions(options.test, task=task.name))
     target = task.params.get("target") or task.params.get("label")
     if samples.columns and target not in samples.columns:
         raise ConfigError(f"--test {options.test}: has no column {target!r}, which the model predicts")
