@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from netsim.scenario.from_swarm import has_common_model
 from netsim.scenario.reading import IN_SCENARIOS, entries
 from netsim.scenario.scenario_file import Site
 from peer.cli.terminal import peer_file_in
@@ -27,6 +28,7 @@ from peer.versions.ledger import SavedVersions, read_ledger
 
 SEEDS = [1, 2, 3]
 STEP_S = 0.01
+ROUNDS = 100  # of a swarm that would never end
 
 
 class OwnSwarm:
@@ -37,6 +39,7 @@ class OwnSwarm:
         self._genesis = read_swarm_file(self._peer.swarm.file)
         self._swarm, members, self._origin = _swarm_now(self._peer, self._genesis)
         self.name = self._swarm.name
+        self._is_endless = not self._swarm.rounds.total and not has_common_model(self._swarm)
         own_id = peer_id_of(public_key_in(self._peer.identity.key))
         members = members or {own_id: Site(name=folder.resolve().name)}
         if own_id in members and self._peer.data.path and self._peer.data.of == 1:
@@ -81,6 +84,8 @@ class OwnSwarm:
         for path, (_, value) in differing(self._genesis, self._swarm).items():
             if path != "recipe":
                 settings[IN_SCENARIOS.get(path, path)] = False if value is None else value
+        if self._is_endless:
+            settings["rounds.total"] = ROUNDS
         if data.path:
             settings |= {"data.path": str(data.path), "data.holdout": data.holdout}
         if data.test:
@@ -107,6 +112,8 @@ class OwnSwarm:
             facts.append("Their samples are drawn at random from the task's data.")
         if unknown := [site.name for site in drawn if not site.rows]:
             facts.append(f"The sizes of {listed(unknown)} are unknown, so each gets an equal share.")
+        if self._is_endless:
+            facts.append(f"The method has no versions, so a run has {ROUNDS} rounds, unless you set rounds.total.")
         if self._swarm.rounds.versions and 2 * len(failed) >= len(self._sites):
             facts.append("The failure leaves no majority, so later versions would be provisional.")
         return " ".join([*facts, "Speeds and latencies are assumed, not measured."])

@@ -24,11 +24,12 @@ def swarm_tables(swarm: SwarmFile, folder: Path) -> dict[str, Any]:
         "task": as_tables(with_absolute_paths(swarm.task, folder)),
         "topology": {"family": as_tables(swarm.topology), "sampler": as_tables(swarm.sampler), "upkeep": "overlay"},
         "membership": as_tables(replace(swarm.membership, admission="open", founder="")),  # peers have other keys
-        "stop": {"version": _has_common_model(swarm)},
+        "stop": {"version": has_common_model(swarm)},
     }
 
 
-def _has_common_model(swarm: SwarmFile) -> bool:
+def has_common_model(swarm: SwarmFile) -> bool:
+    """Return whether the method gives one model, so that a run can end with a version."""
     try:
         check_conflicts("versions", ComponentChoice(swarm.method), "{}")
     except BadParameterError:
