@@ -77,7 +77,7 @@ def _existing(_ctx: click.Context, _param: click.Parameter, path: Path | None) -
 @click.option(
     "--rounds",
     type=click.IntRange(1, 100_000),
-    help="Number of rounds; default: 50; 150 for the digits; 200 with dadao; 300 for a large table.",
+    help="Number of rounds; default: 50, or 150 to 300 if they are short.",
 )
 @click.option(
     "--seed", default=1, show_default=True, type=click.IntRange(0), help="Seed of the data split and the initial model."

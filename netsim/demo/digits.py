@@ -17,7 +17,9 @@ from peer.planning.plan import SwarmPlan, SwarmRequest
 from peer.quoting import short_id
 from peer.status.device import Status
 
-ROUNDS = 150  # a round of the default method is one epoch, of about five steps
+ROUNDS = 50
+SHORT_ROUNDS = 150  # if a round has fewer than `SHORT_STEPS` local steps
+SHORT_STEPS, EPOCH_STEPS = 10, 5  # an epoch of one of eight devices has about five steps
 STALL_S = 300.0  # the demo stops early if no daemon changes its state or round for this long
 
 
@@ -25,7 +27,9 @@ def plan_digits(options: DemoOptions) -> SwarmPlan:
     """Return the plan of `swarm new`, without pauses and with figures for each round. Raises `ConfigError`."""
     request = SwarmRequest(name="digits-demo", method=options.method or None, start_members=options.num_devices)
     plan = plan_demo(request, options.seed)
-    rounds = replace(plan.swarm.rounds, total=options.rounds or ROUNDS)
+    steps = plan.swarm.method.local_steps or EPOCH_STEPS * plan.swarm.method.local_epochs
+    usual = SHORT_ROUNDS if steps < SHORT_STEPS else ROUNDS
+    rounds = replace(plan.swarm.rounds, total=options.rounds or usual)
     if not traits_of(plan.swarm.protocol.name).is_asynchronous:  # those exchange during the pause
         rounds = replace(rounds, interval_s=0.0)
     method = replace(plan.swarm.method, evaluate_local_every=1)
