@@ -15,7 +15,7 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.attacks import registry as attacks
 from aggregation.attacks.base import Attack
 from aggregation.codecs import registry as codecs
-from aggregation.errors import AggregationError
+from aggregation.errors import AggregationError, ConditionError
 from aggregation.mixers import registry as mixers
 from aggregation.outer import registry as outer
 from aggregation.selectors import registry as selectors
@@ -362,7 +362,12 @@ def _check_graph(scenario: Scenario, first: _FirstSeed) -> None:
             )
     if needs_graph and mixers.is_builtin(scenario.method.mixer.name):
         most = max(graph.degree(name) for name in graph.nodes)
-        mixers.build(scenario.method.mixer.name, scenario.method.mixer.params).require(most + 1)
+        mixer = scenario.method.mixer
+        try:
+            mixers.build(mixer.name, mixer.params).require(most + 1)
+        except ConditionError as error:
+            fewer = "lower method.mixer.f or " if "f" in mixer.params else ""
+            raise ValueError(f"{error}; {fewer}give the peers more neighbours") from error
 
 
 def _check_no_epsilon(scenario: Scenario) -> None:
