@@ -1,7 +1,7 @@
 """Trains the devices of a demo alone, in a child process that runs beside the daemons.
 
 For a table, a device alone has the better of scikit-learn's boosting and linear model. For other data, it has the
-default method after the same number of rounds.
+default method.
 """
 
 from __future__ import annotations

@@ -40,6 +40,8 @@ def run_on_digits(plan: SwarmPlan, options: DemoOptions, console: Console) -> Re
     """Run the demo in the empty folder `options.out`, and return its results. Raises `SwarmError`."""
     alone = plan_digits(dataclasses.replace(options, method="")).swarm
     show_notes(plan, console)
+    if options.method:
+        say(console, f"The peers use {plan.swarm.recipe}. The models alone and on all data use the default method.")
     say(console, f"Starting {options.num_devices} daemons in {options.out} ...")
     alpha = 0.5 if options.attack is None else 5.0  # robust rules reject unusual peers, so they get similar shares
     data = DataSettings(how="dirichlet", alpha=alpha, seed=options.seed)

@@ -90,8 +90,7 @@ class DemoRun:
     def started(self, alone: SwarmFile, test: str = "") -> Iterator[str]:
         """Run all processes, and yield the bootstrap address. `alone` are the settings of the devices alone."""
         settings = self._options.out / "alone.toml"
-        rounds = replace(alone.rounds, total=self.swarm.swarm.rounds.total, versions=False)
-        atomic_write(settings, swarm_toml(replace(alone, rounds=rounds)).encode())
+        atomic_write(settings, swarm_toml(alone).encode())
         trainers = training_alone(settings, test, [daemon.folder for daemon in self.honest], self.alone_log)
         with ends_all_on_second_interrupt() as ended, self.swarm, trainers as self._alone:
             ended.append(self.swarm)

@@ -169,6 +169,7 @@ def run_on_data(options: DataOptions, console: Console) -> None:
     )
     if options.method:
         say(console, _method_lines(start))
+    alone = replace(alone, rounds=replace(alone.rounds, total=total, versions=False))
     local = _local_swarm(start, plan.task.files.values(), options)
     run = DemoRun(local, [device.name for device in devices], options, console)
     found, ending = _train(start, alone, run, options)
