@@ -275,7 +275,10 @@ def _local_swarm(start: DemoComparison, files: Iterable[Source], options: DataOp
     test = Path(start.test)
     if test.is_dir():
         test = Path(shutil.make_archive(str(test), "zip", test))
-    common = {"test": test.name, "test_sha256": hashlib.sha256(test.read_bytes()).hexdigest()}
+    copies = {file.path.name: file.path for file in files}
+    test_name = f"common-{test.name}" if test.name in copies else test.name
+    copies[test_name] = test
+    common = {"test": test_name, "test_sha256": hashlib.sha256(test.read_bytes()).hexdigest()}
     task = ComponentSpec(start.swarm.task.name, {**start.swarm.task.params, **common})
     devices = start.devices + start.attackers
     data = [DataSettings(path=Path(device.data).absolute()) for device in devices]
@@ -283,9 +286,9 @@ def _local_swarm(start: DemoComparison, files: Iterable[Source], options: DataOp
     settings = replace(start.swarm, task=task)
     saving_s = 5.0 if options.kill_one else 60.0  # a killed daemon resumes from its checkpoint
     swarm = LocalSwarm(options.out / "peers", settings, len(data), data=data, names=names, checkpoint_every_s=saving_s)
-    for path in (test, *(file.path for file in files)):
+    for name, path in copies.items():
         for daemon in swarm.daemons:
-            shutil.copy(path, daemon.folder)
+            shutil.copy(path, daemon.folder / name)
     return swarm
 
 

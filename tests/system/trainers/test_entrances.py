@@ -7,6 +7,7 @@ run too. Only the slow cases run the founder's trial.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
 import re
 import shutil
@@ -68,7 +69,7 @@ def data(path):
 def tasks(tmp_path_factory):
     """The options for each kind of data."""
     folder = tmp_path_factory.mktemp("data")
-    table = folder / "rows.csv"
+    table = folder / "test.csv"  # as a public set, it must not replace the test set of a demo
     table.write_text("a,b,label\n" + "".join(f"{n % 17 / 10},{n % 23 / 10},{n % 2}\n" for n in range(60)))
     (folder / "task.py").write_text(TASK)
     images = write_digits(folder / "digits", range(250), only=(0, 1))
@@ -100,10 +101,10 @@ def in_process(request, monkeypatch):
 
 
 def crossed(*kinds):
-    """Give each recipe one of the `kinds` of data in turn, and DADAO all of them. The slow cases train all pairs."""
+    """Give each recipe one of the `kinds` of data in turn, or all if it depends on them. Slow cases train all pairs."""
     cases = [(recipe, "table", True) for recipe in NAMED]
     for place, recipe in enumerate(RECIPES):
-        quick = kinds if recipe == "dadao" else [kinds[place % len(kinds)]]  # its task decides which method runs
+        quick = kinds if recipe in ("dadao", "knfu") else [kinds[place % len(kinds)]]
         cases += [(recipe, kind, False) for kind in quick]
         cases += [pytest.param(recipe, kind, True, marks=pytest.mark.slow, id=f"{recipe}-{kind}") for kind in kinds]
     return pytest.mark.parametrize(("recipe", "kind", "trains"), cases)
@@ -137,7 +138,8 @@ def start(folder, trains):
     peer = peer_file_in(folder)
     swarm = read_swarm_file(peer.swarm.file)
     check_components(swarm, peer.swarm.file)
-    assert all((folder / file.name).exists() for file in task_files(swarm.task))
+    for file in task_files(swarm.task):
+        assert hashlib.sha256((folder / file.name).read_bytes()).hexdigest() == file.sha256
     if trains:
         new_trainer(train_config(peer, swarm, Identity.load(peer.identity.key))).open()
 
