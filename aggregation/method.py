@@ -39,11 +39,11 @@ from aggregation.steps import scheduled
 from aggregation.steps.gradient_step import LocalStep, Oracle
 from aggregation.steps.optimizers import Adam
 from aggregation.store import ANCHOR, Channel, Delivery, Store
-from aggregation.traits import Trait, declared_traits
 from aggregation.weights import registry as weights
 from aggregation.weights.base import Weights, weigh
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec
+from topology.traits import Trait, declared_traits
 
 if TYPE_CHECKING:
     from aggregation.contribution import Ledger

@@ -22,9 +22,9 @@ from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.param_space import ParamSpace
 from aggregation.store import Channel, Store
-from aggregation.traits import Traits
 from aggregation.wrappers import SentPacket
 from topology.registry import ComponentSpec
+from topology.traits import Traits
 
 # B nodes, K slots, D entries of the model, W width of a channel
 
@@ -87,8 +87,11 @@ class Algorithm(ABC):
     def channels(self) -> tuple[Channel, ...]:
         """The channels that the algorithm sends."""
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:  # noqa: B027
-        """Raise `ConditionError` for a local step or an outer optimizer that the algorithm cannot be used with."""
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, recorded: Traits | None = None) -> None:  # noqa: B027
+        """Raise `ConditionError` for a local step or an outer optimizer that the algorithm cannot be used with.
+
+        `recorded` has the traits of the step, if the caller must not import its class.
+        """
 
     def init(self, st: Store, ctx: Ctx) -> None:  # noqa: B027  optional hook
         """Create the state that does not start from zeros. Called once for each new node, when `x` exists."""

@@ -21,10 +21,11 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.outer.base import row_norms
+from aggregation.steps import step_traits
 from aggregation.store import Channel, Delivery, Store
-from aggregation.traits import Trait, Traits
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
+from topology.traits import Trait, Traits
 
 # B nodes, K slots, D entries of the model, N entries of a stage's channel
 
@@ -282,8 +283,8 @@ class OneBitAdam(CompressedUpdates, Component):
     def channels(self) -> tuple[Channel, ...]:
         return self._channels(self.config.model_every, "x", "v")
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
-        if Trait.SGD not in step_traits:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, recorded: Traits | None = None) -> None:
+        if Trait.SGD not in step_traits(step, recorded):
             raise ConditionError(f"algorithm 'one-bit-adam' is an optimizer itself: use step 'sgd', not {step.name!r}")
 
     def direction(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:

@@ -15,9 +15,9 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store
-from aggregation.traits import Trait
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, D entries of the model
 

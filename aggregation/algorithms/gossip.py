@@ -16,11 +16,12 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.param_space import ParamSpace, Segment
+from aggregation.steps import step_traits
 from aggregation.store import Channel, Store, model_channel
-from aggregation.traits import Trait, Traits
 from topology.errors import GraphError
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
+from topology.traits import Trait, Traits
 
 # Accelerated gossip: with momentum, agreement takes about the square root of the steps that plain averaging needs.
 #
@@ -178,9 +179,9 @@ class QuasiGlobalMomentum(Gossip):
     def direction(self, st: Store, g: Tensor, ctx: Ctx) -> Tensor:
         return g.add(st.state(MOMENTUM, st["x"]), alpha=self.config.momentum)
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
-        super().require(step, outer, step_traits)
-        if Trait.WRAPS_STEP in step_traits:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, recorded: Traits | None = None) -> None:
+        super().require(step, outer, recorded)
+        if Trait.WRAPS_STEP in step_traits(step, recorded):
             raise ConditionError("algorithm 'qgm' counts local steps, and 'growing-batches' makes fewer of them")
 
     def local_done(self, st: Store, x0: Tensor, H: Tensor, ctx: Ctx) -> None:

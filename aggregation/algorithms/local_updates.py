@@ -16,11 +16,12 @@ from aggregation.errors import ConditionError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Values
+from aggregation.steps import step_traits
 from aggregation.store import Channel, Delivery, Store, model_channel
-from aggregation.traits import Trait, Traits
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
+from topology.traits import Trait, Traits
 
 # B nodes, K slots, D and W entries of the model
 
@@ -69,8 +70,8 @@ class DesLoc(Algorithm, Component):
             Channel("s", Delivery.LATEST, lambda space: space.width, every=self.config.squares_every),
         )
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
-        if Trait.ADAM_MOMENTS not in step_traits:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, recorded: Traits | None = None) -> None:
+        if Trait.ADAM_MOMENTS not in step_traits(step, recorded):
             raise ConditionError(
                 f"algorithm 'des-loc' averages the moments of local step 'adam' or 'qh-adam', not {step.name!r}"
             )

@@ -15,8 +15,8 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood
 from aggregation.store import Channel, Delivery, Store
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, D entries of the model, N bytes of a packet
 

@@ -28,11 +28,12 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, block
 from aggregation.seeding import rng
+from aggregation.steps import step_traits
 from aggregation.steps.variants import SEED, SLOPES, directions
 from aggregation.store import Channel, Delivery, Store
-from aggregation.traits import Trait, Traits
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
+from topology.traits import Trait, Traits
 
 # B nodes, K directions of an entry, S slots, M remembered entries, E = 1 + K, R different entries, D entries of x
 
@@ -107,9 +108,9 @@ class OneByteZO(Algorithm):
             Channel("entries", Delivery.LATEST, lambda _: width, dtype="u8", codec=False),
         )
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, recorded: Traits | None = None) -> None:
         directions = step.params.get("directions", type(self.config)().directions)
-        if Trait.SLOPES not in step_traits or directions != self.config.directions:
+        if Trait.SLOPES not in step_traits(step, recorded) or directions != self.config.directions:
             raise ConditionError(
                 "one-byte-zo sends the slopes of zeroth-order steps: set method.step ="
                 f' {{ name = "zeroth-order", directions = {self.config.directions} }}'

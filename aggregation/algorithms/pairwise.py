@@ -19,11 +19,11 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
 from aggregation.store import Channel, Delivery, Store
-from aggregation.traits import Trait, Traits
 from topology.errors import BadParameterError
 from topology.graph import Graph, Node
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
+from topology.traits import Trait, Traits
 
 # B nodes, K slots, D entries of the model
 

@@ -16,10 +16,11 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Public, Values, block
 from aggregation.param_space import ParamSpace
+from aggregation.steps import step_traits
 from aggregation.store import Channel, Delivery, Store, model_channel
-from aggregation.traits import Trait, Traits
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
+from topology.traits import Trait, Traits
 
 # B nodes, K slots, M = K + 1 with the local node first (prototypes: entries), D entries of the model, C classes or
 # columns of a piece, P public samples, R rows of C entries, F numbers of an entry, E numbers of an embedding
@@ -158,8 +159,8 @@ class PopulationBasedTraining(Algorithm, Component):
     def channels(self) -> tuple[Channel, ...]:
         return model_channel(), Channel("factor", Delivery.LATEST, lambda _: 1, codec=False, trust=False)
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
-        if Trait.SCALE_FREE in step_traits:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, recorded: Traits | None = None) -> None:
+        if Trait.SCALE_FREE in step_traits(step, recorded):
             raise ConditionError(
                 f"algorithm 'pbt' scales gradients, which changes nothing for local step {step.name!r}"
             )
@@ -382,7 +383,7 @@ class Prototypes(Algorithm, Component):
     def channels(self) -> tuple[Channel, ...]:
         return (Channel("entries", Delivery.LATEST, lambda space: self.config.peers * _length(space), codec=False),)
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, recorded: Traits | None = None) -> None:
         if outer is not None:
             raise ConditionError("prototypes are exact as they are: leave method.outer out")
 

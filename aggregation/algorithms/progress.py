@@ -24,8 +24,8 @@ from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta, Neighbourhood, Va
 from aggregation.outer.base import row_norms
 from aggregation.param_space import ParamSpace
 from aggregation.store import ANCHOR, Channel, Delivery, Store
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, D entries of the model, N bytes of a packet
 

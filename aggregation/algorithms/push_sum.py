@@ -14,8 +14,8 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, Values, block
 from aggregation.store import Channel, Delivery, Store, model_channel
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, D and W entries of the model, S parts
 

@@ -20,8 +20,8 @@ from aggregation.neighbourhood import Ctx, Inbox, Neighbourhood, block
 from aggregation.param_space import ParamSpace
 from aggregation.steps.optimizers import vote
 from aggregation.store import Channel, Delivery, Store
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, M = K + 1 models, D entries of the model, C columns of a piece, N bytes of a packet, E entries of
 # one tensor

@@ -19,12 +19,13 @@ from aggregation.errors import ConditionError, build_nested, check_nested
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
 from aggregation.neighbourhood import Ctx, Inbox
+from aggregation.steps import step_traits
 from aggregation.store import Channel, Delivery, Store, model_channel
-from aggregation.traits import Trait, Traits
 from aggregation.wrappers import SentPacket, Streaming, contraction_of
 from aggregation.wrappers import registry as wrappers
 from topology.parameters import Parameters
 from topology.registry import ComponentSpec
+from topology.traits import Trait, Traits
 
 # B nodes, D entries of the model, E entries of one tensor
 
@@ -365,9 +366,9 @@ class CDProxSGT(Beer):
 
     config: Config
 
-    def require(self, step: ComponentSpec, outer: ComponentSpec | None, step_traits: Traits) -> None:
-        super().require(step, outer, step_traits)
-        if Trait.WRAPS_STEP in step_traits:
+    def require(self, step: ComponentSpec, outer: ComponentSpec | None, recorded: Traits | None = None) -> None:
+        super().require(step, outer, recorded)
+        if Trait.WRAPS_STEP in step_traits(step, recorded):
             raise ConditionError("algorithm 'cdproxsgt' counts local steps, and 'growing-batches' makes fewer of them")
 
     def local_done(self, st: Store, x0: Tensor, H: Tensor, ctx: Ctx) -> None:

@@ -22,8 +22,8 @@ from aggregation.codecs.packing import (
 from aggregation.errors import PacketError
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B rows, W width, C columns of a piece, M blocks of a piece, n entries of a block
 

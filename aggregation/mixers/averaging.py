@@ -10,7 +10,7 @@ from aggregation.mixers.stats import Stats, require_finite
 from aggregation.neighbourhood import Ctx, Neighbourhood
 from aggregation.param_space import Segment
 from aggregation.store import Store
-from aggregation.traits import Trait
+from topology.traits import Trait
 
 # B nodes, K slots, M = K + 1 with the local vector first, W width of the channel, C columns of a piece, R rank of an
 # adapter, I inputs and O outputs of its layer, P and Q at most M·R

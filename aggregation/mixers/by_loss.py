@@ -14,8 +14,8 @@ from aggregation.mixers.stats import Stats, require_finite, stats_of
 from aggregation.neighbourhood import Ctx, Evaluator, Neighbourhood
 from aggregation.param_space import Segment
 from aggregation.store import Store
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, M = K + 1 with the local model first, W width of the channel, C classes
 

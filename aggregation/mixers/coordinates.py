@@ -28,8 +28,8 @@ from aggregation.mixers.base import CoordMixer, ok_with_self
 from aggregation.mixers.stats import require_fitting
 from aggregation.neighbourhood import Ctx, Neighbourhood, block
 from aggregation.store import Store
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, M = K + 1 wires with the local vector first, C columns of a piece
 

@@ -11,9 +11,9 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import CoefMixer, ranks
 from aggregation.mixers.stats import Stats
 from aggregation.neighbourhood import Ctx
-from aggregation.traits import Trait
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, M = K + 1 with the local vector first
 

@@ -14,8 +14,8 @@ from aggregation.mixers.base import CoefMixer, ids_with_self, ok_with_self, rank
 from aggregation.mixers.stats import Stats
 from aggregation.neighbourhood import Ctx, Neighbourhood, Values
 from aggregation.store import Store
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, M = K + 1 with the local vector first, L = min(M, 12) vectors searched, W width of the channel
 

@@ -15,9 +15,9 @@ from aggregation.mixers.base import CoefMixer, FullMixer, combine
 from aggregation.mixers.stats import require_fitting
 from aggregation.neighbourhood import Ctx, Neighbourhood
 from aggregation.store import Store
-from aggregation.traits import Trait
 from topology.errors import BadParameterError
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, M = K + 1 with the local vector first, W width of the channel, C columns of a piece
 

@@ -2,10 +2,10 @@
 
 from aggregation.steps.gradient_step import Direction, LocalStep, Oracle
 from aggregation.steps.schedule import RateConfig
-from aggregation.traits import Trait, declared_traits
 from topology.registry import ComponentSpec, Registry
+from topology.traits import Trait, Traits, declared_traits
 
-__all__ = ["Direction", "LocalStep", "Oracle", "check_schedule", "registry", "scheduled"]
+__all__ = ["Direction", "LocalStep", "Oracle", "check_schedule", "registry", "scheduled", "step_traits"]
 
 registry: Registry[LocalStep] = Registry(
     "local step",
@@ -43,8 +43,13 @@ def check_schedule(step: ComponentSpec, total_rounds: int) -> None:
         scheduled(step, total_rounds)
 
 
+def step_traits(step: ComponentSpec, recorded: Traits | None = None) -> Traits:
+    """Return the `recorded` traits of a step, or else import its class and return those that it declares."""
+    return declared_traits(registry.piece(step.name)) if recorded is None else recorded
+
+
 def _inner_of(step: ComponentSpec) -> ComponentSpec | None:
-    table = step.params.get("step") if Trait.WRAPS_STEP in declared_traits(registry.piece(step.name)) else None
+    table = step.params.get("step") if Trait.WRAPS_STEP in step_traits(step) else None
     return (
         None
         if table is None

@@ -22,8 +22,8 @@ from aggregation.steps.gradient_step import (
     widened,
 )
 from aggregation.store import Store
-from aggregation.traits import Trait
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, D entries of the model
 

@@ -25,8 +25,8 @@ from aggregation.steps.gradient_step import (
 from aggregation.steps.sam import ascent_point
 from aggregation.steps.schedule import RateConfig
 from aggregation.store import Store
-from aggregation.traits import Trait
 from topology.errors import BadParameterError
+from topology.traits import Trait
 
 # B nodes, D entries of the model, K directions, R seeds
 

@@ -11,11 +11,11 @@ from aggregation.errors import build_nested, check_nested
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, Meta
 from aggregation.store import Store, assign_columns
-from aggregation.traits import Trait
 from aggregation.weights import registry
 from aggregation.weights.base import follows_scores, is_discount
 from topology.graph import metropolis
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots, P peers remembered
 

@@ -8,9 +8,9 @@ from aggregation.lazy_torch import Tensor, torch
 from aggregation.neighbourhood import Ctx, Meta
 from aggregation.seeding import peer_number
 from aggregation.store import Store
-from aggregation.traits import Trait
 from topology.graph import metropolis
 from topology.parameters import Parameters
+from topology.traits import Trait
 
 # B nodes, K slots
 

@@ -8,7 +8,7 @@ from torch.nn.functional import pad
 
 from aggregation import Component
 from aggregation.mixers.base import CoefMixer
-from aggregation.traits import Trait
+from topology.traits import Trait
 
 
 class Damped(CoefMixer, Component):

@@ -21,7 +21,6 @@ from aggregation.method import needs_memory_message
 from aggregation.mixers import registry as mixers
 from aggregation.mixers.base import FullMixer
 from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone
-from aggregation.traits import Trait
 from aggregation.wrappers import Hat
 from aggregation.wrappers import registry as wrappers
 from peer.config.disclosure import Disclosure
@@ -33,6 +32,7 @@ from peer.core.sources import Source
 from peer.errors import ConfigError
 from topology.errors import BadParameterError
 from topology.registry import ComponentSpec, Registry
+from topology.traits import Trait
 
 if TYPE_CHECKING:
     from aggregation.codecs.base import Codec

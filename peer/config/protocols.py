@@ -17,7 +17,6 @@ from aggregation.algorithms import registry as algorithms
 from aggregation.codecs import registry as codecs
 from aggregation.errors import build_nested
 from aggregation.store import Delivery, fits_one_row, model_alone, public_copy_alone
-from aggregation.traits import Trait, declared_traits
 from peer.config.declarations import Section, Setting, settings_by_path, value_at
 from peer.config.net_settings import PROFILES
 from peer.config.swarm_file import MethodSettings
@@ -42,6 +41,7 @@ from topology.parameters import Parameters
 from topology.registry import ComponentSpec, Registry
 from topology.schedules import Schedule
 from topology.schedules import registry as schedules
+from topology.traits import Trait, declared_traits
 
 TRANSFER_S = PROFILES["wan"].request_timeout_s + PROFILES["wan"].stall_s
 """An upper bound for the time that one transfer of a model takes."""

@@ -12,7 +12,6 @@ from typing import Protocol, cast
 from msgspec.structs import asdict
 
 from aggregation.sites import SiteRule, Way
-from aggregation.traits import Trait
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Rounds, protocols, traits_of
@@ -22,6 +21,7 @@ from peer.core.sources import Source
 from topology.families import registry as families
 from topology.families.hops import Hops
 from topology.registry import ComponentSpec
+from topology.traits import Trait
 
 HIDDEN = "the swarm hides each site's data and size"
 

@@ -1,4 +1,4 @@
-"""The traits of a method's components (`aggregation.traits`), without importing a plug-in.
+"""The traits of a method's components (`topology.traits`), without importing a plug-in.
 
 A plug-in may load torch, which a daemon must not. So `swarm new`, `swarm set` and the simulator read its class, and
 record its traits in `method.traits`. A plug-in without a record has no traits.
@@ -14,11 +14,11 @@ from typing import Any, Literal
 from msgspec.structs import replace
 
 from aggregation import algorithms, codecs, mixers, steps, weights
-from aggregation.traits import Trait, Traits, declared_traits
 from peer.config.swarm_file import MethodSettings
 from peer.errors import ConfigError
 from topology.errors import ComponentError
 from topology.registry import Registry
+from topology.traits import Trait, Traits, declared_traits
 
 Part = Literal["algorithm", "codec", "mixer", "step", "weights"]
 

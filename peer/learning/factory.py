@@ -10,7 +10,6 @@ from functools import partial
 import msgspec
 import trio
 
-from aggregation.traits import Trait
 from peer.config.components import SCRIPT_TASK, codec_name
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
@@ -58,6 +57,7 @@ from peer.store.tensor_file import snapshot_size
 from peer.train.client.requests import Executor, SnapshotWritten, TrainerOpened
 from topology.families.hops import HopPlan, Hops
 from topology.samplers import registry as samplers
+from topology.traits import Trait
 
 FIRST_UNIT_S = 1.0  # assumed duration of a round of local steps, until the first is measured
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 
-from aggregation.traits import Trait
 from peer.config.protocols import traits_of
 from peer.config.sites import why_not_by_rows
 from peer.config.swarm_file import SwarmFile
@@ -23,6 +22,7 @@ from peer.core.rounds.influence import MIN_ROUNDS, RecentWeights, WeightLossCaus
 from peer.planning.checks import min_members
 from peer.quoting import listed
 from peer.status.notices import Notices
+from topology.traits import Trait
 
 UNEQUAL = 4  # the ratio of the largest size to the smallest, from which sizes differ much
 MIN_WAIT_S = 600.0  # the `rounds.max_wait_s` that is advised

@@ -23,7 +23,6 @@ from aggregation.selectors import registry as selectors
 from aggregation.step_counts import registry as step_counts
 from aggregation.steps import check_schedule
 from aggregation.steps import registry as steps
-from aggregation.traits import Trait
 from aggregation.weights import registry as weights
 from peer.config.components import (
     SCRIPT_TASK,
@@ -54,6 +53,7 @@ from topology.errors import BadParameterError, ComponentError
 from topology.families import registry as families
 from topology.registry import ComponentSpec, Registry
 from topology.samplers import registry as samplers
+from topology.traits import Trait
 
 MANY_MEMBERS = 65
 """The size of the swarm for checks of the graph. A degree that grows with the swarm is large at this size."""

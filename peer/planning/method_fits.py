@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from aggregation.traits import Trait
 from peer.config.changes import changed
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import SwarmFile
@@ -21,6 +20,7 @@ from peer.config.traits import traits_in
 from peer.train.client.trial import Trial
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
+from topology.traits import Trait
 
 Changes = Mapping[str, Any]
 """New values of settings, by their paths."""
@@ -78,7 +78,7 @@ METHOD_FITS: Mapping[str, MethodFit] = {
     ),
     "a2cid2": MethodFit(
         always={"method.step.lr": 0.05, "protocol.rate": 2.0},
-        for_table={},
+        for_table={"method.local_steps": 15, "protocol.rate": 4.0},
         takes_any_step=True,
     ),
 }

@@ -234,7 +234,8 @@ def _suited_parameters(task: str, method: str) -> Mapping[str, str]:
     kind = tasks.piece(task)
     if not issubclass(kind, PretrainedTask):
         return {}
-    algorithm = with_method(method, ComponentSpec(task)).method.algorithm
+    spec = ComponentSpec(task)
+    algorithm = with_method(recipe_for(method, spec, {}), spec).method.algorithm
     return kind.embedding if algorithms.build(algorithm.name, algorithm.params).embeds else {}
 
 

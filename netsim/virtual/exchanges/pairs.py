@@ -12,7 +12,6 @@ from typing import cast
 from aggregation.algorithms import Algorithm
 from aggregation.algorithms import registry as algorithms
 from aggregation.algorithms.pairwise import Fitted, fit_to_graph
-from aggregation.traits import Trait
 from netsim.virtual.exchanges.event_shell import EventPeer, EventPeers
 from netsim.virtual.model_interface import PairModels, Version, name_of, version_of
 from netsim.virtual.world_access import WorldAccess
@@ -36,6 +35,7 @@ from peer.core.timers import AGREE_UNITS, UnitTime
 from topology.clocks import PoissonClock
 from topology.disruption import within
 from topology.registry import ComponentSpec
+from topology.traits import Trait
 
 
 class PairPeer(EventPeer[PairCore]):

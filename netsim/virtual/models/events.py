@@ -219,7 +219,8 @@ class PlannedEvents(DeferredModels):
         off = float((total_W - self._start).abs().max())
         if off == 0.0 or not math.isfinite(off):
             return 0.0  # diverged training is no fault of the exchanges
-        return off / float(each_NW.abs().sum(dim=0).max())
+        least = 0.01 * float(self.state["x"].abs().max())  # on equal data, DADAO's terms are hardly above rounding
+        return off / max(least, float(each_NW.abs().sum(dim=0).max()))
 
 
 class PlannedPairs(PlannedEvents):

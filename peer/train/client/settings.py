@@ -7,7 +7,6 @@ from typing import Annotated, Final
 
 import msgspec
 
-from aggregation.traits import Trait
 from peer.config.changes import change_of
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import AttackerSettings, DataSettings, TrainSettings
@@ -17,6 +16,7 @@ from peer.config.traits import traits_in
 from peer.core.messages import Digest
 from peer.core.sources import Source
 from topology.registry import ComponentSpec
+from topology.traits import Trait
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 

@@ -402,7 +402,8 @@ class PublicSamples:
         if scores.ndim != 2 or scores.shape[1] != len(self._shares):
             raise TrainerError(
                 f"the model gives scores {tuple(scores.shape[1:])} for each sample: set algorithm.classes to that"
-                f" number, it is {len(self._shares)}"
+                f" number, it is {len(self._shares)}; `swarm new` takes"
+                f" --set method.algorithm.classes={scores.shape[-1]}"
             )
         return scores.softmax(dim=1)[None].to(x)
 

@@ -33,7 +33,6 @@ from aggregation.param_space import ParamSpace
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.steps.gradient_step import Direction, Oracle
 from aggregation.store import Store
-from aggregation.traits import Trait
 from peer.config.traits import traits_in
 from peer.core.messages import PeerId
 from peer.core.rounds.influence import ModelWeight
@@ -69,6 +68,7 @@ from peer.train.trainer.setup import LoadedData, Setup, build_attacker, build_me
 from peer.train.trainer.slices import SlicedWork
 from peer.train.trainer.snapshots import PublicCopyFormat, ReceivedMessages
 from peer.train.trainer.stream import StreamTrainer
+from topology.traits import Trait
 
 Evaluate = Callable[[nn.Module], float]
 """Scores a model, and larger is better. It runs in evaluation mode, without gradients."""

@@ -7,7 +7,6 @@ from collections import Counter
 import numpy as np
 
 from aggregation.algorithms import registry as algorithms
-from aggregation.traits import Trait
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import MIN_GROUP, MIN_SUMMED, RULES, Disclosure
 from peer.config.sites import squares_every
@@ -24,6 +23,7 @@ from peer.train.oracles.releases import Releases
 from peer.train.task import tasks
 from peer.train.tasks.table.adaptation import filled_columns
 from peer.train.tasks.table.task import TableTask
+from topology.traits import Trait
 
 PersonCounts = dict[Source, int | None]  # None: they are not counted
 

@@ -18,11 +18,11 @@ from peer.train.client import protocol
 from peer.train.client.settings import TrainConfig
 from peer.train.client.trial import Trial, TrialRequest, batch_size_for
 from peer.train.data.splits import split_data
+from peer.train.evaluation.rate_search import USUAL_RUNS, rate_factor
 from peer.train.failures import describe_error, user_traceback
 from peer.train.local_task import LocalTask
 from peer.train.oracles.local import LocalOracle
 from peer.train.tensors import packet_layout
-from peer.train.trainer.rate_search import USUAL_RUNS, rate_factor
 from peer.train.trainer.rounds import Trainer
 from peer.train.trainer.setup import LoadedData
 from peer.train.trainer.snapshots import snapshot_form
@@ -158,6 +158,9 @@ def report_on(request: TrialRequest) -> protocol.CommandDone | protocol.CommandF
     """Run a trial, and return its result or the cause of its failure."""
     stages: deque[str] = deque(maxlen=1)
     try:
+        algorithm = request.config.algorithm
+        if algorithms.build(algorithm.name, algorithm.params).public:
+            Trainer(request.config)  # checks the public samples, which plain gossip does not read
         trainer = TrialTrainer(request.config, fits_batches=request.fits_batches, on_stage=stages.append)
         return protocol.CommandDone(1, protocol.encode_result(trainer.result(compares_rates=request.compares_rates)))
     except Exception as error:  # the team's code may raise anything

@@ -6,7 +6,6 @@ import torch
 
 from aggregation.algorithms.compressed_updates import DeepGradientCompression, OneBitAdam
 from aggregation.errors import ConditionError
-from aggregation.steps.optimizers import Adam
 from aggregation.store import MessageLayout
 from peer.train.trainer.snapshots import snapshot_form
 from tests.aggregation.algorithms.messages import Sending, complete
@@ -139,7 +138,7 @@ def test_a_peer_that_missed_the_warm_up_waits_for_model_and_variance():
 
 def test_one_bit_adam_rejects_a_second_optimizer():
     with pytest.raises(ConditionError, match="use step 'sgd'"):
-        adam().algorithm.require(ComponentSpec("adam"), None, Adam.traits)
+        adam().algorithm.require(ComponentSpec("adam"), None)
 
 
 @pytest.mark.parametrize("make", [dgc, adam])

@@ -11,7 +11,6 @@ from aggregation.mixers import registry as mixers
 from aggregation.neighbourhood import Ctx, Dense, Inbox, Meta
 from aggregation.outer import registry as outers
 from aggregation.param_space import ParamSpace, Segment
-from aggregation.steps.optimizers import SGD
 from aggregation.store import Store
 from tests.aggregation.algorithms.swarm import Swarm as QuadraticSwarm
 from tests.aggregation.algorithms.swarm import ring
@@ -77,7 +76,7 @@ def test_periods_and_steps_that_do_not_fit_are_refused():
     with pytest.raises(BadParameterError, match="must divide the other"):
         registry.build("des-loc", {"mean_every": 2, "squares_every": 3})
     with pytest.raises(ConditionError, match="local step 'adam'"):
-        registry.build("des-loc").require(ComponentSpec("sgd"), None, SGD.traits)
+        registry.build("des-loc").require(ComponentSpec("sgd"), None)
 
 
 def test_what_a_neighbour_calls_squares_is_never_negative():

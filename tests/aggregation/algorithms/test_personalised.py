@@ -16,7 +16,6 @@ from aggregation.mixers import registry as mixers
 from aggregation.neighbourhood import Dense, Inbox, Meta
 from aggregation.param_space import ParamSpace, Segment
 from aggregation.seeding import rows_rng
-from aggregation.steps.optimizers import SGD, Adam
 from aggregation.store import Store
 from tests.conformance.cases import Bowl, case
 from tests.conformance.codec_checks import context, vectors
@@ -211,9 +210,9 @@ def test_rates_differ_at_first_and_scale_the_gradient():
 
 def test_what_it_would_do_nothing_for_is_refused():
     with pytest.raises(ConditionError, match="'adam'"):
-        registry.build("pbt").require(ComponentSpec("adam"), None, Adam.traits)
+        registry.build("pbt").require(ComponentSpec("adam"), None)
     with pytest.raises(ConditionError, match="outer"):
-        registry.build("pbt").require(ComponentSpec("sgd"), ComponentSpec("diloco"), SGD.traits)
+        registry.build("pbt").require(ComponentSpec("sgd"), ComponentSpec("diloco"))
 
 
 # Knowledge fusion against its formulas with plain lists, and what it promises.
@@ -695,6 +694,6 @@ def test_what_it_needs_is_said_in_one_line():
     with pytest.raises(NeedsError, match="embedded"):
         algorithm.outbox(store, replace(ctx(range(NODES)), embedded=None), None)
     with pytest.raises(ConditionError, match="exact as they are"):
-        algorithm.require(ComponentSpec("sgd"), ComponentSpec("slowmo"), SGD.traits)
+        algorithm.require(ComponentSpec("sgd"), ComponentSpec("slowmo"))
     with pytest.raises(SpaceError, match="no linear layer"):
         algorithm.channels[0].width(ParamSpace([Segment("kernel", 0, (2, 2, 2), "weight")]))

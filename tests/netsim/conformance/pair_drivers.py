@@ -12,7 +12,6 @@ from unittest.mock import patch
 
 import trio
 
-from aggregation.traits import Trait
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.exchanges.pairs import PairPeer, PairProtocol
 from peer.config.traits import traits_in
@@ -28,6 +27,7 @@ from peer.train.client.requests import Executor, TrainerOpened
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.netsim.conformance.drivers import START_S, Outcome, Setting, start_node
 from tests.netsim.conformance.event_drivers import SteadyTime, TimedSteps, note_models, play_daemons, terms, world_of
+from topology.traits import Trait
 
 
 class Overheard(PairCore):

@@ -205,4 +205,4 @@ def test_a_founder_who_chooses_the_perceptron_shares_no_quantiles(tmp_path: Path
 def test_an_existing_swarm_and_recipes_with_their_own_steps_keep_the_perceptron(tmp_path: Path) -> None:
     assert TableTask.completed(GLUCOSE, str(tmp_path / "not read")) == GLUCOSE
     task = ComponentSpec("table", GLUCOSE)
-    assert [needed_of_task(recipe, task, {}) for recipe in ("d-psgd", "modest")] == [{}, {"embeds": False}]
+    assert [needed_of_task(recipe, task, {}) for recipe in ("d-psgd", "dfedavgm")] == [{}, {"embeds": False}]

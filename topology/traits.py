@@ -69,7 +69,7 @@ def declared_traits(kind: type) -> Traits:
     try:
         found = frozenset(map(Trait, vars(owner).get("traits", ())))
     except (TypeError, ValueError):
-        raise BrokenComponentError(f"{kind.__name__}.traits must be a set of `aggregation.traits.Trait`") from None
+        raise BrokenComponentError(f"{kind.__name__}.traits must be a set of `topology.traits.Trait`") from None
     return found | {Trait.IN_STEP} if getattr(kind, "in_step", False) else found
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from peer.config.peer_file import DataSettings
 from peer.train.client.settings import TrainConfig
-from peer.train.trainer.rate_search import rate_factor
+from peer.train.evaluation.rate_search import rate_factor
 from peer.train.trainer.trial_worker import TrialTrainer
 from topology.registry import ComponentSpec
 
