@@ -10,7 +10,7 @@ FOLDER has the four files of Fashion-MNIST (Debian: dataset-fashion-mnist). FILE
     attacks   the sites of `8` under MoNNA with f = 1, with and without the gate; one random site attacks
 
 Each run ends with its first version, or after `GRADIENTS_PER_ROW` gradients for each row of the swarm. Its figure is
-the accuracy of that version on rows that no site has. The settings were tuned on the seeds 1 to 3.
+the accuracy of that version on rows that no site has. The settings were tuned on the seeds 1 and 2.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ from netsim.virtual.run import run_scenario
 METHODS = ("hops", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao")
 SEEDS = {"8": (11, 12, 13), "24": (11,), "table": (11,), "cnn": (11,), "attacks": (11, 12, 13)}
 MEMBERS = {"8": 8, "24": 24, "table": 8, "cnn": 4, "attacks": 8}
+ATTACKS = ("", "sign-flip", "alie", "reversed-progress")  # the last two only with the first seed
 GRADIENTS_PER_ROW = 1000
 IMAGES, TEST_IMAGES = 300, 4000
 ROWS, TEST_ROWS = 500, 3000
@@ -151,7 +152,7 @@ def compare_methods(sites: Sites, seed: int, methods: Sequence[str]) -> Iterator
 def compare_attacks(sites: Sites, seed: int) -> Iterator[Settings]:
     """Yield the figures of the paper's rule and of the gate under each attack."""
     file = founded(sites, "monna", "--method", "monna", "--attackers", "1")
-    for attack in ("", "sign-flip", "alie", "reversed-progress"):
+    for attack in ATTACKS if seed == SEEDS["attacks"][0] else ATTACKS[:2]:
         attacker = {"attack.attack": attack, "attack.who": {"name": "random", "share": 1 / MEMBERS["attacks"]}}
         for gate in (False, True):
             changes = {"method.mixer.gate": gate, **(attacker if attack else {})}

@@ -78,7 +78,7 @@ METHOD_FITS: Mapping[str, MethodFit] = {
     ),
     "a2cid2": MethodFit(
         always={"method.step.lr": 0.05, "protocol.rate": 2.0},
-        for_table={"method.local_steps": 15, "protocol.rate": 4.0},
+        for_table={},
         takes_any_step=True,
     ),
 }
