@@ -87,7 +87,7 @@ def test_by_default_a_device_listens_at_one_port_for_good(says: Says) -> None:
     ("words", "line"),
     [
         (("--method", "dfedsan"), "did you mean 'dfedsam'"),
-        (("--method", "dadao"), "dadao"),
+        (("--method", "dadao", "--epsilon", "3"), "epsilon"),
         (("--task", "digits"), "swarm.toml: task: unknown task 'digits'"),
         (("--admission", "nobody"), "'nobody' is not one of"),
     ],
