@@ -81,7 +81,7 @@ from peer.net.content.protocol import TransferDeadlines, Uplink
 from peer.net.libp2p_host import Libp2pTransport
 from peer.net.links import Links
 from peer.net.nat.reachability import Reachability
-from peer.net.transport import Transport, own_ips
+from peer.net.transport import Offload, Transport, own_ips
 from peer.node.access_control import AccessControl, leave
 from peer.node.addresses import AddressPublisher, relays_in
 from peer.node.content import SwarmContent
@@ -103,7 +103,7 @@ from peer.release import AGENT
 from peer.runner import CurrentLearning
 from peer.state.member_report import MemberReport, publish_report, published_models
 from peer.state.schema import OfferedModel
-from peer.state.shared_state import SharedState
+from peer.state.shared_state import SYSTEM_CLOCK, SharedState, WallClock
 from peer.status.device import KEY_IN_USE, Finding, Status
 from peer.status.members import PeerList
 from peer.status.notices import Notices
@@ -171,7 +171,7 @@ class Daemon:
     """The parts of one daemon. Tests pass a transport in memory and a fake executor.
 
     `executor` is None if the device does not train. `reach` is None on a network without routers. `memory` is a folder
-    in RAM for small, short-lived models; with None they are written to disk.
+    in RAM for small, short-lived models; with None they are written to disk. `offload` runs blocking work.
     """
 
     def __init__(
@@ -183,6 +183,9 @@ class Daemon:
         executor: Executor | None,
         reach: Reachability | None = None,
         memory: Path | None = None,
+        *,
+        offload: Offload = trio.to_thread.run_sync,
+        wall_clock: WallClock = SYSTEM_CLOCK,
     ) -> None:
         self._peer, self._swarm, self._identity = peer, swarm, identity
         self._transport, self._reach = transport, reach
@@ -215,8 +218,8 @@ class Daemon:
         self._greeting = self._access_control.greeting(AGENT)
         membership = self._make_membership(trains=executor is not None)
         self._links = self._make_links(membership)
-        self.node = self._make_node(membership)
-        self.state = self.node.state = self._make_state()
+        self.node = self._make_node(membership, offload)
+        self.state = self.node.state = self._make_state(wall_clock)
         self.admission = self._access_control.guard(
             self.node, transport, self.state, self._ip_of or _no_ip, peer.discovery
         )
@@ -352,7 +355,7 @@ class Daemon:
         nursery.start_soon(self._addresses.keep_address_book)
         nursery.start_soon(self._publish_report)
         nursery.start_soon(self.versions.run)
-        nursery.start_soon(self._history.run)
+        nursery.start_soon(self._history.run, self.node.offload)
         nursery.start_soon(self.reporting.watch_weights)
         if self.pauses is not None:
             nursery.start_soon(self.pauses.run, self.node, self.current.supervisor)
@@ -418,7 +421,7 @@ class Daemon:
             on_refusal=self._on_refusal,
         )
 
-    def _make_node(self, membership: MembershipCore) -> Node:
+    def _make_node(self, membership: MembershipCore, offload: Offload) -> Node:
         net, swarm = self._peer.net, self._swarm
         return Node(
             transport=self._transport,
@@ -430,9 +433,10 @@ class Daemon:
             store=self.store,
             uplink=Uplink(net.upload_bytes_per_s, net.upload_bytes_per_s_per_peer),
             on_incarnation_behind=self._on_incarnation_behind,
+            offload=offload,
         )
 
-    def _make_state(self) -> SharedState:
+    def _make_state(self, wall_clock: WallClock) -> SharedState:
         node = self.node
         return SharedState(
             self._swarm_id,
@@ -443,6 +447,8 @@ class Daemon:
             is_member=lambda author: peer_id_of(author) in node.membership.known(),
             on_misbehaviour=node.punish,
             notices=self.notices,
+            offload=node.offload,
+            wall_clock=wall_clock,
         )
 
     def _make_discovery(self) -> Discovery:
@@ -472,6 +478,7 @@ class Daemon:
             self.discovery if self._peer.discovery.dht else None,
             member_pointers=lambda: published_models(self.state, self._swarm_id),
             on_whole=self.notices.end,
+            offload=self.node.offload,
         )
 
     def _make_learning(self, executor: Executor | None) -> CurrentLearning:

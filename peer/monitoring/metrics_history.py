@@ -13,6 +13,7 @@ import trio
 
 from peer.evaluation.metrics import ACCURACY
 from peer.learning.held_out import HeldOutMetric
+from peer.net.transport import Offload
 from peer.status.device import Finding, Status
 from peer.status.history import Point, RoundHistory, finite
 from peer.status.members import PeerList
@@ -46,7 +47,7 @@ class MetricsHistory:
         self._others: tuple[float, ...] = ()  # the accuracies that members report
         self._asked_at = self._added_at = -math.inf
 
-    async def run(self) -> None:
+    async def run(self, offload: Offload = trio.to_thread.run_sync) -> None:
         """Sample until cancelled, and save the history from time to time."""
         written_at = trio.current_time()
         try:
@@ -54,7 +55,7 @@ class MetricsHistory:
                 self.look()
                 if trio.current_time() - written_at >= WRITE_S:
                     written_at = trio.current_time()
-                    await trio.to_thread.run_sync(self.history.write, self._day)
+                    await offload(self.history.write, self._day)
                 await trio.sleep(LOOK_S)
         finally:
             self.history.write(self._day)

@@ -88,6 +88,6 @@ class AddressPublisher:
             others = {peer: members[peer].addresses for peer in islice(reachable, MAX_MEMBERS)}
             self._node.links.add_members(others)
             if others:  # if all members are offline, keep their last addresses
-                await trio.to_thread.run_sync(self._address_book.write, others)
+                await self._node.offload(self._address_book.write, others)
             await self._node.view_changed.wait()
             await trio.sleep(ADDRESS_BOOK_PAUSE_S)

@@ -226,10 +226,15 @@ class MemoryTransport:
             try:
                 await trio.sleep_forever()
             finally:
-                self.nursery = None
-                self._network.leave(self.name)
-                for peer in list(self.connections):
-                    self._close(peer, "the remote has stopped")
+                self.vanish("the remote has stopped")
+
+    def vanish(self, reason: str) -> None:
+        """Leave the network at once, as a killed process does."""
+        if self.nursery is not None:
+            self.nursery = None
+            self._network.leave(self.name)
+        for peer in list(self.connections):
+            self._close(peer, reason)
 
     async def dial(self, address: str, *, is_fresh: bool = False) -> PeerId:  # there are no ports
         await checkpoint()

@@ -22,7 +22,6 @@ from peer.config.swarm_file import MethodSettings, RoundSettings
 from peer.store.snapshots import SnapshotStore
 from peer.train.trainer.checkpoint import STORE
 from tests.node import worlds
-from tests.node.version_worlds import DeviceWithState
 from topology.registry import ComponentSpec
 
 METHOD = MethodSettings(
@@ -47,7 +46,7 @@ def last_mean(device):
 
 
 async def play(plan, folder):
-    survivors = await worlds.play(plan, folder, DeviceWithState)  # which has the sizes of distant sites
+    survivors = await worlds.play(plan, folder)
     first, *others = (last_mean(device) for device in survivors)
     for mean in others:
         torch.testing.assert_close(mean, first)

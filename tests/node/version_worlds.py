@@ -18,25 +18,17 @@ import contextlib
 import dataclasses
 import random
 import sys
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 import trio
 from msgspec.structs import replace
 
-from peer.admission.register import JOINED
 from peer.config.swarm_file import MembershipSettings, swarm_id
 from peer.errors import MurmurationError
-from peer.identity import Identity, peer_id_of, public_key_of, verify
-from peer.learning.shell import LearningLoop
-from peer.net.transport import inline
-from peer.node.device_parts import DeviceParts
-from peer.runner import end_loop
-from peer.state.shared_state import SharedState, WallClock
+from peer.identity import Identity, public_key_of, verify
 from peer.train.client.requests import WriteModel
 from peer.versions.best import BestModel
 from peer.versions.ledger import SavedVersions, read_ledger
@@ -76,54 +68,14 @@ def drawn(seed: int) -> Plan:
 
 
 @dataclass
-class DeviceWithState(Device):
-    """A device with a shared state, as every daemon has."""
-
-    async def _start_more(self, parts: DeviceParts, nursery: trio.Nursery) -> None:
-        node = parts.node
-        swarm, rng = self.plan.swarm, random.Random(f"{self.name}/state/{self.num_lives}")
-        state = node.state = SharedState(
-            swarm_id(swarm),
-            self.identity,
-            self.state / "state.sqlite",
-            rng=rng,
-            send=node.links.send,
-            is_member=lambda author: peer_id_of(author) in node.membership.known(),
-            on_misbehaviour=node.punish,
-            offload=inline,
-            wall_clock=WallClock(
-                lambda: int((trio.current_time() + self.wall_offset_s + 30 * worlds.YEAR_S) * 1000), lambda: False
-            ),
-        )
-        await nursery.start(state.run)
-        state.put({JOINED: "1"})
-
-
-@dataclass
-class VersionedDevice(DeviceWithState):
+class VersionedDevice(Device):
     """A device with versions. `known` has the hashes of the versions that it has ever had."""
 
-    versions: VersionService | None = None
     known: dict[int, bytes] = field(default_factory=dict)
 
-    async def _start_more(self, parts: DeviceParts, nursery: trio.Nursery) -> None:
-        await super()._start_more(parts, nursery)
-        swarm = self.plan.swarm
-        admission: Any = SimpleNamespace(
-            settings=SimpleNamespace(genesis=swarm, present=swarm, coming=lambda: swarm),
-            policy=SimpleNamespace(founders=(swarm.membership.founder,), banned=frozenset()),
-        )
-        self.versions = VersionService(parts, parts.node.state, admission)
-        nursery.start_soon(self.versions.run)
-
-    async def _learn(self, parts: DeviceParts, next_loop: Callable[[], LearningLoop]) -> None:
-        assert self.versions is not None
-        versions = self.versions
-        while self.learning is not None:
-            await versions.train(self.learning, self.plan.swarm)
-            await trio.lowlevel.checkpoint()  # a killed device ends here
-            await end_loop(self.learning, parts)
-            self.learning = next_loop()
+    @property
+    def versions(self) -> VersionService | None:
+        return self.daemon and self.daemon.versions
 
     @property
     def last_offer(self) -> Path:

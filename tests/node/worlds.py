@@ -3,7 +3,7 @@
     python -m tests.node.worlds 1000          play the seeds 0 .. 999
     python -m tests.node.worlds --seed 17     play one
 
-Stores, cores, shells and trainers are the daemon's. Network and clock are virtual. `FAULTS` lists the faults.
+Each device runs the real `Daemon` and trainer. Network and clock are virtual. `FAULTS` lists the faults.
 Devices differ in size and speed. One world in `LONG_EVERY` has enough rounds to leave a member out.
 
 Invariants:
@@ -42,36 +42,36 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from peer.config.peer_file import AttackerSettings, DataSettings, PeerFile, StoreSettings, TrainSettings
-from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile, swarm_id
+from peer.config.net_settings import DiscoverySettings
+from peer.config.peer_file import (
+    AttackerSettings,
+    ControlSettings,
+    DataSettings,
+    IdentitySettings,
+    PeerFile,
+    StoreSettings,
+    SwarmSettings,
+    TrainSettings,
+)
+from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
 from peer.core.merge.group import GroupConfig
-from peer.core.messages import Hello
-from peer.core.rounds.early_stopping import PlateauDetector
 from peer.core.rounds.influence import RECENT_ROUNDS
+from peer.daemon import Daemon
 from peer.errors import StoreError, TrainerError
 from peer.identity import Identity
-from peer.learning.factory import LearningFactory
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import train_config
-from peer.monitoring.weight_notices import note_weights
-from peer.net.links import Links
 from peer.net.transport import inline
-from peer.node.content import SwarmContent
-from peer.node.device_parts import DeviceParts
-from peer.node.net_options import link_settings, membership_config
-from peer.node.node import new_membership
-from peer.status.notices import Notices
+from peer.state.shared_state import WallClock
 from peer.store import content_objects
 from peer.store.content import ContentStore
 from peer.store.content_index import EXCHANGE, newest_for
-from peer.store.incarnation import Incarnation
 from peer.store.snapshots import SnapshotStore
 from peer.system.atomic import Disk
 from peer.train.client.requests import AnyRequest, ContinueSteps, Mix, Train, TrainFrom, WriteSnapshot
 from peer.train.trainer import checkpoint
 from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork, MemoryTransport
-from tests.node.in_memory import new_node
 from topology.registry import ComponentSpec
 
 PROTOCOLS = {  # protocol, algorithm, sampler
@@ -227,7 +227,8 @@ class Device:
     plan: Plan
     network: MemoryNetwork
     identity: Identity
-    learning: LearningLoop | None = None
+    daemon: Daemon | None = None
+    """None while the device does not run."""
     transport: MemoryTransport | None = None
     worker: Worker | None = None
     away_s: float = 0.0
@@ -254,6 +255,26 @@ class Device:
     @property
     def state(self) -> Path:
         return self.folder / "state"
+
+    @property
+    def learning(self) -> LearningLoop | None:
+        return self.daemon and self.daemon.current.learning
+
+    @property
+    def peer(self) -> PeerFile:
+        others = [f"/memory/device-{index}" for index in range(len(self.plan.speeds)) if index != self.index]
+        return PeerFile(
+            identity=IdentitySettings(name=self.name, key=self.folder / "identity.key"),
+            swarm=SwarmSettings(
+                file=self.folder / "swarm.toml", card=self.folder / "membership.json", bootstrap=others
+            ),
+            discovery=DiscoverySettings(mdns="off", dht=False, rendezvous=False),
+            control=ControlSettings(socket=self.folder.with_suffix(".sock")),
+            store=StoreSettings(folder=self.state),
+            data=self.plan.data[self.index],
+            train=TrainSettings(checkpoint_every_s=0.0),
+            attack=self.attack,
+        )
 
     @property
     def is_done(self) -> bool:
@@ -302,59 +323,22 @@ class Device:
             for path in self.folder.rglob("*"):
                 if path.is_file() and path.stat().st_ino in self.not_forced:
                     os.truncate(self._left / path.relative_to(self.folder), path.stat().st_size // 2)
-        for peer in list(self.transport.connections):
-            self.transport._close(peer, "the process was killed")
-        self.learning = self.transport = None
+        self.transport.vanish("the process was killed")
+        self.daemon = self.transport = None
         self.scope.cancel()
 
     async def _live(self) -> None:
-        swarm, identity, rng = self.plan.swarm, self.identity, random.Random(f"{self.name}/{self.num_lives}")
-        peer = PeerFile(
-            store=StoreSettings(folder=self.state),
-            data=self.plan.data[self.index],
-            train=TrainSettings(checkpoint_every_s=0.0),
-            attack=self.attack,
-        )
-        self.state.mkdir(parents=True, exist_ok=True)
+        peer, swarm = self.peer, self.plan.swarm
         self.not_forced.clear()
-        incarnation = Incarnation(self.state / "incarnation")
-        transport = self.network.transport(self.name, identity.peer_id)
-        links = Links(transport, Hello(swarm_id(swarm)), rng, link_settings(peer))
-        membership = new_membership(identity, membership_config(swarm_id(swarm), swarm), incarnation.number, rng)
-        store = ContentStore(self.state / "content", max_bytes=1 << 30)
-        try:
-            self._check_files(store)
-            node = new_node(transport, links, membership, store, swarm.topology.name, {}, swarm.seed)
-            content = SwarmContent(node, transport, store, identity, swarm_id(swarm), None, offload=inline)
-            executor = self.worker = Worker(train_config(peer, swarm, identity))
-            executor.steps_s = self.plan.speeds[self.index]
-            parts = DeviceParts(peer, identity, transport, node, content, incarnation, Notices(), rng)
-            factory = LearningFactory(
-                parts,
-                swarm,
-                executor,
-                founded_rounds=swarm.rounds.total,
-                common=PlateauDetector(0),
-                on_round=lambda: None,
-            )
-            self.learning, self.transport = factory.learning(), transport
-            async with trio.open_nursery() as nursery:
-                await nursery.start(transport.run)
-                membership.update_own(addresses=tuple(transport.addresses()))
-                await nursery.start(links.run)
-                await self._start_more(parts, nursery)
-                await nursery.start(node.run)
-                await nursery.start(content.run)
-                links.add_bootstrap([f"/memory/device-{i}" for i in range(len(self.plan.speeds)) if i != self.index])
-                await self._learn(parts, factory.learning)
-        finally:
-            store.close()
-
-    async def _start_more(self, parts: DeviceParts, nursery: trio.Nursery) -> None:
-        """Start further parts before the node."""
-
-    async def _learn(self, parts: DeviceParts, next_loop: Callable[[], LearningLoop]) -> None:
-        await self.learning.run()
+        self.worker = Worker(train_config(peer, swarm, self.identity))
+        self.worker.steps_s = self.plan.speeds[self.index]
+        transport = self.network.transport(self.name, self.identity.peer_id)
+        clock = WallClock(is_synced=lambda: False)
+        daemon = Daemon(peer, swarm, self.identity, transport, self.worker, offload=inline, wall_clock=clock)
+        self._check_files(daemon.store)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(daemon.run)
+            self.daemon, self.transport = daemon, transport
 
     def _check_files(self, store: ContentStore) -> None:
         assert not (damaged := store.verify().damaged), f"{self.name}: {damaged}"
@@ -374,11 +358,11 @@ class Device:
         return (await self.learning.supervisor.retry_until_done(WriteSnapshot())).path.read_bytes()
 
 
-async def play(plan: Plan, folder: Path, kind: type[Device] = Device) -> list[Device]:
+async def play(plan: Plan, folder: Path) -> list[Device]:
     """Play a world by a virtual clock, and return its survivors. A broken invariant raises `AssertionError`."""
     network = MemoryNetwork(lambda one, other: plan.latency_s)
     devices = [
-        kind(index, folder / str(index), plan, network, Identity(f"{plan.seed}/{index}".encode().ljust(32, b".")))
+        Device(index, folder / str(index), plan, network, Identity(f"{plan.seed}/{index}".encode().ljust(32, b".")))
         for index in range(len(plan.speeds))
     ]
     async with trio.open_nursery() as nursery:
@@ -425,13 +409,7 @@ def _left_out_unnamed(device: Device, online: list[Device]) -> list[str]:
     mixes, swarm = device.worker.mixes[-RECENT_ROUNDS:], device.plan.swarm
     if len(mixes) < RECENT_ROUNDS or swarm.topology.name == "hops":  # there, most models arrive within sums
         return []
-    names, notices, influence = (
-        {one.identity.peer_id: one.name for one in online},
-        Notices(),
-        device.learning.sites.influence,
-    )
-    note_weights(notices, swarm, influence.among(names), influence.rounds_without_mix, names.__getitem__)
-    warnings = " ".join(notice.says for notice in notices.all())
+    warnings = " ".join(notice.says for notice in device.daemon.notices.all())
     neighbours = [one for one in online if one.identity.peer_id in device.learning.exchange.core.neighbours]
     by_rows = swarm.method.site_weights == "rows" and swarm.method.mixer.name == "linear"
     is_complete = len(neighbours) == len(online) - 1

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from peer.config.swarm_file import MethodSettings, RoundSettings
+from peer.monitoring import device_status
 from peer.store import snapshots
 from peer.system.atomic import atomic_write
 from tests.node import version_worlds, worlds
@@ -45,7 +46,7 @@ def test_a_member_that_is_left_out_without_a_warning_is_found(monkeypatch):
     plan = dataclasses.replace(worlds.drawn(7), faults=[], speeds=[100.0, 4.0, 4.0])
     rounds = RoundSettings(total=worlds.LONG_ROUNDS, deadline_s=5.0, quorum=0.5)
     plan = dataclasses.replace(plan, swarm=replace(plan.swarm, rounds=rounds, method=MethodSettings(batch_size=256)))
-    monkeypatch.setattr(worlds, "note_weights", lambda *arguments: None)
+    monkeypatch.setattr(device_status, "note_weights", lambda *arguments: None)
     with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match=r"'device-1': \['device-0'\]")):
         worlds.played(plan)
 
