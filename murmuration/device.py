@@ -37,10 +37,11 @@ from peer.control.calls import PEERS
 from peer.control.client import NoAnswerError, NoDaemonError
 from peer.errors import ConfigError, MurmurationError, TrainerError
 from peer.evaluation.metrics import EvaluationResult
-from peer.status.device import CORRECTION, Status, resting_version
+from peer.status.device import Status, resting_version
 from peer.status.history import Point
 from peer.status.members import PeerRow
 from peer.status.versions import VersionRow
+from peer.status.waiting import Wait
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
@@ -216,7 +217,7 @@ class Device:
         if status.version is None:
             turn_on = "murmuration swarm set rounds.versions true"
             raise ConfigError(f"this swarm makes no versions; a founder turns them on: `{turn_on}`")
-        if status.waiting_for.startswith(CORRECTION) or (status.state == "relay" and status.waiting_for):
+        if status.wait_reason in (Wait.CORRECTION, Wait.CONSENT):
             raise ConfigError(f"this device waits for {status.waiting_for}")
         if status.trainer.failures >= MAX_FAILURES:
             raise TrainerError(f"{status.trainer.last_error}; see `{command_for('doctor', self.folder)}`")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from peer.cli.formatting import progress_display
 from peer.quoting import escape_unprintable
 from peer.status.device import Status, resting_version, version_line
-from peer.status.versions import RESTING
+from peer.status.waiting import SENTENCES, Wait
 
 Show = Callable[[float | None, str], None]
 """Shows the share that is done, 0..1 or None if it is unknown, and a text."""
@@ -26,8 +26,9 @@ def progress_of(status: Status, members: int, number: int) -> tuple[float | None
                 None,
                 f"Waiting for more members to join. {current.title} has only {current.members} of {members} members.",
             )
-        return None, f"Waiting for version {number}, which needs {RESTING}. {current.title} is the current one."
-    if status.waiting_for and status.waiting_for != RESTING:
+        news = SENTENCES[Wait.NEWS]
+        return None, f"Waiting for version {number}, which needs {news}. {current.title} is the current one."
+    if status.waiting_for and status.wait_reason != Wait.NEWS:
         return None, f"Waiting for {status.waiting_for}."
     if status.state == "starting":
         return None, "Waiting for this device to start."

@@ -104,9 +104,10 @@ from peer.runner import CurrentLearning
 from peer.state.member_report import MemberReport, publish_report, published_models
 from peer.state.schema import OfferedModel
 from peer.state.shared_state import SharedState
-from peer.status.device import KEY_IN_USE, Finding, Status
+from peer.status.device import Finding, Status
 from peer.status.members import PeerList
 from peer.status.notices import Notices
+from peer.status.waiting import Wait
 from peer.store.address_book import ADDRESS_BOOK_FILE, AddressBook
 from peer.store.content import ContentStore
 from peer.store.content_folder import memory_folder
@@ -384,7 +385,7 @@ class Daemon:
         other = self._links.other_device
         assert other is not None
         if (learning := self.current.learning) is not None:
-            learning.progress.state, learning.progress.waiting_for = "waiting", KEY_IN_USE
+            learning.progress.wait_for(Wait.KEY_IN_USE)
         addresses = [*self._address_book.read(), *self._peer.swarm.bootstrap]
         async with trio.open_nursery() as nursery:
             await nursery.start(serve_control, self._peer.control, self.reporting.status, self.reporting.metrics)

@@ -26,7 +26,8 @@ from peer.config.template import swarm_toml
 from peer.errors import ConfigError
 from peer.planning.checks import min_members
 from peer.planning.plan import SwarmPlan, SwarmRequest, plan_swarm
-from peer.status.device import CORRECTION, Status
+from peer.status.device import Status
+from peer.status.waiting import Wait
 from peer.system.atomic import atomic_write
 from topology.registry import ComponentSpec
 
@@ -123,7 +124,7 @@ def _raise_if_stuck(daemon: LocalDaemon, name: str, status: Status | None) -> No
         raise SwarmError(f"the daemon of {name} ended; its log ends with:\n{daemon.log_tail()}")
     if status is None:
         return
-    if status.waiting_for.startswith(CORRECTION):
+    if status.wait_reason == Wait.CORRECTION:
         raise SwarmError(f"{name} needs {status.waiting_for}")
     if status.trainer.failures >= MAX_FAILURES:
         raise SwarmError(f"{name} cannot train: {status.trainer.last_error}")

@@ -19,6 +19,7 @@ from netsim.virtual.event_queue import EventQueue
 from peer.config.template import peer_toml
 from peer.core.messages import PeerId
 from peer.status.device import Status
+from peer.status.waiting import Wait
 from topology.graph import Graph
 from topology.registry import ComponentSpec
 
@@ -110,7 +111,7 @@ class LivePeer:
         status = self.status
         if status is None or status.state in ("starting", "stopping"):
             return False
-        return status.state != "waiting" or not status.waiting_for.startswith(("members", "trainer"))
+        return status.wait_reason not in (Wait.MEMBERS, Wait.TRAINER_RESTART)
 
     @property
     def is_done(self) -> bool:

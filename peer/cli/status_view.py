@@ -40,7 +40,7 @@ from peer.status.device import (
     version_line,
 )
 from peer.status.members import PeerRow
-from peer.status.versions import RESTING
+from peer.status.waiting import Wait
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from peer.config.peer_file import PeerFile
     from peer.status.history import Point
 
-BETWEEN_ROUNDS = "the time of the next round"  # a `waiting_for` of each round
 LABEL_WIDTH = 12
 NEARLY_ALL = 0.9  # of its due weight
 MAX_NAMES = 8  # of neighbours in the short view
@@ -144,7 +143,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
     problems = status.notices if swarm is None else swarm.cares
     is_explained = any(problem.topic == "trainer" and status.state == "waiting" for problem in problems)
     waiting = _waiting(status)
-    is_training = status.state in ("gathering", "mixing") or status.waiting_for == BETWEEN_ROUNDS
+    is_training = status.state in ("gathering", "mixing") or status.wait_reason == Wait.NEXT_ROUND
     rows = [
         ("device", status.name or _names(swarm).get(status.peer) or short_id(status.peer)),
         ("swarm", status.swarm),
@@ -197,7 +196,7 @@ def weight_text(due: float, got: float) -> str:
 def _neighbour_names(status: Status, swarm: SwarmView | None) -> str:
     if not status.neighbours:
         others = status.num_members - 1
-        if others > 0 and status.waiting_for == RESTING:
+        if others > 0 and status.wait_reason == Wait.NEWS:
             return f"none during the rest; other members online: {others}"
         if others > 0:
             return f"none; other members online: {others}"

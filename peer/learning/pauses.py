@@ -29,7 +29,7 @@ from peer.config.peer_file import WhenSettings
 from peer.learning.conditions import MachineState, UnmetConditions, check_conditions, read_machine_state
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
-from peer.status.device import PAUSED
+from peer.status.waiting import Wait, Waiting
 from peer.store.pause import Pause, PauseFile, clock_time
 
 T = TypeVar("T")
@@ -61,13 +61,18 @@ class TrainingPauses:
         self._held: TrainerSupervisor | None = None  # set while training is stopped
 
     @property
-    def reason(self) -> str:
-        """The thing that training waits for, or "" if this device may train."""
+    def wait(self) -> Waiting:
+        """The thing that training waits for. It is false if this device may train."""
         pause = self._pause
         if pause is not None and (pause.until_s is None or self._wall_s() < pause.until_s):
             end = "(`murmuration resume`)" if pause.until_s is None else f"at {clock_time(pause.until_s)}"
-            return PAUSED + end
-        return self._verdict.waits_for
+            return Waiting(Wait.PAUSE, end)
+        return Waiting(Wait.CONDITION, self._verdict.waits_for) if self._verdict.waits_for else Waiting()
+
+    @property
+    def reason(self) -> str:
+        """`wait` in words."""
+        return self.wait.sentence
 
     @property
     def unknown(self) -> tuple[str, ...]:
@@ -87,8 +92,8 @@ class TrainingPauses:
                 await self._poll_once()
                 nursery.start_soon(self._follow_conditions)
             while True:
-                if reason := self.reason:
-                    log.info("training_held_back", waits_for=reason)
+                if wait := self.wait:
+                    log.info("training_held_back", waits_for=wait.sentence)
                     node.membership.update_own(trains=False)
                     node.flush()
                     while not await self._hold(supervisor()):  # noqa: ASYNC110  there is no event
@@ -103,7 +108,7 @@ class TrainingPauses:
 
     async def settle(self, supervisor: TrainerSupervisor) -> None:
         """Wait until `supervisor` may be used. During a pause it must be held back first, so that no trainer loads."""
-        while self._held is not supervisor and (self._held is not None or self.reason):
+        while self._held is not supervisor and (self._held is not None or self.wait):
             await self._next_change()
 
     async def _hold(self, supervisor: TrainerSupervisor) -> bool:
@@ -115,9 +120,9 @@ class TrainingPauses:
         """Wait until the user's pause is over and all conditions have been met for `STEADY_S`."""
         while True:
             steady_at = self._unmet_at + STEADY_S
-            if not self.reason and trio.current_time() >= steady_at:
+            if not self.wait and trio.current_time() >= steady_at:
                 return
-            await self._next_change(steady_at if not self.reason else math.inf)
+            await self._next_change(steady_at if not self.wait else math.inf)
 
     async def _next_change(self, at_latest: float = math.inf) -> None:
         """Wait for a change, or for the end of the pause."""

@@ -30,6 +30,7 @@ from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import LearningProgress, TrainerSupervisor
 from peer.node.node import Node
 from peer.state.schema import read
+from peer.status.waiting import Wait
 
 LOOK_S = 2.0  # between two checks whether other members have started to train
 MEETING_S = 60.0  # a daemon has met all online members this long after its start
@@ -70,7 +71,7 @@ async def wait_for_learners(node: Node, sites: Sites, number: int, progress: Lea
     """
     sites.publish(progress.samples)
     while (ready := sites.num_ready()) < number and not _has_begun(node):
-        progress.state, progress.waiting_for = "waiting", f"members: {ready} of {number}"
+        progress.wait_for(Wait.MEMBERS, f"{ready} of {number}")
         await sites.changed(LOOK_S)
 
 
@@ -81,7 +82,7 @@ async def wait_before_merge(node: Node, number: int, started_at: float, progress
     """
     with trio.move_on_at(started_at + MEETING_S):
         while (known := len(node.membership.learners())) < number:
-            progress.state, progress.waiting_for = "waiting", f"members: {known} of {number}"
+            progress.wait_for(Wait.MEMBERS, f"{known} of {number}")
             await node.view_changed.wait()
 
 

@@ -22,7 +22,8 @@ from peer.core.rounds.snapshots import RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.evaluation.metrics import EvaluationResult
-from peer.status.device import CORRECTION, DISK, State
+from peer.status.device import State
+from peer.status.waiting import Wait, Waiting
 from peer.train.client import requests
 from peer.train.client.requests import Executor, Mixed, SavedCheckpoint, SnapshotWritten, TrainerOpened, TrainerRequest
 from peer.train.out_of_memory import reports_shortage
@@ -54,7 +55,7 @@ class LearningProgress:
     """The last known state of the learning, for the status and the metrics."""
 
     state: State = "starting"
-    waiting_for: str = ""
+    wait: Waiting = Waiting()  # noqa: RUF009  # frozen
     opened: TrainerOpened | None = None
     trained: SnapshotWritten | None = None
     mixed: Mixed | None = None
@@ -74,6 +75,24 @@ class LearningProgress:
     model_file: Path | None = None  # the swarm's newest model, if that is not the trainer's
     has_contributed: bool | None = None  # the model has kept local steps of this loop; None: not so far
     num_breaks: int = 0  # how often the trainer was stopped for a pause
+
+    def enter(self, state: State) -> None:
+        """Begin an activity, which ends any wait."""
+        self.state, self.wait = state, Waiting()
+
+    def wait_for(self, reason: Wait, detail: str = "") -> None:
+        self.state, self.wait = "waiting", Waiting(reason, detail)
+
+    def note_mixed(self, mixed: Mixed) -> None:
+        """Record the figures of the model that a mix, a merge or a version has left."""
+        self.mixed = mixed
+        self.accuracy = mixed.accuracy
+        self.own_accuracy = mixed.own_accuracy
+
+    @property
+    def waiting_for(self) -> str:
+        """The wait in words, for people."""
+        return self.wait.sentence
 
     @property
     def samples(self) -> int:
@@ -177,15 +196,13 @@ class TrainerSupervisor:
     async def wait_for_disk(self, error: StoreError, failures: int) -> None:
         """Report a failed write, and wait until the next try is due. `failures` counts the earlier tries."""
         progress = self.progress
-        before = (progress.state, progress.waiting_for)
-        self.wait_state(f"{DISK}{error}")
+        before = (progress.state, progress.wait)
+        progress.wait_for(Wait.DISK, str(error))
         progress.save_error = str(error)
         log.warning("snapshot_not_saved", error=str(error))
         await trio.sleep(DISK_RETRY.delay(failures, self._rng))
-        if progress.state != "waiting":  # another task has gone on meanwhile
-            progress.waiting_for = ""
-        elif progress.waiting_for.startswith(DISK):
-            progress.state, progress.waiting_for = before
+        if progress.wait.reason is Wait.DISK:  # otherwise another task has gone on meanwhile
+            progress.state, progress.wait = before
 
     async def attempt(self, work: Work[T]) -> T | None:
         """Run `work`, or return None if it crashes the trainer `MAX_TRIES` times."""
@@ -224,10 +241,6 @@ class TrainerSupervisor:
         """Reset the restart delay."""
         self.progress.num_failures = self._num_shortages = 0
 
-    def wait_state(self, waiting_for: str) -> None:
-        self.progress.state = "waiting"
-        self.progress.waiting_for = waiting_for
-
     def note_saved(self, saved: SavedCheckpoint | None) -> bool:
         """Record the result of a checkpoint (None if none was due), and return whether one was written."""
         if saved is None:
@@ -261,7 +274,7 @@ class TrainerSupervisor:
 
     async def aclose(self) -> None:
         """Save and stop the trainer, unless it is handed over. This cannot be cancelled."""
-        self.progress.state = "stopping"
+        self.progress.enter("stopping")
         self._is_closed = True
         self._break.cancel()
         # The executor has its own deadlines: it requests a stop, waits, and kills.
@@ -273,22 +286,22 @@ class TrainerSupervisor:
 
     async def _open(self) -> TrainerOpened:
         """Open the trainer, waiting longer after each crash."""
-        before = (self.progress.state, self.progress.waiting_for)
+        before = (self.progress.state, self.progress.wait)
         while True:
             if self._unfit is not None:
-                await wait_for_correction(self._unfit.files, partial(self.wait_state, f"{CORRECTION}{self._unfit}"))
+                ask = partial(self.progress.wait_for, Wait.CORRECTION, str(self._unfit))
+                await wait_for_correction(self._unfit.files, ask)
                 log.info("data_changed")
                 self._unfit = None
                 self.progress.num_failures = 0
             if self._num_shortages >= MAX_TRIES:
-                self.wait_state(f"memory, for an hour or until a restart: {self.progress.last_error}")
+                self.progress.wait_for(Wait.MEMORY, self.progress.last_error)
                 await trio.sleep(MEMORY_RETRY_S)
             elif num_failures := self.progress.num_failures:
                 delay_s = self._restart.delay(num_failures - 1, self._rng)
-                self.wait_state(f"the trainer, which starts again in {delay_s:.1f} s")
+                self.progress.wait_for(Wait.TRAINER_RESTART, f"{delay_s:.1f} s")
                 await trio.sleep(delay_s)
-            self.progress.state = "starting"
-            self.progress.waiting_for = ""
+            self.progress.enter("starting")
             try:
                 opened = await self._executor.open()
             except TrainerError as error:
@@ -304,7 +317,7 @@ class TrainerSupervisor:
         if self._has_checkpoints:  # the previous trainer may have saved when it stopped
             self.progress.saved_round = self.progress.saved_at = None
             self.note_saved(opened.saved)
-        self.progress.state, self.progress.waiting_for = before
+        self.progress.state, self.progress.wait = before
         log.info(
             "trainer_ready",
             device=opened.device,

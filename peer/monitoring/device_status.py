@@ -51,6 +51,7 @@ from peer.status.members import PeerList, PeerRow
 from peer.status.picture import SwarmGraph
 from peer.status.prometheus import DaemonMetrics
 from peer.status.versions import VersionStatus
+from peer.status.waiting import Wait, Waiting
 from peer.train.client.process import ProcessExecutor
 from peer.train.client.requests import Executor, GradientHealth
 from peer.train.team.task_files import consent_needed
@@ -170,7 +171,8 @@ class StatusReporter:
         self.metrics = DaemonMetrics()
         self._version = version
         self._common, self._site_gain = common, site_gain
-        self._relay = LearningProgress(state="relay", waiting_for=consent_needed(peer, swarm))
+        consent = consent_needed(peer, swarm)
+        self._relay = LearningProgress(state="relay", wait=Waiting(Wait.CONSENT, consent) if consent else Waiting())
         self._reach = reach
         self._discovery = discovery
         self._notices = parts.notices
@@ -272,7 +274,8 @@ class StatusReporter:
         now = trio.current_time()
         node = self._node
         progress = self._learning.progress if self._learning is not None else self._relay
-        held_back = self._pauses.reason if self._pauses is not None and progress.state != "stopping" else ""
+        held_back = self._pauses.wait if self._pauses is not None and progress.state != "stopping" else Waiting()
+        wait = held_back or progress.wait
         neighbours = self._neighbours(now, progress)
         saved_round = progress.saved_round // self._gossip_steps if progress.saved_round is not None else None
         mixed_ages = [slot.age_s for slot in progress.ready.slots] if progress.ready is not None else []
@@ -287,7 +290,9 @@ class StatusReporter:
             pid=os.getpid(),
             uptime_s=now - self._started,
             state="waiting" if held_back else progress.state,
-            waiting_for=held_back or progress.waiting_for,
+            waiting_for=wait.sentence,
+            wait_reason=wait.reason.value,
+            wait_detail=wait.detail,
             held_back=bool(held_back),
             not_judged=self._pauses.unknown if self._pauses is not None else (),
             round=(self._learning.round if self._learning is not None else 0) or saved_round or 0,
@@ -438,9 +443,8 @@ class StatusReporter:
         device = progress.opened.device if progress.opened is not None else ""
         if not isinstance(executor, ProcessExecutor):
             return TrainerStatus(state="ready", device=device, last_error=progress.last_error)
-        waits = progress.waiting_for.startswith("trainer")
         return TrainerStatus(
-            state="backoff" if waits else executor.state,
+            state="backoff" if progress.wait.reason is Wait.TRAINER_RESTART else executor.state,
             pid=executor.pid,
             device=device,
             restarts=max(0, executor.num_starts - 1),

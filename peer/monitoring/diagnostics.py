@@ -25,7 +25,8 @@ from peer.core.routing.proxy import DialObstacle
 from peer.core.routing.reachability import ReachStatus
 from peer.errors import PACKAGES, pip_install
 from peer.release import VERSION, numbers, version_in
-from peer.status.device import CORRECTION, Finding, Level, Status
+from peer.status.device import Finding, Level, Status
+from peer.status.waiting import Wait
 from peer.train.out_of_memory import SMALLER, reports_shortage
 
 SOURCE_NAMES = {
@@ -438,11 +439,11 @@ def trainer(case: Evidence) -> Finding | None:
     status = case.status
     if status is None:
         return None
-    if status.state == "relay" and status.waiting_for:
-        what, _, command = status.waiting_for.partition(": ")
+    if status.wait_reason == Wait.CONSENT:
+        what, _, command = status.wait_detail.partition(": ")
         return Finding("trainer", "problem", f"This device does not train: it needs your {what}.", f"`{command}`")
-    if status.waiting_for.startswith(CORRECTION):
-        says = f"The trainer cannot use this device's data: {status.waiting_for.removeprefix(CORRECTION)}."
+    if status.wait_reason == Wait.CORRECTION:
+        says = f"The trainer cannot use this device's data: {status.wait_detail}."
         return Finding("trainer", "problem", says, "Training begins when the file is corrected.")
     if status.trainer.state == "backoff" or status.trainer.failures >= FAILS_AGAIN:
         times = _count(max(1, status.trainer.failures), "time")

@@ -33,17 +33,6 @@ State = Literal["starting", "training", "gathering", "mixing", "waiting", "done"
     stopping   saves and closes
 """
 
-CORRECTION = "a correction of this device's data: "
-"""The prefix of `waiting_for` if the trainer cannot use the data. The rest describes the fault."""
-
-DISK = "the disk: "
-"""The prefix of `waiting_for` if a file cannot be written."""
-
-KEY_IN_USE = "its key, which is in use"
-
-PAUSED = "the end of the pause "
-"""The prefix of `waiting_for` if the user has paused this device."""
-
 
 class NeighbourRow(msgspec.Struct, frozen=True, kw_only=True):
     """One neighbour in the swarm's graph."""
@@ -190,7 +179,9 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     pid: int
     uptime_s: float
     state: State
-    waiting_for: str = ""
+    waiting_for: str = ""  # in words, which may change
+    wait_reason: str = ""  # the same as a value of `peer.status.waiting.Wait`; a newer daemon may have more values
+    wait_detail: str = ""  # the variable part of `waiting_for`
     held_back: bool = False  # paused by the user or by a condition of `[when]`; see `waiting_for`
     not_judged: tuple[str, ...] = ()  # conditions of `[when]` that this system cannot check; they are ignored
     round: int = 0

@@ -19,8 +19,6 @@ VersionState = Literal["training", "agreeing", "waiting", "fetching", "ready"]
     ready      the current version is on this device, and there is nothing new to learn
 """
 
-RESTING = "new data or a new member"
-"""The `waiting_for` of a device that rests after a version."""
 
 HASH_DIGITS = 12  # that people see
 

@@ -9,11 +9,12 @@ import msgspec
 import structlog
 
 from peer.evaluation.metrics import ACCURACY, format_metric
-from peer.status.device import PAUSED, Finding, GainStatus, State, Status, describe_common_metric, resting_version
+from peer.status.device import Finding, GainStatus, State, Status, describe_common_metric, resting_version
 from peer.status.history import Point, finite
 from peer.status.lead import PageLead, capitalised, lead_of
 from peer.status.members import PeerRow
 from peer.status.picture import NO_GRAPH, LinkRow, SwarmGraph, links_between, shares_of
+from peer.status.waiting import Wait
 from peer.store.daily_totals import DailyTotals
 
 log = structlog.get_logger()
@@ -84,7 +85,7 @@ def view_of(
     if shown and status.state != "relay":
         shown[0] = msgspec.structs.replace(shown[0], round=status.round, accuracy=accuracy)
     shown = _as_in_version(shown, status)
-    is_paused = status.waiting_for.startswith(PAUSED)
+    is_paused = status.wait_reason == Wait.PAUSE
     title = "Paused" if is_paused else HEADLINES[status.state]
     shares, shares_basis = shares_of(status, members, graph)
     return View(

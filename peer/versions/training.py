@@ -24,7 +24,7 @@ from peer.core.timers import Backoff, UniformSource
 from peer.core.versions.log import Version
 from peer.errors import NetError, StateError, StoreError, TrainerError
 from peer.learning.shell import LearningLoop
-from peer.status.versions import RESTING
+from peer.status.waiting import Wait
 from peer.train.client.requests import RestoreModel
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
@@ -97,7 +97,7 @@ class VersionedTraining:
     def knows_round(self) -> bool:
         """Whether the loop has had time to catch up with the swarm's round."""
         progress = self._learning.progress
-        has_ended = progress.state == "done" or progress.waiting_for == RESTING
+        has_ended = progress.state == "done" or progress.wait.reason is Wait.NEWS
         return has_ended or self._learning.round >= progress.first_round + CATCH_UP_ROUNDS
 
     async def run(self) -> None:
@@ -138,8 +138,7 @@ class VersionedTraining:
                 await self._board.changed()
                 await self._catch_up()  # news may arrive before a missed rollback, and the old model must not spread
             resting.cancel_scope.cancel()
-        self._learning.progress.state = "starting"
-        self._learning.progress.waiting_for = ""
+        self._learning.progress.enter("starting")
 
     async def _catch_up(self) -> None:
         with trio.move_on_after(CATCH_UP_S):
@@ -151,12 +150,11 @@ class VersionedTraining:
         if not supervisor.is_free:  # it may wait for something that the user must see
             return
         if missing is not None:
-            supervisor.wait_state(f"the model of {'the ' * (not missing.number)}{missing.title}")
+            supervisor.progress.wait_for(Wait.VERSION_MODEL, f"{'the ' * (not missing.number)}{missing.title}")
         elif 0 < self._swarm.rounds.total <= self._learning.round:
-            supervisor.progress.state = "done"
-            supervisor.progress.waiting_for = ""
+            supervisor.progress.enter("done")
         else:
-            supervisor.wait_state(RESTING)
+            supervisor.progress.wait_for(Wait.NEWS)
 
     def _note_round(self, exchanges: int) -> None:
         self._learning.progress.first_round = exchanges // self._swarm.method.gossip_steps
@@ -205,9 +203,7 @@ class VersionedTraining:
         self._learning.supervisor.reset_backoff()
         assert progress.opened is not None
         progress.opened = msgspec.structs.replace(progress.opened, round=mixed.round, resumed=True)
-        progress.mixed = mixed
-        progress.accuracy = mixed.accuracy
-        progress.own_accuracy = mixed.own_accuracy
+        progress.note_mixed(mixed)
         self._note_round(mixed.round)
         await self._learning.forget_exchanges()
 

@@ -34,6 +34,7 @@ from peer.status.device import (
 from peer.status.members import PeerList, PeerRow
 from peer.status.versions import VersionRow, VersionStatus
 from peer.status.view import View, view_of
+from peer.status.waiting import Wait
 from tests.control.a_status import PEER, a_status
 
 
@@ -142,7 +143,7 @@ def test_the_short_status_has_problems_with_whole_commands() -> None:
 
 
 def test_the_short_status_is_the_same_in_all_parts_of_a_round() -> None:
-    between = a_status(state="waiting", waiting_for="the time of the next round")
+    between = a_status(state="waiting", waiting_for="the time of the next round", wait_reason=Wait.NEXT_ROUND)
     assert in_short(between) == in_short(a_status(state="mixing")) == in_short(a_status(state="training"))
 
 

@@ -20,8 +20,9 @@ from peer.control.server import ControlAddress, serve_control
 from peer.control.socket_paths import short_path
 from peer.control.sockets import listening_loopback_socket, listening_unix_socket
 from peer.errors import ConfigError
-from peer.status.device import CORRECTION, DISK, KEY_IN_USE, PAUSED, SavedStatus, SharedStatus, Status, TrainerStatus
+from peer.status.device import SavedStatus, SharedStatus, Status, TrainerStatus
 from peer.status.prometheus import DaemonMetrics
+from peer.status.waiting import Wait
 from tests.control.a_status import a_status
 
 GUARD_S = 10
@@ -87,14 +88,14 @@ async def test_a_prometheus_elsewhere_gets_the_metrics_and_nothing_else(tmp_path
         ({}, "ready"),
         ({"state": "done"}, "ready"),
         ({"state": "relay"}, "ready"),
-        ({"state": "waiting", "waiting_for": "members: 1 of 4"}, "ready"),
-        ({"state": "starting", "waiting_for": PAUSED, "held_back": True}, "ready"),
+        ({"state": "waiting", "wait_reason": Wait.MEMBERS}, "ready"),
+        ({"state": "starting", "wait_reason": Wait.PAUSE, "held_back": True}, "ready"),
         ({"state": "starting"}, "it is starting"),
-        ({"state": "relay", "waiting_for": "consent to task.py"}, "its owner has not agreed to the swarm's code"),
-        ({"state": "waiting", "waiting_for": f"{CORRECTION}line 3: 'Smith'"}, "its data is unusable"),
-        ({"state": "waiting", "waiting_for": f"{DISK}full"}, "it cannot write to its disk"),
+        ({"state": "relay", "wait_reason": Wait.CONSENT}, "its owner has not agreed to the swarm's code"),
+        ({"state": "waiting", "wait_reason": Wait.CORRECTION, "waiting_for": "'Smith'"}, "its data is unusable"),
+        ({"state": "waiting", "wait_reason": Wait.DISK}, "it cannot write to its disk"),
         ({"saved": SavedStatus(error="full")}, "it cannot write to its disk"),
-        ({"state": "waiting", "waiting_for": KEY_IN_USE}, "its key is in use on another device"),
+        ({"state": "waiting", "wait_reason": Wait.KEY_IN_USE}, "its key is in use on another device"),
         ({"trainer": TrainerStatus(failures=2)}, "its trainer fails"),
         ({"shared": SharedStatus(refused_by={"banned": 2}), "num_links": 0}, "the members reject it"),
     ],

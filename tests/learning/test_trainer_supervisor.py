@@ -16,7 +16,7 @@ from peer.core.timers import Backoff
 from peer.errors import StoreError, TrainerError, UnfitDataError
 from peer.learning import trainer_supervisor
 from peer.learning.trainer_supervisor import TrainerSupervisor
-from peer.status.device import CORRECTION
+from peer.status.waiting import Wait, Waiting
 from peer.train.client.requests import SavedCheckpoint, Train, TrainerAck, TrainerOpened
 from peer.train.out_of_memory import describe_shortage
 from tests.node.harness import ScriptedExecutor
@@ -109,7 +109,7 @@ async def test_data_that_do_not_fit_are_read_again_when_they_change(
     supervisor = supervisor_of(executor)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervisor.attempt, Train(0))
-        await until(lambda: supervisor.progress.waiting_for == f"{CORRECTION}'old' is no number")
+        await until(lambda: supervisor.progress.wait == Waiting(Wait.CORRECTION, "'old' is no number"))
         assert (executor.calls[-1], supervisor.progress.num_crashes) == (call, 1)
         (data / "a.csv").write_text("age\n70\n")
     assert executor.calls[-2:] == ["open", "train"]

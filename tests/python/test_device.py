@@ -20,8 +20,9 @@ from peer.cli.swarm.commands import ticket
 from peer.cli.swarm.join import join
 from peer.cli.swarm.new import new
 from peer.release import VERSION
-from peer.status.device import CORRECTION, TrainerStatus
+from peer.status.device import TrainerStatus
 from peer.status.versions import VersionRow, VersionStatus
+from peer.status.waiting import Wait
 from tests.cli.conftest import Says, says  # noqa: F401  a fixture
 from tests.control.a_status import a_status
 
@@ -140,8 +141,8 @@ def test_wait_skips_versions_with_too_few_members(waiting: SimpleNamespace) -> N
     ("changes", "words"),
     [
         ({"version": None}, "rounds.versions"),
-        ({"waiting_for": f"{CORRECTION}line 7"}, "line 7"),
-        ({"state": "relay", "waiting_for": "consent"}, "consent"),
+        ({"wait_reason": Wait.CORRECTION, "waiting_for": "line 7"}, "line 7"),
+        ({"state": "relay", "wait_reason": Wait.CONSENT, "waiting_for": "consent"}, "consent"),
         ({"trainer": TrainerStatus(failures=3, last_error="out of memory")}, "out of memory"),
     ],
 )

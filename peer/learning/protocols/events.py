@@ -38,6 +38,7 @@ from peer.learning.shell import wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.waiting import Wait
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
 from peer.train.client.requests import (
@@ -295,7 +296,7 @@ class EventLearning(ABC, Generic[E]):
                 await nursery.start(self.exchange.run)
                 self._run_background(nursery, changes)
                 await self._learn(changes, resumed=opened.resumed)
-                self.progress.state = "gathering"
+                self.progress.enter("gathering")
                 await self._agree(changes, self.exchange)
         finally:
             await self.supervisor.aclose()
@@ -327,10 +328,10 @@ class EventLearning(ABC, Generic[E]):
     async def _round(self, changes: TrainerChanges[Any]) -> None:
         progress, now = self.progress, trio.current_time()
         if (next_round_at := progress.round_began + self._terms.rounds.interval_s) > now:
-            self.supervisor.wait_state("the time of the next round")
+            self.progress.wait_for(Wait.NEXT_ROUND)
             await trio.sleep_until(next_round_at)
         progress.round_began = trio.current_time()
-        progress.state, progress.waiting_for = "training", ""
+        progress.enter("training")
         finished = None
         while finished is None:
             try:
@@ -383,7 +384,7 @@ class EventLearning(ABC, Generic[E]):
 
     def _done(self) -> None:
         if self.progress.state != "done":
-            self.progress.state = "done"
+            self.progress.enter("done")
             self._node.nursery.start_soon(self.supervisor.end_script)
             log.info("learning_done", round=self.round, accuracy=self.progress.accuracy, metric=self.progress.metric)
 

@@ -51,6 +51,7 @@ from peer.learning.shell import CoreShell, wait_for_learners
 from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.waiting import Wait
 from peer.store.content import Describe
 from peer.store.record import read_record, write_record
 from peer.train.client.requests import (
@@ -378,7 +379,7 @@ class ModestLearning:
         transfers, round, began_at = self.exchange.transfers, event.round, trio.current_time()
         start = transfers.path(event.start_from.digest)
         with scope:
-            self.progress.state, self.progress.waiting_for = "training", ""
+            self.progress.enter("training")
             core = self.exchange.core
             site = self.sites.in_sample(self.progress.samples, core.view.ordered(round), core.config.sample_size)
             model = None
@@ -388,7 +389,7 @@ class ModestLearning:
             self.progress.round_s = trio.current_time() - began_at
             self._log_training(round)
             if self.progress.round_s < self._rounds.interval_s:
-                self.supervisor.wait_state("the time of the next round")
+                self.progress.wait_for(Wait.NEXT_ROUND)
                 await trio.sleep_until(began_at + self._rounds.interval_s)
             trained_s = int(self.progress.round_s + 0.5)
             self.exchange.trained(round, msgspec.structs.replace(model, trained_s=trained_s, rows=site.rows))
@@ -399,7 +400,7 @@ class ModestLearning:
         assert self.exchange is not None
         transfers = self.exchange.transfers
         paths = tuple(transfers.path(model.digest) for model in event.refs)
-        self.progress.state, self.progress.waiting_for = "mixing", ""
+        self.progress.enter("mixing")
         weights = self.sites.mean_weights(model.rows for model in event.refs)
         self._note_weights(self.exchange.core, event, weights)
         model = await self._write_model(transfers, AverageModels(paths, weights), event.round, "aggregated")
@@ -428,9 +429,9 @@ class ModestLearning:
 
     def _idle(self) -> None:
         if self._is_done:  # this mean finished after another device's result arrived
-            self.progress.state, self.progress.waiting_for = "done", ""
+            self.progress.enter("done")
         else:
-            self.supervisor.wait_state("its turn: others train")
+            self.progress.wait_for(Wait.TURN)
 
     def _log_training(self, round: int) -> None:
         trained = self.progress.trained

@@ -49,6 +49,7 @@ from peer.learning.protocols.write_ahead import WriteAheadSender
 from peer.learning.shell import CoreShell
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.waiting import Wait
 from peer.system.atomic import sync_file
 from peer.train.client.requests import (
     ApplyChanges,
@@ -430,7 +431,7 @@ class PairLearning(EventLearning[PairExchange]):
         if self._pace.is_behind:
             exchange.begin_extra()
         while not may_begin:
-            self.supervisor.wait_state("exchanges, which the method needs more of")
+            self.progress.wait_for(Wait.EXCHANGES)
             with trio.move_on_after(self._edge_clocks.time.unit_s):  # the graph may have changed
                 await exchange.wait_for_exchange()
             may_begin = self._pace.may_begin(exchange.core.exchanges_since)

@@ -53,6 +53,7 @@ from peer.learning.sites import Sites
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.content import IsAdmitted, StartingSnapshot
 from peer.node.node import Node
+from peer.status.waiting import Wait
 from peer.store.content import Describe
 from peer.store.pause import clock_time
 from peer.train.client import requests
@@ -89,14 +90,14 @@ class RoundPause:
         """Return when the next round is due."""
         began = self._supervisor.progress.round_began
         if (next_round_at := began + self._interval_s) > trio.current_time():
-            self._supervisor.wait_state("the time of the next round")
+            self._supervisor.progress.wait_for(Wait.NEXT_ROUND)
             await trio.sleep_until(next_round_at)
         if self._plateau is None:
             return
         self._notice_new_members()
         if (rest_until := began + self._monitor.rest_s) > trio.current_time():
             at = clock_time(time.time() + rest_until - trio.current_time())
-            self._supervisor.wait_state(f"something new to learn; the next round is at {at}")
+            self._supervisor.progress.wait_for(Wait.PLATEAU, at)
             with trio.move_on_at(rest_until) as self._pause_scope:
                 await self._until_woken(exchange)
 
@@ -286,7 +287,7 @@ class RoundLearning:
         await wait_before_merge(self._node, self._options.rounds.start_members, started_at, self.progress)
         exchange.merge = self._hooks.make_merge(self.supervisor, opened, partial(self._freeze, round=core.round))
         await nursery.start(exchange.merge.run)
-        self.supervisor.wait_state("all others, for the last exchange")
+        self.progress.wait_for(Wait.MERGE)
         agreed = await exchange.merge.parts()
         await self._take_mean(exchange, agreed)
 
@@ -325,8 +326,7 @@ class RoundLearning:
 
     async def _idle_until_next_merge(self, exchange: RoundExchange) -> AgreedModels:
         """Report that learning is done. Return only if the merge gets another result, which is rare."""
-        self.progress.state = "done"
-        self.progress.waiting_for = ""
+        self.progress.enter("done")
         log.info(
             "learning_done",
             round=exchange.core.method_round,
@@ -358,8 +358,7 @@ class RoundLearning:
             if not await self._script_end.wait(exchange):
                 await self._pause.wait(exchange)
             progress.round_began = trio.current_time()
-        progress.state = "training"
-        progress.waiting_for = ""
+        progress.enter("training")
         await self._publish_profile()
         exchange.begin_round()
         exchange.report_work()
@@ -371,11 +370,11 @@ class RoundLearning:
         progress.accuracy = trained.accuracy
         is_saved = self.supervisor.note_saved(trained.saved)
         manifest = self._hooks.sign_snapshot(trained, core.round, len(core.neighbours))
-        progress.state = "gathering"
+        progress.enter("gathering")
         is_alone = isolation.is_alone(trio.current_time())
         exchange.publish(manifest, is_alone=is_alone and self.monitor.hurries_alone and not self._options.is_private)
         if is_alone and core.phase is Phase.GATHERING:
-            self.supervisor.wait_state("other devices to join, and trains slowly until then")
+            self.progress.wait_for(Wait.FIRST_NEIGHBOUR)
         ready, mixed = await self._gather_and_mix(exchange, manifest.degree)
         self._note_weights(core, ready, mixed)
         exchange.mixed()
@@ -413,14 +412,13 @@ class RoundLearning:
     async def _gather_and_mix(self, exchange: RoundExchange, degree: int) -> tuple[RoundReady, Mixed]:
         """Gather and mix, once for each hop. The result describes all hops together."""
         ready = await self._gather(exchange)
-        self.progress.state = "mixing"
-        self.progress.waiting_for = ""
+        self.progress.enter("mixing")
         mixed = await self._mix(exchange, ready, degree)
         if not ready.has_more_hops:
             return ready, mixed
         exchange.mixed()
         written = await self._write_snapshot(requests.Train(ready.round, self.sites.newest), ready.round)
-        self.progress.state = "gathering"
+        self.progress.enter("gathering")
         exchange.publish(self._hooks.sign_snapshot(written, ready.round, degree))
         later, last = await self._gather_and_mix(exchange, degree)
         return ready.followed_by(later), msgspec.structs.replace(
@@ -476,9 +474,7 @@ class RoundLearning:
         if ready.next_round == ready.round + 1:  # a device that catches up discards its local steps
             progress.has_contributed = True
         progress.ready = ready
-        progress.mixed = mixed
-        progress.accuracy = mixed.accuracy
-        progress.own_accuracy = mixed.own_accuracy
+        progress.note_mixed(mixed)
         progress.round_s = trio.current_time() - progress.round_began
         self.supervisor.reset_backoff()
 
@@ -511,10 +507,7 @@ class RoundLearning:
                 await self._node.offload(self._hooks.on_adopted, mixed.round // self._options.gossip_steps)
             except StoreError as error:
                 log.warning("mean_not_noted", error=str(error))
-        progress = self.progress
-        progress.mixed = mixed
-        progress.accuracy = mixed.accuracy
-        progress.own_accuracy = mixed.own_accuracy
+        self.progress.note_mixed(mixed)
 
     async def _round_without_exchange(self, exchange: RoundExchange) -> None:
         """Run a round that publishes nothing. A `Mix` request without slots does its local steps."""
@@ -541,10 +534,9 @@ class RoundLearning:
         self, opened: TrainerOpened, newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]]
     ) -> TrainerOpened:
         """Replace the initial model with the swarm's newest model, if `newest` finds one."""
-        self.supervisor.wait_state("the swarm's newest model")
+        self.progress.wait_for(Wait.NEWEST_MODEL)
         beginning = await newest(opened, self._is_admitted)
-        self.progress.state = "starting"
-        self.progress.waiting_for = ""
+        self.progress.enter("starting")
         if beginning is None:
             log.info("begins_with_initial_model")
             return opened

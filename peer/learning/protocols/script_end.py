@@ -19,6 +19,7 @@ from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore
 from peer.learning.protocols.round_exchange import RoundExchange
 from peer.learning.trainer_supervisor import TrainerSupervisor
+from peer.status.waiting import Wait
 
 CONSENSUS_DISTANCE = 1e-3  # mean of ||v - x|| / ||x|| over the neighbours
 MAX_QUIET_ROUNDS = 20  # compressed or personal models never agree
@@ -62,10 +63,10 @@ class ScriptEnd:
             self._note_agreement(core)
             async with trio.open_nursery() as nursery:
                 if self._is_done:
-                    self._supervisor.progress.state, self._supervisor.progress.waiting_for = "done", ""
+                    self._supervisor.progress.enter("done")
                     nursery.start_soon(self._supervisor.end_script)
                 else:
-                    self._supervisor.wait_state("the other devices, because its script has ended")
+                    self._supervisor.progress.wait_for(Wait.OTHER_SCRIPTS)
                 while not self._is_due(core, self._last_round):
                     with trio.move_on_after(LOOK_S):
                         await exchange.admitted.wait()

@@ -48,6 +48,7 @@ from peer.learning.protocols.merge import AgreedModels, MergeShell
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.trainer_supervisor import TrainerSupervisor
 from peer.node.node import Node
+from peer.status.waiting import Wait
 from peer.store.content_objects import StoredObject
 from peer.store.dag import Root
 from peer.store.record import read_record, write_record
@@ -178,13 +179,14 @@ class SecretMergeShell(MergeShell[SecretMergeCore]):
         if core.journal().result is not None or self._has_given_up:
             return
         outdated = self._node.questions.outdated & core.online
-        what = "all others, for the last exchange"
+        progress = self._supervisor.progress
         if len(core.online) < MIN_MEMBERS:
-            what = f"members: {len(core.online)} of {MIN_MEMBERS}"
+            progress.wait_for(Wait.MEMBERS, f"{len(core.online)} of {MIN_MEMBERS}")
         elif outdated:
             need = "1 member needs" if len(outdated) == 1 else f"{len(outdated)} members need"
-            what = f"{what}; {need} an update for it"
-        self._supervisor.wait_state(what)
+            progress.wait_for(Wait.MERGE, f"; {need} an update for it")
+        else:
+            progress.wait_for(Wait.MERGE)
 
     def handle_timer(self, now: float) -> None:
         """Also refresh the members, because offline members expire without an event."""

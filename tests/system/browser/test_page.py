@@ -172,7 +172,7 @@ async def test_it_invites_pauses_and_downloads(tmp_path: Path, nursery: trio.Nur
 
     swarm = SwarmFile(name="heart", task=ComponentSpec("table"))
     actions = page_actions(tmp_path, swarm, lambda terms: f"murmur1for{terms.uses}", pauses)._replace(export=export)
-    page = Page(lambda: a_view(waiting_for=pauses.reason), history, actions)
+    page = Page(lambda: a_view(waiting_for=pauses.reason, wait_reason=pauses.wait.reason), history, actions)
     await nursery.start(page.run)
 
     def click(button: str, until: str) -> None:

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from peer.status.versions import RESTING, VersionRow
+from peer.status.versions import VersionRow
+from peer.status.waiting import Wait
 from tests.node import quality_worlds
 from tests.processes.devices import COMMAND, LISTEN, TICKET, Devices
 from tests.processes.test_quick_start import NAMES, quick_start
@@ -61,7 +62,7 @@ def agreed(devices: Devices, names: Iterable[str], is_wanted: Callable[[VersionR
         if status is None or status.version is None or status.version.state != "ready":
             return False
         found[name] = status.version.current
-        return is_wanted(found[name]) and (status.waiting_for == RESTING or status.state == "done")
+        return is_wanted(found[name]) and (status.wait_reason == Wait.NEWS or status.state == "done")
 
     devices.until(lambda: all(map(is_ready, names)))
     assert len({(row.number, row.hash) for row in found.values()}) == 1

@@ -1,0 +1,71 @@
+"""The things that a device can wait for. Code decides by the reason, and only people read the sentence."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Wait(StrEnum):
+    """A value of `wait_reason` in the status. The values never change."""
+
+    NOTHING = ""
+    CONSENT = "consent"
+    KEY_IN_USE = "key_in_use"
+    PAUSE = "pause"
+    CONDITION = "condition"  # of `[when]`
+    CORRECTION = "data_correction"
+    DISK = "disk"
+    MEMORY = "memory"
+    TRAINER_RESTART = "trainer_restart"
+    MEMBERS = "members"
+    FIRST_NEIGHBOUR = "first_neighbour"
+    NEWEST_MODEL = "newest_model"
+    VERSION_MODEL = "version_model"
+    NEXT_ROUND = "next_round"
+    TURN = "turn"
+    EXCHANGES = "exchanges"
+    PLATEAU = "plateau"
+    OTHER_SCRIPTS = "other_scripts"
+    MERGE = "merge"
+    NEWS = "news"  # the swarm rests after a version
+
+
+SENTENCES = {
+    Wait.NOTHING: "",
+    Wait.CONSENT: "{}",
+    Wait.KEY_IN_USE: "its key, which is in use",
+    Wait.PAUSE: "the end of the pause {}",
+    Wait.CONDITION: "{}",
+    Wait.CORRECTION: "a correction of this device's data: {}",
+    Wait.DISK: "the disk: {}",
+    Wait.MEMORY: "memory, for an hour or until a restart: {}",
+    Wait.TRAINER_RESTART: "the trainer, which starts again in {}",
+    Wait.MEMBERS: "members: {}",
+    Wait.FIRST_NEIGHBOUR: "other devices to join, and trains slowly until then",
+    Wait.NEWEST_MODEL: "the swarm's newest model",
+    Wait.VERSION_MODEL: "the model of {}",
+    Wait.NEXT_ROUND: "the time of the next round",
+    Wait.TURN: "its turn: others train",
+    Wait.EXCHANGES: "exchanges, which the method needs more of",
+    Wait.PLATEAU: "something new to learn; the next round is at {}",
+    Wait.OTHER_SCRIPTS: "the other devices, because its script has ended",
+    Wait.MERGE: "all others, for the last exchange{}",
+    Wait.NEWS: "new data or a new member",
+}
+"""The words after "waits for". The detail replaces `{}`."""
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """A reason to wait, with the detail that its sentence needs."""
+
+    reason: Wait = Wait.NOTHING
+    detail: str = ""
+
+    def __bool__(self) -> bool:
+        return self.reason is not Wait.NOTHING
+
+    @property
+    def sentence(self) -> str:
+        return SENTENCES[self.reason].format(self.detail)
