@@ -3,6 +3,7 @@
 service.py      runs the parts below, and answers `status`, `swarm finish` and `swarm rollback`
 posts.py        reads and writes the members' votes, offers and evaluations in the shared state
 voting.py       decides and learns the entries of the log
+reunion.py      takes another branch of the log, and names the versions that it replaces
 provisional.py  makes and adopts versions without a majority
 training.py     runs the learning loop until a version, and rests after it
 site.py         publishes this site's data stamp, loss curve and stage

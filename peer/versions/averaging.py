@@ -27,10 +27,15 @@ log = structlog.get_logger()
 
 
 class Average(NamedTuple):
-    """A merged model, and the members whose model was missing or invalid."""
+    """A merged model, and the members whose model is not in it."""
 
     model: StoredObject
-    failed: frozenset[PeerId]
+    unreached: frozenset[PeerId]
+    invalid: frozenset[PeerId]
+
+    @property
+    def failed(self) -> frozenset[PeerId]:
+        return self.unreached | self.invalid
 
 
 class ModelAverager:
@@ -52,11 +57,14 @@ class ModelAverager:
     async def average(self, models: Mapping[PeerId, bytes], shares: Mapping[PeerId, float]) -> Average:
         """Return the mean of the models that have a share, or their median. Raises `NetError` if none is valid."""
         merged: list[tuple[StoredObject, float]] = []  # the result so far, with its weight
-        failed: set[PeerId] = set()
+        unreached: set[PeerId] = set()
+        invalid: set[PeerId] = set()
         try:
             for batch in self._batches(shares):
-                valid = await self._fetch({peer: models[peer] for peer in batch})
-                failed |= set(batch) - valid.keys()
+                arrived = await self._fetch({peer: models[peer] for peer in batch})
+                valid = {peer: stored for peer, stored in arrived.items() if await self._is_valid(peer, stored)}
+                unreached |= set(batch) - arrived.keys()
+                invalid |= arrived.keys() - valid.keys()
                 if valid:
                     parts = [*merged, *((stored, shares[peer]) for peer, stored in valid.items())]
                     merged = [await self._merge(parts)]
@@ -67,7 +75,7 @@ class ModelAverager:
         finally:
             with trio.CancelScope(shield=True):  # only the local store is involved
                 await self._files.release(MERGED_MODEL)
-        return Average(model, frozenset(failed))
+        return Average(model, frozenset(unreached), frozenset(invalid))
 
     def _batches(self, shares: Mapping[PeerId, float]) -> list[list[PeerId]]:
         """Return the groups of members whose models are in the store at one time."""
@@ -80,7 +88,7 @@ class ModelAverager:
         return [chosen[start : start + size] for start in range(0, len(chosen), size)]
 
     async def _fetch(self, digests: Mapping[PeerId, bytes]) -> dict[PeerId, StoredObject]:
-        """Return the members' models that have arrived and are valid."""
+        """Return the members' models that have arrived."""
         parts = {}
 
         async def fetch(peer: PeerId) -> None:
@@ -92,7 +100,7 @@ class ModelAverager:
         async with trio.open_nursery() as nursery:
             for peer in digests:
                 nursery.start_soon(fetch, peer)
-        return {peer: stored for peer, stored in sorted(parts.items()) if await self._is_valid(peer, stored)}
+        return dict(sorted(parts.items()))
 
     async def _is_valid(self, peer: PeerId, stored: StoredObject) -> bool:
         reason = "wrong_space"

@@ -5,6 +5,7 @@ pin "version N"         the current version, and the newest ones in `VERSIONS_SH
 pin "proposed version"  the entry and the model that this device has accepted
 pin "provisional version"  the entries and models of the newest one, and of the default
 pin "next version"      models that are offered, merged or evaluated
+pin "set aside"         the versions of the last branch that this device has given up
 no pin                  older versions and the history; the store evicts them when it needs room
 """
 
@@ -38,6 +39,7 @@ VERSIONS_SHARE, HISTORY_SHARE = 1 / 4, 1 / 8  # of `store.content_bytes`
 MAX_HISTORY = 12
 MAX_PROVIDERS = 6  # that one fetch tries
 MAX_ENTRY_BYTES = 2 * 1024**2
+SET_ASIDE = "set aside"
 HISTORY = "history"  # the name of its models
 
 
@@ -165,6 +167,18 @@ class VersionFiles:
             await self._offload(self._store.unpin, version.model, pin_of(version))
         for version in wanted[:room]:
             await self.keep_version(version, holders)
+
+    async def set_aside(self, versions: Collection[Version]) -> None:
+        """Keep the stored models of these versions apart from those of the log. Earlier such models lose their pin."""
+        models = {version.model for version in versions}
+        for stored in await self.pinned(SET_ASIDE):
+            if stored.digest not in models:
+                await self._offload(self._store.unpin, stored.digest, SET_ASIDE)
+        for version in versions:
+            stored = await self._offload(self._store.info, version.model)
+            if stored is not None and pin_of(version) in stored.pins:
+                await self._offload(self._store.pin, version.model, SET_ASIDE)
+                await self._offload(self._store.unpin, version.model, pin_of(version))
 
     async def history(self) -> list[StoredObject]:
         """Return this device's earlier models, oldest first."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Collection
 from pathlib import Path
 from typing import Literal
 
@@ -81,6 +82,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     last_merge: LastMerge = LastMerge()
     objections: Count = 0
     partners: Partners = Partners()
+    banned: dict[PeerId, str] = {}  # the names of the banned members that have trained
 
     def log(self, founder: PeerId) -> VersionLog:
         log = VersionLog(founder)
@@ -103,6 +105,7 @@ class SavedVersions:
         self.current = log.versions.get(ledger.rolled_back_to, log.default)
         self.newest = log.versions.get(ledger.rolled_back_to, log.newest)  # it may lack sites that `current` serves
         self._is_off = ledger.is_off
+        self._banned = ledger.banned
         self._partners = ledger.partners.sites if ledger.partners.era == log.era else {}
         self._is_rolled_back = log.is_rolled_back or ledger.rolled_back_to > 0
         self._content_folder = state_folder / "content"
@@ -137,7 +140,29 @@ class SavedVersions:
             notes.append(f"It was made without {listed(absent)}, and may be wrong on their data.")
         if unlearned := sorted(names[peer] for peer in version.present - version.learned_from):
             notes.append(f"It has not learned from {listed(unlearned)}.")
-        return notes + (self._notes_on_newer(version) if version == self.current else [])
+        return notes + self.notes_on_bans(version) + (self._notes_on_newer(version) if version == self.current else [])
+
+    def notes_on_bans(self, version: Version) -> list[str]:
+        """Name the banned members that have taught a version, and the bans that no version has followed yet."""
+        notes = []
+        if teachers := self._banned.keys() & self.log.teachers_of(version):
+            notes.append(f"Its weights have learned from {self._names_of_banned(teachers)}.")
+        if version == self.current and (recent := self.recent_bans):
+            notes.append(f"No version has been made since the ban of {listed(recent)}.")
+        return notes
+
+    @property
+    def recent_bans(self) -> list[str]:
+        """The names of the members that were banned after the newest version."""
+        log = self.log
+        recent = self._banned.keys() - log.banned_before_version
+        if log.provisionals:
+            recent &= log.provisionals[-1].coverage.data.keys()
+        return sorted(self._banned[peer] for peer in recent) if log.newest else []
+
+    def _names_of_banned(self, peers: Collection[PeerId]) -> str:
+        names = listed(sorted(self._banned[peer] for peer in peers))
+        return f"{names}, which {'is' if len(peers) == 1 else 'are'} banned"
 
     def notes_on_newest_model(self) -> list[str]:
         """Return the reason why commands use this device's newest model, although there is a version."""

@@ -19,6 +19,7 @@ from peer.core.rounds.influence import WeightLossCause
 from peer.core.versions.choice import (
     best_candidate,
     contributors,
+    is_mixed,
     is_parent_better,
     is_settled,
     source_of,
@@ -176,7 +177,8 @@ class VersionMerge:
         epoch = survey.log.epoch
         newest = await self._average(survey, {peer: offer.newest for peer, offer in survey.offers.items()})
         offers = {peer: offer for peer, offer in survey.offers.items() if peer not in newest.failed}
-        if not survey.is_quorum(offers):
+        present = [*offers, *(peer for peer in newest.unreached if is_mixed(survey, peer))]
+        if not survey.is_quorum(offers if survey.is_robust else present):  # a median needs enough honest models
             raise NetError("too few members have delivered a valid model for the version")
         models = [newest.model]
         if any(offer.best != offer.newest for offer in offers.values()):
@@ -186,7 +188,7 @@ class VersionMerge:
         hashes = {stored.digest: await self._files.sha256(stored.digest) for stored in models}
         parent = await self._stored_parent(survey)
         await self._board.publish({CANDIDATES: Candidates(epoch, tuple(hashes), parent.model if parent else None)})
-        self._merged = MergeResult(hashes, contributors(survey, offers), newest.model.root.round, parent)
+        self._merged = MergeResult(hashes, contributors(survey, present), newest.model.root.round, parent)
 
     async def _average(self, survey: Survey, models: Mapping[PeerId, bytes]) -> Average:
         name = f"version {survey.log.next_number}" if survey.has_majority else "provisional version"
@@ -198,11 +200,12 @@ class VersionMerge:
         )
 
     async def _stored_parent(self, survey: Survey) -> Version | None:
-        """Return the version to beat, unless no online member has its model."""
+        """Return the version to beat, unless a banned member has a share in it, or no online member has its model."""
         parent = survey.log.parent_for(survey.offers)
+        if parent is None or survey.banned & parent.learned_from:
+            return None
         try:
-            if parent is not None:
-                await self._fetch(parent.model, sorted(survey.online))
+            await self._fetch(parent.model, sorted(survey.online))
         except NetError:
             return None
         return parent

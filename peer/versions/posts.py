@@ -22,7 +22,16 @@ from peer.core.messages import PeerId, PublicKey
 from peer.core.progress import LossCurve
 from peer.core.versions.log import LogEntry, ProvisionalId, SignedEvaluation, VersionLog, stamp_of
 from peer.core.versions.paxos import Vote
-from peer.core.versions.posts import Approval, Candidates, FounderOrder, MemberPosts, ModelOffer, SiteState, VoterOrder
+from peer.core.versions.posts import (
+    Approval,
+    Candidates,
+    FounderOrder,
+    MemberPosts,
+    ModelOffer,
+    SetAside,
+    SiteState,
+    VoterOrder,
+)
 from peer.core.versions.survey import Survey
 from peer.identity import peer_id_of, public_key_of, verify
 from peer.node.node import Node
@@ -32,6 +41,7 @@ from peer.state.shared_state import SharedState
 
 VOTE, SITE, OFFER, CANDIDATES, ORDER = "vote", "site", "offer", "candidates", "order"
 CURVE, APPROVAL, PROVISIONAL, VOTER_ORDER = "curve", "approval", "provisional", "voters"
+ROLLBACK, SET_ASIDE = "rollback", "set-aside"
 PARENT_EVALUATION = "evaluation/parent"
 EVALUATIONS = ("evaluation/0", "evaluation/1")  # of the two candidates
 LATE_EVALUATION = "evaluation/late"  # of the current version
@@ -83,7 +93,7 @@ class PostBoard:
 
     def survey(self) -> Survey:
         """Return this member's present knowledge."""
-        logged = (len(self.log), self.log.provisionals)
+        logged = (self.log.head, self.log.provisionals)
         moment = (self._state.changed, self._node.view_changed, logged, trio.current_time() // LOOK_S)
         if self._surveyed is None or self._surveyed[0] != moment:
             self._surveyed = (moment, self._new_survey())
@@ -139,6 +149,7 @@ class PostBoard:
             rule=rule if counts_rows(rule) else None,
             is_robust=not is_trusting(coming.method),
             spelled_settings=spelled,
+            banned=self._admission.policy.voted_out,
         )
 
     def _posts_in(self, author: PublicKey, entries: Entries) -> MemberPosts:
@@ -152,6 +163,8 @@ class PostBoard:
             evaluations=tuple(one for one in found if one and self._is_signed(one, author)),
             order=_post(entries, ORDER, FounderOrder),
             voter_order=_post(entries, VOTER_ORDER, VoterOrder),
+            rollback=_post(entries, ROLLBACK, FounderOrder),
+            set_aside=_post(entries, SET_ASIDE, SetAside),
             curve=_post(entries, CURVE, LossCurve),
             approval=_post(entries, APPROVAL, Approval),
             provisional=_post(entries, PROVISIONAL, ProvisionalId),

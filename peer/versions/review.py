@@ -66,6 +66,7 @@ class VersionReview:
         own_id = self._board.own_id
         last = self._files.ledger.last_merge
         has_same_data = (last.numbered_data if version.number else last.data) == self._files.ledger.data.stamp
+        has_same_data |= not last.data and self._has_taught(survey)  # a restored device has lost its ledger
         if version.reason == "no progress" and (found is None or not has_same_data):
             return True  # nothing shows that the version has learned these rows
         earlier = [self.own_loss]
@@ -73,3 +74,12 @@ class VersionReview:
             earlier += [last.loss, survey.log.standing(survey.log.default).loss_at(own_id)]
         known = [loss for loss in earlier if loss is not None]
         return found is not None and any(is_clearly_worse(found.loss, loss, found.rows) for loss in known)
+
+    def _has_taught(self, survey: Survey) -> bool:
+        """Return whether the log has a version that this site has made with its present data."""
+        own_id = self._board.own_id
+        site = survey.sites.get(own_id)
+        made = (
+            entry.coverage for entry in survey.log.entries.values() if entry.version and own_id in entry.version.present
+        )
+        return any(site and coverage and coverage.data.get(own_id) == site.data for coverage in made)

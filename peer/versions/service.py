@@ -28,14 +28,15 @@ from peer.versions.files import VersionFiles
 from peer.versions.ledger import SavedVersions
 from peer.versions.member_log import MemberLog
 from peer.versions.merging import MemberParts
-from peer.versions.posts import ORDER, VOTER_ORDER, PostBoard
+from peer.versions.posts import ORDER, ROLLBACK, VOTER_ORDER, PostBoard
 from peer.versions.provisional import ProvisionalVersions
+from peer.versions.reunion import note_reunions
 from peer.versions.review import VersionReview
 from peer.versions.training import VersionedTraining, repeat
 from peer.versions.voting import LogVoter
 
 MAX_MISSING = 8  # names in the status
-TOPIC = "versions"
+CONFLICTS, BANS = "versions", "banned sites"  # topics of notices
 TURN_ON = "murmuration swarm set rounds.versions true"
 
 
@@ -81,6 +82,7 @@ class VersionService:
                 self._keep_current,
                 self._keep_others,
                 self._note_members,
+                self._show_notices,
             ):
                 nursery.start_soon(repeat, step, self._board.changed, self._rng)
 
@@ -103,26 +105,31 @@ class VersionService:
         if not self.is_on:
             return False
         await self._board.confirmed()
-        try:
-            return await self._voter.step()
-        finally:
-            self._show_conflicts()
+        return await self._voter.step()
 
-    def _show_conflicts(self) -> None:
-        if not self._voter.conflicts:
-            self._notices.end(TOPIC)
-            return
-        names = listed([self._name(peer) for peer in self._voter.conflicts])
-        says = f"The versions of {names} contradict those of this device, so one number may name two models."
-        do = "Compare the hashes in `murmuration models`. A founder can ban the devices whose versions are unwanted."
-        self._notices.say(TOPIC, says, do)
+    async def _show_notices(self) -> None:
+        note_reunions(self._notices, self._board.survey(), self._board.timestamp())
+        if conflicts := self._voter.conflicts:
+            names = listed(sorted(map(self._name, conflicts)))
+            says = f"The versions of {names} contradict those of this device, so one number may name two models."
+            self._notices.say(CONFLICTS, says, "Update Murmuration there. Those devices then take these versions.")
+        else:
+            self._notices.end(CONFLICTS)
+        if banned := self._saved().recent_bans:
+            says = f"No version has been made since the ban of {listed(banned)}."
+            self._notices.say(BANS, says, "`murmuration report` shows whether the current version has learned from it.")
+        else:
+            self._notices.end(BANS)
 
     async def _keep_current(self) -> None:
         """Save which version the commands use, and fetch its model."""
         survey = self._board.survey()
         rolled_back_to = survey.rollbacks[-1].number if survey.rollbacks else 0
         is_off = not self._settings.coming().rounds.versions
-        await self._files.update_ledger(rolled_back_to=rolled_back_to, is_off=is_off)
+        known = self._files.ledger.banned
+        teachers = self._log.all_teachers.union(*(one.version.learned_from for one in self._log.provisionals))
+        banned = {peer: known.get(peer) or self._name(peer) for peer in sorted(survey.banned & teachers)}
+        await self._files.update_ledger(rolled_back_to=rolled_back_to, is_off=is_off, banned=banned)
         current = survey.current
         wanted = (current, current and self._saved().path(current).exists())
         if wanted != self._kept_current:
@@ -184,7 +191,8 @@ class VersionService:
             await self._files.keep_version(version, survey.online)
         except NetError as error:
             raise NetError(f"version {number} is not on this device; start a member that has it ({error})") from error
-        await self._board.publish({ORDER: FounderOrder(self._board.timestamp(), self._log.epoch, number)})
+        order = FounderOrder(self._board.timestamp(), self._log.epoch, number, version.model)
+        await self._board.publish({ORDER: order, ROLLBACK: order})
         await self._files.update_ledger(rolled_back_to=number)
         return self._status()
 
@@ -245,7 +253,7 @@ class VersionService:
     def _row(self, saved: SavedVersions, version: Version | None) -> VersionRow | None:
         if version is None:
             return None
-        key = (len(self._log), self._log.provisionals, self._files.ledger.rolled_back_to)
+        key = (self._log.head, self._log.provisionals, self._files.ledger.rolled_back_to)
         if self._rows[0] != key:
             self._rows = (key, {})
         rows = self._rows[1]
@@ -254,5 +262,4 @@ class VersionService:
         return rows[version]
 
     def _name(self, peer: PeerId) -> str:
-        posts = self._board.survey().posts.get(peer)
-        return posts.name if posts and posts.name else short_id(peer)
+        return self._board.survey().name_of(peer) or short_id(peer)

@@ -59,6 +59,7 @@ class SiteReporter:
 
     async def publish(self) -> SiteState:
         await self._note_data()
+        await self._recall_objections()
         survey = self._board.survey()
         self._note_online(len(survey.training))
         self._judge(survey)
@@ -83,22 +84,33 @@ class SiteReporter:
         return self._blinded(self._files_version())
 
     async def _note_data(self) -> None:
-        """Give the data a new stamp if its files have other content. The first stamp is that of version 0.4.0."""
+        """Give the data a new stamp if its files have other content. A stamp of version 0.4.0 stays valid."""
         known = self._files.ledger.data
         files = self._files_stamp()
         if known.files == files:
             return
         digest = (await self._learning.supervisor.call(DigestData())).digest if self._files_version() else ""
         content = self._blinded(digest)
-        stamp = known.stamp if content == known.content else files
+        published = self._board.own.site
+        if content == known.content:
+            stamp = known.stamp
+        else:
+            stamp = files if published and published.data == files and not known.content else content
         await self._files.update_ledger(data=LocalData(files, content, stamp))
+
+    async def _recall_objections(self) -> None:
+        """Take the count from this device's document, because a restored device has lost its ledger."""
+        published = self._board.own.site
+        if published is not None and published.objections > self._files.ledger.objections:
+            await self._files.update_ledger(objections=published.objections)
 
     def _data_stamp(self) -> bytes:
         """Return a stamp of the local data that reveals nothing about it. Data after the last round does not count."""
         published = self._board.own.site
-        if published is not None and self._is_over:
-            return published.data
         ledger = self._files.ledger
+        is_same = published and (published.content, published.objections) == (ledger.data.content, ledger.objections)
+        if published is not None and (is_same or self._is_over):
+            return published.data
         return stamp_of(b"%b/%d" % (ledger.data.stamp, ledger.objections)) if ledger.objections else ledger.data.stamp
 
     # Progress ---------------------------------------------------------------------------------------------------------
@@ -150,7 +162,15 @@ class SiteReporter:
             settled=settled,
             has_contributed=self._has_contributed(),
             objections=self._files.ledger.objections,
+            content=published.content if published and self._is_over else self._files.ledger.data.content,
+            has_only_nan=self._has_only_nan(),
         )
+
+    def _has_only_nan(self) -> bool:
+        trained, opened = self._learning.progress.trained, self._learning.progress.opened
+        if trained is None or opened is None:
+            return (published := self._board.own.site) is not None and published.has_only_nan
+        return trained.gradients.has_nan and trained.steps <= opened.steps
 
     def _rows(self) -> int:
         return FORGED_ROWS if self._is_attacker else self._learning.progress.samples

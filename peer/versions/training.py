@@ -116,7 +116,9 @@ class VersionedTraining:
             await self._learning.run()  # in this task, which outlives the loop and so can keep the trainer's lock
 
     async def _end_at_version(self, scope: trio.CancelScope) -> None:
-        while not (self._version_to_restore() or self._board.survey().is_resting):
+        versions = self._board.log
+        head = versions.head  # another branch may replace it
+        while versions.contains(head) and not (self._version_to_restore() or self._board.survey().is_resting):
             await self._board.changed()
         self._learning.supervisor.hands_over = True
         scope.cancel()

@@ -29,10 +29,10 @@ import trio
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from peer.admission.keyring import MembershipCard, write_card
 from peer.cli.swarm.new import new
 from peer.config.peer_file import DataSettings, PeerFile, StoreSettings
 from peer.config.reading import read_swarm_file
-from peer.config.swarm_file import MembershipSettings
 from peer.train.stored.model import GivenSnapshot, evaluate_set, load_model
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import version_worlds, worlds
@@ -71,6 +71,7 @@ class Setting(NamedTuple):
     sites: list[Site]
     patience: int = 20  # not 50, to save time
     options: tuple[str, ...] = ()  # of `swarm new`
+    newcomers: int = 0  # the last sites, which do not start with the others
 
 
 def new_swarm(setting, folder):
@@ -79,8 +80,9 @@ def new_swarm(setting, folder):
     result = CliRunner().invoke(new, [*words, "--listen", "/ip4/127.0.0.1/tcp/0"], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     swarm = read_swarm_file(folder / "new" / "swarm.toml")
-    rounds = replace(swarm.rounds, start_members=len(setting.sites), version_patience=setting.patience, deadline_s=10.0)
-    founder = MembershipSettings(founder=identity_of(setting.seed, 0).peer_id)
+    num_first = len(setting.sites) - setting.newcomers
+    rounds = replace(swarm.rounds, start_members=num_first, version_patience=setting.patience, deadline_s=10.0)
+    founder = replace(swarm.membership, founder=identity_of(setting.seed, 0).peer_id)
     return replace(swarm, seed=setting.seed, rounds=rounds, membership=founder)
 
 
@@ -99,22 +101,59 @@ class World:
         self.devices = [
             VersionedDevice(i, folder / str(i), plan, self.network, identity_of(setting.seed, i)) for i, _ in sites
         ]
+        founder, *others = self.devices
+        founder.folder.mkdir()
+        write_card(founder.peer.swarm.card, MembershipCard(door_key=b"d" * 32))
+        for device in others:
+            device.founder = founder
+        self._newcomers = self.devices[len(sites) - setting.newcomers :]
+        for device in self._newcomers:
+            device.is_gone = True
         self.nursery = None
+        self._runs = {}  # by the device's index
+
+    def play(self, story):
+        """Play `story(world)` in virtual time, and return its result."""
+
+        async def play(*_):
+            async with trio.open_nursery() as self.nursery:
+                result = await story(self)
+                self.nursery.cancel_scope.cancel()
+            return result
+
+        return worlds.played(self.setting, worlds.Family(__name__, drawn, play))
+
+    def newcomer(self):
+        return self._newcomers.pop()
+
+    @property
+    def members(self):
+        """The devices that run, or restart after a kill."""
+        return [device for device in self.devices if not device.is_gone]
 
     @property
     def online(self):
         return [device for device in self.devices if device.learning is not None and device.versions is not None]
 
     def start(self, *devices):
+        async def run(device, ended):
+            await device.run()
+            ended.set()
+
         for device in devices:
             device.is_gone = False
-            self.nursery.start_soon(device.run)
+            self._runs[device.index] = trio.Event()
+            self.nursery.start_soon(run, device, self._runs[device.index])
 
     async def stop(self, *devices):
         for device in devices:
             device.is_gone = True
             device.kill(0.0)
         await trio.sleep(1.0)
+        for device in devices:
+            device.kill(0.0)  # it may have been starting
+            if device.index in self._runs:
+                await self._runs[device.index].wait()
 
     async def grow(self, device, count=5):
         add_rows(
@@ -142,8 +181,10 @@ class World:
         await self.until(lambda: any(device.learning.round >= round for device in self.online))
 
     def rests(self, devices=None):
-        devices = devices or self.online
-        if not all(one.versions.is_resting and one.versions.status().state != "fetching" for one in devices):
+        devices = devices or self.members
+        if not all(
+            one.versions and one.versions.is_resting and one.versions.status().state != "fetching" for one in devices
+        ):
             return False
         return len({(one.saved().log.head, one.saved().newest) for one in devices}) == 1
 
@@ -170,16 +211,8 @@ class World:
 
 def played(setting, story):
     """Play `story(world)` in virtual time, and return its result."""
-
-    async def play(*_):
-        async with trio.open_nursery() as world.nursery:
-            result = await story(world)
-            world.nursery.cancel_scope.cancel()
-        return result
-
     with tempfile.TemporaryDirectory() as folder:
-        world = World(setting, Path(folder))
-        return worlds.played(setting, worlds.Family(__name__, drawn, play))
+        return World(setting, Path(folder)).play(story)
 
 
 # Random worlds --------------------------------------------------------------------------------------------------------
@@ -213,8 +246,13 @@ def check_quality(world, version):
         if sum(one.is_present for one in earlier.contributors) == len(world.devices):  # others specialise on some sites
             before = world.accuracies(saved.path(earlier), world.devices)
             assert min(map(float.__sub__, found, before)) > -CLEARLY, f"a site is forgotten: {found}, before {before}"
+    check_figure(world, version)
+
+
+def check_figure(world, version):
+    saved = world.members[0].saved()
     row = saved.row(version)
-    truth = world.accuracy(saved.path(version), world.devices)
+    truth = world.accuracy(saved.path(version), world.members)
     assert abs(row.value - truth) <= 3 * math.sqrt(truth * (1 - truth) / row.rows), f"{row.figure}, but {truth}"
 
 

@@ -26,9 +26,13 @@ from unittest.mock import patch
 import trio
 from msgspec.structs import replace
 
+from peer.admission.keyring import card_of, write_card
+from peer.admission.tickets import InvitationTerms
 from peer.config.swarm_file import MembershipSettings, swarm_id
+from peer.core.admission.ticket import read_ticket
 from peer.errors import MurmurationError
 from peer.identity import Identity, public_key_of, verify
+from peer.net.admission.joining import ask_to_join
 from peer.train.client.requests import WriteModel
 from peer.versions.best import BestModel
 from peer.versions.ledger import SavedVersions, read_ledger
@@ -72,6 +76,27 @@ class VersionedDevice(Device):
     """A device with versions. `known` has the hashes of the versions that it has ever had."""
 
     known: dict[int, bytes] = field(default_factory=dict)
+    founder: VersionedDevice | None = None  # of a private swarm that this device must join
+
+    async def _live(self) -> None:
+        while self.founder is not None and not self.peer.swarm.card.exists():
+            await self._join(self.founder)
+            await trio.sleep(0.5)
+        if not self.is_gone:
+            await super()._live()
+
+    async def _join(self, founder: VersionedDevice) -> None:
+        if founder.daemon is None:
+            return
+        ticket = read_ticket(founder.daemon.admission.ticket(InvitationTerms()))
+        transport = self.network.transport(self.name, self.identity.peer_id)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(transport.run)
+            with contextlib.suppress(MurmurationError):
+                welcome, _ = await ask_to_join(transport, self.identity, ticket, lambda _: None)
+                self.folder.mkdir(exist_ok=True)
+                write_card(self.peer.swarm.card, card_of(welcome))
+            nursery.cancel_scope.cancel()
 
     @property
     def versions(self) -> VersionService | None:

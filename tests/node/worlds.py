@@ -516,11 +516,16 @@ def main(arguments: list[str], family: Family = PLAIN) -> int:
         print(family.drawn(int(arguments[1])))
         play_seed(int(arguments[1]), family)
         return 0
+    return count_failures(range(int(arguments[0])), partial(play_seed, family=family))
+
+
+def count_failures(seeds: Sequence[int], play: Callable[[int], None]) -> int:
+    """Play the seeds without a log, print each failure, and return their number."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
-    began, failed, seeds = time.perf_counter(), 0, range(int(arguments[0]))
+    began, failed = time.perf_counter(), 0
     for seed in seeds:
         try:
-            play_seed(seed, family)
+            play(seed)
         except Exception:
             failed += 1
             traceback.print_exc()

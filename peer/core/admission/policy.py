@@ -223,6 +223,7 @@ class AdmissionPolicy:
         self.rules = rules
         self._own = own
         self.banned: frozenset[PeerId] = frozenset()
+        self.voted_out: frozenset[PeerId] = frozenset()  # the bans that people have decided for the whole swarm
         self._peer_id_of = peer_id_of
         self._first = peer_id_of(rules.founder) if rules.founder else None
         self.founders: tuple[PeerId, ...] = founders_of(self._first, {})  # by rank
@@ -243,6 +244,8 @@ class AdmissionPolicy:
         self._settle_founders(statements, members, liars)
         self._invitees = self._invitees_of(statements, ())
         self.banned = self._bans(statements, members, liars)
+        by_founders = effective_bans(self.founders, _votes(statements), (), ())
+        self.voted_out = by_founders | self.banned.difference(liars) if self.rules.is_private else by_founders
         self._invitees = self._invitees_of(
             statements, {a for a, stated in statements.items() if self._admits(a, stated)}
         )

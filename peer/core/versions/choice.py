@@ -35,6 +35,8 @@ def contributors(survey: Survey, present: Collection[PeerId]) -> tuple[Contribut
 def _is_learned(survey: Survey, peer: PeerId) -> bool:
     """Return whether the members' models have learned from a site."""
     log = survey.log
+    if survey.sites[peer].has_only_nan:
+        return False
     has_same_rounds = survey.has_last_round and survey.covers_settings and not log.ends_training
     if has_same_rounds and log.current is not None and log.provisional_id is None:
         earlier = {one.peer for one in log.current.contributors if one.share or not one.is_present}
@@ -47,6 +49,12 @@ def _is_learned(survey: Survey, peer: PeerId) -> bool:
     if num_rejecting > max(1, num_mixing):
         return False
     return survey.sites[peer].has_contributed or num_mixing > 0
+
+
+def is_mixed(survey: Survey, peer: PeerId) -> bool:
+    """Return whether other members have mixed a site's model lately, so that their models have learned from it."""
+    mark = mark_of(peer)
+    return any(mark in offer.mixed for author, offer in survey.offers.items() if author != peer)
 
 
 def source_of(survey: Survey, member: PeerId) -> PeerId | None:

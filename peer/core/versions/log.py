@@ -5,7 +5,8 @@
 Each entry names the voters that decide the next one (`paxos.py`). The swarm's first founder decides the first entry.
 So two parts of a divided swarm never both have a majority, however the members change.
 
-An entry is never changed or removed. A rollback only makes an earlier version the current one.
+An entry is never changed. A rollback only makes an earlier version the current one. If a founder has overruled a
+majority, the log may branch, and `branches.py` chooses the branch that stays.
 
 Members without a majority make *provisional* versions. These have no number, and the next version or rollback discards
 them. Commands use the *default* version: the newest one, unless it lacks sites that the previous default has served.
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
@@ -99,6 +100,10 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
         return f"version {self.number}" if self.number else "provisional version"
 
     @property
+    def is_last_round(self) -> bool:
+        return self.reason == "last round"
+
+    @property
     def present(self) -> frozenset[PeerId]:
         return frozenset(one.peer for one in self.contributors if one.is_present)
 
@@ -140,6 +145,7 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     rollback: RollbackOrder | None = None
     coverage: Coverage | None = None
     evaluations: tuple[SignedEvaluation, ...] = ()  # of this version or earlier ones
+    banned: Annotated[tuple[Voter, ...], msgspec.Meta(max_length=MAX_VOTERS)] = ()  # see `bans.py`
 
 
 class ProvisionalId(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -208,6 +214,7 @@ class VersionLog:
     """The decided entries, and the state that follows from them. `founder` is the voter of the first entry."""
 
     def __init__(self, founder: PeerId) -> None:
+        self.founder = founder
         self.entries: dict[bytes, LogEntry] = {}  # by digest, oldest first
         self.head = b""  # the digest of the newest entry
         self.voters: tuple[PeerId, ...] = (founder,)
@@ -221,11 +228,24 @@ class VersionLog:
         self.coverage: Coverage | None = None  # of `newest`
         self.ends_training = False  # members continue from `newest`, and only after news
         self.is_rolled_back = False
+        self.banned: frozenset[PeerId] = frozenset()  # by entries, and not voters again
+        self.banned_before_version: frozenset[PeerId] = frozenset()  # the same when the last version was made
+        self.all_teachers: frozenset[PeerId] = frozenset()  # the members that have ever trained
+        self._teachers: frozenset[PeerId] = frozenset()  # those whose data may be in the members' models
+        self._teachers_by_number: dict[int, frozenset[PeerId]] = {}
         self._standings: dict[int, Standing] = {}
         self._defaults_before: dict[int, Standing | None] = {}
 
     def __len__(self) -> int:
         return len(self.entries)
+
+    def contains(self, head: bytes) -> bool:
+        """Return whether this log begins with the log that ends with `head`."""
+        return not head or head in self.entries
+
+    def replace_by(self, other: VersionLog) -> None:
+        """Become `other`, which must not be used again."""
+        vars(self).update(vars(other))
 
     @property
     def next_number(self) -> int:
@@ -253,6 +273,17 @@ class VersionLog:
     def served_by_default(self) -> frozenset[PeerId]:
         standing = self._default_after(self.provisionals)
         return standing.served if standing else frozenset()
+
+    def lineage(self) -> Iterator[Version]:
+        """Yield the current version, then the one from which it was trained, and so on."""
+        number = self.current.number if self.current else None
+        while number is not None:
+            yield self.versions[number]
+            number = self.parents[number]
+
+    def teachers_of(self, version: Version) -> frozenset[PeerId]:
+        """Return the members whose data may be in a version's weights, also through earlier versions."""
+        return self._teachers_by_number.get(version.number, self._teachers | version.learned_from)
 
     def parent_for(self, sites: Collection[PeerId]) -> Version | None:
         """Return the version that a merge of `sites` must beat: the default, or an earlier one with more of them."""
@@ -298,6 +329,7 @@ class VersionLog:
         if entry.voters != self.voters:
             self.voters = entry.voters
             self.voters_since = len(self)
+        self._note_members(entry)
         if entry.version is not None:
             self.versions[entry.version.number] = entry.version
             self.parents[entry.version.number] = self.current.number if self.current else None
@@ -310,17 +342,31 @@ class VersionLog:
             evaluations = (*self.evaluations(current).values(), *entry.evaluations)
             self._standings[current.number] = Standing.of(current, evaluations, self._defaults_before[current.number])
 
+    def _note_members(self, entry: LogEntry) -> None:
+        self.banned = self.banned.union(entry.banned).difference(entry.voters)
+        if entry.rollback is not None:
+            self._teachers = self._teachers_by_number[entry.rollback.number]
+        self._teachers = self._teachers.union(entry.voters)
+        if entry.version is not None:
+            self._teachers |= entry.version.learned_from
+            self._teachers_by_number[entry.version.number] = self._teachers
+            self.banned_before_version = self.banned
+        self.all_teachers |= self._teachers
+
     def _begin_epoch(self, entry: LogEntry, current: Version) -> None:
+        if entry.banned:  # no founder has chosen this version, unless the swarm was there already
+            self.is_rolled_back &= current == self.current
+        else:
+            self.is_rolled_back = entry.version is None
         self.epoch += 1
         self.current = current
         self.provisionals = ()
         self.coverage = entry.coverage
-        self.is_rolled_back = entry.version is None
-        self.ends_training = self.is_rolled_back or current.reason != "last round"  # slow members finish their rounds
+        self.ends_training = entry.version is None or not current.is_last_round  # slow members finish their rounds
 
     def set_provisionals(self, provisionals: Iterable[Provisional]) -> None:
         """Replace the provisional versions with newer ones. Those of an earlier epoch are ignored."""
         self.provisionals = tuple(one for one in provisionals if one.id.epoch == self.epoch)
         if self.provisionals:
             self.coverage = self.provisionals[-1].coverage
-            self.ends_training = self.provisionals[-1].version.reason != "last round"
+            self.ends_training = not self.provisionals[-1].version.is_last_round

@@ -13,7 +13,8 @@ model. A member that has missed entries gets them from any member that is ahead.
 Any voter may lead. Waiting times differ by rank and grow with the ballot, so leaders seldom collide.
 
 Members that were banned, have left, or were given up by a founder do not count. That is the way out if a majority is
-lost. It is safe only if those members have really stopped. Paxos trusts all members; `trust.py` adds checks.
+lost. The log branches if those members decide an entry too (`branches.py`). Paxos trusts all members; `trust.py` adds
+checks.
 
 Source: [Lamport 1998, The Part-Time Parliament]; votes in registers as in [Gafni & Lamport 2003, Disk Paxos].
 """
@@ -84,12 +85,6 @@ class Poll(NamedTuple):
         """The leader of the highest ballot."""
         ballot = max((vote.promised for vote in self.current_votes.values() if vote.promised), default=None)
         return ballot.leader if ballot else None
-
-    @property
-    def dissenters(self) -> list[PeerId]:
-        """The members whose log is as long as the local one, but differs."""
-        length, head = self.start.length, self.start.head
-        return sorted(peer for peer, vote in self.votes.items() if vote.length == length and vote.head != head)
 
 
 class LearnEntries(NamedTuple):

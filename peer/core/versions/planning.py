@@ -18,7 +18,8 @@ import math
 from collections.abc import Collection
 
 from peer.core.messages import PeerId
-from peer.core.versions.log import MAX_VOTERS, Coverage, FinishReason, LogEntry, SignedEvaluation, Version
+from peer.core.versions.bans import ban_entry, new_bans, version_before_bans
+from peer.core.versions.log import MAX_VOTERS, FinishReason, LogEntry, SignedEvaluation, Version
 from peer.core.versions.survey import Survey
 
 FLAT_SHARE = 0.66  # of the sites' weight. All judge the same curves, but slow or hostile ones may not follow.
@@ -98,11 +99,12 @@ class VersionPlanner:
         )
 
     def upkeep_entry(self, survey: Survey) -> LogEntry | None:
-        """Return an entry that is due before any version: a rollback, other voters, or late evaluations."""
+        """Return an entry that is due before any version: a rollback, a ban, other voters, or late evaluations."""
         log = survey.log
         if survey.rollbacks:
-            coverage = Coverage(survey.settings, {peer: site.data for peer, site in survey.sites.items()})
-            return LogEntry(log.head, log.voters, rollback=survey.rollbacks[0], coverage=coverage)
+            return LogEntry(log.head, log.voters, rollback=survey.rollbacks[0], coverage=survey.present_coverage)
+        if new_bans(survey):
+            return ban_entry(survey, version_before_bans(survey))
         voters = self._next_voters(survey)
         late = late_evaluations(survey, log.current)
         if voters != log.voters or late:

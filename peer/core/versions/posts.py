@@ -16,6 +16,8 @@ from peer.core.sources import Source
 from peer.core.versions.log import ProvisionalId, SignedEvaluation, Stamp, stamp_of
 from peer.core.versions.paxos import Vote
 
+MAX_SET_ASIDE = 8  # versions in one post
+
 SiteStage = Literal["improving", "unmeasured", "flat", "done"]
 
 Marks = frozenset[int]
@@ -48,6 +50,8 @@ class SiteState(msgspec.Struct, frozen=True, array_like=True):
     objections: Annotated[Count, Source.PUBLIC] = (
         0  # how often it has woken the swarm, because a version served it badly
     )
+    content: Annotated[Stamp, Source.PUBLIC] = b""  # the content behind `data`, which a restored device recognises
+    has_only_nan: Annotated[bool, Source.TRAINING_ERROR] = False  # all its local steps since the last version failed
 
     @property
     def is_updated(self) -> bool:
@@ -88,6 +92,14 @@ class FounderOrder(msgspec.Struct, frozen=True, array_like=True):
     at: Annotated[Count, Source.PUBLIC]
     epoch: Annotated[Count, Source.PUBLIC]
     number: Annotated[Count, Source.PUBLIC] = 0
+    model: Annotated[Digest | None, Source.PUBLIC] = None  # of that version, because another branch may have its number
+
+
+class SetAside(msgspec.Struct, frozen=True, array_like=True):
+    """The newest versions of a branch that this member has given up, by their numbers."""
+
+    at: Annotated[Count, Source.PUBLIC]
+    models: Annotated[tuple[tuple[Count, Digest], ...], msgspec.Meta(max_length=MAX_SET_ASIDE), Source.PUBLIC]
 
 
 class VoterOrder(msgspec.Struct, frozen=True, array_like=True):
@@ -111,3 +123,5 @@ class MemberPosts(NamedTuple):
     provisional: ProvisionalId | None = None
     order: FounderOrder | None = None
     voter_order: VoterOrder | None = None
+    rollback: FounderOrder | None = None  # the newest order of that kind, because `order` may have replaced it
+    set_aside: SetAside | None = None

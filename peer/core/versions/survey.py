@@ -14,7 +14,15 @@ import msgspec
 
 from aggregation.sites import SiteRule
 from peer.core.messages import PeerId
-from peer.core.versions.log import ProvisionalId, RollbackOrder, SignedEvaluation, Version, VersionLog, stamp_of
+from peer.core.versions.log import (
+    Coverage,
+    ProvisionalId,
+    RollbackOrder,
+    SignedEvaluation,
+    Version,
+    VersionLog,
+    stamp_of,
+)
 from peer.core.versions.paxos import Poll, Vote
 from peer.core.versions.posts import Approval, FounderOrder, MemberPosts, ModelOffer, SiteStage, SiteState, mark_of
 
@@ -39,6 +47,7 @@ class Survey:
     rule: SiteRule | None = None  # None: all sites count the same
     is_robust: bool = False  # the mixing rule expects hostile members
     spelled_settings: bytes | None = None  # the stamp that version 0.4.0 gave the same settings on this device
+    banned: frozenset[PeerId] = frozenset()  # by a founder or a majority
 
     # Members ----------------------------------------------------------------------------------------------------------
 
@@ -59,6 +68,13 @@ class Survey:
         own = self.log.provisional_id
         updated = {peer: site for peer, site in self.training.items() if site.is_updated}
         return {peer: site for peer, site in updated.items() if self.provisional_of(peer) == own}
+
+    def name_of(self, peer: PeerId) -> str:
+        """Return a member's name, also if its document is gone. It may be empty."""
+        if name := self.posts.get(peer, MemberPosts()).name:
+            return name
+        sites = (one for version in reversed(self.log.versions.values()) for one in version.contributors)
+        return next((one.name for one in sites if one.peer == peer), "")
 
     def members_at(self, stage: SiteStage) -> list[PeerId]:
         """Return the participants that have reached `stage` since the newest version and settings."""
@@ -105,8 +121,8 @@ class Survey:
         return Poll(Vote(len(self.log), self.log.head), self.voters, votes, self.online, leaders)
 
     def _is_credible(self, vote: Vote, votes: Mapping[PeerId, Vote]) -> bool:
-        """Under a robust rule, a longer log counts only if a founder or a third of the members have its last entry."""
-        if not self.is_robust or vote.length <= len(self.log):
+        """Under a robust rule, another log counts only if a founder or a third of the members have its last entry."""
+        if not self.is_robust or (vote.length <= len(self.log) and self.log.contains(vote.head)):
             return True
         backers = {peer for peer, one in votes.items() if vote.head in (one.head, one.accepted and one.accepted.entry)}
         are_many = includes_honest(backers, self.voters) or includes_honest(backers, votes)
@@ -136,8 +152,15 @@ class Survey:
     @cached_property
     def rollbacks(self) -> list[RollbackOrder]:
         """The rollbacks that are not in the log yet, oldest first. They apply at once, even without a majority."""
-        found = (RollbackOrder(order.at, founder, order.number) for founder, order in self._orders.items())
-        return sorted(one for one in found if one.number in self.log.versions and one not in self.log.rollbacks)
+        done_at = max((one.at for one in self.log.rollbacks), default=-1)
+        posts = {founder: self.posts[founder] for founder in self.founders if founder in self.posts}
+        orders = {(founder, order) for founder, one in posts.items() for order in (one.order, one.rollback) if order}
+        due = ((founder, order) for founder, order in orders if order.at > done_at and self._names_version(order))
+        return sorted(RollbackOrder(order.at, founder, order.number) for founder, order in due)
+
+    def _names_version(self, order: FounderOrder) -> bool:
+        version = self.log.versions.get(order.number)
+        return version is not None and order.model in (None, version.model)
 
     @property
     def current(self) -> Version | None:
@@ -177,7 +200,7 @@ class Survey:
         log = self.log
         if log.coverage is None or not self.covers_settings:
             return True
-        if log.provisional_id and self.has_majority:
+        if (log.provisional_id and self.has_majority) or not self.banned.isdisjoint(log.coverage.data):
             return True
         if self.has_finish_order and log.newest != log.default:
             return True
@@ -186,6 +209,11 @@ class Survey:
             if covered != site.data and (peer in self.training or covered != site.trained):
                 return True
         return False
+
+    @property
+    def present_coverage(self) -> Coverage:
+        """The coverage that leaves no news."""
+        return Coverage(self.settings, {peer: site.data for peer, site in self.sites.items()})
 
     @property
     def covers_settings(self) -> bool:

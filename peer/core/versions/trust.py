@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from peer.core.messages import PeerId
+from peer.core.versions.bans import is_ban_entry_due
 from peer.core.versions.log import LogEntry, ProvisionalId
 from peer.core.versions.paxos import Poll
 from peer.core.versions.survey import Survey, includes_honest
@@ -39,6 +40,8 @@ def is_acceptable(survey: Survey, entry: LogEntry) -> bool:
     """Return whether a voter may accept a proposed entry."""
     if not survey.is_robust:
         return True
+    if entry.banned:
+        return is_ban_entry_due(survey, entry)
     if entry.rollback is not None and not any(order >= entry.rollback for order in survey.rollbacks):
         return False
     if (version := entry.version) is not None:
