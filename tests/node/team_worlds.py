@@ -233,9 +233,15 @@ async def kill_soon(world):
     world.rng.choice(world.devices).kill(world.rng.uniform(0.0, 10.0))
 
 
-async def acted(world, acts, *, with_kills=False):
-    """Play the acts after a first version, and return the accuracy of the last default version."""
+async def acted(world, acts, *, with_kills=False, finish_in=0):
+    """Play the acts after a first version, and return the accuracy of the last default version.
+
+    The founder orders that first version in the round `finish_in`, if that is set.
+    """
     world.start(*world.members)
+    if finish_in:
+        await world.until_round(finish_in)
+        await order(world.members[0], lambda daemon: daemon.versions.finish())
     version = await world.until_rest()
     for act in acts:
         async with trio.open_nursery() as faults:

@@ -246,6 +246,7 @@ class Device:
     """What the device reported as saved before it was killed."""
     num_lives: int = 0
     attack: AttackerSettings = field(default_factory=AttackerSettings)
+    store_limits: StoreSettings = field(default_factory=StoreSettings)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
     @property
@@ -270,7 +271,7 @@ class Device:
             ),
             discovery=DiscoverySettings(mdns="off", dht=False, rendezvous=False),
             control=ControlSettings(socket=self.folder.with_suffix(".sock")),
-            store=StoreSettings(folder=self.state),
+            store=replace(self.store_limits, folder=self.state),
             data=self.plan.data[self.index],
             train=TrainSettings(checkpoint_every_s=0.0),
             attack=self.attack,

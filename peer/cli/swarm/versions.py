@@ -30,7 +30,7 @@ ROLLBACK_S = 10.0
     "--without-offline",
     is_flag=True,
     help="If no majority is online, the offline members lose their votes until they reconnect. Use it only if they "
-    "have stopped, because otherwise one number may name two models.",
+    "have stopped. Any versions that they have made without this device replace its versions later.",
 )
 def finish(folder: Path, without_offline: bool) -> None:
     """End the training now: the members agree on a version, and rest.

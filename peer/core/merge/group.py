@@ -19,7 +19,8 @@ with MergeDecided.
 *The group.* `group` is a hash of the epoch and the members. Until it has joined a ballot, a device adopts the member
 list of any MergePrepare for its epoch, so views may differ by a newcomer. A member that arrives after the end gets the
 result too, even if it has a different list. A device leaves a failing group for a larger one, such as that of all
-online members. Of two lists of one length, the one that sorts last wins, if it has all online members.
+online members. Of two lists of one length, the one that sorts last wins, if it has all online members. A holder
+whose list lacks an online member moves to a larger list before it proposes anything.
 
 *Small groups.* An isolated device or minority settles alone. That result does not bind a larger group in which it is
 not the majority, so all merge again with their original parts. If too few members are online for `forget_s`, they merge
@@ -422,6 +423,15 @@ class GroupCore(QueuedCore[GroupEvent]):
         widened = tuple(sorted({*listed, *self._online.intersection(self._state.members)}))
         return widened if len(widened) <= MAX_GROUP else listed
 
+    def _with_all_online(self) -> tuple[PeerId, ...]:
+        """Return a list that can replace the group's one, if that lacks an online member. Otherwise it is empty."""
+        members = self._state.members
+        if self._online is None or self._online.issubset(members):
+            return ()
+        lists = (tuple(sorted(one)) for one in (self._online, self._online.union(members)))
+        larger = (one for one in lists if len(one) <= MAX_GROUP and self._rank(one) > self._rank(members))
+        return next((one for one in larger if not self._are_too_few(one)), ())
+
     def _are_too_few(self, listed: Collection[PeerId]) -> bool:
         """Return whether too few of these members are known to be online for a merge."""
         return self._online is not None and len(self._online.intersection(listed)) < self._least(listed)
@@ -569,6 +579,9 @@ class GroupCore(QueuedCore[GroupEvent]):
         """Propose the newest voted list, or else the parts of the joined members. Return False if too few joined."""
         if len(holding.joined) < self._majority:
             return False
+        if not holding.voted and (widened := self._with_all_online()):
+            self._merge_again(widened, now)
+            return True
         if not holding.voted:
             here = [holding.joined[peer] for peer in sorted(holding.joined) if peer not in self._lacked]
             if len(here) < self._least(self._state.members):

@@ -389,6 +389,18 @@ def test_all_get_one_result_although_a_larger_group_omits_a_settled_member(large
     assert results == {expected}
 
 
+@pytest.mark.parametrize("listed", ["abc", "abcf"])
+def test_an_online_member_is_merged_although_the_others_began_without_it(listed: str) -> None:
+    made, members = world(6)
+    shells = members[:4]
+    members[5].die()
+    begin(shells[:3], [made.shells[name] for name in listed])
+    begin(shells[3:], shells)
+    meet(shells)
+    made.calm(seconds=2.0, times=100)
+    assert {parts_of(shell) for shell in shells} == {"abcd"}
+
+
 def test_a_group_of_lost_members_neither_undoes_nor_gets_a_result() -> None:
     made, shells = world(3)
     begin(shells[:2])

@@ -1,16 +1,23 @@
 """A version stays right through a team's acts. `make soak` plays a hundred random worlds of them."""
 
+import gc
 import math
+import re
 
 import pytest
+import trio
 
+from peer.config.peer_file import StoreSettings
+from peer.learning.protocols.rounds import RoundLearning
+from peer.state.documents import MAX_DOCUMENT_BYTES, document_bytes
 from peer.train.trainer.rounds import Trainer
 from tests.node import team_worlds, worlds
 from tests.node.quality_worlds import CLASSES, Setting, Site, played
-from tests.node.team_worlds import acted
+from tests.node.team_worlds import acted, order
 from tests.wording import mentions
 
 LINEAR = ("--param", "ridge=0.01", "--param", "embeds=false")
+IS_VERSION = re.compile(r"version \d+").fullmatch
 SMALL = Site(CLASSES, 150)
 
 
@@ -26,7 +33,7 @@ SMALL = Site(CLASSES, 150)
 )
 def test_version_is_right_after_an_act(act, newcomers):
     setting = Setting(1, "hops", [SMALL, SMALL, Site(CLASSES, 500)], 3, LINEAR, newcomers)
-    assert played(setting, lambda world: acted(world, [act])) > 0.8, "the best possible answers have 87 %"
+    assert played(setting, lambda world: acted(world, [act], finish_in=10)) > 0.8, "the best possible answers have 87 %"
 
 
 def test_contributors_are_the_sites_that_have_taught_although_not_all_can_link(monkeypatch):
@@ -45,11 +52,50 @@ def test_contributors_are_the_sites_that_have_taught_although_not_all_can_link(m
         world.start(*world.devices)
         await world.until_round(1)
         world.network.cut(first.name, last.name)
+        await world.until_round(10)
+        await order(world.devices[0], lambda daemon: daemon.versions.finish())
         version = await world.until_rest()
         assert version.learned_from == {one.identity.peer_id for one in (first, middle, last)}
         assert mentions(" ".join(first.saved().notes(version)), f"not learned from {broken.name}")
 
     played(Setting(1, "hops", [SMALL] * 4, 3, LINEAR), story)
+
+
+@pytest.mark.slow
+def test_disk_memory_and_shared_state_stay_bounded_over_thirty_versions():
+    limit = 1024**2
+
+    def usage(device):
+        gc.collect()
+        files = [path for path in (device.state / "content").rglob("*") if path.is_file() and "sqlite" not in path.name]
+        pinned = [one for one in device.daemon.store.objects() if any(map(IS_VERSION, one.pins))]
+        assert sum(path.stat().st_size for path in files) <= limit
+        assert sum(one.root.size_bytes for one in pinned) <= limit / 4
+        return {
+            "document": document_bytes(device.daemon.state.own_entries),
+            "tasks": trio.lowlevel.current_statistics().tasks_living,
+            "objects": len(gc.get_objects()),
+            "loops": sum(type(one) is RoundLearning for one in gc.get_objects()),
+        }
+
+    async def story(world):
+        founder, *_ = world.devices
+        for device in world.devices:
+            device.store_limits = StoreSettings(content_bytes=limit)
+        await acted(world, [], finish_in=3)
+        found = {}
+        for number in range(2, 31):
+            await founder.daemon.settings.set({"rounds.deadline_s": 10.0 + number}, founder.daemon.current.pace())
+            await world.until_round(founder.learning.round + 2)
+            await order(founder, lambda daemon: daemon.versions.finish())
+            assert (await world.until_rest()).number == number
+            found[number] = usage(founder)
+        assert found[30]["document"] < MAX_DOCUMENT_BYTES / 2
+        assert (founder.state / "versions").stat().st_size < 30 * 3 * 1500, "about 1.1 kB for each member and version"
+        for what in ("tasks", "objects", "loops"):
+            assert found[30][what] <= 1.1 * found[10][what], found
+
+    played(Setting(1, "hops", [SMALL] * 3), story)
 
 
 @pytest.mark.slow
