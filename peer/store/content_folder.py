@@ -218,14 +218,15 @@ class ContentFolder:
 
     def place(self, source: Path, fd: int, digest: bytes, root_block: bytes, *, durable: bool) -> None:
         """Rename the finished file `source`, which is open as `fd`, to its name as an object."""
-        if source.parent != self._memory:
-            self._forget_memory(digest)
-        target = self.data_path(digest)
+        is_on_disk = source.parent != self._memory
+        target = self._objects / self.data_path(digest).name if is_on_disk else self.data_path(digest)
         with as_store_errors(target):
             if durable:
                 self._disk.fsync(fd)
                 atomic_write(target.with_suffix(_ROOT), root_block, disk=self._disk)
             self._disk.replace(source, target)
+            if is_on_disk:
+                self._leave_memory(digest)
             if durable:
                 self._disk.fsync_folder(self._objects)
 
@@ -270,7 +271,7 @@ class ContentFolder:
         self._unlink(self.data_path(digest).with_suffix(_ROOT))
         self._unlink(self.data_path(digest))
         if self._memory is not None:
-            self._unlink(self._memory / self.data_path(digest).name)  # `settle` left this copy for open readers
+            self._unlink(self._memory / self.data_path(digest).name)  # a copy that was left for open readers
         self._update_location(digest)
 
     def remove_partial(self, digest: bytes) -> None:
@@ -285,10 +286,9 @@ class ContentFolder:
         if digest in self._in_memory and self.size_of(digest) is None and self.partial_size(digest) is None:
             self._in_memory.discard(digest)
 
-    def _forget_memory(self, digest: bytes) -> None:
-        """Delete the copies in memory, because a file on the disk replaces them."""
+    def _leave_memory(self, digest: bytes) -> None:
+        """Use the file on the disk from now on. A copy in memory stays, because readers may have its path."""
         if digest in self._in_memory:
-            self._unlink(self.data_path(digest))
             self._unlink(self.partial_path(digest))
             self._in_memory.discard(digest)
 

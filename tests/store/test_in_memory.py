@@ -66,6 +66,16 @@ def test_what_is_pinned_later_comes_to_the_disk(tmp_path: Path, memory: Path) ->
         store.remove(digest)
 
 
+def test_path_of_a_received_model_stays_valid_when_an_equal_local_one_is_added(tmp_path: Path, memory: Path) -> None:
+    with contextlib.closing(new_store(tmp_path, memory)) as store:
+        received = store.get(receive_volatile(store, FIRST))
+        assert add(store, FIRST).digest == received.digest
+        assert received.path.read_bytes() == FIRST, "the trainer may be about to check it"
+        assert sound(store) == {received.digest: FIRST}
+        store.remove(received.digest)
+        assert not list(memory.iterdir())
+
+
 def test_objects_with_a_pin_are_listed_from_memory_and_disk(tmp_path: Path, memory: Path) -> None:
     with contextlib.closing(new_store(tmp_path, memory)) as store:
         on_disk, in_memory, other = (receive_volatile(store, content(seed)) for seed in (1, 2, 3))

@@ -63,7 +63,7 @@ def test_contributors_are_the_sites_that_have_taught_although_not_all_can_link(m
 
 @pytest.mark.slow
 def test_disk_memory_and_shared_state_stay_bounded_over_thirty_versions():
-    limit = 1024**2
+    limit = 3 * 1024**2  # for 26 models
 
     def usage(device):
         gc.collect()
