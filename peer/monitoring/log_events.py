@@ -154,6 +154,7 @@ _DISK = {
     "checkpoint_not_saved": "The model was not saved, so the next start may repeat the latest rounds.",
     "snapshot_not_saved": "Training waits, because the model cannot be written. " + _RETRIED,
     "script_not_saved": "The state of the training script was not saved. " + _RETRIED,
+    "releases_not_saved": "This site withholds its figures until it can record their persons. Free some disk space.",
     "split_not_saved": "The list of held-out samples was not saved. Check that the disk has room.",
     "state_not_saved": "Changes to the swarm's shared state were not saved. Other members have copies. "
     "Check that the disk has room.",

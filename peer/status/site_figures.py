@@ -106,6 +106,7 @@ class SiteFigures(msgspec.Struct, frozen=True, array_like=True):
     has_local_statistics: Annotated[bool, Source.PUBLIC] = (
         False  # its operator has chosen local statistics for batch normalisation
     )
+    has_unmatched_rows: Annotated[bool, Source.PUBLIC] = False  # an earlier model may have trained on its held-out rows
 
     @property
     def main(self) -> SetFigures | None:

@@ -8,6 +8,10 @@ from __future__ import annotations
 HISTORY_FILE = "history.jsonl"
 TICKET_BOOK_FILE = "tickets.json"
 
+# In the folder of snapshots: the side of each sample (`peer.train.data.saved_split`).
+SPLIT_FILE = "split"
+SKETCHES_FILE = "split-sketches"
+
 # In the folder of snapshots: the persons behind earlier figures (`peer.train.oracles.releases`).
 HELD_OUT_RELEASES = "released-held-out"
 TRAINING_RELEASES = "released-training"

@@ -27,8 +27,20 @@ def test_digest_of_files_follows_their_bytes_and_class_folders(tmp_path):
         path = tmp_path / folder / "image"
         path.parent.mkdir(exist_ok=True)
         path.write_text(content)
-        return digest_of_files(stamps_of([path.parent]))
+        return digest_of_files(stamps_of([path]), [tmp_path]).digest
 
     first = digest_after("one", "cats")
     assert len({first, digest_after("two", "cats"), digest_after("one", "dogs")}) == 3
     assert digest_after("one", "cats") == first
+
+
+def test_a_copy_of_the_data_has_the_same_digest_under_any_name(tmp_path):
+    def digests(folder, name):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / name).write_text("rows")
+        roots = [[tmp_path / folder / name], [tmp_path / folder], [tmp_path / folder / "*.csv"]]
+        return [digest_of_files(stamps_of(one), one).digest for one in roots]
+
+    first = digests("here", "a.csv")
+    assert digests("there", "a.csv") == first
+    assert digests("renamed", "b.csv")[0] == first[0]

@@ -28,7 +28,7 @@ from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting, without_proxy_password
 from peer.errors import ConfigError
 from peer.identity import Identity, parse_key_file, seal, unseal, write_new
-from peer.store.state_files import HELD_OUT_RELEASES, TRAINING_RELEASES
+from peer.store.state_files import HELD_OUT_RELEASES, SPLIT_FILE, TRAINING_RELEASES
 from peer.train.team.task_files import task_files
 
 # The backup of a device: one file with everything that other members cannot restore.
@@ -36,6 +36,7 @@ from peer.train.team.task_files import task_files
 #     tar.gz      identity.key, membership.json, peer.toml, swarm.toml, the task's files,
 #                 state/addresses.json, state/tickets.json, state/backup.json (the backup's date),
 #                 state/snapshots/privacy (so that a restored device remembers its spent privacy budget),
+#                 state/snapshots/split (so that it holds out the same samples),
 #                 and with the model also the newest checkpoint, all documents, the ledger of versions,
 #                 and the current version (version/root, version/model)
 #     encrypted   a key file (`peer.identity`) whose secret is the archive's key, an empty line, nonce, AES-GCM
@@ -68,7 +69,7 @@ def backup_files(peer: PeerFile, settings: Path, swarm: SwarmFile, *, with_model
         **{f"{STATE}{name}": state / name for name in (ADDRESS_BOOK_FILE, TICKET_BOOK_FILE)},
         **{
             f"{STATE}{SNAPSHOTS}/{name}": state / SNAPSHOTS / name
-            for name in (COUNT_FILE, HELD_OUT_RELEASES, TRAINING_RELEASES)
+            for name in (COUNT_FILE, HELD_OUT_RELEASES, SPLIT_FILE, TRAINING_RELEASES)
         },
     }
     if with_model:

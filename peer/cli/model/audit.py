@@ -266,7 +266,7 @@ def _why_no_attack(config: TrainConfig) -> str:
 def _config(device: ModelSource, empty: Path) -> TrainConfig:
     """Return the settings for a trainer that works in the folder `empty`, on a copy of the newest checkpoint."""
     from peer.learning.trainer_setup import train_config
-    from peer.train.data.splits import SavedSplit
+    from peer.train.data.saved_split import SavedSplit
 
     stand_in = Identity(b"audit".ljust(32, b"\0"))  # the real key may need a passphrase, and makes no difference
     config = train_config(device.peer, device.swarm, stand_in)

@@ -463,6 +463,7 @@ class DataDigest(msgspec.Struct, frozen=True):
     """The result of `DigestData`."""
 
     digest: str
+    earlier: str = ""  # the digest that release 0.5.0 gave the same data, if that is another
 
 
 class DigestData(TrainerRequest[DataDigest], frozen=True, tag=True):

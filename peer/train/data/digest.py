@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import glob
 import hashlib
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from torch import Tensor
+from torch.utils.data import Subset, TensorDataset
 
-from peer.train.readers.changes import Stamps, version_of
+from peer.train.client.requests import DataDigest
+from peer.train.data.splits import LocalSets, sample_hashes
+from peer.train.readers.changes import Stamps, split_part, version_of
 
 MAX_HASHED_BYTES = 64 * 1024**3  # larger data counts as new whenever a file is written
 
@@ -23,16 +29,47 @@ def digest_of_rows(batches: Iterable[Sequence[Tensor]]) -> str:
     return f"{total:x}"
 
 
-def digest_of_files(stamps: Stamps) -> str:
-    """Return a hash of the names and bytes of files. If they cannot be read, it is the hash of their stamps."""
+def digest_of_sets(sets: LocalSets) -> str | None:
+    """Return a hash of tensors or texts, which does not depend on their order. Other sets give None."""
+    digests = [_digest_of_whole(one) for one in (sets.train, sets.held_out) if one is not None]
+    return None if None in digests else "".join(sorted(set(map(str, digests))))
+
+
+def _digest_of_whole(samples: Any) -> str | None:
+    if isinstance(samples, Subset):
+        return _digest_of_whole(samples.dataset)
+    if type(samples) is TensorDataset:
+        hashes = sample_hashes(samples)
+    else:
+        hashes = samples.labelled_hashes() if hasattr(samples, "labelled_hashes") else None
+    return None if hashes is None else hashlib.sha256(np.sort(hashes).astype("<u8").tobytes()).hexdigest()
+
+
+def digest_of_files(stamps: Stamps, roots: Sequence[Path]) -> DataDigest:
+    """Return a hash of the files' bytes, and of their names within the folders or patterns `roots`.
+
+    If the files cannot be read, it is the hash of their stamps.
+    """
     if sum(stamp.size_bytes for stamp in stamps.values()) > MAX_HASHED_BYTES:
-        return version_of(stamps)
-    digest = hashlib.sha256()
+        return DataDigest(version_of(stamps))
+    contents = {}
     for name in sorted(stamps):
         try:
             with Path(name).open("rb") as file:
-                content = hashlib.file_digest(file, "sha256").digest()
+                contents[Path(name)] = hashlib.file_digest(file, "sha256").digest()
         except OSError:
-            return version_of(stamps)
-        digest.update(repr((Path(name).parts[-2:], content)).encode())  # a folder's name may be a label
-    return digest.hexdigest()
+            return DataDigest(version_of(stamps))
+    tops = [_without_pattern(split_part(root)[0]) for root in roots]
+    named = sorted((_name_within(path, tops), content) for path, content in contents.items())
+    earlier = "".join(repr((path.parts[-2:], content)) for path, content in contents.items())
+    return DataDigest(*(hashlib.sha256(text.encode()).hexdigest() for text in (repr(named), earlier)))
+
+
+def _without_pattern(root: Path) -> Path:
+    return root if root.exists() else Path(*takewhile(lambda part: not glob.has_magic(part), root.parts))
+
+
+def _name_within(path: Path, tops: Sequence[Path]) -> tuple[int, tuple[str, ...]]:
+    """Return the number of the file's root, and its path from there, which may contain a label."""
+    within = ((number, path.relative_to(top).parts) for number, top in enumerate(tops) if path.is_relative_to(top))
+    return max(within, key=lambda one: -len(one[1]), default=(-1, path.parts))

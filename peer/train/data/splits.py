@@ -8,14 +8,13 @@ would yield the whole stream.
 from __future__ import annotations
 
 import array
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from hashlib import blake2b
 from itertools import compress, count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -25,58 +24,21 @@ from torch.utils.data.sampler import BatchSampler, RandomSampler, SequentialSamp
 
 from peer.config.peer_file import DataSettings
 from peer.errors import TrainerError
-from peer.store.record import read_record, write_record
 from peer.train.data.loaders import MAX_KEPT_BYTES, bytes_of
 from peer.train.data.partition import split
+from peer.train.data.saved_split import PresentSamples, SavedSplit
 from peer.train.local_task import LocalTask, targets_of
+from peer.train.readers import sketches
 from peer.train.readers.sample_lists import read_sample_indices
+from peer.train.readers.sketches import Sketches
 
 HASHED_AT_ONCE = 4096
 WANTED = "a Dataset, an IterableDataset, a list of samples or a DataLoader"
 
 
-SPLIT_FILE = "split"  # in the folder of snapshots
 MAX_HASHED = 100_000  # samples that are read one by one to recognise them later
-MIN_REMEMBERED = 1 << 20  # samples of earlier versions of the data; large sets keep twice their size
-
-
-class SavedSplit(msgspec.Struct, frozen=True, array_like=True):
-    """The saved split of a device's data. It keeps each sample in its set, even if the files are sorted anew."""
-
-    version: str = ""  # of the files (`peer.train.readers.changes`)
-    since_s: float = 0.0  # Unix time at which that version was first loaded
-    share: float = 0.0  # that is held out; another share discards the rest
-    keys: bytes = b""  # uint64 for each known sample (`sample_keys`), those of the newest version first
-    is_held_out: bytes = b""  # bool for each key
-
-    @classmethod
-    def read(cls, folder: Path | None) -> SavedSplit:
-        """Return the split that is saved in `folder`, or an empty one. Raises `StoreError`."""
-        return (None if folder is None else read_record(folder / SPLIT_FILE, cls)) or cls()
-
-    def write(self, folder: Path) -> None:
-        """Save the split in `folder`. Raises `StoreError`."""
-        write_record(folder / SPLIT_FILE, self)
-
-    def of_version(self, version: str) -> SavedSplit:
-        """Return the split with the version of the files that were just loaded."""
-        return self if version == self.version else msgspec.structs.replace(self, version=version, since_s=time.time())
-
-    def extended(self, keys: NDArray[np.uint64], mask: NDArray[np.bool_], share: float) -> SavedSplit:
-        """Put known samples into their earlier set by changing `mask`. Return the split with all samples."""
-        known = np.frombuffer(self.keys if share == self.share else b"", dtype="<u8")
-        was_held_out = np.frombuffer(self.is_held_out, dtype=np.bool_)[: len(known)]
-        _, now, earlier = np.intersect1d(keys, known, return_indices=True)
-        mask[now] = was_held_out[earlier]
-        if mask.all():  # training has priority
-            mask[0] = False
-        gone = np.delete(np.arange(len(known)), earlier)[: max(MIN_REMEMBERED, 2 * len(keys))]
-        return msgspec.structs.replace(
-            self,
-            share=share,
-            keys=np.concatenate([keys, known[gone]]).astype("<u8").tobytes(),
-            is_held_out=np.concatenate([mask, was_held_out[gone]]).tobytes(),
-        )
+MAX_SKETCHED = 1_000_000
+MAX_DOUBT = 0.05  # the share of the held-out samples that a model may have trained on without a warning
 
 
 class LocalSets(NamedTuple):
@@ -89,6 +51,7 @@ class LocalSets(NamedTuple):
     split: SavedSplit = SavedSplit()  # the trainer saves it
     folder: Path | None = None  # the trainer's, with the history of `peer.train.oracles.releases`
     unseen_keys: NDArray[np.uint64] | None = None  # as from `sample_keys`, if they are known
+    has_unmatched_samples: bool = False  # an earlier model may have trained on `held_out`
 
     @property
     def is_stream(self) -> bool:
@@ -123,17 +86,83 @@ def split_data(task: LocalTask, settings: DataSettings, folder: Path | None = No
     if not len(samples):
         raise TrainerError(f"{settings.path}: no samples")
     own, mask = own_indices(task, samples, settings), held_out_mask(samples, share)
-    unseen_keys = None
+    unseen_keys, doubt = None, 0.0
     if (
         share
         and folder is not None
         and getattr(samples, "is_held_out", None) is None
-        and (keys := sample_keys(samples)) is not None
+        and (present := _present(samples)) is not None
     ):
-        saved = saved.extended(keys, mask, share)
-        unseen_keys = keys[own[mask[own]]]
+        saved = saved.extended(present, mask, share)
+        unseen_keys = present.keys[own[mask[own]]]
+        doubt = saved.doubt(own[mask[own]])
     train, unseen = split_held_out(samples, own, mask[own])
-    return LocalSets(train, unseen if held_out is None else held_out, loader, unseen, saved, folder, unseen_keys)
+    if held_out is not None:
+        return LocalSets(train, held_out, loader, unseen, saved, folder, unseen_keys)
+    return LocalSets(train, unseen, loader, unseen, saved, folder, unseen_keys, doubt > MAX_DOUBT)
+
+
+def _present(samples: Any) -> PresentSamples | None:
+    if (hashes := sample_hashes(samples)) is None:
+        return None
+    persons = getattr(samples, "persons", None) if hasattr(samples, "sample_sketches") else None
+    has_id = np.zeros(len(hashes), dtype=np.bool_) if persons is None else persons > 0
+    keys_show_edits = not (has_id.any() or hasattr(samples, "names") or _listed_files(samples))
+    return PresentSamples(distinct_keys(hashes), hashes, has_id, partial(_sketches, samples), keys_show_edits)
+
+
+def _sketches(samples: Any) -> Sketches | None:
+    """Return the sketches of a set that has `sample_hashes`, or None if they would take too long."""
+    if len(samples) > MAX_SKETCHED:
+        return None
+    if hasattr(samples, "hashes"):
+        found: Sketches | None = samples.sample_sketches() if hasattr(samples, "sample_sketches") else None
+        return found
+    if type(samples) is TensorDataset:
+        return sketches.of_numbers([_numbers(tensor) for tensor in samples.tensors])
+    if files := _listed_files(samples):
+        try:
+            return sketches.of_files(_marks(Path(path)) for path, *_ in files)
+        except (OSError, TypeError, ValueError):  # the list has something other than paths
+            return None
+    found = np.zeros((len(samples), sketches.NUM_CELLS), dtype=np.uint16)
+    with torch.random.fork_rng(devices=[]):
+        for place in range(len(samples)):
+            parts = list(_leaves(_with_fixed_seed(samples, place)))
+            if texts := [part for part in parts if isinstance(part, str)]:
+                found[place] = sketches.of_texts([" ".join(texts)])[0]
+            elif parts:
+                found[place] = sketches.of_numbers([part[None] for part in parts])[0]
+    return found
+
+
+def _leaves(sample: Any) -> Iterator[Any]:
+    """Yield the texts and the arrays of numbers in a sample."""
+    if isinstance(sample, Mapping | tuple | list):
+        for part in sample.values() if isinstance(sample, Mapping) else sample:
+            yield from _leaves(part)
+    elif isinstance(sample, str):
+        yield sample
+    elif isinstance(sample, Tensor):
+        yield _numbers(sample)
+    elif isinstance(sample, int | float | np.ndarray | np.generic) and np.asarray(sample).dtype.kind in "biuf":
+        yield np.asarray(sample)
+
+
+def _numbers(tensor: Tensor) -> NDArray[Any]:
+    dense = tensor.detach().cpu().to_dense()
+    return (dense.float() if dense.dtype == torch.bfloat16 else dense).numpy(force=True)
+
+
+def _marks(path: Path) -> tuple[int, int]:
+    with path.open("rb") as file:
+        return sketches.file_marks(path.stem, file)
+
+
+def _listed_files(samples: Any) -> list[Any]:
+    """Return the paths and labels of a set such as torchvision's ImageFolder, or nothing."""
+    files = getattr(samples, "samples", None)
+    return files if isinstance(files, list) and len(files) == len(samples) else []
 
 
 def split_held_out(samples: Any, own: NDArray[np.int64], is_held_out: NDArray[np.bool_]) -> tuple[Any, Any | None]:
@@ -176,19 +205,25 @@ def held_out_mask(samples: Any, share: float) -> NDArray[np.bool_]:
 
 def sample_keys(samples: Any) -> NDArray[np.uint64] | None:
     """Return a hash of each sample's content. Equal samples are numbered. None: reading all would take too long."""
+    hashes = sample_hashes(samples)
+    return None if hashes is None else distinct_keys(hashes)
+
+
+def sample_hashes(samples: Any) -> NDArray[np.uint64] | None:
+    """Return `sample_keys` before they are numbered."""
     if hasattr(samples, "hashes"):
         hashes = np.asarray(samples.hashes(), dtype=np.uint64)
     elif type(samples) is TensorDataset:
         columns = [_bits(tensor).reshape(len(samples), -1) for tensor in samples.tensors]
         hashes = hashes_of(b"".join(map(bytes, row)) for row in zip(*columns, strict=True))
-    elif isinstance(files := getattr(samples, "samples", None), list) and len(files) == len(samples):
-        hashes = hashes_of(map(_content, files))  # as in torchvision's ImageFolder
+    elif files := _listed_files(samples):
+        hashes = hashes_of(map(_content, files))
     else:
         with torch.random.fork_rng(devices=[]):
             if len(samples) > MAX_HASHED or len(samples) * bytes_of(samples[0]) > MAX_KEPT_BYTES:
                 return None
             hashes = hashes_of(_content(_with_fixed_seed(samples, place)) for place in range(len(samples)))
-    return distinct_keys(hashes)
+    return hashes
 
 
 def distinct_keys(hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:

@@ -160,6 +160,11 @@ class GradientOracle(ABC):
     batch_size: int
 
     @property
+    def has_unmatched_samples(self) -> bool:
+        """Whether an earlier model may have trained on held-out samples, in an earlier version of the data."""
+        return False
+
+    @property
     def has_own_statistics(self) -> bool:
         """Whether `accuracy` uses running statistics that were recalibrated on local data."""
         return False

@@ -60,7 +60,7 @@ from peer.train.oracles.base import (
     labels_in,
 )
 from peer.train.oracles.binding import Binding
-from peer.train.oracles.releases import MAX_SUMMARISED, Releases
+from peer.train.oracles.releases import MAX_SUMMARISED, UNSAVED, Releases
 from peer.train.out_of_memory import is_out_of_memory
 
 Found = TypeVar("Found")
@@ -91,7 +91,7 @@ class LocalOracle(GradientOracle):
         self.task, self._sets, self._config, self._device = task, sets, config, device
         self._common = None if common is None else unwrapped(common)[0]
         self._on_notice = on_notice
-        self.releases = Releases(sets, config.data.measured)
+        self.releases = Releases(sets, config.data.measured, partial(on_notice, UNSAVED))
         self._uses_bfloat16 = uses_bfloat16(config.train.precision, model, device, suits_task=task.suits_bfloat16)
         self.is_stream, self.split = sets.is_stream, sets.split
         held_out: Any = sets.held_out
@@ -131,6 +131,9 @@ class LocalOracle(GradientOracle):
 
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:
         self._newest = self._at = -1
+        if self.releases.save_again():
+            self.releases = Releases(self._sets, self._config.data.measured, partial(self._on_notice, UNSAVED))
+            vars(self).pop("_statistics", None)
         if self.is_stream:
             usual = self._config.local_steps
             self._num_steps = usual if count is None else count(usual)
@@ -295,6 +298,14 @@ class LocalOracle(GradientOracle):
         self._load_for_eval(x)
         self._fit_statistics()
         return self._measured(self._sets.held_out, HELD_OUT)
+
+    @property
+    def sets(self) -> LocalSets:
+        return self._sets
+
+    @property
+    def has_unmatched_samples(self) -> bool:
+        return self._sets.has_unmatched_samples
 
     @property
     def has_own_statistics(self) -> bool:

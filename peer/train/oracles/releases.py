@@ -14,7 +14,7 @@ Shapes: N samples, P persons, K known persons, B bins.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -37,6 +37,7 @@ from peer.train.tasks.table.model import RowSet
 Keys = NDArray[np.uint64]
 
 MAX_SUMMARISED = 10_000  # training samples for `LocalTask.statistics`
+UNSAVED = "releases_not_saved"  # a log event
 
 
 class ReleaseHistory(msgspec.Struct, frozen=True, array_like=True):
@@ -98,10 +99,13 @@ class Release(NamedTuple):
 class Releases:
     """The current releases of a device's data. Each is recorded in `sets.folder` before its first use.
 
-    Figures on held-out rows describe at most `num_measured` of them.
+    Figures on held-out rows describe at most `num_measured` of them. A release that cannot be recorded has no persons,
+    and `on_unsaved` gets the cause. Without `on_unsaved`, it raises `StoreError`.
     """
 
-    def __init__(self, sets: LocalSets, num_measured: int) -> None:
+    def __init__(self, sets: LocalSets, num_measured: int, on_unsaved: Callable[[str], None] | None = None) -> None:
+        self._on_unsaved = on_unsaved
+        self._unsaved: dict[Path, ReleaseHistory] = {}
         self._sets = sets
         self._num_measured = num_measured
 
@@ -179,9 +183,25 @@ class Releases:
         history = (None if folder is None else read_record(folder / name, ReleaseHistory)) or ReleaseHistory()
         chosen_P = history.next_release(present_P)
         extended = history.extended(chosen_P)
-        if folder is not None and extended is not history:
-            _save(extended, folder / name)
+        try:
+            if folder is not None and extended is not history:
+                _save(extended, folder / name)
+        except StoreError as error:
+            if folder is None or self._on_unsaved is None:
+                raise
+            self._unsaved[folder / name] = extended
+            self._on_unsaved(str(error))
+            return chosen_P[:0]
         return chosen_P
+
+    def save_again(self) -> bool:
+        """Retry the failed records. Return whether they are now saved, so that new `Releases` have persons."""
+        try:
+            for path, history in self._unsaved.items():
+                _save(history, path)
+        except StoreError:
+            return False
+        return bool(self._unsaved)
 
 
 def merged_bins(histogram: Histogram, min_rows: int) -> Histogram:
@@ -204,9 +224,9 @@ def merged_bins(histogram: Histogram, min_rows: int) -> Histogram:
 
 
 def _save(history: ReleaseHistory, path: Path) -> None:
-    with contextlib.suppress(OSError, StoreError):  # the trainer reports a full disk, and small models train on
+    with contextlib.suppress(OSError):  # writing then fails too, and names the cause
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_record(path, history)
+    write_record(path, history)
 
 
 def _whole(samples: Any) -> Any:

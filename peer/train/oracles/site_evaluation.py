@@ -45,7 +45,13 @@ def site_figures(oracle: GradientOracle, x_D: Tensor, policy: Disclosure, *, is_
             num_classes, groups = answer_groups(oracle.tested_answers(x_D, on_common=True))
             common = msgspec.structs.replace(common, num_classes=num_classes, groups=groups)
     software = {"Murmuration": VERSION, "Python": platform.python_version(), "PyTorch": str(torch.__version__)}
-    return SiteFigures(held_out, common, software=software, has_local_statistics=oracle.has_own_statistics)
+    return SiteFigures(
+        held_out,
+        common,
+        software=software,
+        has_local_statistics=oracle.has_own_statistics,
+        has_unmatched_rows=held_out is not None and oracle.has_unmatched_samples,
+    )
 
 
 def gain_over_alone(together: SetFigures | None, alone: Sums | None) -> GainStatus | None:

@@ -21,6 +21,7 @@ from peer.train.readers.changes import split_part
 from peer.train.readers.files import MOSTLY, TABLE_SUFFIXES, files_of, is_hidden, suffix_of, text_chunks
 from peer.train.readers.formats.columnar import usable
 from peer.train.readers.formats.detection import ALL_SUFFIXES
+from peer.train.readers.sketches import file_marks
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -149,6 +150,11 @@ class ImageFile(NamedTuple):
                 return True
         except _DAMAGE:
             return False
+
+    def marks(self) -> tuple[int, int]:
+        """Return hashes of the content and of the name, for `sketches.of_files`."""
+        with self._opened() as file:
+            return file_marks(PurePosixPath(self.entry or self.path.name).stem, file)
 
     @contextlib.contextmanager
     def _image(self) -> Iterator[Image.Image]:

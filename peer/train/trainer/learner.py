@@ -27,8 +27,8 @@ from peer.errors import StoreError, TrainerError
 from peer.status.device import DataStatus
 from peer.train.client.requests import DataDigest, Reloaded
 from peer.train.client.settings import TrainConfig
-from peer.train.data.digest import digest_of_files, digest_of_rows
-from peer.train.data.splits import SavedSplit
+from peer.train.data.digest import digest_of_files, digest_of_rows, digest_of_sets
+from peer.train.data.saved_split import SavedSplit
 from peer.train.failures import describe_error
 from peer.train.models.layout import written_names
 from peer.train.models.local_state import LocalState
@@ -239,8 +239,13 @@ class Learner:
             if type(oracle) is LocalOracle and isinstance(self._task, TableTask):
                 return DataDigest(digest_of_rows(oracle.all_batches()))
             version = self._data.status.version
-            digest = digest_of_files(stamps_of(self._config.data.files, self._config.folder.parent))
-            return DataDigest(digest if self._files_have(version) else version)
+            files = self._config.data.files
+            found = digest_of_files(stamps_of(files, self._config.folder.parent), files)
+            if not self._files_have(version):
+                found = DataDigest(version)
+            is_whole = self._config.data.samples is None
+            digest = digest_of_sets(oracle.sets) if type(oracle) is LocalOracle and is_whole else None
+            return found if digest is None else DataDigest(digest, found.earlier)
 
     def _files_have(self, version: str) -> bool:
         return version == version_of(stamps_of(self._config.data.files, self._config.folder.parent))

@@ -7,10 +7,14 @@ import numpy as np
 import pytest
 
 from peer.config.disclosure import MIN_GROUP
+from peer.errors import StoreError
 from peer.evaluation.histograms import Histogram
 from peer.planning.chosen_task import chosen_task
-from peer.train.oracles.releases import ReleaseHistory, merged_bins
+from peer.store.state_files import HELD_OUT_RELEASES
+from peer.train.oracles.releases import ReleaseHistory, Releases, merged_bins
 from peer.train.tasks.table.statistics import FilledCells, masses_at, rounded_moments
+from peer.train.trainer.rounds import Trainer
+from tests.train.team import team
 
 
 def releases_of(tables: list[set[int]]) -> list[set[int]]:
@@ -78,3 +82,23 @@ def test_a_founder_with_few_persons_is_warned(tmp_path: Path, capsys: pytest.Cap
     params = chosen_task("table", tmp_path / "d.csv", "", given, lambda _, proposed: proposed).piece.params
     assert bool(params["quantiles"]["age"]) == bool(given)
     assert ("fewer than 15 persons" in capsys.readouterr().err) != bool(given)
+
+
+def test_figures_are_withheld_and_reported_while_their_release_cannot_be_recorded(tmp_path, monkeypatch) -> None:
+    def full(path, record):
+        raise StoreError("the disk is full")
+
+    notices = []
+    with monkeypatch.context() as disk:
+        disk.setattr("peer.train.oracles.releases.write_record", full)
+        config = team(tmp_path, "def data(path): return pairs(200)")
+        trainer = Trainer(config, on_notice=lambda *notice: notices.append(notice))
+        assert trainer.open().own_accuracy.num_persons == 0
+        trainer.train(0)
+        assert trainer.mix(0, 1, 0, []).own_accuracy.num_persons == 0
+        with pytest.raises(StoreError):
+            _ = Releases(trainer._oracle.sets, 100).held_out  # as in a command
+    assert notices == [("releases_not_saved", "the disk is full")]
+    trainer.train(1)
+    assert trainer.mix(1, 2, 0, []).own_accuracy.num_persons >= MIN_GROUP
+    assert (config.folder / HELD_OUT_RELEASES).exists()

@@ -24,6 +24,7 @@ from transformers.utils.hub import cached_file
 from peer.errors import TrainerError
 from peer.train.local_task import FEATURES, LABELS
 from peer.train.readers.hub import prefer_cache
+from peer.train.readers.sketches import Sketches
 from peer.train.readers.spill import memory_bytes
 from peer.train.tasks.pretrained import frozen_base
 
@@ -197,6 +198,13 @@ class FeatureSet(Dataset[Any]):
     def hashes(self) -> NDArray[np.uint64]:
         hashes: NDArray[np.uint64] = self._samples.hashes()
         return hashes
+
+    def sample_sketches(self) -> Sketches:
+        sketches: Sketches = self._samples.sample_sketches()
+        return sketches
+
+    def labelled_hashes(self) -> NDArray[np.uint64] | None:
+        return self._samples.labelled_hashes() if hasattr(self._samples, "labelled_hashes") else None
 
     def __getitem__(self, place: int) -> Any:
         return self._samples[place]

@@ -16,6 +16,7 @@ from torch.utils.data import Dataset, IterableDataset
 
 from peer.train.data.splits import hashes_of
 from peer.train.local_task import LABELS
+from peer.train.readers import sketches
 from peer.train.readers.media import ImageFile, documents
 from peer.train.readers.spill import memory_bytes
 
@@ -112,6 +113,9 @@ class ImageSet(Dataset[Any]):
         """Return a hash of each file's name, [N]."""
         return hashes_of(Path(name).name.encode() for name in self.names)
 
+    def sample_sketches(self) -> sketches.Sketches:
+        return sketches.of_files(file.marks() for file in self._files)
+
     def __getitem__(self, place: int) -> dict[str, Any]:
         image = self._files[place].read(stretches=self._stretches)
         pixels = self._processor(images=[image], return_tensors="pt")[PIXELS][0]
@@ -204,6 +208,13 @@ class TextSet(Dataset[Any]):
     def hashes(self) -> NDArray[np.uint64]:
         """Return a hash of each text, [N]."""
         return hashes_of(text.encode() for text in self._texts.to_pylist())
+
+    def sample_sketches(self) -> sketches.Sketches:
+        return sketches.of_texts(self._texts.to_pylist())
+
+    def labelled_hashes(self) -> NDArray[np.uint64]:
+        """Return a hash of each text and its label, [N]."""
+        return self.hashes() if self._labels is None else self.hashes() + self._labels.astype(np.uint64)
 
     def __getitem__(self, place: int) -> dict[str, Any]:
         text = {"text": self._texts[place].as_py()}

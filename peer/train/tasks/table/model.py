@@ -18,6 +18,7 @@ from torch.utils.data import Dataset
 
 from aggregation.param_space import ParamSpace
 from peer.train.data.splits import HASHED_AT_ONCE, distinct_keys, mixed_bits
+from peer.train.readers import sketches
 from peer.train.readers.spill import joined
 from peer.train.tasks.table.statistics import FilledCells, has_person
 
@@ -294,6 +295,9 @@ class RowSet(Dataset[Any]):
         """Return a hash of each row's person, or else of its content, [N]."""
         found = self._content_hashes()
         return found if self.persons is None else np.where(has_person(self.persons), self.persons, found)
+
+    def sample_sketches(self) -> sketches.Sketches:
+        return sketches.of_numbers([part.numpy() for part in self._parts])
 
     @cached_property
     def person_keys(self) -> NDArray[np.uint64]:
