@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -22,6 +22,7 @@ from peer.core.rounds.snapshots import RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
 from peer.evaluation.metrics import EvaluationResult
+from peer.learning.absences import Absences
 from peer.status.device import State
 from peer.status.waiting import Wait, Waiting
 from peer.train.client import requests
@@ -75,6 +76,7 @@ class LearningProgress:
     model_file: Path | None = None  # the swarm's newest model, if that is not the trainer's
     has_contributed: bool | None = None  # the model has kept local steps of this loop; None: not so far
     num_breaks: int = 0  # how often the trainer was stopped for a pause
+    absences: Absences = field(default_factory=Absences)  # only the protocol `rounds` records them
 
     def enter(self, state: State) -> None:
         """Begin an activity, which ends any wait."""

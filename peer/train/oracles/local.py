@@ -60,7 +60,7 @@ from peer.train.oracles.base import (
     labels_in,
 )
 from peer.train.oracles.binding import Binding
-from peer.train.oracles.releases import MAX_SUMMARISED, UNSAVED, Releases
+from peer.train.oracles.releases import MAX_SUMMARISED, Releases
 from peer.train.out_of_memory import is_out_of_memory
 
 Found = TypeVar("Found")
@@ -91,7 +91,7 @@ class LocalOracle(GradientOracle):
         self.task, self._sets, self._config, self._device = task, sets, config, device
         self._common = None if common is None else unwrapped(common)[0]
         self._on_notice = on_notice
-        self.releases = Releases(sets, config.data.measured, partial(on_notice, UNSAVED))
+        self.releases = Releases(sets, config.data.measured, self._report_unsaved)
         self._uses_bfloat16 = uses_bfloat16(config.train.precision, model, device, suits_task=task.suits_bfloat16)
         self.is_stream, self.split = sets.is_stream, sets.split
         held_out: Any = sets.held_out
@@ -132,7 +132,7 @@ class LocalOracle(GradientOracle):
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:
         self._newest = self._at = -1
         if self.releases.save_again():
-            self.releases = Releases(self._sets, self._config.data.measured, partial(self._on_notice, UNSAVED))
+            self.releases = Releases(self._sets, self._config.data.measured, self._report_unsaved)
             vars(self).pop("_statistics", None)
         if self.is_stream:
             usual = self._config.local_steps
@@ -230,6 +230,9 @@ class LocalOracle(GradientOracle):
 
     def _fastest(self, batch: Any) -> Any:
         return channels_last.converted(batch) if self._puts_channels_last else batch
+
+    def _report_unsaved(self, error: str) -> None:
+        self._on_notice("releases_not_saved", error)
 
     def _report_micro_batch(self, event: str) -> None:
         seen = "; batch normalisation sees no more of a batch" if batch_norm.normalises_batches(self._model) else ""

@@ -37,7 +37,6 @@ from peer.train.tasks.table.model import RowSet
 Keys = NDArray[np.uint64]
 
 MAX_SUMMARISED = 10_000  # training samples for `LocalTask.statistics`
-UNSAVED = "releases_not_saved"  # a log event
 
 
 class ReleaseHistory(msgspec.Struct, frozen=True, array_like=True):

@@ -20,6 +20,7 @@ from peer.config.reading import read_peer_file, read_swarm_file
 from peer.config.template import change_setting
 from peer.identity import Identity
 from peer.store.backup_note import backup_age_s
+from peer.store.state_files import SKETCHES_FILE, SPLIT_FILE
 from tests.cli.conftest import Says
 from tests.wording import mentions
 
@@ -32,6 +33,15 @@ def ada(says: Says, monkeypatch: pytest.MonkeyPatch) -> Path:
     says("swarm", "new", "ada", "--yes", *LISTEN)
     says("swarm", "ticket", "ada", "--for", "bob")
     return Path("ada")
+
+
+def test_a_backup_has_the_split_but_not_the_sketches_of_the_rows(ada: Path, says: Says) -> None:
+    (ada / "state/snapshots").mkdir(exist_ok=True)
+    for name in (SPLIT_FILE, SKETCHES_FILE):
+        (ada / "state/snapshots" / name).write_text(name)
+    says("backup", "ada", "file")
+    says("restore", "file", "new")
+    assert [path.read_text() for path in Path("new/state/snapshots").iterdir()] == [SPLIT_FILE]
 
 
 def test_a_device_comes_back_from_its_backup(ada: Path, says: Says, monkeypatch: pytest.MonkeyPatch) -> None:
