@@ -381,6 +381,8 @@ class RoundLearning:
         self._note_mixed(ready, mixed)
         is_saved |= self.supervisor.note_saved(mixed.saved)
         method_round, step = divmod(ready.round, self._options.gossip_steps)
+        senders = [slot.peer for slot in ready.slots]
+        progress.absences.note_round(method_round, core.neighbours, core.linked(), senders)
         if ready.next_round // self._options.gossip_steps > method_round:
             has_end = bool(core.config.total_rounds)  # the founder then wants all rounds soon
             self._pause.round_ended(None if has_end else mixed.rounds_without_progress)
