@@ -30,10 +30,11 @@ def lead_of(status: Status, title: str, activity: str) -> PageLead:
     assert status.version is not None
     remarks = status.version.default_note.replace("`", "")
     rollback = " A founder has returned to it." if current.is_rollback else ""
+    stated = current.headline
     digits = current.hash[:HASH_DIGITS]
     return PageLead(
         title=f"{current.title} is ready",
-        figure="" if current.value is None else _named(current.metric, current.value),
+        figure="" if stated.value is None else _named(stated.metric, stated.value),
         basis=current.figure and f"{capitalised(current.figure)}.",
         version=f"It is the model of {current.attendance}, with the hash {digits}.{rollback}{remarks}",
         command="murmuration report DIR",

@@ -7,7 +7,7 @@ sums over groups of neighbouring rows.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import msgspec
@@ -27,6 +27,7 @@ from peer.evaluation.histograms import (
 )
 from peer.evaluation.metrics import ACCURACY, EvaluationResult, Sums, total
 from peer.status.device import GainStatus, PrivacyStatus
+from peer.status.versions import CommonFigure
 
 MIN_ROWS = MIN_SUMMED
 MAX_GROUPS = 20
@@ -158,6 +159,33 @@ def median_site(sites: Sequence[SiteFigures]) -> SetFigures | None:
     parts = [site.main for site in sites if site.main and math.isfinite(site.main.value)]
     ranked = sorted(parts, key=lambda part: part.value)
     return ranked[(len(ranked) - 1) // 2] if len(ranked) >= MIN_MEDIAN_SITES else None
+
+
+def on_common_test(sites: Iterable[SiteFigures]) -> SetFigures | None:
+    """Return the figures on the common test set. Honest sites agree on them, and the median withstands a few others."""
+    parts = [site.common for site in sites if site.common and math.isfinite(site.common.value)]
+    return sorted(parts, key=lambda part: part.value)[(len(parts) - 1) // 2] if parts else None
+
+
+def common_figure(sites: Iterable[SiteFigures]) -> CommonFigure | None:
+    """Return `on_common_test` for the status."""
+    if (found := on_common_test(sites)) is None:
+        return None
+    interval, ranked = found.interval, found.ranked
+    return CommonFigure(
+        metric=found.metric,
+        value=found.value,
+        low=interval.low if interval else None,
+        high=interval.high if interval else None,
+        rows=found.rows,
+        auc=ranked.auc if ranked else None,
+    )
+
+
+def favours_earlier_models(sites: Sequence[SiteFigures], *, is_robust: bool) -> bool:
+    """Return whether earlier models may have trained on the tested rows. If sites may be hostile, half must say so."""
+    num_unmatched = sum(site.has_unmatched_rows for site in sites)
+    return 2 * num_unmatched >= max(1, len(sites)) if is_robust else num_unmatched > 0
 
 
 def _form(figures: SetFigures) -> object:

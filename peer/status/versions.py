@@ -35,6 +35,17 @@ class SiteRow(msgspec.Struct, frozen=True, kw_only=True):
     has_signed: bool = True  # its evaluation
 
 
+class CommonFigure(msgspec.Struct, frozen=True, kw_only=True):
+    """A version's metric on the common test set. The fields are as in `VersionRow`."""
+
+    metric: str
+    value: float
+    low: float | None = None
+    high: float | None = None
+    rows: int = 0
+    auc: IntervalEstimate | None = None
+
+
 class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     """One version. Its metric is on the held-out rows of all sites, or else on the common test set."""
 
@@ -58,6 +69,18 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
     is_stored: bool = False  # its model is on this device
     is_partial: bool = False  # it was made without a third of the rows
     is_median: bool = False  # its metric is that of the median site, because sites may be hostile
+    common: CommonFigure | None = None  # None: there is no common test set
+    may_be_too_high: bool = False  # an earlier version may have trained on held-out rows
+
+    @property
+    def headline(self) -> VersionRow:
+        """This row with the metric that people see first: that on the common test set, if there is one."""
+        if self.common is None:
+            return self
+        fields = msgspec.structs.asdict(self.common)
+        return msgspec.structs.replace(
+            self, **fields, is_held_out=False, is_median=False, common=None, may_be_too_high=False
+        )
 
     @property
     def title(self) -> str:
@@ -75,7 +98,10 @@ class VersionRow(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def figure(self) -> str:
-        """The metric in words, or ""."""
+        """The metric of `headline` in words, or ""."""
+        return self.headline._in_words() + ", perhaps too high" * self.headline.may_be_too_high
+
+    def _in_words(self) -> str:
         if self.value is None:
             return ""
         data = "held-out rows" if self.is_held_out else "rows of the common test set"

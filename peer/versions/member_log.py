@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 
 import trio
 
 from peer.core.messages import PeerId
 from peer.core.versions.posts import SiteState
 from peer.core.versions.survey import Survey
+from peer.learning.absences import MIN_MISSED, Absence, Absences
 from peer.versions.files import VersionFiles
 from peer.versions.ledger import MAX_EVENTS, EventKind, MemberEvent, Partner, Partners
 
@@ -24,12 +26,15 @@ class MemberLog:
         self._started_at = trio.current_time()
         self._data: dict[PeerId, SiteState] = {}  # of the members that were online since the start
 
-    async def note(self, survey: Survey, round: int) -> None:
+    async def note(self, survey: Survey, round: int, absences: Absences) -> None:
         """Save the changes since the last call. Raises `StoreError`."""
         events = self._files.ledger.events
-        newest = {event.peer: event.kind for event in events}
-        kinds = {peer: self._change(survey, peer, newest.get(peer)) for peer in survey.sites}
-        found = [MemberEvent(int(time.time()), round, peer, kind) for peer, kind in kinds.items() if kind]
+        newest = {event.peer: event for event in events}
+        found = [
+            MemberEvent(int(time.time()), since, peer, kind)
+            for peer in survey.sites
+            for since, kind in self._changes(survey, peer, round, newest.get(peer), absences.of(peer))
+        ]
         self._data |= survey.training
         if found:
             await self._files.update_ledger(events=(*events, *found)[-MAX_EVENTS:])
@@ -45,6 +50,22 @@ class MemberLog:
         }
         if found:
             await self._files.update_ledger(partners=Partners(survey.log.era, sites | found))
+
+    def _changes(
+        self, survey: Survey, peer: PeerId, round: int, newest: MemberEvent | None, absence: Absence | None
+    ) -> Iterator[tuple[int, EventKind]]:
+        """Yield a member's new events with their rounds. An absence shows an outage sooner than the survey does."""
+        kind = None if newest is None else newest.kind
+        if newest is not None and absence is not None and absence.last >= newest.round:
+            if kind != "offline":
+                kind = "offline"
+                yield max(absence.first, newest.round), kind
+            if absence.end is not None:
+                round = absence.end
+            elif absence.last + MIN_MISSED >= round:  # an older one may have ended while it was no neighbour
+                return
+        if change := self._change(survey, peer, kind):
+            yield round, change
 
     def _change(self, survey: Survey, peer: PeerId, newest: EventKind | None) -> EventKind | None:
         site = survey.training.get(peer)

@@ -8,7 +8,8 @@ from html import escape
 
 WIDTH, HEIGHT = 460, 290
 LEFT, RIGHT, TOP, BOTTOM = 58, 14, 26, 42  # margins
-LANE = 18  # the height of a member's row below the learning curve
+LANE, BAR = 28, 8  # the heights of a member's row below the learning curve, and of its bars
+MAX_NAME = 56  # characters that fit above the bars
 NUM_TICKS = 5
 ALL, LOCAL, FAINT = "var(--all)", "var(--soft)", "var(--line)"
 
@@ -67,13 +68,14 @@ class SvgChart:
         self._text(self._x(x), TOP - 5, text, "end")
 
     def lane(self, number: int, name: str, spans: Sequence[XY]) -> None:
-        """Draw bars in a row below the axes."""
+        """Draw a row below the axes, with bars below its name."""
         top = HEIGHT + LANE * number
         for low, high in spans:
             width = max(2.0, self._x(high) - self._x(low))
-            place = f'x="{self._x(low):.1f}" y="{top}" width="{width:.1f}" height="{LANE - 3}"'
-            self._parts.append(f'<rect {place} rx="3" fill="{FAINT}"/>')
-        self._text(LEFT + 4, top + LANE - 7, name, "start", colour="var(--ink)")
+            place = f'x="{self._x(low):.1f}" y="{top + 15}" width="{width:.1f}" height="{BAR}"'
+            self._parts.append(f'<rect {place} rx="3" fill="{ALL}" opacity="0.55"/>')
+        shown = name if len(name) <= MAX_NAME else f"{name[: MAX_NAME - 1]}…"
+        self._text(LEFT, top + 11, shown, "start", colour="var(--ink)")
 
     def figure(self, caption: str) -> str:
         box = f'viewBox="0 0 {WIDTH} {self._height}" role="img" aria-label="{escape(self._label)}" font-size="12"'

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from peer.evaluation.histograms import MIN_CLASS_ROWS, wilson_interval
 from peer.status.history import Point
 from peer.status.site_figures import MIN_ROWS, AnswerGroup, SetFigures
-from peer.versions.ledger import MemberEvent
+from peer.versions.ledger import CATCH_UP_ROUNDS, MemberEvent
 from peer.versions.report.charts import ALL, LOCAL, XY, SvgChart, span
 
 MIN_GROUPS = 4
@@ -108,7 +108,8 @@ def online_spans(events: Sequence[MemberEvent], last_round: int) -> dict[str, li
     for event in events:
         round = min(event.round, last_round)
         if event.kind in ("joined", "online"):
-            since.setdefault(event.peer, round)
+            is_first = event.kind == "joined" and round <= CATCH_UP_ROUNDS  # no earlier round is recorded
+            since.setdefault(event.peer, 0 if is_first else round)
         elif event.kind == "offline" and event.peer in since:
             spans.setdefault(event.peer, []).append((since.pop(event.peer), round))
     for peer, round in since.items():
@@ -132,4 +133,6 @@ def learning_curve(
     for number, (name, spans) in enumerate(lanes):
         chart.lane(number, name, spans)
     keys = ["Green: all members, as they last reported." * bool(common), "Grey: this device." * bool(local)]
-    return chart.figure(" ".join(filter(None, ["Learning curve.", *keys, "Bars: when this device saw a site online."])))
+    return chart.figure(
+        " ".join(filter(None, ["Learning curve.", *keys, "Bars: the rounds in which this device saw a site online."]))
+    )

@@ -22,7 +22,7 @@ from peer.evaluation.metrics import ACCURACY, format_metric
 from peer.quoting import listed, short_id
 from peer.status.device import GainStatus
 from peer.status.history import Point
-from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, pooled
+from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, on_common_test
 from peer.status.versions import SiteRow
 from peer.versions.ledger import CATCH_UP_ROUNDS, MemberEvent, SavedVersions
 from peer.versions.report.html import document, facts_table, table, tiles
@@ -53,7 +53,7 @@ class VersionPage:
         self._row = saved.row(version)
         self._figures = saved.figures(version)
         self._overall = saved.overall(version)
-        self._common = pooled([SiteFigures(common=one.common) for one in self._figures.values()])
+        self._common = on_common_test(self._figures.values())
         self._swarm = read_canonical(version.settings)
         self._genesis = genesis
         self._own_id = own_id
@@ -73,8 +73,8 @@ class VersionPage:
         return document(title, "\n".join(filter(None, sections)))
 
     def _summary(self) -> str:
-        row = self._row
-        overall = self._overall
+        row = self._row.headline
+        overall = self._common or self._overall
         sites = _counted(sum(site.share > 0 for site in row.sites), "site")
         conclusion = f"One model from {sites}."
         entries = [(str(len(row.sites)), "sites"), (f"{row.round:,}", "rounds")]
@@ -107,7 +107,7 @@ class VersionPage:
                 f"Batch normalisation uses local statistics at {listed(local)}. "
                 "The model gives other answers there, and their figures are valid only there."
             )
-        return f"<p><strong>{escape(' '.join(warnings))}</strong></p>" if warnings else ""
+        return "".join(f"<p><strong>{escape(warning)}</strong></p>" for warning in warnings)
 
     def _figures_of(self, peer: str) -> SiteFigures:
         return self._figures.get(PeerId(peer), SiteFigures())
@@ -126,7 +126,7 @@ class VersionPage:
         return " ".join(sentences)
 
     def _tested_on(self, overall: SetFigures) -> str:
-        if not self._row.is_held_out:
+        if overall is self._common:
             return f"on the {overall.rows:,} rows of the common test set"
         if self._row.is_median:
             return "at the median site, which a few hostile sites cannot move far"
@@ -163,7 +163,8 @@ class VersionPage:
         cells = ([escape(row[place]) for place in used] for row in rows)
         notes = ["The share is a site's weight in the merge."]
         if self._row.is_held_out:
-            notes.append("No site has trained on its tested rows.")
+            is_sure = not any(site.has_unmatched_rows for site in self._figures.values())
+            notes.append("No site has trained on its tested rows." if is_sure else "The tested rows are held out.")
             notes.append("They also decided which model is the best, so new rows may give a slightly lower figure.")
         if overall is not None and (ranked := overall.ranked) is not None:
             constant = format_metric(ACCURACY, ranked.constant_accuracy)
@@ -173,11 +174,8 @@ class VersionPage:
             )
             notes.append("The AUC of all sites comes from groups of rows, so it is slightly too low.")
             notes.append("A site has no AUC in this table if too few of its tested rows have the rare class.")
-        common = self._common
-        if self._row.is_held_out and common is not None:
-            interval = f" ({_interval(common)})" if common.interval else ""
-            value = format_metric(common.metric, common.value)
-            notes.append(f"On the {common.rows:,} rows of the common test set, {common.metric} is {value}{interval}.")
+        if self._row.is_held_out and self._common is not None:
+            notes.insert(0, "This table shows the sites' held-out rows, not the common test set.")
         return f"<h2>Sites</h2>{table([head[place] for place in used], cells, numeric)}{_paragraph(*notes)}"
 
     def _site_cells(self, site: SiteRow) -> list[str]:
@@ -231,10 +229,10 @@ class VersionPage:
 
     def _answer_plots(self) -> tuple[list[str], str]:
         """Return the plots of the model's answers, and a paragraph if the tested rows are too few for them."""
+        if self._common and (plots := answer_plots(self._common)):
+            return plots, _paragraph("These answers are those to the common test set.")
         if self._overall and (plots := answer_plots(self._overall)):
             return plots, ""
-        if self._common and (plots := answer_plots(self._common)):
-            return plots, _paragraph("The sites hold out few rows, so these answers are those to the common test set.")
         if any(site.main and site.main.groups for site in self._figures.values()):
             return [], _paragraph("Plots of the model's answers need more tested rows at each site, and of each class.")
         return [], ""
@@ -254,7 +252,7 @@ class VersionPage:
             )
             for event in events[-MAX_EVENTS:]
         ]
-        note = _paragraph("This device has seen these events.")
+        note = _paragraph("This device has seen these events. The time is when it recorded them.")
         return f"<h2>Joins and outages</h2>{table(('time', 'round', 'site', 'event'), rows, [1])}{note}" if rows else ""
 
     def _method(self) -> str:

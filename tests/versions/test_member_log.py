@@ -1,0 +1,43 @@
+"""The report shows the rounds that a site has missed, however late the members declare it offline."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from peer.learning.absences import Absences
+from peer.versions.ledger import Ledger
+from peer.versions.member_log import MemberLog
+from peer.versions.report.plots import online_spans
+from tests.core.versions.test_planning import survey_of
+
+
+class Files:
+    ledger = Ledger()
+
+    async def update_ledger(self, **changes):
+        self.ledger = msgspec.structs.replace(self.ledger, **changes)
+
+
+@pytest.mark.parametrize("noted_every", [1, 3, 45])
+@pytest.mark.parametrize(
+    ("unlinked", "silent", "dead", "spans"),
+    [
+        (range(18, 40), range(18, 40), range(36, 40), [(0, 18), (40, 50)]),
+        (range(18, 25), range(18, 30), (), [(0, 18), (30, 50)]),  # its trainer starts later than its links
+        (range(18, 51), range(18, 51), range(36, 51), [(0, 18)]),
+        (range(18, 20), range(18, 20), (), [(0, 50)]),
+        ((), range(18, 40), (), [(0, 50)]),  # it is only slow
+        (range(51), range(51), (), [(0, 50)]),  # these two members cannot link
+    ],
+)
+async def test_outages_have_their_rounds(noted_every, unlinked, silent, dead, spans):
+    files, absences = Files(), Absences()
+    log = MemberLog(files, "A")
+    both = survey_of({"A": "improving", "B": "improving"})
+    for round in range(51):
+        absences.note_round(round, *([] if round in rounds else ["B"] for rounds in (dead, unlinked, silent)))
+        if round % noted_every == 0:
+            await log.note(replace(both, learners=frozenset("A")) if round in dead else both, round, absences)
+    found = online_spans(files.ledger.events, 50)
+    assert found == {"A": [(0, 50)], "B": spans}
