@@ -14,7 +14,7 @@ from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Versio
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
-from peer.status.site_figures import SetFigures, SiteFigures, median_site, pooled
+from peer.status.site_figures import SetFigures, SiteFigures, common_figure, favours_earlier_models, median_site, pooled
 from peer.status.versions import SiteRow, VersionRow
 from peer.store.content_folder import object_file
 from peer.store.dag import root_cid
@@ -131,6 +131,12 @@ class SavedVersions:
         served = self.log.standing(version).served
         names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}
         notes = []
+        figures = self.figures(version)
+        if unmatched := sorted(names[peer] for peer in names.keys() & figures if figures[peer].has_unmatched_rows):
+            notes.append(
+                f"Its figure on held-out rows may be too high. The data of {listed(unmatched)} has changed, "
+                "and an earlier model may have trained on some of these rows."
+            )
         if not version.number:
             notes.append("It is provisional, because no majority of the members was online.")
         if absent := sorted(names[peer] for peer in names.keys() - served):
@@ -191,7 +197,7 @@ class SavedVersions:
 
     def figures(self, version: Version) -> dict[PeerId, SiteFigures]:
         """Return the figures of each member that has signed an evaluation. Unreadable ones are empty."""
-        return {peer: _figures_in(one.figures) for peer, one in self.log.evaluations(version).items()}
+        return {peer: figures_in(one.figures) for peer, one in self.log.evaluations(version).items()}
 
     def row(self, version: Version) -> VersionRow:
         figures = self.figures(version)
@@ -234,6 +240,8 @@ class SavedVersions:
             is_partial=self.log.standing(version).is_partial,
             is_median=median is not None,
             is_stored=self.path(version).exists(),
+            common=common_figure(figures.values()),
+            may_be_too_high=favours_earlier_models(list(figures.values()), is_robust=version.is_robust),
         )
 
 
@@ -244,7 +252,8 @@ def version_rows(peer: PeerFile) -> list[VersionRow]:
     return [saved.row(version) for version in versions]
 
 
-def _figures_in(content: bytes) -> SiteFigures:
+def figures_in(content: bytes) -> SiteFigures:
+    """Decode the figures of a signed evaluation. Unreadable ones are empty."""
     try:
         figures = msgspec.msgpack.decode(content, type=SiteFigures)
     except (ValueError, RecursionError):

@@ -33,6 +33,7 @@ from peer.core.versions.trust import deserves_approval, is_approved
 from peer.errors import NetError
 from peer.identity import Identity
 from peer.learning.shell import LearningLoop
+from peer.status.site_figures import favours_earlier_models
 from peer.store.content_index import NEXT_VERSION
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
@@ -40,6 +41,7 @@ from peer.versions.averaging import Average, ModelAverager
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import VersionFiles
+from peer.versions.ledger import figures_in
 from peer.versions.posts import APPROVAL, CANDIDATES, EVALUATIONS, LATE_EVALUATION, OFFER, PARENT_EVALUATION, PostBoard
 from peer.versions.review import VersionReview
 
@@ -144,7 +146,8 @@ class VersionMerge:
             is_robust=survey.is_robust,
             is_interim=reason == "no progress" and not is_settled(survey),
         )
-        parent = merged.parent
+        figures = [figures_in(one.figures) for one in survey.evaluations(model).values()]
+        parent = None if favours_earlier_models(figures, is_robust=survey.is_robust) else merged.parent
         if parent is not None and is_approved(survey, parent.model) and is_parent_better(survey, version, parent):
             version = with_model_of(parent, version)
         return version_entry(survey, version)

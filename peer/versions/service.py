@@ -142,7 +142,7 @@ class VersionService:
     async def _note_members(self) -> None:
         if self._training is not None and self._training.knows_round:
             assert self._learning is not None
-            await self._member_log.note(self._board.survey(), self._learning.round)
+            await self._member_log.note(self._board.survey(), self._learning.round, self._learning.progress.absences)
         if self._training is not None and self._training.has_trained and self._log.newest is not None:
             await self._member_log.note_partners(self._board.survey())
 

@@ -17,7 +17,7 @@ from peer.core.versions.posts import SiteStage, SiteState
 from peer.core.versions.survey import Survey
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import round_of_secret_mean
-from peer.train.client.requests import DigestData
+from peer.train.client.requests import DataDigest, DigestData
 from peer.versions.ledger import LocalData
 from peer.versions.merging import MemberParts
 from peer.versions.posts import CURVE, PROVISIONAL, SITE, settings_stamp
@@ -88,8 +88,10 @@ class SiteReporter:
         files = self._files_stamp()
         if known.files == files:
             return
-        digest = (await self._learning.supervisor.call(DigestData())).digest if self._files_version() else ""
-        content = self._blinded(digest)
+        found = await self._learning.supervisor.call(DigestData()) if self._files_version() else DataDigest("")
+        content = self._blinded(found.digest)
+        if found.earlier and known.content == self._blinded(found.earlier):  # release 0.5.0 has hashed the same data
+            known = msgspec.structs.replace(known, content=content)
         stamp = known.stamp if content == known.content else files
         await self._files.update_ledger(data=LocalData(files, content, stamp))
 

@@ -30,7 +30,8 @@ from peer.core.versions.log import (
     Version,
 )
 from peer.evaluation.metrics import ACCURACY
-from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, pooled
+from peer.status.site_figures import MIN_ROWS, SetFigures, SiteFigures, favours_earlier_models, pooled
+from peer.status.versions import VersionRow, VersionStatus
 from peer.store.content import ContentStore
 from peer.store.record import write_record
 from peer.train.client.requests import EvaluateModel, WriteModel
@@ -256,3 +257,34 @@ def test_version_has_shared_statistics_unless_the_operator_chose_local_ones(says
     change_setting(FOLDER / "peer.toml", "train", "statistics", "local")
     assert device_in(FOLDER).load_fitted().statistics == "local"
     assert "uses local statistics" in report(says)
+
+
+def signed_again(*sites: SiteFigures) -> VersionRow:
+    """Replace the figures of the only version, and return its row."""
+    ((digest, content),) = read_ledger(STATE).entries
+    entry = msgspec.msgpack.decode(content, type=LogEntry)
+    pairs = zip(entry.evaluations, map(msgspec.msgpack.encode, sites), strict=True)
+    signed = tuple(msgspec.structs.replace(one, figures=figures) for one, figures in pairs)
+    change_ledger(entries=((digest, msgspec.msgpack.encode(msgspec.structs.replace(entry, evaluations=signed))),))
+    return SavedVersions.of(peer_file_in(FOLDER)).row(entry.version)
+
+
+def test_headline_and_status_use_the_common_test_set_and_json_keeps_the_held_out_figure(says: Says) -> None:
+    site_of().add_version(("A", "B", "C"))
+    held_out = SetFigures(ACCURACY, 0.889, 0.3, 18)
+    row = signed_again(*(SiteFigures(held_out, SetFigures(ACCURACY, one, 0.4, 254)) for one in (1.0, 0.811, 0.811)))
+    assert (row.value, row.rows, row.is_held_out) == (pytest.approx(0.889), 54, True)
+    assert "accuracy 81.1 % on 254 rows of the common test set" in VersionStatus(state="ready", current=row).in_words()
+    assert mentions(report(says), "accuracy 81.1 %</em> on the 254 rows of the common test set … 88.9 %")
+
+
+def test_report_and_commands_warn_of_rows_that_were_not_matched(says: Says, capsys) -> None:
+    site_of().add_version(("A", "B", "C"))
+    assert "too high" not in report(says)
+    sound = SiteFigures(SetFigures(ACCURACY, 0.9, 0.3, 20))
+    sites = [sound, sound, msgspec.structs.replace(sound, has_unmatched_rows=True)]
+    for text in (signed_again(*sites).figure, origin(capsys), page := report(says)):
+        assert "too high" in text
+    assert "No site has trained on its tested rows" not in page
+    assert not favours_earlier_models(sites, is_robust=True), "one hostile site must not remove the previous version"
+    assert favours_earlier_models(sites[1:], is_robust=True)
