@@ -42,10 +42,12 @@ def clinic(says: Says, monkeypatch: pytest.MonkeyPatch) -> Says:
     return says
 
 
-def tried_here(config: TrainConfig, *, fits_batches: bool = False, temporary: Path | None = None) -> Trial:
+def tried_here(
+    config: TrainConfig, *, fits_batches: bool = False, compares_rates: bool = False, temporary: Path | None = None
+) -> Trial:
     from peer.train.trainer.trial_worker import TrialTrainer
 
     try:
-        return TrialTrainer(config, fits_batches=fits_batches).result()
+        return TrialTrainer(config, fits_batches=fits_batches).result(compares_rates=compares_rates)
     except TrainerError as error:
         raise ConfigError(str(error)) from error
