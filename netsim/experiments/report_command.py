@@ -22,7 +22,7 @@ from peer.system.imports import long_lived_objects
 
 
 @click.command()
-@click.argument("runs", nargs=-1, required=True, metavar="RUN...", type=click.Path(path_type=Path))
+@click.argument("runs", nargs=-1, metavar="[RUN]...", type=click.Path(path_type=Path))
 @click.option(
     "-o",
     "--out",
@@ -94,10 +94,14 @@ def report(
     """Create an HTML report of a device's model, or of simulations. The page needs no network and no other file.
 
     For the folder of a device, the page describes a version of its swarm's model. The daemon need not be running.
+    Within that folder, RUN may be left out.
 
     Other folders are those that `sim`, `sweep` or `emulate` wrote, or folders of such folders. One run is shown in
     detail. Several are compared: the seeds of a scenario are one curve with a confidence band.
     """
+    if not runs and not Path(PEER_FILE).is_file():
+        raise click.UsageError(f"this folder has no {PEER_FILE}; name the folder of a device or of a simulation")
+    runs = runs or (Path(),)
     if any((run / PEER_FILE).is_file() for run in runs):
         _report_version(runs, version, out, opens=opens)
         return

@@ -193,6 +193,14 @@ def test_the_report_has_the_figures_of_evaluate_and_keeps_names_as_text(says: Sa
     assert "http" not in page
 
 
+def test_report_needs_no_argument_in_the_folder_of_a_device(says: Says, monkeypatch: pytest.MonkeyPatch) -> None:
+    site_of().add_version()
+    assert "name the folder of a device" in says("report", code=EXIT_CONFIG)
+    monkeypatch.chdir(FOLDER)
+    says("report")
+    assert "One model from 1 site" in Path("report.html").read_text()
+
+
 def test_the_report_of_amounts_has_residuals_and_an_interval(says: Says) -> None:
     site_of(REGRESSION).add_version()
     assert mentions(report(says), "95 % interval of … Residuals")
