@@ -4,13 +4,13 @@
 #   docker compose exec --index 3 peer murmuration status
 #   docker compose --profile watch up --scale peer=8      # with Prometheus and Grafana, http://localhost:3000
 #   docker compose --profile gpu up --scale peer=7        # and one peer on an NVIDIA GPU
-#   docker compose stop                                   # `up` continues
+#   docker compose down                                   # removes the containers; `up` continues
 #   docker compose down --volumes                         # deletes containers, keys and models
 #
 # A founder without torch invites; every peer joins with its ticket, and trains on its own share of the data.
 # PEERS: into how many shares the data is split. NEW, JOIN: more options of `swarm new` and `join`. DEVICE: a name for
 # each service with other data. OWN_VOLUME: set it if the service mounts a named volume at /var/lib/murmuration.
-# Each peer has its key in a volume of its own. `down` detaches that volume for good, unless it has a name.
+# Without it, the device is in the volume `ticket`, which all containers can read, because `down` keeps only named ones.
 
 x-device: &device
   init: true
@@ -66,20 +66,20 @@ services:
         # A container takes a share that no other container has: at first any, later the same one again.
         share=$$(cat share 2> /dev/null || echo 0)
         until exec 9> /swarm/$$DEVICE-$$share.lock && flock -n 9; do share=$$((share + 1)); done
-        device=$$PWD/device
-        old=/swarm/$$DEVICE-$$share # 0.3.0 and 0.4.0 kept all devices there
-        if [ -e $$old/is-ready ] && [ ! -e $$device/is-ready ]; then
-          if [ -n "$$OWN_VOLUME" ]; then
-            rm -rf moving $$device
-            cp -a $$old moving
-            sync -f moving
-            mv moving $$device
-          else # `down` would lose it here
-            echo "warning Other containers can read the key in $$old; docs/containers.md shows how to move it" >&2
-            device=$$old
-          fi
+        device=/swarm/$$DEVICE-$$share
+        other=$$PWD/device # 0.5.0 kept all devices there, and `down` loses it unless the volume has a name
+        if [ -n "$$OWN_VOLUME" ] || { [ "$$DEVICE" != device ] && [ -e $$other/is-ready ]; }; then
+          other=$$device
+          device=$$PWD/device
         fi
-        if cmp -s $$old/identity.key device/identity.key; then rm -r $$old; fi
+        if [ -e $$other/is-ready ] && [ ! -e $$device/is-ready ]; then
+          rm -rf $$device.moving $$device
+          cp -a $$other $$device.moving
+          sync -f $$device.moving
+          mv $$device.moving $$device
+        fi
+        if cmp -s $$other/identity.key $$device/identity.key; then rm -r $$other; fi
+        [ ! -e device/is-ready ] || device=$$PWD/device # its place in the shared volume is taken
         if [ ! -e $$device/is-ready ]; then
           murmuration join - $$device --no-run --listen /ip4/0.0.0.0/tcp/4001 $$JOIN < /swarm/ticket
           sed -i "s/^#of = .*/of = $$PEERS/; s/^#index = .*/index = $$((share % PEERS))/" $$device/peer.toml

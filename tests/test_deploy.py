@@ -8,6 +8,7 @@ import subprocess
 import tomllib
 from pathlib import Path
 
+import pytest
 import yaml
 
 from peer.config.peer_file import PeerFile
@@ -74,22 +75,44 @@ def device_of(container: subprocess.Popen[str]) -> str:
     return Path(container.stdout.readline().strip()).name
 
 
-def test_peers_of_the_compose_file_keep_their_keys_out_of_the_shared_volume(tmp_path: Path) -> None:
+def test_scaled_peers_of_the_compose_file_continue_in_new_containers(tmp_path: Path) -> None:
     containers = Containers(tmp_path)
     with containers.start("a") as a:
-        assert device_of(a) == "device"
+        assert device_of(a) == "device-0"
         with containers.start("b") as b:
-            assert device_of(b) == "device"
+            assert device_of(b) == "device-1"
         settings = read_peer_file(tmp_path / "b" / "peer.toml")
         assert (settings.data.of, settings.data.index) == (8, 1)
         (found,) = yaml.safe_load((ROOT / "deploy" / "prometheus.yaml").read_text())["scrape_configs"][0][
             "dns_sd_configs"
         ]
         assert settings.net.metrics == f"0.0.0.0:{found['port']}"
-    assert sorted(tmp_path.glob("*/*/identity.key")) == [tmp_path / name / "device/identity.key" for name in "ab"]
     with containers.start("b") as again:
-        assert device_of(again) == "device"
-    assert (tmp_path / "b" / "share").read_text() == "1\n"
+        assert device_of(again) == "device-1"
+    (tmp_path / "swarm/device-0/identity.key").write_text("the first key")
+    with containers.start("after-down") as new:
+        assert device_of(new) == "device-0"
+    assert (tmp_path / "after-down/identity.key").read_text() == "the first key"
+    assert sorted(tmp_path.glob("*/*/identity.key")) == [tmp_path / f"swarm/device-{one}/identity.key" for one in "01"]
+
+
+def test_a_site_keeps_its_key_out_of_the_shared_volume(tmp_path: Path) -> None:
+    with Containers(tmp_path).start("north", DEVICE="north", OWN_VOLUME="1") as north:
+        assert device_of(north) == "device"
+    assert list(tmp_path.glob("*/*/identity.key")) == [tmp_path / "north/device/identity.key"]
+
+
+@pytest.mark.parametrize(("name", "place"), [("device", "swarm/device-0"), ("north", "old/device")])
+def test_a_volume_of_0_5_0_opens_and_only_a_scaled_peer_leaves_it(tmp_path: Path, name: str, place: str) -> None:
+    containers = Containers(tmp_path)
+    containers.add_shared_device("of-0.5.0")
+    (tmp_path / "old").mkdir()
+    (tmp_path / "swarm/of-0.5.0").rename(tmp_path / "old/device")
+    for _ in range(2):
+        with containers.start("old", DEVICE=name) as old:
+            assert device_of(old) == Path(place).name
+        assert list(tmp_path.glob("*/*/identity.key")) == [tmp_path / place / "identity.key"]
+        assert (tmp_path / "old/identity.key").read_text() == "of-0.5.0"
 
 
 def test_shared_device_moves_into_a_named_volume(tmp_path: Path) -> None:
