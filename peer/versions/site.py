@@ -17,7 +17,7 @@ from peer.core.versions.posts import SiteStage, SiteState
 from peer.core.versions.survey import Survey
 from peer.learning.shell import LearningLoop
 from peer.learning.trainer_setup import round_of_secret_mean
-from peer.train.client.requests import DigestData
+from peer.train.client.requests import DataDigest, DigestData
 from peer.versions.ledger import LocalData
 from peer.versions.merging import MemberParts
 from peer.versions.posts import CURVE, PROVISIONAL, SITE, settings_stamp
@@ -89,13 +89,15 @@ class SiteReporter:
         files = self._files_stamp()
         if known.files == files:
             return
-        digest = (await self._learning.supervisor.call(DigestData())).digest if self._files_version() else ""
-        content = self._blinded(digest)
+        found = await self._learning.supervisor.call(DigestData()) if self._files_version() else DataDigest("")
+        content = self._blinded(found.digest)
         published = self._board.own.site
-        if content == known.content:
+        if known.content in (content, self._blinded(found.earlier or found.digest)):  # `earlier` is that of 0.5.0
             stamp = known.stamp
+        elif not known.content and published is not None and published.data == files:
+            stamp = files
         else:
-            stamp = files if published and published.data == files and not known.content else content
+            stamp = content
         await self._files.update_ledger(data=LocalData(files, content, stamp))
 
     async def _recall_objections(self) -> None:

@@ -91,7 +91,7 @@ class LocalOracle(GradientOracle):
         self.task, self._sets, self._config, self._device = task, sets, config, device
         self._common = None if common is None else unwrapped(common)[0]
         self._on_notice = on_notice
-        self.releases = Releases(sets, config.data.measured)
+        self.releases = Releases(sets, config.data.measured, self._report_unsaved)
         self._uses_bfloat16 = uses_bfloat16(config.train.precision, model, device, suits_task=task.suits_bfloat16)
         self.is_stream, self.split = sets.is_stream, sets.split
         held_out: Any = sets.held_out
@@ -131,6 +131,9 @@ class LocalOracle(GradientOracle):
 
     def begin_round(self, permutation: Callable[[int], torch.Generator], count: Count | None = None) -> int:
         self._newest = self._at = -1
+        if self.releases.save_again():
+            self.releases = Releases(self._sets, self._config.data.measured, self._report_unsaved)
+            vars(self).pop("_statistics", None)
         if self.is_stream:
             usual = self._config.local_steps
             self._num_steps = usual if count is None else count(usual)
@@ -228,6 +231,9 @@ class LocalOracle(GradientOracle):
     def _fastest(self, batch: Any) -> Any:
         return channels_last.converted(batch) if self._puts_channels_last else batch
 
+    def _report_unsaved(self, error: str) -> None:
+        self._on_notice("releases_not_saved", error)
+
     def _report_micro_batch(self, event: str) -> None:
         seen = "; batch normalisation sees no more of a batch" if batch_norm.normalises_batches(self._model) else ""
         self._on_notice(event, f"{self._at_once} samples are computed at once{seen}")
@@ -295,6 +301,14 @@ class LocalOracle(GradientOracle):
         self._load_for_eval(x)
         self._fit_statistics()
         return self._measured(self._sets.held_out, HELD_OUT)
+
+    @property
+    def sets(self) -> LocalSets:
+        return self._sets
+
+    @property
+    def has_unmatched_samples(self) -> bool:
+        return self._sets.has_unmatched_samples
 
     @property
     def has_own_statistics(self) -> bool:
