@@ -19,6 +19,7 @@ import trio
 
 from peer.cli.device import backup
 from peer.errors import MurmurationError
+from peer.train.data.saved_split import SavedSplit
 from tests.node import quality_worlds, worlds
 from tests.node.quality_worlds import CLASSES, Setting, Site, World, check_figure
 
@@ -116,10 +117,18 @@ async def correct_labels(world):
     await swap_labels(world, wrong)
 
 
+def sides_of(device):
+    num_rows = len(table_of(device).read_text().splitlines()) - 1
+    return SavedSplit.read(device.state / "snapshots").is_held_out[:num_rows]
+
+
 async def new_export(world):
+    before = [sides_of(device) for device in world.members]
     for device in world.members:
         await export(world, device, lambda cells: [f"{float(cells[0]) + 0.01:.3f}", *cells[1:]])
     await world.until_rest()
+    assert all(map(any, before))
+    assert [sides_of(device) for device in world.members] == before, "training rows have become held-out rows"
 
 
 async def restore_after_rollback(world):

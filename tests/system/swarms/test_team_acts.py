@@ -28,6 +28,7 @@ SMALL = Site(CLASSES, 150)
         (team_worlds.restore_after_rollback, 0),
         (team_worlds.finish_without_offline, 0),
         pytest.param(team_worlds.ban, 0, marks=pytest.mark.slow),
+        pytest.param(team_worlds.new_export, 0, marks=pytest.mark.slow),
         pytest.param(team_worlds.lose_link, 0, marks=pytest.mark.slow),
     ],
 )
@@ -36,11 +37,11 @@ def test_version_is_right_after_an_act(act, newcomers):
     assert played(setting, lambda world: acted(world, [act], finish_in=10)) > 0.8, "the best possible answers have 87 %"
 
 
-def test_contributors_are_the_sites_that_have_taught_although_not_all_can_link(monkeypatch):
+def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_can_link(monkeypatch):
     steps_of = Trainer._steps_of
 
     async def story(world):
-        first, middle, broken, last = sorted(world.devices, key=lambda device: device.identity.peer_id)
+        first, broken, *others = sorted(world.devices, key=lambda device: device.identity.peer_id)
 
         def failing(trainer, round):
             result = steps_of(trainer, round)
@@ -51,14 +52,15 @@ def test_contributors_are_the_sites_that_have_taught_although_not_all_can_link(m
         monkeypatch.setattr(Trainer, "_steps_of", failing)
         world.start(*world.devices)
         await world.until_round(1)
-        world.network.cut(first.name, last.name)
-        await world.until_round(10)
+        for other in others[-4:]:
+            world.network.cut(first.name, other.name)
+        await world.until_round(6)
         await order(world.devices[0], lambda daemon: daemon.versions.finish())
         version = await world.until_rest()
-        assert version.learned_from == {one.identity.peer_id for one in (first, middle, last)}
+        assert version.learned_from == {one.identity.peer_id for one in (first, *others)}
         assert mentions(" ".join(first.saved().notes(version)), f"not learned from {broken.name}")
 
-    played(Setting(1, "hops", [SMALL] * 4, 3, LINEAR), story)
+    played(Setting(1, "hops", [SMALL] * 10, 3, LINEAR), story)
 
 
 @pytest.mark.slow
