@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-import peer.train.client.trial
 from peer.cli.main import exit_code_of
 from peer.errors import ConfigError, TrainerError
 from peer.train.client.settings import TrainConfig
@@ -38,8 +37,14 @@ def says(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tm
 def clinic(says: Says, monkeypatch: pytest.MonkeyPatch) -> Says:
     """A folder with the team's files; tasks are tried in this process."""
     write_clinic(Path())
-    monkeypatch.setattr(peer.train.client.trial, "run_trial", tried_here)
+    try_tasks_here(monkeypatch)
     return says
+
+
+def try_tasks_here(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spare each trial a new process, whose import of torch takes seconds."""
+    monkeypatch.setattr("peer.planning.trial.run_trial", tried_here)
+    monkeypatch.setattr("peer.cli.swarm.new.prepare_trial", lambda: None)
 
 
 def tried_here(

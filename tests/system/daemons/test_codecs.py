@@ -14,7 +14,7 @@ from tests.processes.whole_run import until_done
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from topology.registry import ComponentSpec
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 HIDDEN = 256
 ROUNDS = 8
 

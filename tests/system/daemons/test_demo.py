@@ -7,7 +7,7 @@ import pytest
 
 from peer.cli.main import EXIT_FAILED, exit_code_of
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 
 
 def test_two_peers_learn_digits_and_one_survives_a_kill(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from tests.processes.whole_run import run_to_the_end
 from tests.waiting import OTHERS_GUARD_S as GUARD_S
 from topology.registry import ComponentSpec
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.usefixtures("forked_commands")]
 ROUNDS, GOSSIP_STEPS = 4, 3
 
 

@@ -21,7 +21,7 @@ from peer.train.client.requests import Slot
 from peer.train.client.settings import TrainConfig
 from peer.train.private import budget
 from peer.train.trainer.rounds import Trainer
-from tests.cli.conftest import tried_here
+from tests.cli.conftest import try_tasks_here
 
 HEART = Path(__file__).parents[3] / "examples" / "heart"
 
@@ -39,8 +39,7 @@ def switch_noise_off(monkeypatch: pytest.MonkeyPatch) -> None:
 def found(folder: Path, data: Path, epsilon: float, *options: str) -> Path:
     """Create a swarm as a user does."""
     with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(action="ignore"):
-        patch.setattr("peer.train.client.trial.run_trial", tried_here)
-        patch.setattr("peer.cli.swarm.new.prepare_trial", lambda: None)
+        try_tasks_here(patch)
         words = ["swarm", "new", str(folder), "--data", str(data), "--epsilon", str(epsilon), "--public-schema", "-y"]
         assert exit_code_of([*words, *options]) == 0
     return folder
