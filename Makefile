@@ -5,7 +5,7 @@ BIN    := $(VENV)/bin
 DEMO   ?=
 SIM    ?=
 INTEROP := tests/system/interop
-PYTEST := OMP_NUM_THREADS=1 $(BIN)/pytest
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/pytest $(TEST_OPTIONS)
 ALL_EXTRAS := demo,sim,optimal,hpc,formats,pretrained,quantized,onnx,datasets,privacy
 EXTRAS := $(ALL_EXTRAS)
 # `make test`: the cores, the network, settings, graphs, the README's five methods, and one real swarm.
@@ -91,9 +91,9 @@ lint: dev        ## ruff
 	$(BIN)/ruff format --check .
 
 lint-async: dev ## flake8-async, which is slow
-	@# Only files with anything asynchronous, several at a time. Left out: rules that are off by default or about asyncio.
+	@# Only files with anything asynchronous. Left out: rules that are off by default or about asyncio.
 	grep -rlE --include='*.py' '^ *(async |import trio|from trio)' peer netsim tests benchmarks \
-		| xargs -P 4 -n 32 $(BIN)/flake8-async --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
+		| xargs -P 4 -n 100 $(BIN)/python .ci/lint_async.py --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
 
 types: dev       ## mypy strict
 	$(BIN)/mypy

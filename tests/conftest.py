@@ -23,7 +23,7 @@ from tests import idle_clock
 if TYPE_CHECKING:
     from tests.processes.devices import Devices
 
-pytest_plugins = ["tests.workers", "tests.gpu.plugin"]
+pytest_plugins = ["tests.workers", "tests.processor_seconds", "tests.gpu.plugin"]
 
 # The same examples in every run, and no limits of time; to look for others: --hypothesis-profile default.
 hypothesis.settings.load_profile("ci")
