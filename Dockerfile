@@ -8,35 +8,28 @@ ARG BASE=python:3.12-slim
 ARG WHEELS=scratch
 
 FROM ${WHEELS} AS wheels
+# Docker without BuildKit rejects an empty stage.
+COPY LICENSE /
 
 # What the program needs, before the program itself: it changes seldom, and is taken from the cache then.
 FROM ${BASE} AS needs-of-relay
-ARG PIP_INDEX_URL PIP_NO_INDEX
+ARG PIP_INDEX_URL
+ARG PIP_NO_INDEX
 ENV PIP_FIND_LINKS=/wheels PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 # libp2p depends on fastecdsa, which has no wheel.
 RUN [ -n "$PIP_NO_INDEX" ] || { apt-get update -q && apt-get install -yq --no-install-recommends gcc libc6-dev libgmp-dev; }
+COPY --from=wheels / /wheels
 WORKDIR /source
 COPY pyproject.toml constraints.txt README.md LICENSE ./
 COPY peer/release.py peer/
 RUN mkdir murmuration topology aggregation netsim examples && python3 -m venv /opt/murmuration
-RUN --mount=type=bind,from=wheels,target=/wheels /opt/murmuration/bin/pip install -c constraints.txt .
-
-FROM needs-of-relay AS needs-of-trainer
-ARG TORCH=cpu
-ARG EXTRAS=tables PACKAGES=
-RUN --mount=type=bind,from=wheels,target=/wheels /opt/murmuration/bin/pip install -c constraints.txt \
-    --extra-index-url "https://download.pytorch.org/whl/$TORCH" ".[$EXTRAS]" $PACKAGES
+RUN /opt/murmuration/bin/pip install -c constraints.txt .
 
 FROM needs-of-relay AS built-relay
+ARG PIP_INDEX_URL
+ARG PIP_NO_INDEX
 COPY . .
-RUN --mount=type=bind,from=wheels,target=/wheels /opt/murmuration/bin/pip install --no-deps --force-reinstall .
-
-FROM needs-of-trainer AS built-trainer
-COPY . .
-RUN --mount=type=bind,from=wheels,target=/wheels /opt/murmuration/bin/pip install --no-deps --force-reinstall .
-
-# The final image has no compiler, so the C code of mixing is compiled here.
-RUN /opt/murmuration/bin/python -I -c "from peer.system.native import MIXING; MIXING.compiled()"
+RUN /opt/murmuration/bin/pip install --no-deps --force-reinstall .
 
 FROM ${BASE} AS runtime
 # `ip` and `nft` are for the containers that are the network between emulated devices.
@@ -55,6 +48,26 @@ CMD ["run"]
 
 FROM runtime AS relay
 COPY --from=built-relay /opt/murmuration /opt/murmuration
+
+# Docker without BuildKit builds all stages before its target, so those with torch come after the relay.
+FROM needs-of-relay AS needs-of-trainer
+ARG PIP_INDEX_URL
+ARG PIP_NO_INDEX
+ARG TORCH=cpu
+ARG EXTRAS=tables
+ARG PACKAGES=
+RUN /opt/murmuration/bin/pip install -c constraints.txt \
+    --extra-index-url "https://download.pytorch.org/whl/$TORCH" ".[$EXTRAS]" $PACKAGES
+
+FROM needs-of-trainer AS built-trainer
+ARG PIP_INDEX_URL
+ARG PIP_NO_INDEX
+COPY . .
+RUN /opt/murmuration/bin/pip install --no-deps --force-reinstall .
+
+# The final image has no compiler, so the C code of mixing is compiled here. An offline base may lack one too.
+RUN /opt/murmuration/bin/python -I -c "from peer.system.native import MIXING; MIXING.compiled()" \
+    || [ -n "$PIP_NO_INDEX" ]
 
 FROM runtime AS trainer
 COPY --from=built-trainer /opt/murmuration /opt/murmuration

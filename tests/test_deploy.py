@@ -188,4 +188,4 @@ def test_pod_mounts_the_table_that_it_names_in_an_image_that_reads_tables() -> N
     table = Path(options.removeprefix("--data "))
     (mount,) = (mount for mount in container["volumeMounts"] if table.is_relative_to(mount["mountPath"]))
     assert mount["name"] in [volume["name"] for volume in pod["volumes"] if "persistentVolumeClaim" in volume]
-    assert "ARG EXTRAS=tables " in (ROOT / "Dockerfile").read_text()
+    assert "ARG EXTRAS=tables\n" in (ROOT / "Dockerfile").read_text()

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from netsim.containers import engine, temporary_engine
 from netsim.emulation import command
-from netsim.namespaces.spaces import LabError
 from netsim.results.run_folder import read_run
 from tests.netsim.emulation.scenarios import behind, happening, small
 
@@ -20,18 +16,6 @@ LATENCY = "[links]\nlatency_s = { name = 'constant', value = 0.01 }\n"
 ALONE = happening("{ name = 'partition', shares = [0.34, 0.33, 0.33] }")
 NAT = behind("symmetric", "peer-0002")
 CRASH = happening("{ name = 'crash', who = { name = 'listed', peers = ['peer-0001'] } }", "at_round = 3")
-
-
-@pytest.fixture
-def docker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    if reason := engine.why_not() or temporary_engine.why_not():
-        pytest.skip(reason)
-    with ExitStack() as stack:
-        try:
-            monkeypatch.setenv("DOCKER_HOST", stack.enter_context(temporary_engine.started()))
-        except LabError as error:
-            pytest.skip(str(error))
-        yield
 
 
 @pytest.mark.usefixtures("docker")
