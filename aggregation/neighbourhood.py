@@ -367,6 +367,8 @@ class Ctx:
     """How each row's site counts. Empty: sizes are ignored."""
     on_weights: Callable[[Tensor], None] | None = None
     """A mixing rule calls it with the weights [B, K] that it has really given to the slots."""
+    stride: Tensor | None = None
+    """int64: the number of usual steps that each local step replaces (`stretched`). None: one."""
 
     @classmethod
     def single(
@@ -401,6 +403,12 @@ class Ctx:
             sites=() if site is None else (site,),
         )
 
+    def stretched(self, factors: Sequence[float]) -> Ctx:
+        """Return the context of local steps that are longer by each row's factor (`Weighting.shortened`)."""
+        factor_B = self.lr.new_tensor(factors)
+        stride_B = factor_B.round().long()
+        return replace(self, lr=self.lr * factor_B, stride=stride_B if stride_B.gt(1).any() else None)
+
     def rows(self, rows: Tensor) -> Ctx:
         """Return the nodes `rows` (int64) only."""
         index = rows.tolist()
@@ -409,6 +417,7 @@ class Ctx:
             t=self.t[rows],
             now=self.now[rows],
             lr=self.lr[rows],
+            stride=None if self.stride is None else self.stride[rows],
             neighbours=self.neighbours[rows],
             rng=lambda row, purpose: self.rng(index[row], purpose),
             frac=None if self.frac is None else self.frac[rows],

@@ -16,6 +16,7 @@ divided by those of the largest possible sample. Over many rounds, each site the
 
 A site with less than the mean size may save work. It does 1/c of the steps at c times the learning rate, with
 c ≤ n_mean / n_i. So none of its steps moves the swarm's model farther than a step of a site of mean size.
+Adam's moments also forget c times as fast. Otherwise they would lag c times as far, and the site would count too much.
 
 Source: weights by rows in [McMahan et al. 2017, Communication-Efficient Learning of Deep Networks from Decentralized
 Data]; the bias of unequal steps in [Wang et al. 2020, Tackling the Objective Inconsistency Problem in Heterogeneous

@@ -115,7 +115,8 @@ class Adam(GradientStep):
 
     t is the local round, and k counts the node's steps in all rounds. m, s and k are kept across rounds and are not
     mixed, as in the inner optimizer of DiLoCo. Weight decay is decoupled. The scale of the gradient cancels, so each
-    coordinate moves by about lr per step. Cost per step: one gradient and O(B·D), memory for m and s.
+    coordinate moves by about lr per step. A step that replaces c usual ones adds c to k, and uses β₁^c and β₂^c.
+    Cost per step: one gradient and O(B·D), memory for m and s.
     Source: [Kingma & Ba 2015, Adam: A Method for Stochastic Optimization]; decoupled decay [Loshchilov &
     Hutter 2019, Decoupled Weight Decay Regularization].
     """
@@ -141,9 +142,15 @@ class Adam(GradientStep):
         x_BD, c = st["x"], self.config
         k_B = st.state("adam.k", torch.zeros(len(x_BD), dtype=torch.int64))
         m_BD, s_BD = st.state("adam.m", x_BD), st.state("adam.s", x_BD)
-        k_B += 1
-        m_BD.lerp_(g, 1.0 - c.beta1)
-        s_BD.mul_(c.beta2).addcmul_(g, g, value=1.0 - c.beta2)
+        if ctx.stride is None:
+            k_B += 1
+            m_BD.lerp_(g, 1.0 - c.beta1)
+            s_BD.mul_(c.beta2).addcmul_(g, g, value=1.0 - c.beta2)
+        else:
+            k_B += ctx.stride
+            for b, stride in enumerate(ctx.stride.tolist()):  # by row, so that its bits do not depend on the batch
+                m_BD[b].lerp_(g[b], 1.0 - c.beta1**stride)
+                s_BD[b].mul_(c.beta2**stride).addcmul_(g[b], g[b], value=1.0 - c.beta2**stride)
         # float64 on [B]: 1 − β₂ would lose half of its digits in float32
         start_m_B1, start_s_B1 = (as_column(1.0 - beta ** k_B.double(), x_BD) for beta in (c.beta1, c.beta2))
         d_BD = (s_BD / start_s_B1).sqrt_().add_(c.epsilon)

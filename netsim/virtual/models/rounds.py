@@ -470,8 +470,7 @@ class PlannedRounds(DeferredModels):
         ahead = [b for b, one in enumerate(work) if one.start >= 0]
         changes = self._take_back(sub["x"], ahead, [work[b].start for b in ahead]) if ahead else None
         before = sub["x"].clone() if self._noise is not None else sub["x"]
-        rate_B = ctx.lr * ctx.lr.new_tensor([one.stretch for one in work])
-        weighted = replace(ctx, lr=rate_B, sites=[one.site for one in work])
+        weighted = replace(ctx.stretched([one.stretch for one in work]), sites=[one.site for one in work])
         loss = self._cohort.train(self._method, sub, peers, weighted, [one.steps for one in work])
         if self._noise is not None:
             self._noise.hide(before, sub["x"], ctx, [b for b, peer in enumerate(peers) if self._cohort.num_steps(peer)])

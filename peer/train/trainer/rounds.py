@@ -618,7 +618,7 @@ class Trainer(Learner):
         method = replace(self._method, step=self._step_on_device())
         began = self._worked_s()
         with self._seeded("training", round=round // config.gossip_steps):  # for dropout and similar layers
-            loss = method.train(store, self._oracle, torch.tensor([num_steps]), replace(ctx, lr=stretch * ctx.lr))
+            loss = method.train(store, self._oracle, torch.tensor([num_steps]), ctx.stretched([stretch]))
         is_timed = rule is not None and getattr(rule, "is_timed", True)
         if is_timed and num_steps:  # saved in the checkpoint, so that a repeated round has the same number of steps
             store[STEP_S] = torch.tensor([(self._worked_s() - began) / num_steps], dtype=torch.float64)
