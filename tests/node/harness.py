@@ -114,7 +114,13 @@ class ScriptedExecutor:
         return SnapshotVerdict(self.refuse.get(manifest.author, ""))
 
     async def mix(
-        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+        self,
+        round: int,
+        next_round: int,
+        degree: int,
+        slots: Sequence[Slot],
+        site: Weighting = UNWEIGHTED,
+        has_more_hops: bool = False,
     ) -> Mixed:
         self._enter("mix")
         values = [struct.unpack("<f", slot.path.read_bytes())[0] for slot in slots]
