@@ -56,6 +56,7 @@ from operator import attrgetter
 
 from peer.core.interface import Misbehaved
 from peer.core.messages import (
+    Digest,
     FileHeader,
     FileRefused,
     FileRequest,
@@ -400,10 +401,7 @@ class ExchangeCore:
         """Close a round that has no exchange, with nothing to mix. The phase must be TRAINING."""
         if self.phase is not _TRAINING:
             raise ValueError(f"rest in phase {self.phase.value}")
-        self._next_round = self.round + 1
-        self._drop_due()
-        self.phase = _MIXING
-        self.events.append(RoundReady(self.round, self._next_round, (), 0, met_quorum=True))
+        self._begin_mixing(RoundReady(self.round, self.round + 1, (), 0, met_quorum=True))
 
     def publish_final(self, manifest: Manifest, now: float) -> None:
         """Offer the final model, so that late devices can catch up. The phase must be DONE."""
@@ -578,8 +576,12 @@ class ExchangeCore:
         self._counts.offers_sent += len(offers)
         self._queue += offers
 
+    def _kept(self, sha256: Digest, peer: PeerId) -> Manifest | None:
+        """Return the local snapshot that `peer` requests, if it is still kept."""
+        return self._offers.wanted(peer, sha256)
+
     def _receive_want(self, want: FileRequest, sender: PeerId) -> None:
-        manifest = self._offers.wanted(sender, want.sha256)
+        manifest = self._kept(want.sha256, sender)
         if manifest is not None:
             if self._owed is not None:
                 self._owed.acknowledged(sender, manifest.seq, by_want=True)
@@ -645,12 +647,16 @@ class ExchangeCore:
             self._stragglers.end(self.round, met_quorum=met_quorum)
         num_missed = self._schedule.missed(self.round, slots)
         self._counts.rounds_skipped += num_missed
-        self._next_round = self._schedule.after(self.round + num_missed)
-        self._inbox.pin(slots)
+        next_round = self._schedule.after(self.round + num_missed)
+        self._begin_mixing(RoundReady(self.round, next_round, slots, self._num_linked, met_quorum))
+
+    def _begin_mixing(self, ready: RoundReady) -> None:
+        self._next_round = ready.next_round
+        self._inbox.pin(ready.slots)
         self._drop_due()
         self.phase = _MIXING
         self.closes_at = None
-        self.events.append(RoundReady(self.round, self._next_round, slots, self._num_linked, met_quorum))
+        self.events.append(ready)
 
     def _drop_due(self) -> None:
         due = self._inbox.due

@@ -101,10 +101,7 @@ class RoundReady(msgspec.Struct, frozen=True):
     slots: tuple[MixSlot, ...]
     num_expected: int
     met_quorum: bool
-
-    @property
-    def has_more_hops(self) -> bool:
-        return self.next_round == self.round
+    has_more_hops: bool = False  # only a hop ends, and `next_round` is `round`
 
     def followed_by(self, later: RoundReady) -> RoundReady:
         """Return the summary of this hop and the `later` ones."""

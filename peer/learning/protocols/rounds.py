@@ -572,7 +572,8 @@ class RoundLearning:
         slots = tuple(
             Slot(exchange.received_file(s.manifest), s.manifest, s.age_rounds, s.summand) for s in ready.slots
         )
-        mix = requests.Mix(ready.round, ready.next_round, degree, slots, self._weighting(exchange.core))
+        site = self._weighting(exchange.core)
+        mix = requests.Mix(ready.round, ready.next_round, degree, slots, site, ready.has_more_hops)
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:
             return mixed

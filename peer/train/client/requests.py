@@ -172,7 +172,7 @@ class CheckSnapshot(TrainerRequest[SnapshotVerdict], frozen=True, tag=True):
 class Mix(TrainerRequest[Mixed], frozen=True, tag=True):
     """Mix `slots` into the local model, and start `next_round`. `degree` is the degree that this device published.
 
-    If `next_round` is `round`, more hops follow, and the next `Train` only writes the sum so far.
+    With `has_more_hops`, the round continues, and the next `Train` only writes the sum so far.
     """
 
     round: int
@@ -180,6 +180,7 @@ class Mix(TrainerRequest[Mixed], frozen=True, tag=True):
     degree: int
     slots: tuple[Slot, ...] = ()
     site: Weighting = Weighting()
+    has_more_hops: bool = False
 
 
 class Adopt(TrainerRequest[Mixed], frozen=True, tag=True):

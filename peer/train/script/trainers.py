@@ -449,10 +449,16 @@ class ScriptTrainer(Trainer):
         self._space.unflatten_(self._model, self._x)
 
     def mix(
-        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+        self,
+        round: int,
+        next_round: int,
+        degree: int,
+        slots: Sequence[Slot],
+        site: Weighting = UNWEIGHTED,
+        has_more_hops: bool = False,
     ) -> Mixed:
         """Mix, and warn if the devices seem to have started from different weights, because their mean is useless."""
-        mixed = super().mix(round, next_round, degree, slots, site)
+        mixed = super().mix(round, next_round, degree, slots, site, has_more_hops)
         if round % self._config.gossip_steps == 0 and not any(slot.is_sum for slot in slots):
             self._neighbours.note(slot.manifest for slot in slots)
             self._has_ended_early = self._neighbours.some_train and not self._had_steps

@@ -315,15 +315,21 @@ class Trainer(Learner):
         return self._cached_norm.value
 
     def mix(
-        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+        self,
+        round: int,
+        next_round: int,
+        degree: int,
+        slots: Sequence[Slot],
+        site: Weighting = UNWEIGHTED,
+        has_more_hops: bool = False,
     ) -> Mixed:
         """Mix `slots` into the model and start `next_round`. A due checkpoint is written in the background.
 
         If this device skipped rounds or lost them in a crash, the neighbours' models replace the local one. If the
         trainer is already at `next_round`, the previous answer was lost in a pause, and it only answers again.
         """
-        self._has_more_hops = next_round == round
-        if self._state.round == next_round and not self._has_more_hops:
+        self._has_more_hops = has_more_hops
+        if self._state.round == next_round and not has_more_hops:
             return self._finish_mix(slots)
         self._site = site
         self._train_once(round)  # does nothing, unless the trainer has crashed since `train`
@@ -341,7 +347,7 @@ class Trainer(Learner):
         if slots and heard_enough:
             self._is_behind = False
             self._state.is_alone = False
-        if self._has_more_hops:
+        if has_more_hops:
             self._num_hops += 1
             self._checkpoints.keep_sums(self._num_hops)
             return Mixed(round, len(slots), math.nan, disagreement, weights=weights)

@@ -35,9 +35,11 @@ class FiniteScript(ScriptedExecutor):
             self.has_loop_ended = self.steps == self.length
         return msgspec.structs.replace(self._written(), steps=self.steps)
 
-    async def mix(self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site=None) -> Mixed:
+    async def mix(
+        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site=None, has_more_hops=False
+    ) -> Mixed:
         before = self.value
-        self.has_more_hops = next_round == round
+        self.has_more_hops = has_more_hops
         self.num_skipped += max(0, next_round - round - 1)
         mixed = await super().mix(round, next_round, degree, slots)
         return msgspec.structs.replace(mixed, disagreement=self.has_personal_model + abs(self.value - before))

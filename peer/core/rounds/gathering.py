@@ -1,0 +1,218 @@
+"""The hops of one round: which sums a device requests, how long it waits for them, and how much each counts.
+
+`hops.HopCore` starts a `Gathering` in each round. It passes in the answers, and mixes when `closes_at` allows it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from peer.core.messages import PeerId, SumOffer, SumRequest
+from peer.core.rounds.feeds import FeedState, SnapshotFeeds
+from peer.core.rounds.snapshots import MAX_CATCH_UP_ROUND, ExchangeConfig, MixSlot, SnapshotInbox, Summand
+from peer.core.timers import UniformSource
+from topology.families.hops import HopPlan, Part
+
+DIAL_S = 3.0  # a hop waits this long for the link to a new neighbour
+
+
+class _Report(NamedTuple):
+    """The round in which a peer works."""
+
+    round: int
+    valid_until: float
+
+
+@dataclass
+class Sources:
+    """The peers that may send sums, over all rounds. It reads the core's `feeds`, `inbox` and `linked` peers.
+
+    `request(source, request, now)` sends a request, and prepares the feed of that source.
+    """
+
+    config: ExchangeConfig
+    feeds: SnapshotFeeds
+    inbox: SnapshotInbox
+    linked: Set[PeerId]
+    request: Callable[[PeerId, SumRequest, float], None]
+    rng: UniformSource
+    reports: dict[PeerId, _Report] = field(default_factory=dict)
+    latest: int = 0  # the highest round that was ever reported
+    idle: set[PeerId] = field(default_factory=set)  # were awaited in vain, and have been silent since
+    dialed_until: Mapping[PeerId, float] = field(default_factory=dict)
+
+    def note_round(self, peer: PeerId, round: int, now: float) -> None:
+        if peer in self.linked:
+            self.reports[peer] = _Report(min(round, MAX_CATCH_UP_ROUND), now + self.config.deadline_s)
+            self.latest = max(self.latest, round)
+            self.idle.discard(peer)
+
+    def rounds(self, now: float) -> list[int]:
+        """Return the rounds of all valid reports."""
+        return [one.round for one in self.reports.values() if one.valid_until > now]
+
+    def expect_links(self, neighbours: Iterable[PeerId], known: Iterable[PeerId], now: float) -> None:
+        """Allow time to dial those `neighbours` that are not `known` from the last plan."""
+        dialed_until = {peer: self.dialed_until.get(peer, -math.inf) for peer in known}
+        unlinked = (peer for peer in neighbours if peer not in self.linked)
+        self.dialed_until = {peer: dialed_until.get(peer, now + DIAL_S) for peer in unlinked}
+
+    def link_up(self, peer: PeerId) -> None:
+        self.dialed_until = {other: until for other, until in self.dialed_until.items() if other != peer}
+
+    def link_down(self, peer: PeerId) -> None:
+        self.reports.pop(peer, None)
+        self.idle.discard(peer)
+
+    def is_fetching(self, peer: PeerId) -> bool:
+        return peer in self.feeds.of and self.feeds.of[peer].state is not FeedState.IDLE
+
+
+class Gathering:
+    """Gathers the sums of `round`. `weight` is that of the local model.
+
+    A device that `catches_up` gathers the sums of all hops at once.
+    """
+
+    def __init__(
+        self,
+        sources: Sources,
+        plan: HopPlan[PeerId],
+        round: int,
+        weight: float,
+        now: float,
+        *,
+        catches_up: bool = False,
+    ) -> None:
+        self.round = round
+        self.weight = weight  # of the models in the local sum
+        self.missing: set[PeerId] = set()  # members whose models the local sum lacks
+        self.offers: dict[PeerId, SumOffer] = {}
+        self.failed: set[PeerId] = set()
+        self._sources = sources
+        self._config = sources.config
+        self._plan = plan
+        self._catches_up = catches_up
+        self._began_at = now
+        self._asked: dict[Part[PeerId], PeerId] = {}
+        self._restart_repeats(now)
+
+    def note_offer(self, offer: SumOffer, sender: PeerId) -> bool:
+        """Record an answer, and return whether this round has requested it."""
+        if is_requested := sender in self._asked.values():
+            self.offers[sender] = offer
+        return is_requested
+
+    def awaited(self, hop: int, now: float) -> list[PeerId]:
+        """Return the sources for which `hop` waits beyond the deadline."""
+        if now < self._began_at + self._config.deadline_s:
+            return []
+        asked = (self._asked.get(part) for _, part in self.due_parts(hop))
+        return [peer for peer in asked if peer is not None and not self._has_arrived(peer)]
+
+    def due_parts(self, hop: int) -> list[tuple[int, Part[PeerId]]]:
+        """Return the parts of the next mix, each with its hop."""
+        return self._open_parts(hop) if self._catches_up else [(hop, part) for part in self._plan.hops[hop]]
+
+    def closes_at(self, hop: int, now: float) -> float:
+        """Send the requests that are due. Return when to ask again, or `now` if `hop` is over."""
+        config, due = self._config, self.due_parts(hop)
+        if now >= self._repeats_at:
+            self._repeat_requests(hop, now)
+        if not self._asked:  # later hops save a round trip, and their transfers start early
+            for number, part in self._open_parts(hop):
+                self._waits_for(part, number, now)
+        waits = [self._waits_for(part, number, now) for number, part in due]
+        if not self._asked:  # an isolated device must not run ahead
+            waits.append(self._began_at + config.deadline_s)
+        last_hop, _ = due[-1]
+        ends_at = self._began_at + config.max_wait_s + (last_hop + 1) * config.deadline_s
+        if ends_at <= now:  # a large model on a slow line would always be late
+            ends_at = self._sources.feeds.awaited_until() or now
+        waits = [until for until in waits if until > now]
+        return min(*waits, ends_at, self._repeats_at) if waits and now < ends_at else now
+
+    def close(self, hop: int, most_of_one: float, now: float) -> tuple[MixSlot, ...]:
+        """Add the sums that have arrived to the local weight, and return them with their shares.
+
+        No sum counts more than `most_of_one` for each of its members.
+        """
+        self._restart_repeats(now)
+        weights: dict[PeerId, float] = {}
+        for _, part in self.due_parts(hop):
+            source = self._asked.get(part)
+            if source is None or not self._has_arrived(source):
+                self.missing.update(part.members)
+                continue
+            offer = self.offers[source]
+            weights[source] = min(offer.weight, most_of_one * len(part.places))
+            self.missing.update(offer.missing)
+        self.weight += sum(weights.values())
+        slots = []
+        for source, weight in weights.items():
+            offer = self.offers[source]
+            share = weight / self.weight if self.weight else 1 / len(weights)
+            age_s = now - self._sources.inbox.entries[source].offered_at
+            slots.append(MixSlot(source, offer.manifest, 0, age_s, Summand(offer.hop, share)))
+        return tuple(slots)
+
+    def _open_parts(self, hop: int) -> list[tuple[int, Part[PeerId]]]:
+        """Return the parts that the local sum still lacks before `hop`."""
+        first = 0 if self._catches_up else hop
+        return [(number, part) for number, parts in enumerate(self._plan.hops[first:], first) for part in parts]
+
+    def _has_arrived(self, peer: PeerId) -> bool:
+        offer, entry = self.offers.get(peer), self._sources.inbox.get(peer)
+        return offer is not None and entry is not None and entry.manifest == offer.manifest
+
+    def _coming_until(self, peer: PeerId) -> float:
+        """Return until when a sum of `peer` may still come."""
+        sources, config = self._sources, self._config
+        if peer in self.offers:  # the feed has its own timeouts
+            return math.inf if sources.is_fetching(peer) else -math.inf
+        if peer not in sources.linked or peer in self.failed or peer in sources.idle:
+            return -math.inf
+        report = sources.reports.get(peer, _Report(self.round, -math.inf))
+        if report.round < self.round - max(1, config.max_age_rounds):  # it has to catch up first
+            return -math.inf
+        if not config.max_wait_s:
+            return math.inf
+        return max(self._began_at + config.deadline_s, report.valid_until)
+
+    def _waits_for(self, part: Part[PeerId], hop: int, now: float) -> float:
+        """Request the sum of a part, unless it is coming. Return until when to wait for it."""
+        if (source := self._asked.get(part)) is not None:
+            if self._has_arrived(source):
+                return now
+            if (until := self._coming_until(source)) > now:
+                return until
+            if math.isfinite(until):
+                self._sources.idle.add(source)
+            self.failed.add(source)
+            self.offers.pop(source, None)
+            del self._asked[part]
+        source = self._best_source(part.sources, now) or self._best_source(part.members, now)
+        if source is None:
+            return max(self._sources.dialed_until.get(peer, now) for peer in part.sources)
+        self._asked[part] = source
+        self._sources.request(source, SumRequest(self.round, hop), now)
+        return self._coming_until(source)
+
+    def _best_source(self, peers: Iterable[PeerId], now: float) -> PeerId | None:
+        """Return the first peer that may send a sum. One that has never reported work may still load its data."""
+        usable = (peer for peer in peers if peer in self._sources.linked and self._coming_until(peer) > now)
+        return min(usable, key=lambda peer: peer not in self._sources.reports, default=None)
+
+    def _restart_repeats(self, now: float) -> None:
+        self._num_repeats = 0
+        self._repeats_at = now + self._config.offer_retry.base_s
+
+    def _repeat_requests(self, hop: int, now: float) -> None:
+        for number, part in self._open_parts(hop):
+            if (source := self._asked.get(part)) is not None and source not in self.offers:
+                self._sources.request(source, SumRequest(self.round, number), now)
+        self._num_repeats += 1
+        self._repeats_at = now + self._config.offer_retry.delay(self._num_repeats, self._sources.rng)
