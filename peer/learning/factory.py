@@ -344,7 +344,8 @@ class LearningFactory:
     def _exchange(self, protocol: Rounds, opened: TrainerOpened) -> ExchangeCore:
         self._check_model(opened)
         rounds, timing = self._swarm.rounds, self._peer.net.timing
-        new_core = ExchangeCore if self._hops is None else partial(HopCore, site=lambda: self._sites.newest)
+        with_hops = partial(HopCore, site=lambda: self._sites.newest, rows=self._sites.rows)
+        new_core = ExchangeCore if self._hops is None else with_hops
         return new_core(
             ExchangeConfig(
                 self._node.membership.config.swarm,

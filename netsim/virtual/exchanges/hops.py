@@ -13,6 +13,7 @@ from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Rounds
 from peer.config.sites import site_rule
+from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.snapshots import RoundReady
@@ -27,7 +28,14 @@ class HopPeer(RoundPeer):
 
     def make_core(self) -> HopCore:
         site = partial(self.protocol.weighting, self.index)
-        return HopCore(self._config, first_round=self.round, is_authentic=self._is_authentic, rng=self.rng, site=site)
+        return HopCore(
+            self._config,
+            first_round=self.round,
+            is_authentic=self._is_authentic,
+            rng=self.rng,
+            site=site,
+            rows=self.protocol.rows,
+        )
 
     def take_neighbours(self) -> None:
         world = self.world
@@ -64,6 +72,9 @@ class HopProtocol(RoundProtocol):
 
     def _online(self) -> list[int]:
         return [peer.index for peer in self.peers if peer.is_online]
+
+    def rows(self) -> dict[PeerId, int]:
+        return {name: self.world.learning.samples(peer) for peer, name in enumerate(self.world.names)}
 
     def weighting(self, peer: int) -> Weighting:
         return UNWEIGHTED if self._sites is None else self._sites.weighting(peer)

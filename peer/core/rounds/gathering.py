@@ -1,6 +1,9 @@
 """The hops of one round: which sums a device requests, how long it waits for them, and how much each counts.
 
 `hops.HopCore` starts a `Gathering` in each round. It passes in the answers, and mixes when `closes_at` allows it.
+
+With a quorum below 1, no hop waits for one slow member. A group mixes as soon as it has a quorum of its models. A later
+hop asks both sources of the other half, and fetches the first sum on offer. Members can then get different means.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ class _Report(NamedTuple):
 class Sources:
     """The peers that may send sums, over all rounds. It reads the core's `feeds`, `inbox` and `linked` peers.
 
-    `request(source, request, now)` sends a request, and prepares the feed of that source.
+    `request(source, request, now)` sends a request, and prepares the feed of that source. `rows()` returns the known
+    sizes of the sites.
     """
 
     config: ExchangeConfig
@@ -38,6 +42,7 @@ class Sources:
     inbox: SnapshotInbox
     linked: Set[PeerId]
     request: Callable[[PeerId, SumRequest, float], None]
+    rows: Callable[[], Mapping[PeerId, int]]
     rng: UniformSource
     reports: dict[PeerId, _Report] = field(default_factory=dict)
     latest: int = 0  # the highest round that was ever reported
@@ -98,10 +103,18 @@ class Gathering:
         self._catches_up = catches_up
         self._began_at = now
         self._asked: dict[Part[PeerId], PeerId] = {}
+        self._rivals: dict[PeerId, Part[PeerId]] = {}  # all that were asked for a part at once
         self._restart_repeats(now)
+
+    def is_surplus(self, sender: PeerId) -> bool:
+        """Return whether another source has offered the same part first."""
+        source = self._asked.get(self._rivals[sender]) if sender in self._rivals else None
+        return source != sender and source in self.offers
 
     def note_offer(self, offer: SumOffer, sender: PeerId) -> bool:
         """Record an answer, and return whether this round has requested it."""
+        if sender in self._rivals:
+            self._asked[self._rivals[sender]] = sender
         if is_requested := sender in self._asked.values():
             self.offers[sender] = offer
         return is_requested
@@ -126,6 +139,8 @@ class Gathering:
             for number, part in self._open_parts(hop):
                 self._waits_for(part, number, now)
         waits = [self._waits_for(part, number, now) for number, part in due]
+        if self._has_quorum(hop):
+            return now
         if not self._asked:  # an isolated device must not run ahead
             waits.append(self._began_at + config.deadline_s)
         last_hop, _ = due[-1]
@@ -164,6 +179,21 @@ class Gathering:
         first = 0 if self._catches_up else hop
         return [(number, part) for number, parts in enumerate(self._plan.hops[first:], first) for part in parts]
 
+    def _has_quorum(self, hop: int) -> bool:
+        """Return whether a hop may end without some sums that are coming. An unknown site may be the largest one."""
+        quorum = self._config.quorum
+        if quorum == 1 or self._catches_up:
+            return False
+        expected = [self._asked[part] for part in self._plan.hops[hop] if part in self._asked]
+        late = [peer for peer in expected if not self._has_arrived(peer)]
+        if len(expected) - len(late) < max(1, math.ceil(quorum * len(expected))):
+            return False
+        if not self._config.counts_rows or not quorum:
+            return True
+        rows = self._sources.rows()
+        present = self.weight + sum(self.offers[peer].weight for peer in expected if peer not in late)
+        return present >= quorum * (present + sum(rows.get(peer, math.inf) for peer in late))
+
     def _has_arrived(self, peer: PeerId) -> bool:
         offer, entry = self.offers.get(peer), self._sources.inbox.get(peer)
         return offer is not None and entry is not None and entry.manifest == offer.manifest
@@ -198,7 +228,12 @@ class Gathering:
         if source is None:
             return max(self._sources.dialed_until.get(peer, now) for peer in part.sources)
         self._asked[part] = source
-        self._sources.request(source, SumRequest(self.round, hop), now)
+        asked = [source]
+        if self._config.quorum < 1 and len(part.sources) > 1:
+            asked += [peer for peer in part.sources if peer != source and self._coming_until(peer) > now]
+            self._rivals |= dict.fromkeys(asked, part)
+        for peer in asked:
+            self._sources.request(peer, SumRequest(self.round, hop), now)
         return self._coming_until(source)
 
     def _best_source(self, peers: Iterable[PeerId], now: float) -> PeerId | None:

@@ -13,7 +13,7 @@ enough for one hop exchanges as `ExchangeCore` does. In a larger one, a device r
 A source serves any linked peer, and a hop waits only for earlier hops. So different member lists cannot block a round.
 They can make a model count twice or not at all in that round, and the result is still a mean of the round's models.
 
-A hop waits for a source that reports work, as in `stragglers.py`, and has no quorum. A late model is never mixed.
+A hop waits for a source that reports work, as in `stragglers.py`. A late model is never mixed.
 Members must therefore agree on the round:
 
 - A device *catches up* if most linked peers are in a later round, or if it is new and any is far ahead. It
@@ -26,7 +26,7 @@ transfers of `ExchangeCore`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from statistics import median_low
 
@@ -57,7 +57,7 @@ class HopCore(ExchangeCore):
     """An `ExchangeCore` whose caller uses `set_plan` instead of `set_neighbours`.
 
     A `RoundReady` that `has_more_hops` ends only a hop. The caller then mixes, and publishes again without local steps.
-    `site()` returns how this site counts.
+    `site()` returns how this site counts, and `rows()` the known sizes of all sites.
     """
 
     def __init__(
@@ -68,6 +68,7 @@ class HopCore(ExchangeCore):
         is_authentic: Callable[[Manifest, PeerId], bool],
         rng: UniformSource,
         site: Callable[[], Weighting],
+        rows: Callable[[], Mapping[PeerId, int]] = dict,
     ) -> None:
         config = replace(config, in_step=True)  # so that a complete graph gives all the same mean too
         super().__init__(config, first_round=first_round, is_authentic=is_authentic, rng=rng)
@@ -75,7 +76,7 @@ class HopCore(ExchangeCore):
         self._next_plan = self.plan
         self._site = site
         self._sums = LocalSums()
-        self._sources = Sources(config, self._feeds, self._inbox, self._linked, self._request, rng)
+        self._sources = Sources(config, self._feeds, self._inbox, self._linked, self._request, rows, rng)
         self._gathering = Gathering(self._sources, self.plan, first_round, 0.0, 0.0)
 
     @property
@@ -253,7 +254,7 @@ class HopCore(ExchangeCore):
 
     def _receive_sum(self, offer: SumOffer, sender: PeerId, now: float) -> None:
         gathering, round = self._gathering, offer.manifest.round
-        if round < gathering.round:
+        if round < gathering.round or gathering.is_surplus(sender):
             return
         self._feeds.receive_offer(offer.manifest, sender, now)
         if gathering.note_offer(offer, sender):

@@ -1,5 +1,6 @@
 """Members whose models are numbers add them up in hops."""
 
+import dataclasses
 import random
 from collections import deque
 
@@ -23,7 +24,8 @@ DECODER = msgspec.msgpack.Decoder(AnyMessage)
 class Swarm:
     """Member i has the model i, and i + 1 rows. Messages take no time."""
 
-    def __init__(self, count, rounds=None, loss=0.0):
+    def __init__(self, count, rounds=None, loss=0.0, config=CONFIG):
+        self.config = config
         self.names = [f"m{number:03}" for number in range(count)]
         self.rows = {name: number + 1 for number, name in enumerate(self.names)}
         self.models = {name: float(number) for number, name in enumerate(self.names)}
@@ -37,7 +39,8 @@ class Swarm:
 
     def new_core(self, round):
         site = Weighting(cap=len(self.names))
-        return HopCore(CONFIG, first_round=round, is_authentic=lambda *_: True, rng=self.rng, site=lambda: site)
+        sites = {"site": lambda: site, "rows": lambda: self.rows}
+        return HopCore(self.config, first_round=round, is_authentic=lambda *_: True, rng=self.rng, **sites)
 
     def know(self, name, members):
         plan = FAMILY.plan(members, 1, name)
@@ -142,6 +145,36 @@ def test_a_silent_member_costs_one_deadline():
     for _ in range(3):
         assert swarm.play_round(swarm.names[1:]) == pytest.approx([mean] * 19)
     assert swarm.now == CONFIG.deadline_s
+
+
+def without_waiting_for(slow, swarm):
+    """Let all but `slow` publish, while it reports work. Return the members that are still gathering."""
+    for core in swarm.cores.values():
+        core.report_work()
+    swarm.deliver(swarm.names)
+    for name in swarm.names:
+        if name != slow:
+            swarm.publish(name)
+    swarm.deliver(swarm.names)
+    return [name for name, core in swarm.cores.items() if core.phase is Phase.GATHERING]
+
+
+@pytest.mark.parametrize("slow", ["m000", "m005", "m011"])
+@pytest.mark.parametrize("count", [12, 16, 24])
+def test_only_a_quorum_below_1_ends_a_round_without_a_slow_member(count, slow):
+    assert len(without_waiting_for(slow, Swarm(count))) == count - 1
+    swarm, whole = Swarm(count, config=dataclasses.replace(CONFIG, quorum=0.5)), Swarm(count)
+    assert not without_waiting_for(slow, swarm)
+    assert all(1 <= len(swarm.cores[name].missing) <= count / 2 for name in swarm.names if name != slow)
+    whole.play_round(whole.names)
+    assert swarm.num_transfers <= whole.num_transfers
+
+
+@pytest.mark.parametrize(("rows", "is_awaited"), [(1, False), (100, True)])
+def test_a_quorum_needs_its_share_of_the_rows(rows, is_awaited):
+    swarm = Swarm(12, config=dataclasses.replace(CONFIG, quorum=0.5, counts_rows=True))
+    swarm.rows["m005"] = rows
+    assert bool(without_waiting_for("m005", swarm)) == is_awaited
 
 
 def test_lost_messages_are_repeated():
