@@ -265,7 +265,7 @@ class MemorySwarm:
                 ),
                 describe=describer(identity),
                 sign_snapshot=_signer(identity, incarnation),
-                plan_hops=hops and (lambda: hops.plan(node.membership.learners(), 0, identity.peer_id)),
+                plan_hops=hops and (lambda *_: hops.plan(node.membership.learners(), 0, identity.peer_id)),
             ),
             RoundOptions(
                 rounds=RoundSettings(start_members=start_members, interval_s=interval_s),
