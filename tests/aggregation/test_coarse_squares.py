@@ -6,7 +6,8 @@ from torch import nn
 
 from aggregation.algorithms.coarse_squares import MAX_RATIO, bounded_mean
 from aggregation.algorithms.shared_squares import SHARED, SQUARES, STEPS, SharedSquares
-from aggregation.method import Composition
+from aggregation.codecs import registry as codecs
+from aggregation.method import Composition, ModelCodec
 from aggregation.neighbourhood import Ctx
 from aggregation.param_space import ParamSpace
 from aggregation.store import MessageLayout, Store
@@ -46,6 +47,23 @@ def test_a_decoded_snapshot_shows_no_record_that_alone_has_activated_a_unit(kind
     assert set((decoded[decoded > 0].log2() % 4).tolist()) == {0.0}
     assert len(recognised(squares.sqrt(), records.abs())) == 20
     assert not recognised(decoded.view(64, 48).sqrt(), records.abs())
+
+
+@pytest.mark.parametrize("has_squares", [False, True])
+def test_half_precision_rounds_the_weights_but_neither_statistics_nor_squares(has_squares, tmp_path):
+    space = ParamSpace.from_module(nn.Sequential(nn.Linear(200, 50), nn.BatchNorm1d(50)))
+    layout = MessageLayout(SharedSquares(4, 0.999, as_bytes=True).channels, space)
+    x, squares = torch.rand(1, space.width), torch.full((1, space.width), 2.0**-40 if has_squares else torch.nan)
+    expected = x.half().float()
+    for span in space.spans("buffer"):
+        expected[:, span] = x[:, span] = 1e9 * x[:, span]
+    form, path = MultiChannelFormat(layout, ModelCodec(codecs.build("half", {}), space)), tmp_path / "snapshot"
+    ctx = Ctx.single(t=0, lr=0.1, neighbours=1, space=space, rng=None)
+    atomic_write(path, form.written(Store(x=x), layout.pack({"x": x, "s": squares}), ctx).write, durable=False)
+    assert form.look(path, space)[0] == ""
+    decoded = form.read([path], x[0]).models.slot(0, slice(0, layout.width), torch.device("cpu"))
+    torch.testing.assert_close(decoded, torch.cat([expected, squares], dim=1), rtol=0, atol=0, equal_nan=True)
+    assert path.stat().st_size // space.width == 2 + has_squares
 
 
 @pytest.mark.parametrize("count", [2, 3, 8])

@@ -498,10 +498,13 @@ class PlannedRounds(DeferredModels):
         if self._public is not None:
             self._public.send(sub, ctx)
             values, _ = self._public.snapshot(sub)
-        elif self._codec is None:
+        elif self._codec is None or self._has_own_rows:
             if (steps := self._method.gossip_steps) > 1:  # an outbox sees the round, not the exchange
                 ctx = self._round_ctx(peers, [one.round // steps for one in work], [0] * len(work))
-            values = self._message.pack(self._method.outbox(sub, ctx, torch.ones(len(work), dtype=torch.int64)))
+            channels = self._method.outbox(sub, ctx, torch.ones(len(work), dtype=torch.int64))
+            if self._codec is not None:
+                channels["x"], _ = self._codec.decode(self._codec.encode(sub, channels["x"], ctx))
+            values = self._message.pack(channels)
             self._message.shorten(values, torch.tensor([self._level(one.round) for one in work]))
         else:
             values, sent = self._codec.decode(self._codec.encode(sub, sub["x"], ctx))

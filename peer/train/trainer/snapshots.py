@@ -87,9 +87,9 @@ class SnapshotFormat(ABC):
 
 
 def snapshot_form(codec: ModelCodec | None, message: MessageLayout) -> SnapshotFormat:
-    """Return the format for `message`. `codec` applies only to messages that are a single model."""
+    """Return the format for `message`. `codec` encodes only the model. Beside other channels, it must send all."""
     if not message.is_model:
-        return MultiChannelFormat(message)
+        return MultiChannelFormat(message, codec)
     if codec is None:
         return PlainFormat(message.width)
     return ChunkedCodecFormat(codec) if codec.by_piece else CodecFormat(codec)
@@ -130,11 +130,12 @@ class _Part(NamedTuple):
 class MultiChannelFormat(SnapshotFormat):
     """A tensor for each channel: bits for masks and signs, int32 for ranks, uint8 for bytes and exponents, or float32.
 
-    A file has the channels of one level of the message.
+    A file has the channels of one level of the message. With `codec`, its tensors replace that of the model.
     """
 
-    def __init__(self, message: MessageLayout) -> None:
+    def __init__(self, message: MessageLayout, codec: ModelCodec | None = None) -> None:
         self._message = message
+        self._codec = codec
         cuts = [dict(zip(message.lengths, one, strict=True)) for one in product(*message.lengths.values())]
         self._parts = [self._part(channels, lengths) for channels in message.levels for lengths in cuts]
         self.sizes_bytes = tuple(self.size_with(level, {}) for level in range(len(message.levels)))
@@ -147,13 +148,19 @@ class MultiChannelFormat(SnapshotFormat):
 
     def _part(self, channels: tuple[Channel, ...], lengths: Mapping[str, int]) -> _Part:
         spans = self._message.spans | {name: slice(0, length) for name, length in lengths.items()}
-        fields = [_field(channel, spans[channel.name]) for channel in channels]
+        fields = [field for channel in channels for field in self._fields(channel, spans[channel.name])]
         return _Part(channels, fields, packet_layout(fields))
 
-    def written(self, st: Store, x: Tensor, ctx: Ctx) -> TensorFile:  # noqa: ARG002  the protocol
-        tensors = {}
+    def _fields(self, channel: Channel, span: slice) -> Sequence[Field]:
+        return self._codec.fields if self._codec is not None and channel.name == "x" else [_field(channel, span)]
+
+    def written(self, st: Store, x: Tensor, ctx: Ctx) -> TensorFile:
+        tensors: dict[str, Tensor] = {}
         for channel in self._message.channels:
             values = x[0, self._message.spans[channel.name]]
+            if self._codec is not None and channel.name == "x":
+                tensors |= {name: field[0] for name, field in self._codec.encode(st, values[None], ctx).fields.items()}
+                continue
             if channel in self._message.rare and bool(values.isnan().all()):
                 continue
             if lengths := self._message.lengths.get(channel.name):
@@ -212,6 +219,10 @@ class MultiChannelFormat(SnapshotFormat):
         row = torch.full((self._message.width,), torch.nan)
         for channel in part.channels:
             span = self._message.spans[channel.name]
+            if self._codec is not None and channel.name == "x":
+                fields = {field.name: packet.fields[field.name] for field in self._codec.fields}
+                row[span] = self._codec.decode(Packet(self._codec.width, fields))[0][0]
+                continue
             values = packet.fields[channel.name][0]
             if channel.dtype in ("bit", "sign"):
                 values = unpack_bits(values, span.stop - span.start)
