@@ -33,6 +33,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 MIN_STEPS = 10  # a small site never shortens its round below this
+MIN_TIMED_STEPS = 2  # nor does a slow device below this
 MAX_STEPS = 1000  # another site's size causes no more steps than this, because a member can claim any size
 
 Way = Literal["mix", "progress", "gradient", "equal"]
@@ -49,10 +50,15 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     stretch: float = 1.0  # c: each of its steps may replace this many
     smallness: float = 1.0  # n_mean / n_i, if that is above 1
     momentum: float = 0.0  # μ of `aggregation.outer.round_momentum`
+    filling: int = 0  # the steps that take as long as an exchange (`peer.core.rounds.pace`)
+    growth: float = 1.0  # epochs grow towards `filling`, at most by this factor
+    slowness: float = 1.0  # each step of this slow device may replace this many
+    affordable: int = 0  # steps of this slow device that delay no other
 
     def common_steps(self, own: int, epochs: int, batch_size: int) -> int:
         """Return the steps of `epochs` over the typical size. `own` are those over the local rows."""
-        return min(max(own, MAX_STEPS), epochs * -(-self.typical // batch_size)) or own
+        steps = min(max(own, MAX_STEPS), epochs * -(-self.typical // batch_size)) or own
+        return max(steps, min(self.filling, int(self.growth * steps), MAX_STEPS))
 
     def share_of(self, steps: int, rows: int) -> int:
         """Return the steps that cover the same part of `rows` as `steps` cover of the typical size."""
@@ -61,6 +67,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     def shortened(self, steps: int) -> tuple[int, float]:
         """Return the number of steps that replace `steps`, and the factor of their learning rate."""
         fewer = max(min(steps, MIN_STEPS), math.ceil(steps / self.stretch))
+        fewer = min(fewer, max(self.affordable, MIN_TIMED_STEPS, math.ceil(steps / self.slowness)))
         return fewer, steps / fewer if fewer else 1.0
 
     def counted(self, rows: int) -> float:

@@ -55,6 +55,7 @@ nav:
       - swarms.md
       - operations.md
       - network.md
+      - pace.md
       - security.md
       - data-protection.md
       - containers.md

@@ -39,7 +39,7 @@ class SiteSizes:
         weighting = self._known[peer, is_complete]
         if order := world.sample_orders.get(peer):
             return weighting.in_sample(list(map(world.learning.samples, order)), sample_size(world.scenario))
-        return weighting
+        return world.paces[peer](weighting) if peer in world.paces else weighting
 
     def _is_complete(self, peer: int) -> bool:
         directory = self._world.directory

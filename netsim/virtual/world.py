@@ -14,6 +14,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from aggregation.sites import Weighting
 from netsim.distributions import draw
 from netsim.distributions import registry as distributions
 from netsim.results.run_folder import EventRecord
@@ -135,6 +136,7 @@ class World:
         self.index_of = {name: i for i, name in enumerate(self.names)}
         self.counters: Counter[str] = Counter()
         self.sample_orders: dict[int, list[int]] = {}
+        self.paces: dict[int, Callable[[Weighting], Weighting]] = {}
         self.tally = WeightTally(len(self.names))
         self.events: list[EventRecord] = []
         self.stop_reason = ""

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, MutableSequence, Sequence
 from typing import Any, Protocol, runtime_checkable
 
+from aggregation.sites import Weighting
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.event_queue import Action, EventQueue, Owner
 from netsim.virtual.invariants import InvariantChecker
@@ -140,6 +141,7 @@ class WorldAccess(Protocol):
     learning: RoundModels
     watch: InvariantChecker
     sample_orders: dict[int, list[int]]  # for a peer that trains under MoDeST: the online peers, its sample first
+    paces: dict[int, Callable[[Weighting], Weighting]]  # fits a peer's current round to the measured speeds
     tally: WeightTally
     frozen: FrozenPeers
     counters: Counter[str]

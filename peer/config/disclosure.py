@@ -46,6 +46,7 @@ RULES: Mapping[Source, Rule] = {
     Source.COLUMN_HISTOGRAMS: Rule(3 * MIN_GROUP, with_secret_merge=True),
     Source.SIZE: Rule(),
     Source.STEPS: Rule(with_noise=True, with_secret_merge=True),
+    Source.SPEED: Rule(),
     Source.TRAINING_ERROR: Rule(MIN_GROUP),
     Source.HELD_OUT_SCORE: Rule(MIN_GROUP),
     Source.HELD_OUT: Rule(MIN_SUMMED),

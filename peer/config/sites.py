@@ -15,8 +15,9 @@ from aggregation.sites import SiteRule, Way
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Rounds, protocols, traits_of
-from peer.config.swarm_file import MethodSettings, PrivacySettings
+from peer.config.swarm_file import MethodSettings, PrivacySettings, RoundSettings
 from peer.config.traits import rule_traits, traits_in
+from peer.core.rounds.pace import Pace
 from peer.core.sources import Source
 from topology.families import registry as families
 from topology.families.hops import Hops
@@ -35,6 +36,8 @@ class SharedSettings(Protocol):
     def protocol(self) -> ComponentSpec: ...
     @property
     def method(self) -> MethodSettings: ...
+    @property
+    def rounds(self) -> RoundSettings: ...
     @property
     def privacy(self) -> PrivacySettings: ...
 
@@ -58,6 +61,29 @@ def hops_of(settings: SharedSettings, topology: ComponentSpec, sampler: Componen
     return cast(Hops, families.build(topology.name, topology.params))
 
 
+def pace_of(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> Pace | None:
+    """Return how rounds follow the members' speeds, or None if no member measures and publishes them."""
+    family, method = hops_of(settings, topology, sampler), settings.method
+    growth = 1.0 if why_no_growth(settings) else method.max_growth
+    has_leaves = settings.rounds.leaves and not why_no_leaves(settings)
+    if family is None or not Disclosure.for_swarm(settings).allows(Source.SPEED) or (growth == 1 and not has_leaves):
+        return None
+    return Pace(family, max_growth=growth, has_leaves=has_leaves)
+
+
+def why_no_growth(settings: SharedSettings) -> str:
+    """Return why the steps of `local_epochs` cannot follow the speeds, even with hops, or ""."""
+    count = settings.method.step_count
+    if count is not None and count.name != "between":
+        return f"method.step_count is {count.name!r}"
+    return _first({"method.local_steps is set": settings.method.local_steps}) or why_no_stretch(settings)
+
+
+def why_no_leaves(settings: SharedSettings) -> str:
+    """Return why hops have no leaves, or "". A host would have to wait for its leaf."""
+    return _first({f"rounds.quorum is {settings.rounds.quorum:g}": settings.rounds.quorum < 1})
+
+
 def has_one_mean(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> bool:
     """Return whether each round ends with one mean for all members, even if their graph is not complete."""
     return bool(sample_size(settings)) or hops_of(settings, topology, sampler) is not None
@@ -71,8 +97,10 @@ def squares_every(settings: SharedSettings) -> int:
 
 def _why_no_channel(settings: SharedSettings) -> str:
     """Return why messages cannot contain the squares, or ""."""
+    method = settings.method
+    allows_codec = method.squares_packed and Trait.PRECISE in traits_in(method, "codec")  # version 0.5.0 allows none
     reasons = {
-        "method.codec is set": settings.method.codec,
+        "method.codec is set": method.codec and not allows_codec,
         "protocol.group is set": settings.protocol.params.get("group"),
     }
     return _why_no_plain_exchanges(settings) or _first(reasons)

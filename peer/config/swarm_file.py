@@ -219,6 +219,20 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             change="between rounds",
         ),
     ] = 1.0
+    max_growth: Annotated[
+        float,
+        setting(
+            "While an exchange takes long, the steps of local_epochs grow by up to this factor, and slow devices do "
+            "fewer and longer steps. Only with hops, weights by rows and the step adam. 1: speeds change no steps.",
+            ge=1.0,
+            le=100,
+            larger="fewer rounds on slow lines; models drift further apart between two mixings",
+            smaller="devices spend more of their time on transfers",
+            used_if="mixes_in_rounds",
+            since="0.6.0",
+            change="between rounds",
+        ),
+    ] = 1.0
     round_momentum: Annotated[
         float,
         setting(
@@ -236,7 +250,8 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         int,
         setting(
             "Rounds between two exchanges of Adam's mean squared gradients, in a coarse form. They "
-            "protect classes that few sites have. Only with the plain mean and no codec. 0: never.",
+            "protect classes that few sites have. Only with the plain mean. A codec must be precise, such as half, "
+            "and needs squares_packed. 0: never.",
             unit="rounds",
             ge=0,
             le=1_000_000,
@@ -381,7 +396,7 @@ class RoundSettings(Section, frozen=True, kw_only=True):
         float,
         setting(
             "A device mixes as soon as it has this round's models from ceil(quorum * linked neighbours). If sites "
-            "count by their rows, it also needs this share of the rows.",
+            "count by their rows, it also needs this share of the rows. In hops, this applies to each group.",
             ge=0.0,
             le=1.0,
             larger="slow neighbours are waited for, up to the deadline",
@@ -433,6 +448,16 @@ class RoundSettings(Section, frozen=True, kw_only=True):
             used_if="mixes_in_rounds",
         ),
     ] = 3
+    leaves: Annotated[
+        bool,
+        setting(
+            "Whether a member with a slow line only sends its model to a fast member, and fetches the mean. Only with "
+            "hops and a quorum of 1.",
+            since="0.6.0",
+            change="between rounds",
+            used_if="mixes_in_rounds",
+        ),
+    ] = False
 
 
 class LimitSettings(Section, frozen=True, kw_only=True):

@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from peer.config.protocols import traits_of, unused_by_protocol
 from peer.config.sites import (
     SharedSettings,
+    why_no_growth,
     why_no_hops,
+    why_no_leaves,
     why_no_momentum,
     why_no_running_mean,
     why_no_squares,
@@ -56,6 +58,11 @@ def _turned_off(settings: SharedSettings, topology: ComponentSpec, sampler: Comp
         return
     if method.round_momentum:
         yield _momentum(settings, topology, sampler)
+    without_hops = _why_not_in_hops(settings, topology, sampler)
+    if method.max_growth > 1:
+        yield "method.max_growth", without_hops or why_no_growth(settings)
+    if settings.rounds.leaves:
+        yield "rounds.leaves", without_hops or why_no_leaves(settings)
     if method.squares_every:
         yield "method.squares_every", why_no_squares(settings)
     if method.mean_rounds > 1:
@@ -66,5 +73,8 @@ def _momentum(settings: SharedSettings, topology: ComponentSpec, sampler: Compon
     reason = why_no_momentum(settings, sampler)
     if reason or topology.name == COMPLETE_GRAPH:
         return "method.round_momentum", reason
-    reason = why_no_hops(settings, sampler) if topology.name == GRAPH_WITH_HOPS else f"topology is {topology.name!r}"
-    return "method.round_momentum while the graph is not complete", reason
+    return "method.round_momentum while the graph is not complete", _why_not_in_hops(settings, topology, sampler)
+
+
+def _why_not_in_hops(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> str:
+    return why_no_hops(settings, sampler) if topology.name == GRAPH_WITH_HOPS else f"topology is {topology.name!r}"

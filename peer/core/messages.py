@@ -27,6 +27,7 @@ PROTOCOL_VERSION = 1
 MAX_ADDRESSES = 8
 MAX_RECORDS = 64  # per message, so a longer list needs several
 MAX_MISSING = 128  # members that a `SumOffer` names
+MAX_TRANSFER_S = 1e6  # that an `Arrival` reports
 MAX_GRANTS = 4  # longest chain from the founder of a private swarm to a member
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
@@ -169,7 +170,13 @@ class NoSum(Message, frozen=True):
     own_round: Count
 
 
-SumMessage = SumRequest | SumOffer | NoSum
+class Arrival(Message, frozen=True):
+    """Reports how long the receiver's last snapshot took (`rounds.pace`). Unknown before version 0.6.0."""
+
+    took_s: Annotated[float, msgspec.Meta(ge=0, le=MAX_TRANSFER_S)]
+
+
+SumMessage = SumRequest | SumOffer | NoSum | Arrival
 
 
 class FileRequest(Message, frozen=True, tag="Want"):

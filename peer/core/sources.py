@@ -22,6 +22,7 @@ class Source(enum.Enum):
     COLUMN_HISTOGRAMS = "histogram of each numeric column"
     SIZE = "number of records"
     STEPS = "number of local steps"
+    SPEED = "time of a local step and of a transfer"
     TRAINING_ERROR = "training error"
     HELD_OUT_SCORE = "score on held-out records"
     HELD_OUT = "sums of errors and targets on held-out records"

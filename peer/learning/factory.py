@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 
 import msgspec
@@ -13,7 +13,7 @@ import trio
 from peer.config.components import SCRIPT_TASK, codec_name
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
-from peer.config.sites import counts_rows, has_one_mean, hops_of, site_rule
+from peer.config.sites import counts_rows, has_one_mean, hops_of, pace_of, site_rule
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import traits_in
 from peer.core.merge.group import GroupConfig
@@ -33,6 +33,7 @@ from peer.core.step_throttle import StepThrottle
 from peer.core.timers import Backoff, UnitTime
 from peer.errors import ConfigError
 from peer.identity import is_authentic, peer_id_of, signed
+from peer.learning.pacer import Pacer
 from peer.learning.protocols.events import MIN_EXCHANGES, EventSettings, PairRecord, PushRecord
 from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.modest import ModestLearning
@@ -103,6 +104,8 @@ class LearningFactory:
         self._num_published = 0
         self._hops = hops_of(swarm, swarm.topology, swarm.sampler)
         self._sites = self._make_sites()
+        pace = pace_of(swarm, swarm.topology, swarm.sampler)
+        self._pacer = None if pace is None else Pacer(self._node, pace)
         committed(peer.store.folder / "snapshots")
         self._show_quarantined()
 
@@ -254,6 +257,7 @@ class LearningFactory:
             sign_snapshot=sign_snapshot,
             on_round=self._on_round,
             plan_hops=None if self._hops is None else partial(self._plan_hops, self._hops),
+            pacer=self._pacer,
             newest=self._content.newest if self._peer.swarm.start_from == "newest" else None,
             make_merge=partial(self._merge, protocol) if config.group else None,
             on_adopted=partial(note_secret_mean, self._peer.store.folder, swarm) if config.secret else None,
@@ -279,8 +283,8 @@ class LearningFactory:
         )
         return learning
 
-    def _plan_hops(self, family: Hops) -> HopPlan[PeerId]:
-        return family.plan(self._node.membership.learners(), self._swarm.seed, self._identity.peer_id)
+    def _plan_hops(self, family: Hops, hosts: Mapping[PeerId, PeerId]) -> HopPlan[PeerId]:
+        return family.plan(self._node.membership.learners(), self._swarm.seed, self._identity.peer_id, hosts)
 
     def _expects_others(self) -> bool:
         """Return whether this device has met a member, or was given the address of one."""
@@ -344,7 +348,8 @@ class LearningFactory:
     def _exchange(self, protocol: Rounds, opened: TrainerOpened) -> ExchangeCore:
         self._check_model(opened)
         rounds, timing = self._swarm.rounds, self._peer.net.timing
-        with_hops = partial(HopCore, site=lambda: self._sites.newest, rows=self._sites.rows)
+        meter = None if self._pacer is None else self._pacer.meter
+        with_hops = partial(HopCore, site=lambda: self._sites.newest, rows=self._sites.rows, meter=meter)
         new_core = ExchangeCore if self._hops is None else with_hops
         return new_core(
             ExchangeConfig(

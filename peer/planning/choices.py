@@ -15,6 +15,7 @@ from peer.errors import ConfigError
 from topology.errors import ComponentError
 
 SECTIONS = ("method", "protocol", "rounds", "sampler", "topology")
+STEPS = ("method.local_epochs", "method.local_steps", "method.step_count")  # if chosen, they do not follow the speeds
 
 
 def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFile:
@@ -22,6 +23,8 @@ def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFil
     for path in settings:
         if path.partition(".")[0] not in SECTIONS or path in ("rounds.versions", "method.traits"):
             raise ConfigError(f"--set cannot choose {path}; it takes most settings of {', '.join(SECTIONS)}")
+    if any(path.startswith(STEPS) for path in settings):
+        settings = {"method.max_growth": 1.0, **settings}
     if settings:
         swarm = replace(changed(swarm, settings), recipe=swarm.recipe)
     return replace(swarm, method=with_recorded_traits(swarm.method))

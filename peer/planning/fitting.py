@@ -20,7 +20,7 @@ from peer.config.recipes import DEFAULT, IN_SWARM, PLAIN
 from peer.config.swarm_file import MethodSettings, SwarmFile, example_swarm
 from peer.errors import ConfigError
 from peer.planning.checks import check_components
-from peer.planning.hop_fits import for_model_size, for_task, without_hops
+from peer.planning.hop_fits import for_model_size, for_task, in_half_precision, without_hops
 from peer.planning.method_fits import ROUND_S, SHORT_ROUND_S, with_fitted_method
 from peer.planning.recipe_fits import fit
 from peer.planning.site_fits import BOUNDED, counted_by_rows, with_every_site
@@ -57,7 +57,8 @@ def fit_settings(draft: SwarmFile, trial: Trial | None) -> SwarmFile:
     """Return the final settings of a new swarm. `trial` is None if the task was not tried, as with a script."""
     if trial is None:
         return with_every_site(draft, None)
-    return for_model_size(with_every_site(settings_after(draft, trial), trial.model_bytes), trial.model_bytes)
+    swarm = in_half_precision(with_every_site(settings_after(draft, trial), trial.model_bytes), trial)
+    return for_model_size(swarm, trial.model_bytes)
 
 
 def with_method(name: str, task: ComponentSpec) -> SwarmFile:

@@ -6,13 +6,18 @@ from msgspec.structs import replace
 
 from peer.config.components import SCRIPT_TASK
 from peer.config.recipes import PLAIN
+from peer.config.sites import squares_every
 from peer.config.swarm_file import SwarmFile
+from peer.train.client.trial import Trial
 from peer.train.task import task_traits
 from topology.families.hops import MAX_GROUP
 from topology.registry import ComponentSpec
 
 SQUARES_EVERY = 4  # rounds; a shorter period costs more bytes than it saves rounds
 TABLE_MOMENTUM = 0.5
+MAX_GROWTH = 6.0  # of the local steps on slow lines
+HALF_BYTES = 100_000  # from this size of a model, half precision saves noticeable time
+HALF_RATE, HALF_WEIGHT = 5e-4, 8.0  # below this rate, or above this weight, rounding could undo the steps of a round
 LINE_BYTES_PER_S = 2.5e6
 HOP_S = 0.5  # that a further hop may take besides its transfer: round trips, and writing, checking and mixing a file
 
@@ -28,9 +33,19 @@ def for_task(swarm: SwarmFile) -> SwarmFile:
         keeps_best = bool(swarm.task.params.get("embeds"))  # other models of a table would only overfit sooner
         method = replace(method, round_momentum=TABLE_MOMENTUM * keeps_best, squares_every=SQUARES_EVERY)
     else:
-        method = replace(method, squares_every=SQUARES_EVERY)
+        method = replace(method, squares_every=SQUARES_EVERY, max_growth=MAX_GROWTH)
     method = replace(method, squares_packed=method.squares_every > 0)
-    return replace(swarm, method=method)
+    return replace(swarm, method=method, rounds=replace(swarm.rounds, leaves=swarm.task.name != SCRIPT_TASK))
+
+
+def in_half_precision(swarm: SwarmFile, trial: Trial) -> SwarmFile:
+    """Return the settings with the codec `half` if that saves time, and if Adam's steps are far above its error."""
+    method = swarm.method
+    is_network = squares_every(swarm) and method.squares_packed and not task_traits(swarm.task.name).has_columns
+    has_long_steps = method.step.params.get("lr", 0.0) >= HALF_RATE and trial.largest_weight <= HALF_WEIGHT
+    if method.codec is None and is_network and has_long_steps and trial.model_bytes >= HALF_BYTES:
+        return replace(swarm, method=replace(method, codec=ComponentSpec("half")))
+    return swarm
 
 
 def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:
@@ -49,4 +64,5 @@ def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:
 def without_hops(swarm: SwarmFile) -> SwarmFile:
     """Return plain gossip, for a model that is too large for several transfers a round and three more copies."""
     method = replace(swarm.method, round_momentum=0.0, squares_every=0, squares_packed=False, mean_rounds=1)
-    return replace(swarm, recipe=PLAIN, method=method, topology=SwarmFile(name=swarm.name, task=swarm.task).topology)
+    swarm = replace(swarm, method=replace(method, max_growth=1.0), rounds=replace(swarm.rounds, leaves=False))
+    return replace(swarm, recipe=PLAIN, topology=SwarmFile(name=swarm.name, task=swarm.task).topology)

@@ -246,6 +246,7 @@ def successor_settings(old: SwarmFile, task: ComponentSpec, method: SwarmFile | 
             old.rounds.patience if traits_of(method.protocol.name).mixes_in_rounds else 0
         )  # other protocols have no pauses
         rounds = replace(old.rounds, patience=patience, versions=False)  # `swarm new` decides again
+        rounds = replace(rounds, leaves=method.rounds.leaves)
         if method.recipe in METHOD_FITS:
             rounds = replace(rounds, quorum=max(rounds.quorum, method.rounds.quorum))
         has_own_graph = {old.recipe, method.recipe} & {DEFAULT, *METHOD_FITS}

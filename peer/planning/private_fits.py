@@ -113,12 +113,13 @@ def with_guarantee(draft: SwarmFile, epsilon: float, *, per_person: bool) -> Swa
         batch_size=sizes.batch_size,
         site_weights="off",
         max_stretch=1.0,
+        max_growth=1.0,
         mean_rounds=1,
     )
     privacy = PrivacySettings(
         epsilon=epsilon, unit="person" if per_person else "record", steps=num_gradients, clip=sizes.clip
     )
-    rounds = replace(draft.rounds, total=ROUNDS, patience=0, deadline_s=DEADLINE_S)
+    rounds = replace(draft.rounds, total=ROUNDS, patience=0, deadline_s=DEADLINE_S, leaves=False)
     return with_every_site(replace(draft, method=method, privacy=privacy, rounds=rounds), None)
 
 

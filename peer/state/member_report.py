@@ -28,7 +28,8 @@ import trio
 from peer.config.changes import setting_at
 from peer.config.declarations import Setting, settings_by_path
 from peer.config.swarm_file import SwarmFile
-from peer.core.messages import Digest, PeerId, PublicKey
+from peer.core.messages import MAX_TRANSFER_S, Digest, PeerId, PublicKey
+from peer.core.rounds.pace import MIN_STEP_S, Speeds
 from peer.core.routing.kademlia_records import SwarmPointer, ranked_pointers
 from peer.core.sources import Source
 from peer.evaluation.histograms import Histograms
@@ -88,6 +89,7 @@ SAMPLES = ("bench", "samples")  # the size of the member's training set; 0 if it
 APART = ("bench", "apart")  # present while the member's model differs from the others', because it mixes too little
 GRADIENT_SCALE = ("bench", "gradient-scale")  # the root of the member's mean squared gradient, a power of 2
 NAN_STEPS = ("bench", "nan-steps")  # present while the member's local steps give NaN
+STEP_S, TRANSFER_S = ("bench", "step-s"), ("bench", "transfer-s")  # see `Speeds`
 MAX_SAMPLES = 2**53
 MAX_JUDGED = 24  # scores that a member publishes; each takes 100 bytes on every device
 MAX_ALONE = 4  # models that a member measures for the gain of their authors
@@ -161,6 +163,21 @@ def gradient_scale_in(entries: Entries) -> float | None:
     return None if text is None else abs(float(read(*GRADIENT_SCALE, text).value))
 
 
+def speeds_in(entries: Entries) -> Speeds:
+    """Return the speeds that the author of a document publishes. An impossible time counts as unknown."""
+    found = (read(*key, entries[key]) if key in entries else MetricValue(0, 0.0) for key in (STEP_S, TRANSFER_S))
+    step, transfer = (one if MIN_STEP_S / 2 < one.value < 2 * MAX_TRANSFER_S else MetricValue(0, 0.0) for one in found)
+    return Speeds(step.value, transfer.value, transfer.round)
+
+
+def publish_speeds(state: SharedState, speeds: Speeds) -> None:
+    """Publish the times that are known and have changed."""
+    figures = {STEP_S: MetricValue(0, speeds.step_s), TRANSFER_S: MetricValue(speeds.from_round, speeds.transfer_s)}
+    known = {key: as_text(figure) for key, figure in figures.items() if figure.value}
+    if changes := {key: text for key, text in known.items() if state.own_entries.get(key) != text}:
+        state.put(changes)
+
+
 def _fixed_report(state: SharedState, name: str) -> Changes:
     own = state.own_entries
     devices = [word for word in capabilities_in(own) if not word.startswith("can:")]
@@ -189,7 +206,8 @@ def _current_report(state: SharedState, report: MemberReport) -> Changes:
             )
         )
         changes.update({("bench", key): as_text(figure) for key, figure in alone.items()})
-        room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_METRICS - len(alone) - sum(map(bool, health.values())))
+        num_used = len(alone) + sum(map(bool, health.values())) + len({STEP_S, TRANSFER_S} & state.own_entries.keys())
+        room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_METRICS - num_used)
         changes.update(_changed_scores(state, report.round, report.standings, room))
         changes.update(shared_sums(report.held_out, report.round, state.own_entries))
         changes.update(_shared_scores(report, state.own_entries))

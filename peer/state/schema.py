@@ -9,6 +9,7 @@ A document has these maps. Each value is a JSON text.
                "samples" -> the size of the author's training set
                "apart" -> 1, while the author's model gets too little of the others' models
                "gradient-scale" -> the rough size of the author's gradients; "nan-steps" -> 1, while they give NaN
+               "step-s", "transfer-s" -> the rough time of a local step, and of a transfer from that round on
                "contribution/peer id" -> the author's score for that peer's models, 0..1
                "held-out/kind/place" -> a sum over rows that the author never trains on
                "alone/CID" -> the rounds that the author trained this model before it first mixed

@@ -1,11 +1,14 @@
 """Which new swarms get hops, momentum and shared squares, and which edits turn them off."""
 
 import pytest
+from msgspec.structs import replace
 
 from peer.config.changes import changed
-from peer.config.sites import hops_of, site_rule, squares_every
+from peer.config.sites import hops_of, pace_of, site_rule, squares_every
+from peer.planning.choices import with_own_settings
 from peer.planning.fitting import draft_settings
-from peer.planning.hop_fits import for_model_size
+from peer.planning.hop_fits import for_model_size, in_half_precision
+from peer.train.client.trial import Trial
 from topology.registry import ComponentSpec
 
 NEW = draft_settings("hops", ComponentSpec("file"))
@@ -28,7 +31,8 @@ def test_scripts_and_published_recipes_keep_the_plain_mean(recipe, task, expecte
     ("change", "expected"),
     [
         ({"method.mixer": {"name": "median"}}, (False, 0, 4)),  # it can change in a running swarm, unlike the messages
-        ({"method.codec": {"name": "half"}}, (True, 0.8, 0)),
+        ({"method.codec": {"name": "half"}}, (True, 0.8, 4)),
+        ({"method.codec": {"name": "half"}, "method.squares_packed": False}, (True, 0.8, 0)),  # as in version 0.5.0
         ({"method.codec": {"name": "top-k"}}, (False, 0, 0)),
         ({"method.outer": {"name": "diloco"}}, (True, 0, 4)),
         ({"privacy.noise": 1.0}, (False, 0, 0)),
@@ -44,3 +48,34 @@ def test_an_edited_file_drops_what_no_longer_fits(change, expected):
 def test_a_larger_model_leaves_the_complete_graph_sooner():
     sizes = (30_000, 500_000, 5_000_000)
     assert [for_model_size(NEW, size).topology.params["complete_up_to"] for size in sizes] == [8, 7, 4]
+
+
+TRIAL = Trial(1000, False, 32, False, False, 250_000, 250_000, 1_000_000, 0.01, "cpu", largest_weight=1.0)
+
+
+@pytest.mark.parametrize(
+    ("change", "found", "is_halved"),
+    [
+        ({}, {}, True),
+        ({}, {"model_bytes": 30_000}, False),
+        ({}, {"largest_weight": 1000.0}, False),
+        ({"method.step.lr": 1e-5}, {}, False),
+        ({"protocol": {"name": "rounds", "group": True}}, {}, False),
+    ],
+)
+def test_half_precision_needs_a_large_model_whose_steps_survive_the_rounding(change, found, is_halved):
+    codec = in_half_precision(with_own_settings(NEW, change), replace(TRIAL, **found)).method.codec
+    assert codec == (ComponentSpec("half") if is_halved else None)
+
+
+@pytest.mark.parametrize(
+    "chosen", [{"method.local_steps": 7}, {"method.local_epochs": 2}, {"method.step_count.most": 9}]
+)
+def test_steps_that_the_founder_has_chosen_do_not_follow_the_speeds(chosen):
+    assert NEW.method.max_growth > 1
+    assert with_own_settings(NEW, chosen).method.max_growth == 1
+
+
+def test_speeds_stay_on_the_device_with_scripts_and_under_noise():
+    script, noisy = draft_settings("hops", ComponentSpec("script")), changed(NEW, {"privacy.noise": 1.0})
+    assert [pace_of(one, one.topology, one.sampler) is None for one in (NEW, script, noisy)] == [False, True, True]

@@ -1,51 +1,92 @@
 """The protocol `rounds` on the graph `hops` in the simulator: shells around `HopCore`.
 
 The hops always follow the members that a peer knows, as in a daemon. So `topology.upkeep` does not change them.
+Each peer measures its speeds, and all peers know the published ones at once.
 """
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Mapping
+from functools import cache, partial
 
 from aggregation.sites import UNWEIGHTED, Weighting
 from netsim.virtual.exchanges.rounds import RoundPeer, RoundProtocol
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.world_access import WorldAccess
 from peer.config.protocols import Rounds
-from peer.config.sites import site_rule
+from peer.config.sites import pace_of, site_rule
 from peer.core.messages import PeerId
-from peer.core.rounds.exchange import ExchangeCore
+from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
-from peer.core.rounds.snapshots import RoundReady
+from peer.core.rounds.pace import Pace, SpeedMeter, Tempo
+from peer.core.rounds.snapshots import ExchangeConfig, RoundReady
 from topology.families.hops import Hops
 
 
 class HopPeer(RoundPeer):
     """The shell of one peer."""
 
-    __slots__ = ()
+    __slots__ = ("_hosts", "_meter")
     protocol: HopProtocol
 
+    def __init__(self, protocol: HopProtocol, index: int, config: ExchangeConfig, interval_s: float) -> None:
+        super().__init__(protocol, index, config, interval_s)
+        self._hosts: Mapping[PeerId, PeerId] = {}  # of the leaves in the newest plan
+        self._meter = SpeedMeter()  # outlasts a crash, as a daemon's published speeds do
+
     def make_core(self) -> HopCore:
-        site = partial(self.protocol.weighting, self.index)
+        protocol = self.protocol
         return HopCore(
             self._config,
             first_round=self.round,
             is_authentic=self._is_authentic,
             rng=self.rng,
-            site=site,
-            rows=self.protocol.rows,
+            site=partial(protocol.weighting, self.index),
+            rows=protocol.rows,
+            meter=None if protocol.pace is None else self._meter,
         )
 
     def take_neighbours(self) -> None:
-        world = self.world
-        if not isinstance(self.core, HopCore):
-            return
-        plan = self.protocol.family.plan(world.directory.view(self.index), world.seed, self.name)
-        self.core.set_plan(plan, world.queue.now)
+        if isinstance(self.core, HopCore):
+            self._set_plan(self.core)
+            self.act(self.world.queue.now)
+
+    def _set_plan(self, core: HopCore) -> None:
+        world, pace = self.world, self.protocol.pace
+        members = world.directory.view(self.index)
+        self._hosts = {} if pace is None else pace.tempo(members, core.round).hosts
+        plan = self.protocol.family.plan(members, world.seed, self.name, self._hosts)
+        core.set_plan(plan, world.queue.now)
         for other in plan.neighbours:
             world.wire.connect(self.index, world.index_of[other])
-        self.act(world.queue.now)
+
+    def _follow_speeds(self, core: HopCore, pace: Pace) -> Tempo:
+        """Publish the local speeds, and follow a change of the leaves."""
+        pace.note(self.name, self._meter.speeds(core.round))
+        tempo = pace.tempo(self.world.directory.view(self.index), core.round)
+        if tempo.hosts != self._hosts:
+            self._set_plan(core)
+        return tempo
+
+    def _begin_round(self) -> None:
+        core, pace = self.core, self.protocol.pace
+        if isinstance(core, HopCore) and pace is not None and core.phase is Phase.TRAINING and not core.hop:
+            tempo = self._follow_speeds(core, pace)
+            paced = partial(pace.paced, tempo=tempo, step_s=self._meter.step_s, rows=self.protocol.rows)
+            self.world.paces[self.index] = cache(paced)
+        super()._begin_round()
+
+    def _trained(self) -> None:
+        core, pace, world = self.core, self.protocol.pace, self.world
+        if isinstance(core, HopCore) and pace is not None and not core.hop:
+            self._meter.note_steps(world.learning.num_steps(self.index, core.round), world.queue.now - self._began_at)
+            self._follow_speeds(core, pace)
+        super()._trained()
+
+    def _mix(self, core: ExchangeCore, ready: RoundReady, now: float) -> None:
+        if self.protocol.pace is not None:
+            self.protocol.pace.note(self.name, self._meter.speeds(core.round))
+        super()._mix(core, ready, now)
 
     def _count(self, core: ExchangeCore, ready: RoundReady) -> None:
         """Count which models of online neighbours are in the mean, at the end of a round."""
@@ -62,19 +103,20 @@ class HopProtocol(RoundProtocol):
     def __init__(self, world: WorldAccess, protocol: Rounds, family: Hops) -> None:
         super().__init__(world, protocol)
         self.family = family
+        self.pace = pace_of(world.scenario, world.scenario.topology.family, world.scenario.topology.sampler)
         world.watch.in_step = True
         rule = site_rule(world.scenario, world.scenario.topology.sampler)
         self._sites = None if rule is None else SiteSizes(world, rule, self._online)
         world.directory.view_changed = self._view_changed
 
-    def _new_peer(self, index: int, interval_s: float, *, overlaps: bool) -> RoundPeer:
-        return HopPeer(self, index, self._config, interval_s, overlaps=overlaps)
+    def _new_peer(self, index: int, interval_s: float, *, overlaps: bool) -> RoundPeer:  # noqa: ARG002  hops allow none
+        return HopPeer(self, index, self._config, interval_s)
 
     def _online(self) -> list[int]:
         return [peer.index for peer in self.peers if peer.is_online]
 
     def rows(self) -> dict[PeerId, int]:
-        return {name: self.world.learning.samples(peer) for peer, name in enumerate(self.world.names)}
+        return {self.world.names[peer]: self.world.learning.samples(peer) for peer in self._online()}
 
     def weighting(self, peer: int) -> Weighting:
         return UNWEIGHTED if self._sites is None else self._sites.weighting(peer)

@@ -317,6 +317,7 @@ class RoundPeer(Peer[ExchangeCore]):
         world.learning.mix(self.index, round, self._degree, received, last=is_last, catching_up=is_catching_up)
         core.mixed()
         self.round = core.round
+        self._trained_at = now  # for `late_by`, if the run stops before the next exchange begins
         if not ready.has_more_hops:
             world.round_done(self.index, self.protocol.rounds_of(self.index))
         if core.phase is Phase.TRAINING:

@@ -135,7 +135,8 @@ def _traffic(swarm: SwarmFile, trial: Trial) -> list[str]:
     round_s = max(rounds.interval_s, steps_in(swarm, trial) * trial.step_s)
 
     def in_rounds(count: float) -> str:
-        of_model = 0.25 if swarm.method.squares_packed else 1.0
+        packed = 0.5 if swarm.method.codec == ComponentSpec("half") else 0.25
+        of_model = packed if swarm.method.squares_packed else 1.0
         squares = of_model / swarm.method.squares_every if swarm.method.squares_every else 0.0
         return bytes_(round(2 * (1 + squares) * trial.bytes_in(swarm.method.gossip_steps * count)))
 

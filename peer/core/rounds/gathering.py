@@ -72,6 +72,10 @@ class Sources:
         self.reports.pop(peer, None)
         self.idle.discard(peer)
 
+    def works(self, peer: PeerId) -> bool:
+        """Return whether a peer is linked, and has reported work since a round last waited for it in vain."""
+        return peer in self.reports and peer not in self.idle
+
     def is_fetching(self, peer: PeerId) -> bool:
         return peer in self.feeds.of and self.feeds.of[peer].state is not FeedState.IDLE
 
@@ -130,9 +134,15 @@ class Gathering:
         """Return the parts of the next mix, each with its hop."""
         return self._open_parts(hop) if self._catches_up else [(hop, part) for part in self._plan.hops[hop]]
 
+    def num_expected(self, hop: int) -> int:
+        """Return the number of sums that the next mix should have."""
+        return sum(not part.is_optional or part in self._asked for _, part in self.due_parts(hop))
+
     def closes_at(self, hop: int, now: float) -> float:
         """Send the requests that are due. Return when to ask again, or `now` if `hop` is over."""
         config, due = self._config, self.due_parts(hop)
+        if not due:
+            return now
         if now >= self._repeats_at:
             self._repeat_requests(hop, now)
         if not self._asked:  # later hops save a round trip, and their transfers start early
@@ -160,10 +170,12 @@ class Gathering:
         for _, part in self.due_parts(hop):
             source = self._asked.get(part)
             if source is None or not self._has_arrived(source):
-                self.missing.update(part.members)
+                self.missing.update(() if part.is_optional else (*part.members, *part.leaves))
                 continue
+            if part.is_mean:
+                self.weight = 0.0
             offer = self.offers[source]
-            weights[source] = min(offer.weight, most_of_one * len(part.places))
+            weights[source] = min(offer.weight, most_of_one * part.most_models)
             self.missing.update(offer.missing)
         self.weight += sum(weights.values())
         slots = []

@@ -20,6 +20,9 @@ Members must therefore agree on the round:
   fetches all sums of that round, and takes their mean without its local model.
 - If only a few peers are ahead, as after a partition, the device keeps its model and continues with their number.
 
+A *leaf* sends its model to its host in hop 0, and fetches the mean in the last one. A standby requests that model too.
+The leaf serves only one of the two, so the model counts once, even if the host has failed.
+
 `gathering.py` decides on each hop, and `sums.py` answers requests. `HopCore` connects them to the phases and the file
 transfers of `ExchangeCore`.
 """
@@ -33,7 +36,10 @@ from statistics import median_low
 from aggregation.sites import Weighting
 from peer.core.messages import (
     MAX_MISSING,
+    MAX_TRANSFER_S,
+    Arrival,
     Digest,
+    FileHeader,
     Manifest,
     Message,
     NoSum,
@@ -44,7 +50,9 @@ from peer.core.messages import (
     Working,
 )
 from peer.core.rounds.exchange import ExchangeCore, Phase
+from peer.core.rounds.feeds import FeedState
 from peer.core.rounds.gathering import Gathering, Sources
+from peer.core.rounds.pace import SpeedMeter
 from peer.core.rounds.snapshots import ExchangeConfig, RoundReady
 from peer.core.rounds.sums import MAX_WEIGHT, LocalSums
 from peer.core.timers import UniformSource
@@ -57,7 +65,8 @@ class HopCore(ExchangeCore):
     """An `ExchangeCore` whose caller uses `set_plan` instead of `set_neighbours`.
 
     A `RoundReady` that `has_more_hops` ends only a hop. The caller then mixes, and publishes again without local steps.
-    `site()` returns how this site counts, and `rows()` the known sizes of all sites.
+    `site()` returns how this site counts, and `rows()` the known sizes of all sites. `meter` gets the
+    times of the transfers, and all members must then know the message `Arrival`.
     """
 
     def __init__(
@@ -69,12 +78,15 @@ class HopCore(ExchangeCore):
         rng: UniformSource,
         site: Callable[[], Weighting],
         rows: Callable[[], Mapping[PeerId, int]] = dict,
+        meter: SpeedMeter | None = None,
     ) -> None:
         config = replace(config, in_step=True)  # so that a complete graph gives all the same mean too
         super().__init__(config, first_round=first_round, is_authentic=is_authentic, rng=rng)
         self.plan: HopPlan[PeerId] = HopPlan()  # of the current round
         self._next_plan = self.plan
         self._site = site
+        self._meter = meter
+        self._passed_over: PeerId | None = None
         self._sums = LocalSums()
         self._sources = Sources(config, self._feeds, self._inbox, self._linked, self._request, rows, rng)
         self._gathering = Gathering(self._sources, self.plan, first_round, 0.0, 0.0)
@@ -143,10 +155,14 @@ class HopCore(ExchangeCore):
         self._sums.make_room(self.num_kept)  # before a new plan changes that number
         if not self.hop:
             self._follow_plan(now)
+            if self.plan.hosts:
+                self._choose_host()
             weight = self._site().counted(manifest.samples)
             self._gathering = Gathering(self._sources, self.plan, self.round, weight, now)
         weight = min(self._gathering.weight, MAX_WEIGHT)
-        self._sums.add(SumOffer(manifest, self.hop, weight, tuple(sorted(self.missing)[:MAX_MISSING])))
+        offer = SumOffer(manifest, self.hop, weight, tuple(sorted(self.missing)[:MAX_MISSING]))
+        self.hop = self.plan.first_from(self.hop)
+        self._sums.add(offer, self.hop)
         self._answer_requests()
         if self.has_hops:
             self._offers.withdraw()  # sums displace the snapshots of the last complete graph
@@ -178,6 +194,11 @@ class HopCore(ExchangeCore):
             if message.round == self._gathering.round and sender in self._linked:
                 self._gathering.failed.add(sender)
             self._close_round_if_ready(now)
+        elif isinstance(message, Arrival):
+            if self._meter is not None and sender in self.plan.neighbours:
+                self._meter.note_transfer(message.took_s / self._num_sharing(sender), is_upload=True)
+        elif isinstance(message, FileHeader):
+            self._receive_file(message, sender, now)
         else:
             super().receive_message(message, sender, now)
             if isinstance(message, Working):
@@ -186,7 +207,7 @@ class HopCore(ExchangeCore):
                     self._close_round_if_ready(now)
             elif isinstance(message, Offer) and self.has_hops:  # its author knows fewer members, and expects an offer
                 request = SumRequest(message.manifest.round, 0)
-                is_outdated = isinstance(self._answer(request), NoSum)
+                is_outdated = isinstance(self._answer(request, sender), NoSum)
                 self._note_request(SumRequest(self.round, 0) if is_outdated else request, sender)
 
     def round_of(self, peer: PeerId) -> int:
@@ -205,7 +226,7 @@ class HopCore(ExchangeCore):
 
     def _note_request(self, request: SumRequest, sender: PeerId) -> None:
         self._sums.waiting.pop(sender, None)
-        if (answer := self._answer(request)) is not None:
+        if (answer := self._answer(request, sender)) is not None:
             self._queue.append((sender, answer))
             self._counts.offers_sent += isinstance(answer, SumOffer)
         elif sender in self._linked:
@@ -215,9 +236,18 @@ class HopCore(ExchangeCore):
         for peer, request in list(self._sums.waiting.items()):
             self._note_request(request, peer)
 
-    def _answer(self, request: SumRequest) -> SumOffer | NoSum | None:
+    def _answer(self, request: SumRequest, sender: PeerId) -> SumOffer | NoSum | None:
         first_open = self._gathering.round + 1 if self._is_catching_up else self.round
-        return self._sums.answer(request, self.round, first_open)
+        answer = self._sums.answer(request, self.round, first_open)
+        is_withheld = self.plan.hosts and (request.hop or sender == self._passed_over)  # a leaf has only its model
+        if is_withheld and isinstance(answer, SumOffer) and self._sums.final is None:
+            return NoSum(request.round, self.round)
+        return answer
+
+    def _choose_host(self) -> None:
+        """Decide whether the host or the standby of this leaf goes without the model of this round."""
+        host, standby = self.plan.hosts
+        self._passed_over = host if self._sources.works(standby) and not self._sources.works(host) else standby
 
     def _kept(self, sha256: Digest, peer: PeerId) -> Manifest | None:
         return super()._kept(sha256, peer) or self._sums.manifest_of(sha256)
@@ -264,6 +294,20 @@ class HopCore(ExchangeCore):
                 return
             self._close_round_if_ready(now)
 
+    def _receive_file(self, header: FileHeader, sender: PeerId, now: float) -> None:
+        feed = self._feeds.of.get(sender)
+        was_wanted = feed is not None and feed.state is FeedState.WANTED
+        super().receive_message(header, sender, now)
+        if self._meter is not None and feed is not None and was_wanted and feed.state is FeedState.CHECKING:
+            took_s = min(now - feed.current_at, MAX_TRANSFER_S)
+            self._meter.note_transfer(took_s / self._num_sharing(sender), is_upload=False)
+            self._queue.append((sender, Arrival(took_s)))
+
+    def _num_sharing(self, peer: PeerId) -> int:
+        """Return the number of transfers that share the local line with one to or from `peer`."""
+        hop = next((hop for hop in self.plan.hops if any(peer in part.sources for part in hop)), ())
+        return max(1, sum(not part.is_optional for part in hop))
+
     def _close_round_if_ready(self, now: float) -> None:
         if not self.has_hops:
             super()._close_round_if_ready(now)
@@ -275,7 +319,7 @@ class HopCore(ExchangeCore):
 
     def _close_hop(self, now: float) -> None:
         gathering = self._gathering
-        num_due = len(gathering.due_parts(self.hop))
+        num_due = gathering.num_expected(self.hop)
         slots = gathering.close(self.hop, self._site().cap or 1.0, now)
         has_more_hops = not self._is_catching_up and self.hop < len(self.plan.hops) - 1
         if has_more_hops:

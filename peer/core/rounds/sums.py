@@ -15,23 +15,24 @@ class LocalSums:
     def __init__(self) -> None:
         self.waiting: dict[PeerId, SumRequest] = {}
         self.final: Manifest | None = None  # the model after the last round, which answers all requests
-        self._sums: deque[SumOffer] = deque()
+        self._sums: deque[tuple[SumOffer, int]] = deque()
 
     def make_room(self, num_kept: int) -> None:
         """Forget the sums that the caller has dropped for a new snapshot."""
         while len(self._sums) >= num_kept:
             self._sums.popleft()
 
-    def add(self, offer: SumOffer) -> None:
-        self._sums.append(offer)
+    def add(self, offer: SumOffer, last_hop: int) -> None:
+        """Keep a sum. It stays the same until `last_hop`."""
+        self._sums.append((offer, last_hop))
 
     def manifest_of(self, sha256: Digest) -> Manifest | None:
-        return next((one.manifest for one in self._sums if one.manifest.sha256 == sha256), None)
+        return next((one.manifest for one, _ in self._sums if one.manifest.sha256 == sha256), None)
 
     def answer(self, request: SumRequest, own_round: int, first_open: int) -> SumOffer | NoSum | None:
         """Return the answer, or None if it has to wait. No further sum comes for a round before `first_open`."""
-        for offer in self._sums:
-            if offer.hop == request.hop and offer.manifest.round == request.round:
+        for offer, last_hop in self._sums:
+            if offer.hop <= request.hop <= last_hop and offer.manifest.round == request.round:
                 return offer
         if self.final is not None and request.round <= self.final.round:
             return SumOffer(self.final, request.hop, MAX_WEIGHT)

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import structlog
 import trio
 
+from aggregation.sites import Weighting
 from peer.core.interface import Misbehaved
 from peer.core.merge.group import GroupMessage
 from peer.core.messages import (
@@ -46,6 +47,7 @@ from peer.core.rounds.stream import DeltaOffer, FetchPlan, StreamCore, StreamDel
 from peer.core.uploads import UploadLimits
 from peer.errors import FetchError, StoreError
 from peer.identity import public_key_of
+from peer.learning.pacer import Pacer
 from peer.learning.protocols.merge import MergeShell
 from peer.learning.shell import CoreShell
 from peer.learning.sites import Sites
@@ -63,6 +65,9 @@ from topology.samplers import registry as samplers
 
 AHEAD = 3  # the partners of this many future rounds are dialed in advance
 PROFILE = ("member", "classes")  # the entry of a member's document with its profile
+
+PlanHops = Callable[[Mapping[PeerId, PeerId]], HopPlan[PeerId]]
+"""Returns this device's hops among the current members, given the host of each leaf."""
 
 log = structlog.get_logger()
 
@@ -211,6 +216,13 @@ class RoundExchange(CoreShell[ExchangeCore]):
         if self.core.reports_work:
             self.core.report_work()
             self._node.flush()
+
+    def paced(self, site: Weighting) -> Weighting:
+        """Return `site` with the local steps that suit the members' speeds."""
+        return site
+
+    def note_steps(self, num_steps: int, took_s: float) -> None:
+        """Record the duration of this round's local steps."""
 
     def publish(self, manifest: Manifest, *, is_alone: bool = False) -> None:
         """Offer this round's snapshot, which is already in the store, and start to gather the neighbours' snapshots."""
@@ -391,18 +403,50 @@ class RoundExchange(CoreShell[ExchangeCore]):
 
 
 class HopExchange(RoundExchange):
-    """The shell for the graph `hops`. `plan()` returns this device's hops among the current members."""
+    """The shell for the graph `hops`. Without `pacer`, speeds change neither the steps nor the plan."""
 
     core: HopCore
 
-    def __init__(self, node: Node, core: HopCore, sites: Sites, plan: Callable[[], HopPlan[PeerId]]) -> None:
+    def __init__(self, node: Node, core: HopCore, sites: Sites, plan: PlanHops, pacer: Pacer | None = None) -> None:
         self._plan = plan
+        self._pacer = pacer
+        self._hosts: Mapping[PeerId, PeerId] = {}  # of the leaves in the newest plan
         super().__init__(node, core, sites)
 
     def set_neighbours(self, neighbours: Sequence[PeerId], now: float) -> None:  # noqa: ARG002  the plan has them
-        self.core.set_plan(self._plan(), now)
+        self._set_plan(now)
+
+    def _set_plan(self, now: float) -> None:
+        if self._pacer is not None:
+            self._hosts = self._pacer.tempo(self.core.round).hosts
+        plan = self._plan(self._hosts)
+        self.core.set_plan(plan, now)
+        self._node.expect(plan.neighbours if self._hosts else ())
+
+    def _follow_speeds(self) -> None:
+        if self._pacer is not None and not self.core.hop:
+            self._pacer.publish(self.core.round)
+            if self._pacer.tempo(self.core.round).hosts != self._hosts:
+                self._set_plan(trio.current_time())
+
+    def begin_round(self) -> None:
+        self._follow_speeds()
+        self._node.flush()
+
+    def paced(self, site: Weighting) -> Weighting:
+        return site if self._pacer is None else self._pacer.paced(site, self.core.round, self._sites.rows)
+
+    def note_steps(self, num_steps: int, took_s: float) -> None:
+        if self._pacer is not None:
+            self._pacer.meter.note_steps(num_steps, took_s)
+
+    def mixed(self) -> None:
+        if self._pacer is not None:
+            self._pacer.publish(self.core.round)
+        super().mixed()
 
     def publish(self, manifest: Manifest, *, is_alone: bool = False) -> None:
+        self._follow_speeds()
         super().publish(manifest, is_alone=is_alone)
         cache = self._node.snapshot_cache
         cache.kept_own = max(cache.kept_own, self.core.num_kept + 1)  # the next one is stored before it is published

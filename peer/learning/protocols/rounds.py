@@ -34,7 +34,7 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.config.swarm_file import RoundSettings
-from peer.core.messages import Manifest, PeerId
+from peer.core.messages import Manifest
 from peer.core.progress import ProgressMonitor
 from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import ExchangeCore, Phase
@@ -43,9 +43,10 @@ from peer.core.rounds.influence import MixShare, WeightLossCause, hop_shares, mi
 from peer.core.rounds.snapshots import CheckModel, RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError, TrainerError
+from peer.learning.pacer import Pacer
 from peer.learning.protocols.events import SLICE_S
 from peer.learning.protocols.merge import AgreedModels, MergeShell
-from peer.learning.protocols.round_exchange import HopExchange, RoundExchange, RoundPartners, StreamExchange
+from peer.learning.protocols.round_exchange import HopExchange, PlanHops, RoundExchange, RoundPartners, StreamExchange
 from peer.learning.protocols.script_end import ScriptEnd
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import wait_before_merge, wait_for_learners
@@ -58,7 +59,6 @@ from peer.store.content import Describe
 from peer.store.pause import clock_time
 from peer.train.client import requests
 from peer.train.client.requests import Executor, Mixed, Slot, SnapshotWritten, TrainerOpened, TrainerRequest
-from topology.families.hops import HopPlan
 
 MAX_SEEN = 10_000  # members that `RoundPause` remembers
 MAX_CHECKS = 1024  # snapshots that wait for the trainer: one for each current or former neighbour
@@ -174,8 +174,10 @@ class RoundHooks:
     """Returns the signed manifest of a snapshot, for (trained, round, degree)."""
     on_round: Callable[[], None] = lambda: None
     """Is called after each exchange."""
-    plan_hops: Callable[[], HopPlan[PeerId]] | None = None
-    """Returns the hops among the current members, if the core is a `HopCore`."""
+    plan_hops: PlanHops | None = None
+    """Is set if the core is a `HopCore`."""
+    pacer: Pacer | None = None
+    """Is set if hops follow the members' speeds."""
     newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]] | None = None
     """Finds the swarm's newest model, for a device without a checkpoint."""
     make_merge: Callable[[TrainerSupervisor, TrainerOpened, Freeze], MergeShell[Any]] | None = None
@@ -344,7 +346,7 @@ class RoundLearning:
     async def _make_shell(self, core: ExchangeCore, opened: TrainerOpened) -> RoundExchange:
         if self._hooks.plan_hops is not None:
             assert isinstance(core, HopCore)
-            return HopExchange(self._node, core, self.sites, self._hooks.plan_hops)
+            return HopExchange(self._node, core, self.sites, self._hooks.plan_hops, self._hooks.pacer)
         if not opened.initial:
             return RoundExchange(self._node, core, self.sites, self._partners)
         await self.supervisor.retry_until_done(requests.KeepExchanges(()))  # removes the copies from before a restart
@@ -365,7 +367,7 @@ class RoundLearning:
         if core.skips_exchange:
             await self._round_without_exchange(exchange)
             return
-        trained = await self._write_snapshot(requests.Train(core.round, self._weighting(core)), core.round)
+        trained = await self._train(exchange)
         progress.trained = trained
         progress.accuracy = trained.accuracy
         is_saved = self.supervisor.note_saved(trained.saved)
@@ -408,6 +410,15 @@ class RoundLearning:
             saved=is_saved,
         )
         self._hooks.on_round()
+
+    async def _train(self, exchange: RoundExchange) -> SnapshotWritten:
+        """Run the local steps of this round, and time them."""
+        core, before = exchange.core, self.progress.trained or self.progress.opened
+        began = trio.current_time()
+        site = exchange.paced(self._weighting(core))
+        trained = await self._write_snapshot(requests.Train(core.round, site), core.round)
+        exchange.note_steps(0 if before is None else trained.steps - before.steps, trio.current_time() - began)
+        return trained
 
     async def _gather_and_mix(self, exchange: RoundExchange, degree: int) -> tuple[RoundReady, Mixed]:
         """Gather and mix, once for each hop. The result describes all hops together."""
@@ -572,7 +583,7 @@ class RoundLearning:
         slots = tuple(
             Slot(exchange.received_file(s.manifest), s.manifest, s.age_rounds, s.summand) for s in ready.slots
         )
-        site = self._weighting(exchange.core)
+        site = exchange.paced(self._weighting(exchange.core))
         mix = requests.Mix(ready.round, ready.next_round, degree, slots, site, ready.has_more_hops)
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:

@@ -9,6 +9,7 @@ output goes to the terminal.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import select
 import subprocess
@@ -57,6 +58,7 @@ class Trial(msgspec.Struct, frozen=True):
     mean_bytes: tuple[tuple[int, int], ...] = ()  # (first exchange, mean message) of each stage; empty: `model_bytes`
     skipped_gpus: tuple[str, ...] = ()  # the reason for each
     rate: float | None = None  # the learning rate that suits the model; None: no rates were compared
+    largest_weight: float = math.inf  # the magnitude of the largest trained parameter
 
     def bytes_in(self, exchanges: float) -> float:
         """Return the bytes of the messages in the first `exchanges`."""

@@ -9,7 +9,7 @@ import numpy as np
 from aggregation.algorithms import registry as algorithms
 from peer.config.components import SCRIPT_TASK
 from peer.config.disclosure import MIN_GROUP, MIN_SUMMED, RULES, Disclosure
-from peer.config.sites import squares_every
+from peer.config.sites import pace_of, squares_every
 from peer.config.swarm_file import SwarmFile
 from peer.config.traits import traits_in
 from peer.core.sources import Source
@@ -59,6 +59,7 @@ def _unused(task: object, swarm: SwarmFile) -> set[Source]:
         Source.COLUMN_HISTOGRAMS: has_numbers and table is not None and table.embeds,
         Source.HELD_OUT_HISTOGRAMS: table is None or bool(table.classes),
         Source.SQUARES: squares_every(swarm) > 0 or Trait.SENDS_SQUARES in traits_in(swarm.method, "algorithm"),
+        Source.SPEED: pace_of(swarm, swarm.topology, swarm.sampler) is not None,
         Source.MAIN_CLASSES: swarm.sampler.name == "affinity",
         Source.SCHEMA: table is not None,
     }

@@ -97,6 +97,7 @@ class TrialTrainer(Trainer):
             mean_bytes=self._mean_bytes(),
             skipped_gpus=tuple(self._skipped_gpus),
             rate=None if start is None else self._suited_rate(start, step_s),
+            largest_weight=max((float(self._x[span].norm(torch.inf)) for span in self._space.trained), default=0.0),
         )
 
     def _saved_start(self) -> Callable[[], Store]:

@@ -2,7 +2,7 @@
 
 import dataclasses
 import random
-from collections import deque
+from collections import Counter, deque
 
 import msgspec
 import pytest
@@ -24,14 +24,15 @@ DECODER = msgspec.msgpack.Decoder(AnyMessage)
 class Swarm:
     """Member i has the model i, and i + 1 rows. Messages take no time."""
 
-    def __init__(self, count, rounds=None, loss=0.0, config=CONFIG):
-        self.config = config
+    def __init__(self, count, rounds=None, loss=0.0, config=CONFIG, hosts=None):
+        self.config, self.hosts = config, hosts
         self.names = [f"m{number:03}" for number in range(count)]
         self.rows = {name: number + 1 for number, name in enumerate(self.names)}
         self.models = {name: float(number) for number, name in enumerate(self.names)}
         self.now, self.files, self.num_transfers = 0.0, [], 0
         self.rng, self.loss = random.Random(1), loss
         self.kept = {name: [] for name in self.names}  # the files that a shell still has
+        self.uploads = Counter()
         self.change = lambda sender, message: message
         self.cores = {name: self.new_core((rounds or {}).get(name, 20)) for name in self.names}
         for name in self.names:
@@ -43,7 +44,7 @@ class Swarm:
         return HopCore(self.config, first_round=round, is_authentic=lambda *_: True, rng=self.rng, **sites)
 
     def know(self, name, members):
-        plan = FAMILY.plan(members, 1, name)
+        plan = FAMILY.plan(members, 1, name, self.hosts)
         self.cores[name].set_plan(plan, self.now)
         for other in plan.neighbours:
             self.cores[name].link_up(other, self.now)
@@ -99,6 +100,7 @@ class Swarm:
                     assert message.manifest.seq in self.kept[name]
                 if to in names and self.rng.random() >= self.loss:
                     self.num_transfers += isinstance(message, FileHeader)
+                    self.uploads[name] += isinstance(message, FileHeader)
                     sent = msgspec.msgpack.encode(self.change(name, message))
                     self.cores[to].receive_message(DECODER.decode(sent), name, self.now)
                     active.append(to)
@@ -175,6 +177,63 @@ def test_a_quorum_needs_its_share_of_the_rows(rows, is_awaited):
     swarm = Swarm(12, config=dataclasses.replace(CONFIG, quorum=0.5, counts_rows=True))
     swarm.rows["m005"] = rows
     assert bool(without_waiting_for("m005", swarm)) == is_awaited
+
+
+HOSTS = {"m001": "m000", "m002": "m004"}
+
+
+@pytest.mark.parametrize("count", [5, 8, 12, 25])
+def test_a_leaf_sends_one_model_and_all_get_the_exact_mean(count):
+    swarm = Swarm(count, hosts=HOSTS)
+    mean = swarm.mean(swarm.names)
+    assert swarm.play_round(swarm.names) == pytest.approx([mean] * count)
+    assert [swarm.uploads[leaf] for leaf in HOSTS] == [1, 1]
+    assert swarm.now == 0
+    assert not any(core.missing for core in swarm.cores.values())
+
+
+@pytest.mark.parametrize("gone", ["m000", "m001"])
+@pytest.mark.parametrize("count", [5, 12, 25])
+def test_a_crashed_host_or_leaf_costs_no_time_and_no_other_model(count, gone):
+    swarm = Swarm(count, hosts=HOSTS)
+    swarm.names.remove(gone)
+    for name in swarm.names:
+        swarm.cores[name].link_down(gone, 0.0)
+    mean = swarm.mean(swarm.names)
+    assert swarm.play_round(swarm.names) == pytest.approx([mean] * (count - 1))
+    assert swarm.now == 0
+
+
+def test_a_silent_host_costs_its_leaf_one_round():
+    swarm = Swarm(12, hosts=HOSTS)
+    swarm.cores["m000"].report_work()
+    swarm.deliver(swarm.names)
+    others = swarm.names[1:]
+    without_leaf = swarm.mean(swarm.names[2:])
+    assert swarm.play_round(others) == pytest.approx([without_leaf] * 11)
+    swarm.models["m001"] = 100.0
+    mean = swarm.mean(others)
+    assert swarm.play_round(others) == pytest.approx([mean] * 11)
+    assert swarm.now == CONFIG.deadline_s
+
+
+@pytest.mark.parametrize("behind", ["m000", "m001"])
+def test_a_host_or_leaf_that_is_behind_catches_up(behind):
+    swarm = Swarm(12, rounds={behind: 5}, hosts=HOSTS)
+    swarm.play_freely(4)
+    assert len({core.round for core in swarm.cores.values()}) == 1
+    assert max(swarm.models.values()) == pytest.approx(min(swarm.models.values()))
+
+
+@pytest.mark.parametrize("other", [None, {"m000": "m001"}, {"m003": "m001", "m004": "m002"}])
+@pytest.mark.parametrize("count", [6, 12])
+def test_different_leaves_block_no_round(count, other):
+    swarm = Swarm(count, hosts=HOSTS)
+    swarm.hosts = other
+    for name in swarm.names[1::2]:
+        swarm.know(name, swarm.names)
+    swarm.play_freely(60)
+    assert min(core.round for core in swarm.cores.values()) > 24
 
 
 def test_lost_messages_are_repeated():

@@ -54,3 +54,25 @@ def test_small_sites_with_fewer_and_longer_steps_gain_no_weight(tmp_path):
     world = estimating(tmp_path, {"local_steps": 50, "max_stretch": 8.0})
     assert sorted(map(world.learning.num_steps, world.everybody())) == [10, 10, 10, 50]
     assert world.learning.merged_accuracy(world.everybody()) == pytest.approx(MEAN, abs=0.02)
+
+
+def constant(value):
+    return {"name": "constant", "value": value}
+
+
+@pytest.mark.parametrize("slow", ["peer-0000", "peer-0001"])
+def test_sites_count_by_their_rows_while_steps_follow_unequal_speeds(tmp_path, slow):
+    peers = {"count": 4, "classes": [{"name": "slow", "who": {"name": "listed", "peers": [slow]}, "speed": 0.02}]}
+    tables = {"peers": peers, "world": {"step_s": constant(0.05)}, "links": {"up_bytes_s": constant(80.0)}}
+    world = estimating(tmp_path, {"max_growth": 3.0, "max_stretch": 8.0, "batch_size": 40}, **tables)
+    large, *small = map(world.learning.num_steps, world.everybody())
+    assert large > 30  # an epoch has 15
+    assert min(small) == (10 if slow == "peer-0000" else 3)
+    assert world.learning.merged_accuracy(world.everybody()) == pytest.approx(MEAN, abs=0.02)
+
+
+def test_half_precision_keeps_the_shared_squares(tmp_path):
+    """Without them, the large site outvotes the others, and the result is near 0.09."""
+    method = {"local_steps": 20, "codec": {"name": "half"}, "squares_packed": True}
+    world = estimating(tmp_path, method)
+    assert world.learning.merged_accuracy(world.everybody()) == pytest.approx(MEAN, abs=0.02)

@@ -1,0 +1,143 @@
+"""Fits a round of hops to the measured speeds: how many local steps it has, and which members are leaves.
+
+    local steps, transfers ─▶ SpeedMeter ─ coarse Speeds ─▶ all members ─▶ Pace ─▶ steps and plan of a round
+
+Only the receiver can time a transfer, so it reports the time to the sender (`Arrival`). A member's line is as fast as
+the slower of its two directions.
+
+All members compute the same steps and leaves from the same speeds. A new time of a transfer applies `NOTICE_ROUNDS`
+later, so that all change their plan in the same round. Speeds never enter a weight, so a false one costs only time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from statistics import median_high
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from aggregation.sites import Weighting
+from peer.core.messages import PeerId
+from peer.core.sources import Source
+from topology.families.hops import Hops
+
+WINDOW = 8  # measurements; load and shared lines only make one longer, so the shortest counts
+CHANGE = 1.5  # the factor by which a time must differ from the published one to replace it
+MIN_STEP_S, MIN_TRANSFER_S = 1e-4, 0.02  # shorter times count as these, because they vary with the load
+NOTICE_ROUNDS = 2  # no member can be further ahead when it gets the news
+SHORT_S = 1.0  # local steps of this length are not worth shortening
+SHORT_EXCHANGE_S = 0.5  # an exchange of this length is not worth more steps
+PATIENCE = 2.0  # a device may train this many times as long as the median one
+MAX_STRIDE = 16.0  # usual steps that one step of a slow device replaces
+
+
+class Speeds(msgspec.Struct, frozen=True):
+    """The times that a member publishes. 0 means unknown."""
+
+    step_s: Annotated[float, Source.SPEED] = 0.0  # of a local step
+    transfer_s: Annotated[float, Source.SPEED] = 0.0  # of one model, alone on the member's line
+    from_round: Annotated[int, Source.PUBLIC] = 0  # the first one in which `transfer_s` applies
+
+
+class SpeedMeter:
+    """Measures the speeds of this device."""
+
+    def __init__(self) -> None:
+        self._steps_s: deque[float] = deque(maxlen=WINDOW)
+        self._uploads_s: deque[float] = deque(maxlen=WINDOW)
+        self._downloads_s: deque[float] = deque(maxlen=WINDOW)
+        self._published = Speeds()
+
+    @property
+    def step_s(self) -> float:
+        return min(self._steps_s, default=0.0)
+
+    def note_steps(self, num_steps: int, took_s: float) -> None:
+        if num_steps > 0:
+            self._steps_s.append(max(MIN_STEP_S, took_s / num_steps))
+
+    def note_transfer(self, took_s: float, *, is_upload: bool) -> None:
+        (self._uploads_s if is_upload else self._downloads_s).append(max(MIN_TRANSFER_S, took_s))
+
+    def speeds(self, round: int) -> Speeds:
+        """Return the speeds to publish in `round`. They seldom change."""
+        old = self._published
+        measured_s = max(min(self._uploads_s, default=0.0), min(self._downloads_s, default=0.0))
+        transfer_s = _coarse(measured_s, old.transfer_s)
+        from_round = old.from_round if transfer_s == old.transfer_s else round + NOTICE_ROUNDS
+        self._published = Speeds(_coarse(self.step_s, old.step_s), transfer_s, from_round)
+        return self._published
+
+
+def _coarse(measured_s: float, published_s: float) -> float:
+    """Return the published time while it is close, and otherwise the nearest power of √2."""
+    if published_s / CHANGE <= measured_s <= published_s * CHANGE:
+        return published_s
+    return float(f"{2 ** (round(2 * math.log2(measured_s)) / 2):.3g}")
+
+
+class Tempo(NamedTuple):
+    """What all members agree on in one round. Times are 0 while they are unknown."""
+
+    hosts: Mapping[PeerId, PeerId]  # of each leaf
+    step_s: float  # of the median member
+    exchange_s: float
+
+
+class Pace:
+    """The published speeds of all members. `max_growth` and `has_leaves` are the swarm's settings."""
+
+    def __init__(self, family: Hops, *, max_growth: float, has_leaves: bool) -> None:
+        self._family = family
+        self._max_growth = max_growth
+        self._has_leaves = has_leaves
+        self._speeds: dict[PeerId, deque[Speeds]] = {}  # the newest last
+        self._last: tuple[int, Sequence[PeerId], Tempo] | None = None
+
+    def note(self, member: PeerId, speeds: Speeds) -> None:
+        """Record the speeds that a member has published."""
+        known = self._speeds.setdefault(member, deque([Speeds()], maxlen=NOTICE_ROUNDS + 2))
+        if speeds != known[-1]:
+            if speeds.from_round == known[-1].from_round:
+                known.pop()
+            known.append(speeds)
+            self._last = None
+
+    def keep_only(self, members: Sequence[PeerId]) -> None:
+        self._speeds = {member: self._speeds[member] for member in members if member in self._speeds}
+
+    def tempo(self, members: Sequence[PeerId], round: int) -> Tempo:
+        if self._last is None or self._last[:2] != (round, members):
+            self._last = round, members, self._tempo(members, round)
+        return self._last[2]
+
+    def _tempo(self, members: Sequence[PeerId], round: int) -> Tempo:
+        known = {member: self._speeds[member] for member in members if member in self._speeds}
+        steps_s = [speeds[-1].step_s for speeds in known.values() if speeds[-1].step_s]
+        due = {member: [one for one in speeds if one.from_round <= round] for member, speeds in known.items()}
+        lines_s = {member: speeds[-1].transfer_s for member, speeds in due.items() if speeds and speeds[-1].transfer_s}
+        hosts = self._family.hosts(len(members), lines_s) if self._has_leaves else {}
+        exchange_s = self._family.exchange_s(len(members), lines_s, hosts)
+        return Tempo(hosts, median_high(steps_s or [0.0]), exchange_s)
+
+    def paced(
+        self, site: Weighting, tempo: Tempo, step_s: float, rows: Callable[[], Mapping[PeerId, int]]
+    ) -> Weighting:
+        """Return `site` with the steps of a device whose step takes `step_s`. `rows()` has the sizes of all sites.
+
+        No step of a slow site moves the swarm's model farther than one step of all sites together.
+        """
+        if self._max_growth == 1 or not tempo.step_s or not site.rows:
+            return site
+        if tempo.exchange_s > SHORT_EXCHANGE_S:
+            filling = math.ceil(tempo.exchange_s / tempo.step_s)
+            site = msgspec.structs.replace(site, filling=filling, growth=self._max_growth)
+        if step_s <= PATIENCE * tempo.step_s:
+            return site
+        smallness = sum(map(site.counted, rows().values())) / site.counted(site.rows)
+        slowness = max(1.0, min(step_s / (PATIENCE * tempo.step_s), smallness, MAX_STRIDE))
+        affordable = int(max(SHORT_S, tempo.exchange_s) / step_s)
+        return msgspec.structs.replace(site, slowness=slowness, affordable=affordable)

@@ -1,0 +1,60 @@
+"""Whole devices measure their lines, and the one with a slow line becomes a leaf."""
+
+import torch
+import trio
+from msgspec.structs import replace
+
+from peer.config.peer_file import DataSettings
+from peer.config.swarm_file import RoundSettings
+from peer.identity import Identity
+from tests.doubles.memory_transport import MemoryNetwork
+from tests.node import hop_worlds, worlds
+from tests.node.version_worlds import DeviceWithState
+
+COUNT, TOTAL = 5, 14
+METHOD = replace(hop_worlds.METHOD, local_steps=0, max_growth=3.0, squares_packed=True)
+
+
+async def until_round(round, device):
+    while device.learning is None or device.learning.round < round:  # noqa: ASYNC110  time is virtual
+        assert trio.current_time() < 1000
+        await trio.sleep(0.1)
+
+
+async def play(plan, folder):
+    network = MemoryNetwork(lambda *ends: 1.0 if "device-0" in ends else 0.01)
+    leaf, *others = devices = [
+        DeviceWithState(index, folder / str(index), plan, network, Identity(bytes([index]) * 32))
+        for index in range(COUNT)
+    ]
+    async with trio.open_nursery() as nursery:
+        for device in devices:
+            nursery.start_soon(device.run)
+        await until_round(1, leaf)
+        first_steps = leaf.learning.progress.trained.steps
+        await until_round(6, leaf)
+        host_id, _ = leaf.learning.exchange.core.plan.hosts
+        assert leaf.learning.progress.trained.steps > 7 * first_steps
+        assert leaf.worker.mixes[-1] == {host_id: 1.0}
+
+        (host,) = (device for device in others if device.identity.peer_id == host_id)
+        others.remove(host)
+        host.is_gone = True
+        host.kill(0.0)
+        await until_round(8, leaf)
+        before = [len(device.worker.mixes) for device in others]
+        for device in (leaf, *others):
+            await until_round(TOTAL, device)
+        mixes = [mix for device, count in zip(others, before, strict=True) for mix in device.worker.mixes[count:]]
+        assert sum(leaf.identity.peer_id in mix for mix in mixes) >= TOTAL - 9
+        await trio.sleep(10)
+        for device in others:
+            torch.testing.assert_close(hop_worlds.last_mean(device), hop_worlds.last_mean(leaf))
+        nursery.cancel_scope.cancel()
+
+
+def test_a_slow_member_becomes_a_leaf_and_outlasts_its_host():
+    rounds = RoundSettings(total=TOTAL, deadline_s=5.0, quorum=1.0, max_wait_s=60.0, start_members=COUNT, leaves=True)
+    swarm = replace(hop_worlds.drawn(1).swarm, method=METHOD, rounds=rounds)
+    data = [DataSettings(how="iid", of=30, index=index) for index in range(COUNT)]
+    worlds.played(worlds.Plan(1, swarm, [0.2] * COUNT, 0.01, [], data), worlds.Family("", None, play))
