@@ -18,6 +18,7 @@ from typing import TypeVar
 import structlog
 import trio
 
+from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import ConfigError, StoreError, TrainerError, UnfitDataError
@@ -69,6 +70,7 @@ class LearningProgress:
     num_failures: int = 0  # crashes since `reset_backoff`
     last_error: str = ""
     round_s: float = 0.0  # duration of the last round
+    round_time: RoundTime | None = None  # of the last exchange of the protocol `rounds`
     round_began: float = -math.inf
     rest_s: float = 0.0  # from the start of this round to the start of the next, while the model does not improve
     first_round: int = 0  # at which the loop begins; set only in a swarm with versions, whose loops may wait long

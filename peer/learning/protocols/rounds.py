@@ -40,6 +40,7 @@ from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.influence import MixShare, WeightLossCause, hop_shares, mix_shares
+from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import CheckModel, RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError, TrainerError
@@ -221,6 +222,7 @@ class RoundLearning:
         self._hooks = hooks
         self._options = options
         self._partners = partners
+        self._time = RoundTime()  # of the current round
         self._pause = RoundPause(node, self.supervisor, options.rounds.interval_s, self.monitor)
         self._script_end = ScriptEnd(
             self.supervisor, needs_last_round=hooks.make_merge is not None, has_partners=partners is not None
@@ -378,6 +380,7 @@ class RoundLearning:
         if is_alone and core.phase is Phase.GATHERING:
             self.progress.wait_for(Wait.FIRST_NEIGHBOUR)
         ready, mixed = await self._gather_and_mix(exchange, manifest.degree)
+        progress.round_time = self._time
         self._note_weights(core, ready, mixed)
         exchange.mixed()
         self._note_mixed(ready, mixed)
@@ -417,12 +420,15 @@ class RoundLearning:
         began = trio.current_time()
         site = exchange.paced(self._weighting(core))
         trained = await self._write_snapshot(requests.Train(core.round, site), core.round)
-        exchange.note_steps(0 if before is None else trained.steps - before.steps, trio.current_time() - began)
+        self._time = RoundTime(training_s=trio.current_time() - began)
+        exchange.note_steps(0 if before is None else trained.steps - before.steps, self._time.training_s)
         return trained
 
     async def _gather_and_mix(self, exchange: RoundExchange, degree: int) -> tuple[RoundReady, Mixed]:
         """Gather and mix, once for each hop. The result describes all hops together."""
+        began = trio.current_time()
         ready = await self._gather(exchange)
+        self._time = self._time.with_gathering(ready, trio.current_time() - began)
         self.progress.enter("mixing")
         mixed = await self._mix(exchange, ready, degree)
         if not ready.has_more_hops:

@@ -35,6 +35,7 @@ async def play(plan, folder):
         await until_round(6, leaf)
         host_id, _ = leaf.learning.exchange.core.plan.hosts
         assert leaf.learning.progress.trained.steps > 7 * first_steps
+        assert leaf.learning.progress.round_time.waited_for == host_id
         assert leaf.worker.mixes[-1] == {host_id: 1.0}
 
         (host,) = (device for device in others if device.identity.peer_id == host_id)
