@@ -37,6 +37,7 @@ from peer.status.device import (
     Status,
     WeightRow,
     describe_common_metric,
+    round_time_line,
     version_line,
 )
 from peer.status.members import PeerRow
@@ -156,6 +157,7 @@ def _short_rows(status: Status, swarm: SwarmView | None, folder: Path) -> list[t
         (status.metric, _newest_quality(status)),
         ("all members", _short_common(status)),
         ("neighbours", _neighbour_names(status, swarm)),
+        ("round time", round_time_line(status, _names(swarm))),
         ("in the model", _weights(status, swarm)),
         ("settings", "; ".join(status.turned_off)),
         ("privacy", _privacy(status.privacy)),
@@ -322,6 +324,7 @@ def _rows(status: Status) -> list[tuple[str, str]]:
         ("disagreement", number(status.disagreement)),
         ("mixed age", f"{seconds(status.mixed_age_mean_s)} mean, {seconds(status.mixed_age_max_s)} most"),
         ("neighbours", f"{status.num_neighbours_linked} of {status.num_neighbours} linked"),
+        ("round time", round_time_line(status, {})),
         ("sites count", "" if status.state == "relay" else status.sites_count),
         ("settings", "; ".join(status.turned_off)),
         ("swarm size", f"{status.num_members} members, {status.num_links} links"),

@@ -311,6 +311,7 @@ class StatusReporter:
             turned_off=() if self._learning is None else tuple(warnings_of_swarm(self._swarm)),
             weights=self.weights(),
             rounds_without_mix=self._rounds_without_mix,
+            round_time=progress.round_time,
             why_not_common=self._common.disclosure.why_hidden,
             loss=progress.trained.loss if progress.trained is not None else None,
             learning_rate=progress.trained.learning_rate if progress.trained is not None else None,

@@ -8,16 +8,20 @@ The client uses only the standard library, so that `murmuration status` starts q
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal
 
 import msgspec
 
+from peer.core.rounds.round_time import RoundTime
 from peer.core.routing.reachability import ReachStatus
 from peer.evaluation.histograms import RankingMetrics
 from peer.evaluation.metrics import ACCURACY, format_metric, interval_suffix
+from peer.quoting import short_id
 from peer.status.versions import VersionRow, VersionStatus
 
 SCHEMA = 1
+MIN_NAMED_WAIT_S = 0.5
 
 
 State = Literal["starting", "training", "gathering", "mixing", "waiting", "done", "relay", "stopping"]
@@ -201,6 +205,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     turned_off: tuple[str, ...] = ()  # a line for each setting that keeps other settings from having an effect
     weights: tuple[WeightRow, ...] = ()  # of this device and its recent neighbours, the largest due first
     rounds_without_mix: int = 0  # in a row, although this device had neighbours
+    round_time: RoundTime | None = None  # of the last round; None: the protocol has no common rounds, or none yet
     loss: float | None = None
     learning_rate: float | None = None  # of the local steps that gave `loss`; None: a script sets it
     data: DataStatus | None = None  # None: the trainer has not loaded any
@@ -241,6 +246,16 @@ def resting_version(status: Status) -> VersionRow | None:
     if version.state == "waiting" and version.is_resting:
         return version.provisional
     return version.current if version.state == "ready" else None
+
+
+def round_time_line(status: Status, names: Mapping[str, str]) -> str:
+    """Describe where the time of the last round went. `names` has the members' names by peer id."""
+    if (time := status.round_time) is None:
+        return ""
+    line = f"{time.training_s:.1f} s training, {time.transfer_s:.1f} s transfer, {time.waiting_s:.1f} s waiting"
+    if not time.waited_for or time.longest_wait_s < MIN_NAMED_WAIT_S:
+        return line
+    return f"{line}, longest for {names.get(time.waited_for) or short_id(time.waited_for)}"
 
 
 def version_line(status: Status) -> str:

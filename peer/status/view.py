@@ -9,7 +9,15 @@ import msgspec
 import structlog
 
 from peer.evaluation.metrics import ACCURACY, format_metric
-from peer.status.device import Finding, GainStatus, State, Status, describe_common_metric, resting_version
+from peer.status.device import (
+    Finding,
+    GainStatus,
+    State,
+    Status,
+    describe_common_metric,
+    resting_version,
+    round_time_line,
+)
 from peer.status.history import Point, finite
 from peer.status.lead import PageLead, capitalised, lead_of
 from peer.status.members import PeerRow
@@ -64,6 +72,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     links: tuple[LinkRow, ...] = ()
     shares: dict[str, float] = {}  # peer id -> its share in the model, 0..1
     shares_basis: str = ""
+    round_time: str = ""  # where the time of the last round went
 
 
 def view_of(
@@ -114,6 +123,7 @@ def view_of(
         links=links_between(status, shown, graph),
         shares={row.peer: shares[row.peer] for row in shown if row.peer in shares},
         shares_basis=shares_basis,
+        round_time=round_time_line(status, {row.peer: row.name for row in members}),
     )
 
 

@@ -17,6 +17,7 @@ from peer.cli.formatting import bytes_, seconds
 from peer.cli.main import exit_code_of
 from peer.cli.status_view import SwarmView, decode, short_view, view
 from peer.control.client import NoAnswerError
+from peer.core.rounds.round_time import RoundTime
 from peer.core.routing.reachability import ReachStatus
 from peer.release import AGENT
 from peer.status.device import (
@@ -50,6 +51,16 @@ def device(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pyte
     capsys.readouterr()
     monkeypatch.setattr("peer.control.client.http_get", lambda _socket, _path: msgspec.json.encode(a_status()))
     return tmp_path
+
+
+def test_status_and_page_show_where_the_time_of_a_round_goes() -> None:
+    status = msgspec.structs.replace(a_status(), round_time=RoundTime(2.0, 8.0, 1.5, PEER, 7.0))
+    line = "2.0 s training, 1.5 s transfer, 8.0 s waiting, longest for "
+    assert line in shown(status)
+    assert (
+        view_of(status, [PeerRow(peer=PEER, name="south", state="alive", since_s=0.0)], (), None, (), 0.0).round_time
+        == f"{line}south"
+    )
 
 
 def test_json_is_the_document_as_it_came(device: Path, capsys: pytest.CaptureFixture[str]) -> None:
