@@ -106,6 +106,7 @@ def settings_in(founder: Path) -> Settings:
     """Return the settings of a swarm as those of a scenario."""
     swarm = tomllib.loads((founder / "swarm.toml").read_text())
     rounds = {f"rounds.{name}": swarm["rounds"][name] for name in ("quorum", "deadline_s", "max_wait_s", "interval_s")}
+    rounds["rounds.leaves"] = swarm["rounds"].get("leaves", False)
     task = {"name": "file", "file": gossip_task.__file__}
     return {"task": task, "method": swarm["method"], "topology.family": swarm["topology"], **rounds}
 
