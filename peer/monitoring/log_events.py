@@ -43,7 +43,8 @@ _TRAINING = {
     "version_agreed": "The members have agreed on a version. `murmuration report` describes it.",
     "version_provisional": "The online members have made a provisional version, because they are no majority.",
     "version_serves_badly": "The newest version has not learned this site's data well, so the swarm trains again.",
-    "version_rolled_back": "A founder has taken the swarm back to an earlier version.",
+    "version_rolled_back": "A founder's order or a ban has taken the swarm back to an earlier version.",
+    "versions_set_aside": "This device has taken the majority's versions, which contradict those that it had.",
     "version_loaded": "This device continues from the current version.",
     "version_step_failed": "A step towards a version has failed. " + _RETRIED,
     "model_not_in_version": "A member's model is missing or invalid, so the version is merged without it.",
@@ -154,6 +155,7 @@ _DISK = {
     "checkpoint_not_saved": "The model was not saved, so the next start may repeat the latest rounds.",
     "snapshot_not_saved": "Training waits, because the model cannot be written. " + _RETRIED,
     "script_not_saved": "The state of the training script was not saved. " + _RETRIED,
+    "releases_not_saved": "This site withholds its figures until it can record their persons. Free some disk space.",
     "split_not_saved": "The list of held-out samples was not saved. Check that the disk has room.",
     "state_not_saved": "Changes to the swarm's shared state were not saved. Other members have copies. "
     "Check that the disk has room.",

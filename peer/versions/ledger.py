@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Collection
 from pathlib import Path
 from typing import Literal
 
@@ -14,7 +15,7 @@ from peer.core.versions.log import COMPLETE_SHARE, LogEntry, Provisional, Versio
 from peer.errors import ConfigError
 from peer.quoting import listed, short_id
 from peer.state.held_out import is_possible
-from peer.status.site_figures import SetFigures, SiteFigures, median_site, pooled
+from peer.status.site_figures import SetFigures, SiteFigures, common_figure, favours_earlier_models, median_site, pooled
 from peer.status.versions import SiteRow, VersionRow
 from peer.store.content_folder import object_file
 from peer.store.dag import root_cid
@@ -81,6 +82,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     last_merge: LastMerge = LastMerge()
     objections: Count = 0
     partners: Partners = Partners()
+    banned: dict[PeerId, str] = {}  # the names of the banned members that have trained
 
     def log(self, founder: PeerId) -> VersionLog:
         log = VersionLog(founder)
@@ -103,6 +105,7 @@ class SavedVersions:
         self.current = log.versions.get(ledger.rolled_back_to, log.default)
         self.newest = log.versions.get(ledger.rolled_back_to, log.newest)  # it may lack sites that `current` serves
         self._is_off = ledger.is_off
+        self._banned = ledger.banned
         self._partners = ledger.partners.sites if ledger.partners.era == log.era else {}
         self._is_rolled_back = log.is_rolled_back or ledger.rolled_back_to > 0
         self._content_folder = state_folder / "content"
@@ -131,13 +134,41 @@ class SavedVersions:
         served = self.log.standing(version).served
         names = {one.peer: one.name or short_id(one.peer) for one in version.contributors}
         notes = []
+        figures = self.figures(version)
+        if unmatched := sorted(names[peer] for peer in names.keys() & figures if figures[peer].has_unmatched_rows):
+            notes.append(
+                f"Its figure on held-out rows may be too high. The data of {listed(unmatched)} has changed, "
+                "and an earlier model may have trained on some of these rows."
+            )
         if not version.number:
             notes.append("It is provisional, because no majority of the members was online.")
         if absent := sorted(names[peer] for peer in names.keys() - served):
             notes.append(f"It was made without {listed(absent)}, and may be wrong on their data.")
         if unlearned := sorted(names[peer] for peer in version.present - version.learned_from):
             notes.append(f"It has not learned from {listed(unlearned)}.")
-        return notes + (self._notes_on_newer(version) if version == self.current else [])
+        return notes + self.notes_on_bans(version) + (self._notes_on_newer(version) if version == self.current else [])
+
+    def notes_on_bans(self, version: Version) -> list[str]:
+        """Name the banned members that have taught a version, and the bans that no version has followed yet."""
+        notes = []
+        if teachers := self._banned.keys() & self.log.teachers_of(version):
+            notes.append(f"Its weights have learned from {self._names_of_banned(teachers)}.")
+        if version == self.current and (recent := self.recent_bans):
+            notes.append(f"No version has been made since the ban of {listed(recent)}.")
+        return notes
+
+    @property
+    def recent_bans(self) -> list[str]:
+        """The names of the members that were banned after the newest version."""
+        log = self.log
+        recent = self._banned.keys() - log.banned_before_version
+        if log.provisionals:
+            recent &= log.provisionals[-1].coverage.data.keys()
+        return sorted(self._banned[peer] for peer in recent) if log.newest else []
+
+    def _names_of_banned(self, peers: Collection[PeerId]) -> str:
+        names = listed(sorted(self._banned[peer] for peer in peers))
+        return f"{names}, which {'is' if len(peers) == 1 else 'are'} banned"
 
     def notes_on_newest_model(self) -> list[str]:
         """Return the reason why commands use this device's newest model, although there is a version."""
@@ -191,7 +222,7 @@ class SavedVersions:
 
     def figures(self, version: Version) -> dict[PeerId, SiteFigures]:
         """Return the figures of each member that has signed an evaluation. Unreadable ones are empty."""
-        return {peer: _figures_in(one.figures) for peer, one in self.log.evaluations(version).items()}
+        return {peer: figures_in(one.figures) for peer, one in self.log.evaluations(version).items()}
 
     def row(self, version: Version) -> VersionRow:
         figures = self.figures(version)
@@ -234,6 +265,8 @@ class SavedVersions:
             is_partial=self.log.standing(version).is_partial,
             is_median=median is not None,
             is_stored=self.path(version).exists(),
+            common=common_figure(figures.values()),
+            may_be_too_high=favours_earlier_models(list(figures.values()), is_robust=version.is_robust),
         )
 
 
@@ -244,7 +277,8 @@ def version_rows(peer: PeerFile) -> list[VersionRow]:
     return [saved.row(version) for version in versions]
 
 
-def _figures_in(content: bytes) -> SiteFigures:
+def figures_in(content: bytes) -> SiteFigures:
+    """Decode the figures of a signed evaluation. Unreadable ones are empty."""
     try:
         figures = msgspec.msgpack.decode(content, type=SiteFigures)
     except (ValueError, RecursionError):

@@ -19,6 +19,7 @@ from peer.core.rounds.influence import WeightLossCause
 from peer.core.versions.choice import (
     best_candidate,
     contributors,
+    is_mixed,
     is_parent_better,
     is_settled,
     source_of,
@@ -33,6 +34,7 @@ from peer.core.versions.trust import deserves_approval, is_approved
 from peer.errors import NetError
 from peer.identity import Identity
 from peer.learning.shell import LearningLoop
+from peer.status.site_figures import favours_earlier_models
 from peer.store.content_index import NEXT_VERSION
 from peer.store.content_objects import StoredObject
 from peer.store.tensor_file import snapshot_size
@@ -40,6 +42,7 @@ from peer.versions.averaging import Average, ModelAverager
 from peer.versions.best import BestModel
 from peer.versions.evaluating import ModelEvaluator
 from peer.versions.files import VersionFiles
+from peer.versions.ledger import figures_in
 from peer.versions.posts import APPROVAL, CANDIDATES, EVALUATIONS, LATE_EVALUATION, OFFER, PARENT_EVALUATION, PostBoard
 from peer.versions.review import VersionReview
 
@@ -144,7 +147,8 @@ class VersionMerge:
             is_robust=survey.is_robust,
             is_interim=reason == "no progress" and not is_settled(survey),
         )
-        parent = merged.parent
+        figures = [figures_in(one.figures) for one in survey.evaluations(model).values()]
+        parent = None if favours_earlier_models(figures, is_robust=survey.is_robust) else merged.parent
         if parent is not None and is_approved(survey, parent.model) and is_parent_better(survey, version, parent):
             version = with_model_of(parent, version)
         return version_entry(survey, version)
@@ -176,7 +180,8 @@ class VersionMerge:
         epoch = survey.log.epoch
         newest = await self._average(survey, {peer: offer.newest for peer, offer in survey.offers.items()})
         offers = {peer: offer for peer, offer in survey.offers.items() if peer not in newest.failed}
-        if not survey.is_quorum(offers):
+        present = [*offers, *(peer for peer in newest.unreached if is_mixed(survey, peer))]
+        if not survey.is_quorum(offers if survey.is_robust else present):  # a median needs enough honest models
             raise NetError("too few members have delivered a valid model for the version")
         models = [newest.model]
         if any(offer.best != offer.newest for offer in offers.values()):
@@ -186,7 +191,7 @@ class VersionMerge:
         hashes = {stored.digest: await self._files.sha256(stored.digest) for stored in models}
         parent = await self._stored_parent(survey)
         await self._board.publish({CANDIDATES: Candidates(epoch, tuple(hashes), parent.model if parent else None)})
-        self._merged = MergeResult(hashes, contributors(survey, offers), newest.model.root.round, parent)
+        self._merged = MergeResult(hashes, contributors(survey, present), newest.model.root.round, parent)
 
     async def _average(self, survey: Survey, models: Mapping[PeerId, bytes]) -> Average:
         name = f"version {survey.log.next_number}" if survey.has_majority else "provisional version"
@@ -198,11 +203,12 @@ class VersionMerge:
         )
 
     async def _stored_parent(self, survey: Survey) -> Version | None:
-        """Return the version to beat, unless no online member has its model."""
+        """Return the version to beat, unless a banned member has a share in it, or no online member has its model."""
         parent = survey.log.parent_for(survey.offers)
+        if parent is None or survey.banned & parent.learned_from:
+            return None
         try:
-            if parent is not None:
-                await self._fetch(parent.model, sorted(survey.online))
+            await self._fetch(parent.model, sorted(survey.online))
         except NetError:
             return None
         return parent
