@@ -1,4 +1,4 @@
-"""Whole devices measure their lines, and the one with a slow line becomes a leaf."""
+"""Whole devices measure their lines, and the one with a slow line becomes a leaf. They send half precision."""
 
 import torch
 import trio
@@ -9,10 +9,10 @@ from peer.config.swarm_file import RoundSettings
 from peer.identity import Identity
 from tests.doubles.memory_transport import MemoryNetwork
 from tests.node import hop_worlds, worlds
-from tests.node.version_worlds import DeviceWithState
+from topology.registry import ComponentSpec
 
 COUNT, TOTAL = 5, 14
-METHOD = replace(hop_worlds.METHOD, local_steps=0, max_growth=3.0, squares_packed=True)
+METHOD = replace(hop_worlds.METHOD, local_steps=0, max_growth=3.0, squares_packed=True, codec=ComponentSpec("half"))
 
 
 async def until_round(round, device):
@@ -24,7 +24,7 @@ async def until_round(round, device):
 async def play(plan, folder):
     network = MemoryNetwork(lambda *ends: 1.0 if "device-0" in ends else 0.01)
     leaf, *others = devices = [
-        DeviceWithState(index, folder / str(index), plan, network, Identity(bytes([index]) * 32))
+        worlds.Device(index, folder / str(index), plan, network, Identity(bytes([index]) * 32))
         for index in range(COUNT)
     ]
     async with trio.open_nursery() as nursery:
@@ -50,7 +50,7 @@ async def play(plan, folder):
         assert sum(leaf.identity.peer_id in mix for mix in mixes) >= TOTAL - 9
         await trio.sleep(10)
         for device in others:
-            torch.testing.assert_close(hop_worlds.last_mean(device), hop_worlds.last_mean(leaf))
+            torch.testing.assert_close(hop_worlds.last_mean(device), hop_worlds.last_mean(leaf), rtol=0, atol=1e-3)
         nursery.cancel_scope.cancel()
 
 
