@@ -114,7 +114,13 @@ class ScriptedExecutor:
         return SnapshotVerdict(self.refuse.get(manifest.author, ""))
 
     async def mix(
-        self, round: int, next_round: int, degree: int, slots: Sequence[Slot], site: Weighting = UNWEIGHTED
+        self,
+        round: int,
+        next_round: int,
+        degree: int,
+        slots: Sequence[Slot],
+        site: Weighting = UNWEIGHTED,
+        has_more_hops: bool = False,
     ) -> Mixed:
         self._enter("mix")
         values = [struct.unpack("<f", slot.path.read_bytes())[0] for slot in slots]
@@ -259,7 +265,7 @@ class MemorySwarm:
                 ),
                 describe=describer(identity),
                 sign_snapshot=_signer(identity, incarnation),
-                plan_hops=hops and (lambda: hops.plan(node.membership.learners(), 0, identity.peer_id)),
+                plan_hops=hops and (lambda *_: hops.plan(node.membership.learners(), 0, identity.peer_id)),
             ),
             RoundOptions(
                 rounds=RoundSettings(start_members=start_members, interval_s=interval_s),

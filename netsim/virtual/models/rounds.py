@@ -470,8 +470,7 @@ class PlannedRounds(DeferredModels):
         ahead = [b for b, one in enumerate(work) if one.start >= 0]
         changes = self._take_back(sub["x"], ahead, [work[b].start for b in ahead]) if ahead else None
         before = sub["x"].clone() if self._noise is not None else sub["x"]
-        rate_B = ctx.lr * ctx.lr.new_tensor([one.stretch for one in work])
-        weighted = replace(ctx, lr=rate_B, sites=[one.site for one in work])
+        weighted = replace(ctx.stretched([one.stretch for one in work]), sites=[one.site for one in work])
         loss = self._cohort.train(self._method, sub, peers, weighted, [one.steps for one in work])
         if self._noise is not None:
             self._noise.hide(before, sub["x"], ctx, [b for b, peer in enumerate(peers) if self._cohort.num_steps(peer)])
@@ -499,10 +498,13 @@ class PlannedRounds(DeferredModels):
         if self._public is not None:
             self._public.send(sub, ctx)
             values, _ = self._public.snapshot(sub)
-        elif self._codec is None:
+        elif self._codec is None or self._has_own_rows:
             if (steps := self._method.gossip_steps) > 1:  # an outbox sees the round, not the exchange
                 ctx = self._round_ctx(peers, [one.round // steps for one in work], [0] * len(work))
-            values = self._message.pack(self._method.outbox(sub, ctx, torch.ones(len(work), dtype=torch.int64)))
+            channels = self._method.outbox(sub, ctx, torch.ones(len(work), dtype=torch.int64))
+            if self._codec is not None:
+                channels["x"], _ = self._codec.decode(self._codec.encode(sub, channels["x"], ctx))
+            values = self._message.pack(channels)
             self._message.shorten(values, torch.tensor([self._level(one.round) for one in work]))
         else:
             values, sent = self._codec.decode(self._codec.encode(sub, sub["x"], ctx))

@@ -34,18 +34,20 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.config.swarm_file import RoundSettings
-from peer.core.messages import Manifest, PeerId
+from peer.core.messages import Manifest
 from peer.core.progress import ProgressMonitor
 from peer.core.rounds.early_stopping import IsolationDetector
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
 from peer.core.rounds.influence import MixShare, WeightLossCause, hop_shares, mix_shares
+from peer.core.rounds.round_time import RoundTime
 from peer.core.rounds.snapshots import CheckModel, RoundReady
 from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError, TrainerError
+from peer.learning.pacer import Pacer
 from peer.learning.protocols.events import SLICE_S
 from peer.learning.protocols.merge import AgreedModels, MergeShell
-from peer.learning.protocols.round_exchange import HopExchange, RoundExchange, RoundPartners, StreamExchange
+from peer.learning.protocols.round_exchange import HopExchange, PlanHops, RoundExchange, RoundPartners, StreamExchange
 from peer.learning.protocols.script_end import ScriptEnd
 from peer.learning.protocols.transfers import ModelTransfers
 from peer.learning.shell import wait_before_merge, wait_for_learners
@@ -58,7 +60,6 @@ from peer.store.content import Describe
 from peer.store.pause import clock_time
 from peer.train.client import requests
 from peer.train.client.requests import Executor, Mixed, Slot, SnapshotWritten, TrainerOpened, TrainerRequest
-from topology.families.hops import HopPlan
 
 MAX_SEEN = 10_000  # members that `RoundPause` remembers
 MAX_CHECKS = 1024  # snapshots that wait for the trainer: one for each current or former neighbour
@@ -174,8 +175,10 @@ class RoundHooks:
     """Returns the signed manifest of a snapshot, for (trained, round, degree)."""
     on_round: Callable[[], None] = lambda: None
     """Is called after each exchange."""
-    plan_hops: Callable[[], HopPlan[PeerId]] | None = None
-    """Returns the hops among the current members, if the core is a `HopCore`."""
+    plan_hops: PlanHops | None = None
+    """Is set if the core is a `HopCore`."""
+    pacer: Pacer | None = None
+    """Is set if hops follow the members' speeds."""
     newest: Callable[[TrainerOpened, IsAdmitted], Awaitable[StartingSnapshot | None]] | None = None
     """Finds the swarm's newest model, for a device without a checkpoint."""
     make_merge: Callable[[TrainerSupervisor, TrainerOpened, Freeze], MergeShell[Any]] | None = None
@@ -219,6 +222,7 @@ class RoundLearning:
         self._hooks = hooks
         self._options = options
         self._partners = partners
+        self._time = RoundTime()  # of the current round
         self._pause = RoundPause(node, self.supervisor, options.rounds.interval_s, self.monitor)
         self._script_end = ScriptEnd(
             self.supervisor, needs_last_round=hooks.make_merge is not None, has_partners=partners is not None
@@ -344,7 +348,7 @@ class RoundLearning:
     async def _make_shell(self, core: ExchangeCore, opened: TrainerOpened) -> RoundExchange:
         if self._hooks.plan_hops is not None:
             assert isinstance(core, HopCore)
-            return HopExchange(self._node, core, self.sites, self._hooks.plan_hops)
+            return HopExchange(self._node, core, self.sites, self._hooks.plan_hops, self._hooks.pacer)
         if not opened.initial:
             return RoundExchange(self._node, core, self.sites, self._partners)
         await self.supervisor.retry_until_done(requests.KeepExchanges(()))  # removes the copies from before a restart
@@ -365,7 +369,7 @@ class RoundLearning:
         if core.skips_exchange:
             await self._round_without_exchange(exchange)
             return
-        trained = await self._write_snapshot(requests.Train(core.round, self._weighting(core)), core.round)
+        trained = await self._train(exchange)
         progress.trained = trained
         progress.accuracy = trained.accuracy
         is_saved = self.supervisor.note_saved(trained.saved)
@@ -376,6 +380,7 @@ class RoundLearning:
         if is_alone and core.phase is Phase.GATHERING:
             self.progress.wait_for(Wait.FIRST_NEIGHBOUR)
         ready, mixed = await self._gather_and_mix(exchange, manifest.degree)
+        progress.round_time = self._time
         self._note_weights(core, ready, mixed)
         exchange.mixed()
         self._note_mixed(ready, mixed)
@@ -411,9 +416,21 @@ class RoundLearning:
         )
         self._hooks.on_round()
 
+    async def _train(self, exchange: RoundExchange) -> SnapshotWritten:
+        """Run the local steps of this round, and time them."""
+        core, before = exchange.core, self.progress.trained or self.progress.opened
+        began = trio.current_time()
+        site = exchange.paced(self._weighting(core))
+        trained = await self._write_snapshot(requests.Train(core.round, site), core.round)
+        self._time = RoundTime(training_s=trio.current_time() - began)
+        exchange.note_steps(0 if before is None else trained.steps - before.steps, self._time.training_s)
+        return trained
+
     async def _gather_and_mix(self, exchange: RoundExchange, degree: int) -> tuple[RoundReady, Mixed]:
         """Gather and mix, once for each hop. The result describes all hops together."""
+        began = trio.current_time()
         ready = await self._gather(exchange)
+        self._time = self._time.with_gathering(ready, trio.current_time() - began)
         self.progress.enter("mixing")
         mixed = await self._mix(exchange, ready, degree)
         if not ready.has_more_hops:
@@ -574,7 +591,8 @@ class RoundLearning:
         slots = tuple(
             Slot(exchange.received_file(s.manifest), s.manifest, s.age_rounds, s.summand) for s in ready.slots
         )
-        mix = requests.Mix(ready.round, ready.next_round, degree, slots, self._weighting(exchange.core))
+        site = exchange.paced(self._weighting(exchange.core))
+        mix = requests.Mix(ready.round, ready.next_round, degree, slots, site, ready.has_more_hops)
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:
             return mixed
