@@ -91,9 +91,9 @@ lint: dev        ## ruff
 	$(BIN)/ruff format --check .
 
 lint-async: dev ## flake8-async, which is slow
-	@# Only files with anything asynchronous. Left out: rules that are off by default or about asyncio.
+	@# Only files with anything asynchronous, several at a time. Left out: rules that are off by default or about asyncio.
 	grep -rlE --include='*.py' '^ *(async |import trio|from trio)' peer netsim tests benchmarks \
-		| xargs -P 4 -n 100 $(BIN)/python .ci/lint_async.py --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
+		| xargs -P 4 -n 32 $(BIN)/flake8-async --disable ASYNC9,ASYNC114,ASYNC124,ASYNC300
 
 types: dev       ## mypy strict
 	$(BIN)/mypy
@@ -137,6 +137,7 @@ soak: dev        ## Thousands of random worlds against the invariants (hours)
 	$(BIN)/python -m tests.node.worlds 2000
 	$(BIN)/python -m tests.node.version_worlds 300
 	$(BIN)/python -m tests.node.quality_worlds 20
+	$(BIN)/python -m tests.node.team_worlds 100
 
 experiments: dev ## The simulated experiments again (many minutes; MNIST=folder, CIFAR=folder); writes runs/experiments/ and the manual's plots
 	$(BIN)/python -m netsim.experiments.findings $(if $(MNIST),--mnist $(MNIST)) $(if $(CIFAR),--cifar $(CIFAR))
