@@ -52,7 +52,7 @@ MBIT = 125e3 / SCALE  # bytes a second
 STEP_S, SERVER_MBIT = 0.05, 100
 RARE = 9
 VERSION: Settings = {"stop.version": True, "stop.time_s": 100 * UNTIL_S, "measure.every_rounds": 10}
-OF_0_5_0: Settings = {"max_growth": 1.0, "squares_packed": False}
+OF_0_5_0: Settings = {"max_growth": 0.0, "squares_packed": False}
 LIMITS = {"good": 0.8, "tail": 0.25, "tail-48": 0.25, "line": 0.2, "device": 0.2, "sessions": 0.8, "freezes": 0.8}
 """The aim for each case: the most time, relative to that of 0.5.0."""
 
@@ -211,11 +211,14 @@ def main() -> None:
     parser.add_argument("--cases", nargs="+", choices=LIMITS, default=list(LIMITS))
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     parser.add_argument("--what", nargs="+", choices=("time", "version", "rare"), default=["time"])
+    parser.add_argument("--growth", type=float, help="method.max_growth, in place of that of `swarm new`")
     given = parser.parse_args()
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory(prefix="pace-") as name, as_for_large_model():
         data = gossip.write_sites(given.fashion, Path(name, "founder"), [np.arange(gossip.TESTS)]) / "site-000.npz"
         ours = gossip.founded(Path(name, "ours"), data, "--param", f"hidden={HIDDEN}")
+        if given.growth is not None:
+            ours["method"]["max_growth"] = given.growth
         for case in given.cases:
             found = []
             for seed in given.seeds:

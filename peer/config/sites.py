@@ -64,9 +64,9 @@ def hops_of(settings: SharedSettings, topology: ComponentSpec, sampler: Componen
 def pace_of(settings: SharedSettings, topology: ComponentSpec, sampler: ComponentSpec) -> Pace | None:
     """Return how rounds follow the members' speeds, or None if no member measures and publishes them."""
     family, method = hops_of(settings, topology, sampler), settings.method
-    growth = 1.0 if why_no_growth(settings) else method.max_growth
+    growth = 0.0 if why_no_growth(settings) else method.max_growth
     has_leaves = settings.rounds.leaves and not why_no_leaves(settings)
-    if family is None or not Disclosure.for_swarm(settings).allows(Source.SPEED) or (growth == 1 and not has_leaves):
+    if family is None or not Disclosure.for_swarm(settings).allows(Source.SPEED) or not (growth or has_leaves):
         return None
     return Pace(family, max_growth=growth, has_leaves=has_leaves)
 

@@ -223,8 +223,9 @@ class MethodSettings(Section, frozen=True, kw_only=True):
         float,
         setting(
             "While an exchange takes long, the steps of local_epochs grow by up to this factor, and slow devices do "
-            "fewer and longer steps. Only with hops, weights by rows and the step adam. 1: speeds change no steps.",
-            ge=1.0,
+            "fewer and longer steps. Only with hops, weights by rows and the step adam. 1: only slow devices change "
+            "their steps. 0: speeds change no steps.",
+            ge=0.0,
             le=100,
             larger="fewer rounds on slow lines; models drift further apart between two mixings",
             smaller="devices spend more of their time on transfers",
@@ -232,7 +233,7 @@ class MethodSettings(Section, frozen=True, kw_only=True):
             since="0.6.0",
             change="between rounds",
         ),
-    ] = 1.0
+    ] = 0.0
     round_momentum: Annotated[
         float,
         setting(

@@ -59,7 +59,7 @@ def _turned_off(settings: SharedSettings, topology: ComponentSpec, sampler: Comp
     if method.round_momentum:
         yield _momentum(settings, topology, sampler)
     without_hops = _why_not_in_hops(settings, topology, sampler)
-    if method.max_growth > 1:
+    if method.max_growth:
         yield "method.max_growth", without_hops or why_no_growth(settings)
     if settings.rounds.leaves:
         yield "rounds.leaves", without_hops or why_no_leaves(settings)

@@ -24,7 +24,7 @@ def with_own_settings(swarm: SwarmFile, settings: Mapping[str, Any]) -> SwarmFil
         if path.partition(".")[0] not in SECTIONS or path in ("rounds.versions", "method.traits"):
             raise ConfigError(f"--set cannot choose {path}; it takes most settings of {', '.join(SECTIONS)}")
     if any(path.startswith(STEPS) for path in settings):
-        settings = {"method.max_growth": 1.0, **settings}
+        settings = {"method.max_growth": 0.0, **settings}
     if settings:
         swarm = replace(changed(swarm, settings), recipe=swarm.recipe)
     return replace(swarm, method=with_recorded_traits(swarm.method))

@@ -15,7 +15,7 @@ from topology.registry import ComponentSpec
 
 SQUARES_EVERY = 4  # rounds; a shorter period costs more bytes than it saves rounds
 TABLE_MOMENTUM = 0.5
-MAX_GROWTH = 6.0  # of the local steps on slow lines
+MAX_GROWTH = 1.0  # only slow devices change their steps, because longer rounds cost the version over a point
 HALF_BYTES = 100_000  # from this size of a model, half precision saves noticeable time
 HALF_RATE, HALF_WEIGHT = 5e-4, 8.0  # below this rate, or above this weight, rounding could undo the steps of a round
 LINE_BYTES_PER_S = 2.5e6
@@ -64,5 +64,5 @@ def for_model_size(swarm: SwarmFile, model_bytes: int) -> SwarmFile:
 def without_hops(swarm: SwarmFile) -> SwarmFile:
     """Return plain gossip, for a model that is too large for several transfers a round and three more copies."""
     method = replace(swarm.method, round_momentum=0.0, squares_every=0, squares_packed=False, mean_rounds=1)
-    swarm = replace(swarm, method=replace(method, max_growth=1.0), rounds=replace(swarm.rounds, leaves=False))
+    swarm = replace(swarm, method=replace(method, max_growth=0.0), rounds=replace(swarm.rounds, leaves=False))
     return replace(swarm, recipe=PLAIN, topology=SwarmFile(name=swarm.name, task=swarm.task).topology)

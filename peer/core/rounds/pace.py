@@ -130,7 +130,7 @@ class Pace:
 
         No step of a slow site moves the swarm's model farther than one step of all sites together.
         """
-        if self._max_growth == 1 or not tempo.step_s or not site.rows:
+        if not self._max_growth or not tempo.step_s or not site.rows:
             return site
         if tempo.exchange_s > SHORT_EXCHANGE_S:
             filling = math.ceil(tempo.exchange_s / tempo.step_s)
