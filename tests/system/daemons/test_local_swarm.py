@@ -195,7 +195,9 @@ def test_daemons_run_a_whole_method(make_swarm: Callable[..., LocalSwarm]) -> No
     until_done(swarm.daemons, swarm)
     for daemon in swarm.daemons:
         lines = list(round_lines(daemon.log_path))
-        assert all(line["num_mixed"] == 3 for line in lines[:-1])
+        linked = [line for line in lines[:-1] if line["num_expected"] == 3]  # a round can begin before all links are up
+        assert len(linked) >= 10
+        assert all(line["num_mixed"] == 3 for line in linked)
         assert lines[-1]["accuracy_mixed"] > 0.8
     swarm.stop(timeout_s=GUARD_S)
     assert all("Traceback" not in daemon.log_path.read_text() for daemon in swarm.daemons)
