@@ -99,6 +99,7 @@ from peer.node.net_options import (
     websocket_config,
 )
 from peer.node.node import Node, new_membership
+from peer.node.wiring import WiredFamily
 from peer.release import AGENT
 from peer.runner import CurrentLearning
 from peer.state.member_report import MemberReport, publish_report, published_models
@@ -333,6 +334,9 @@ class Daemon:
         await nursery.start(self._serve_links)
         await nursery.start(self.state.run)
         await nursery.start(self.node.run)
+        if (wiring := self._peer.swarm.wiring) is not None:
+            family = families.build(self._swarm.topology.name, self._swarm.topology.params)
+            await nursery.start(WiredFamily(family, wiring).follow, self.node)
 
         # Admission: apply bans and new keys as they arrive
         access, update_names = self._access_control, self._addresses.update_discovery_names

@@ -2,6 +2,8 @@
 
     command      `murmuration emulate`
     campaign     checks before the runs, the progress display, and `--write`
+    differences  the settings that daemons honour, and those that are named or rejected
+    graphs       the graph and the physical paths of the daemons
     run          one run, from the first start to the folder of results
     population   the keys, data and settings files of the peers
     backends     loopback, namespaces and containers

@@ -377,7 +377,9 @@ def link_change(links: Mapping[int, LinkPlan]) -> LinkChange:
 def reads_of(population: LivePopulation, peer: int) -> list[Path]:
     """Return the files and folders outside the device's folder that the peer's daemon reads."""
     data = population.data_of(peer)
-    named = [data.path, data.test, *map(Path, map(str, population.scenario.task.params.values()))]
+    scenario = population.scenario
+    params = [*scenario.task.params.values(), *scenario.topology.method_graph.params.values()]
+    named = [data.path, data.test, *map(Path, map(str, params))]
     return sorted({_existing(path) for path in named if path is not None and path.is_absolute()})
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -16,13 +16,14 @@ from netsim.containers.compose_file import NETWORKS, ROUTER, ComposeService, Pro
 from netsim.demo.results import Display
 from netsim.emulation.backends import (
     LIVE_WORLDS,
-    Refusal,
     address_of,
     links_of,
     net_at,
     reads_of,
     write_router_setup,
 )
+from netsim.emulation.differences import differences, refusals
+from netsim.emulation.graphs import LiveGraph
 from netsim.emulation.population import LivePopulation
 from netsim.emulation.run import Emulation, fill_folders, make_folders
 from netsim.emulation.stage import NUM_BOOTSTRAP, LivePeer
@@ -32,9 +33,9 @@ from netsim.local_swarm import SwarmError
 from netsim.namespaces.plan import PUBLIC
 from netsim.results.run_folder import PART
 from netsim.results.run_order import note_order
-from netsim.scenario.network import graph_moves, is_physical
-from netsim.scenario.reading import graph_file, warn_once
-from netsim.scenario.scenario_file import BASELINES, Scenario
+from netsim.scenario.reading import warn_once
+from netsim.scenario.scenario_file import BASELINES
+from netsim.virtual.event_queue import EventQueue
 from peer.config.template import peer_toml
 from peer.config.toml_text import toml_value
 from peer.errors import ConfigError
@@ -54,7 +55,7 @@ HEAD = """\
 #   docker compose exec internet python3 -m netsim.containers.wires '{{"lines": {{"0": {{"loss": 0.3}}}}}}'
 #   docker compose down --volumes
 #
-# The scenario's timeline is not played here: `murmuration emulate --in compose` does that.
+# Only `murmuration emulate --in compose` plays the timeline, cuts physical paths and adds the edges of "repair".
 """
 
 
@@ -68,6 +69,10 @@ def write_network(task: RunSpec, folder: Path) -> None:
     networks = NETWORKS[1 : count + 1]
     folders = make_folders(population, folder)
     fill_folders(population, folders, count)
+    graph = LiveGraph(population, folders, EventQueue())
+    for peer in range(count):
+        graph.start(peer)
+    graph.settle()
     nats = population.roles.nats
     places = [address_of(network, nat) for network, nat in zip(networks, nats, strict=True)]
     known = [f"{place}/p2p/{one.peer_id}" for place, one in zip(places, population.identities, strict=True)]
@@ -99,10 +104,8 @@ def _copied(paths: Iterable[Path], data: Path) -> Iterable[str]:
         yield f"./{DATA}/{copy.name}:{path}"
 
 
-MAX_PEERS = 64
 NO_PUBLIC_PEER = "all peers are behind NATs and cannot find each other; leave one peer without `nat` as their relay"
 LATE = "the event for round {planned} came in round {actual}; raise `world.step_s` for longer rounds"
-SAME_FAMILY = "seconds are real, and a seed gives another graph of the same family"
 
 
 def tasks_for(
@@ -119,34 +122,15 @@ def tasks_for(
     tasks = run_specs(read, changed, source)
     for task in tasks:
         here = LIVE_WORLDS[world].refusals(task.scenario) if runs_here else ()
-        for path, reason in (*_refusals(task.scenario), *here):
+        for path, reason in (*refusals(task.scenario), *here):
             raise ConfigError(f"{source}: {path}: {reason}")
-        if is_physical(task.scenario) or ((file := graph_file(task.scenario)) and file.places.degrees):
-            warn_once("unlike in the simulation, any two daemons can connect, and their latency ignores the map")
+        for path, effect in differences(task.scenario, world):
+            warn_once(f"{path} differs from the simulation: {effect}")
         population = LivePopulation(task.scenario, task.seed)
         check_components(population.swarm_file(task.scenario.peers.count), Path(source))
         if PUBLIC not in population.roles.nats:
             raise ConfigError(f"{source}: peers.classes: {NO_PUBLIC_PEER}")
     return tasks
-
-
-def _refusals(scenario: Scenario) -> Iterator[Refusal]:
-    if not 2 <= scenario.peers.count <= MAX_PEERS:
-        yield "peers.count", f"between 2 and {MAX_PEERS} daemons run at once; --set peers.count=8"
-    only_simulated = {
-        "variant": scenario.variant in BASELINES,
-        "topology.family": graph_moves(scenario),
-        "links.latency_matrix": scenario.links.latency_matrix,
-        "stop.gradients": scenario.stop.gradients,
-        "stop.bytes": scenario.stop.bytes,
-    }
-    for path in filter(only_simulated.get, only_simulated):
-        yield path, "only `murmuration sim` has baselines, moving graphs, latency matrices and budgets of work"
-    if scenario.battery.who is not None:
-        yield "battery.who", "daemons use no charge that could be counted; only `murmuration sim` has batteries"
-    for number, entry in enumerate(scenario.timeline):
-        if entry.event.name == "slow-down" and entry.event.params.get("factor", 5.0) < 1.0:
-            yield f"timeline[{number}].event", "factor: a real device can be slowed down, not made faster"
 
 
 def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Console, *, keeps: bool = False) -> None:
@@ -155,7 +139,7 @@ def emulate_all(tasks: Sequence[RunSpec], world: str, out: Path, console: Consol
     Raises `SwarmError` if a daemon ended unexpectedly, after the results are written.
     """
     died = []
-    print_line(console, f"Unlike in the simulation, {SAME_FAMILY}; {LIVE_WORLDS[world].unlike_simulation}.")
+    print_line(console, f"Unlike in the simulation, seconds are real; {LIVE_WORLDS[world].unlike_simulation}.")
     for task in tasks:
         options = "".join(f" --set {shlex.quote(f'{key}={toml_value(value)}')}" for key, value in task.settings.items())
         replay = f"murmuration emulate {shlex.quote(task.source)} --in {world} --seed {task.seed}{options}"
@@ -186,11 +170,15 @@ def _free(out: Path, name: str) -> Path:
 
 
 def _show(display: Display, run: Emulation) -> None:
-    rounds = sorted(device.round for device in run.devices)
-    online = sum(device.is_wanted for device in run.devices)
-    line = f"{display.elapsed_s:5.0f} s: {online} online, rounds {rounds[0]} to {rounds[-1]}"
+    line = f"{display.elapsed_s:5.0f} s: {progress_of(run.devices)}"
     rows = [(device.daemon.peer_id, device.status, _absent(device)) for device in run.devices]
     display.show(rows, run.note, f"{line}. {run.note}" if run.note else line)
+
+
+def progress_of(devices: Sequence[LivePeer]) -> str:
+    """Return the number and the rounds of the daemons that run and answer."""
+    rounds = sorted(device.round for device in devices if device.status is not None and not device.is_frozen)
+    return f"{len(rounds)} online, rounds {rounds[0]} to {rounds[-1]}" if rounds else "0 online"
 
 
 def _absent(device: LivePeer) -> str:

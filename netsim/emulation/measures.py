@@ -13,6 +13,7 @@ import safetensors
 import torch
 from torch import Tensor
 
+from netsim.emulation.graphs import LiveGraph
 from netsim.emulation.population import LivePopulation
 from netsim.emulation.stage import LivePeer
 from netsim.local_swarm import log_events
@@ -103,10 +104,16 @@ class LiveRecorder:
     """Writes a row at the beginning, at the times that the scenario sets, and at the end."""
 
     def __init__(
-        self, population: LivePopulation, devices: Sequence[LivePeer], models: StoredModels, writer: RunWriter
+        self,
+        population: LivePopulation,
+        devices: Sequence[LivePeer],
+        live_graph: LiveGraph,
+        models: StoredModels,
+        writer: RunWriter,
     ) -> None:
         self._population = population
         self._devices = devices
+        self._live_graph = live_graph
         self._models = models
         self._curve = CurveWriter(writer, self._written)
         self._graphs = GraphHistory(writer.part, population.names)
@@ -169,7 +176,7 @@ class LiveRecorder:
     def graph(self) -> Graph[PeerId]:
         """Return the graph of links that both ends report. With MoDeST, return the computed neighbour graph."""
         if self._is_sampled:
-            return self._population.graph_over(device.index for device in self._devices if device.is_wanted)
+            return self._live_graph.usable
         names, index_of = self._population.names, self._population.index_of
         linked = {
             device.index: {index_of[PeerId(row.peer)] for row in device.status.neighbours if row.linked}

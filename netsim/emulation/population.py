@@ -1,22 +1,22 @@
 """The peers of a simulation as real devices, with keys and settings files.
 
-Peer i has the same samples and class as the simulation's peer i. Targets select the same peers too, unless they depend
-on the graph. Daemons compute the graph from their peer ids, so it is another graph of the same family.
+Peer i has the same samples, class and place in the graph as the simulation's peer i, so targets select the same peers.
 """
 
 from __future__ import annotations
 
 import hashlib
 import shutil
-from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
 
 from netsim.scenario.mixing_matrix import filled_weights
+from netsim.scenario.network import is_physical
 from netsim.scenario.peers import names_of
 from netsim.scenario.reading import content_hash, graph_file
 from netsim.scenario.scenario_file import Scenario
+from netsim.scenario.upkeep import Upkeep
 from netsim.virtual.population import Population, distribution, population_of
 from netsim.virtual.workload import passes_of
 from peer.config.net_settings import NetSettings
@@ -29,14 +29,11 @@ from peer.config.peer_file import (
     SwarmSettings,
     TrainSettings,
 )
+from peer.config.sites import hops_of
 from peer.config.swarm_file import SwarmFile
-from peer.core.messages import PeerId
 from peer.identity import Identity
 from peer.train.team.modules import hashes_of, modules_beside
 from peer.train.team.task_files import HASHES, MODULES, code_of_task, task_files
-from topology.families import registry as families
-from topology.families.base import SpatialFamily, scatter
-from topology.graph import Graph
 from topology.registry import ComponentSpec
 
 
@@ -69,6 +66,7 @@ def _modules_of(task: ComponentSpec) -> dict[str, bytes]:
 
 
 SAMPLES = "samples.txt"
+WIRING = "wiring.json"
 PATIENCE_S = 600.0
 """Hang timeout of trainers. It is long, because early trainers are stopped until all peers have begun."""
 STORE = StoreSettings(keep=16, max_bytes=16 * 1024**3)
@@ -87,21 +85,17 @@ class LivePopulation:
         made = [Identity(_secret(seed, number)) for number in range(len(self.names))]
         self.identities = sorted(made, key=lambda identity: identity.peer_id)
         self.index_of = {identity.peer_id: peer for peer, identity in enumerate(self.identities)}
-        self._family = families.build(scenario.topology.family.name, scenario.topology.family.params)
-        self.whole = self.graph_over(range(len(self.names)))
-        """The graph over all peers, by their names in the simulation."""
-        ids = [identity.peer_id for identity in self.identities]
-        places = self._family.positions(ids, seed) if isinstance(self._family, SpatialFamily) else {}
-        positions = {self.names[self.index_of[one]]: place for one, place in places.items()}
+        topology = scenario.topology
+        self.upkeep = Upkeep(topology, self.names, seed, is_physical=is_physical(scenario))
+        self.has_hops = hops_of(scenario, topology.method_graph, topology.sampler) is not None
+        self.whole = self.upkeep.whole
         self.data_paths: dict[int, Path | None] = {}
         """The data file of each device that reads only one file of the scenario's set."""
         self._step_s = distribution(scenario.world.step_s).mean
         if usual := scenario.world.step_samples:
             self._step_s *= passes_of(scenario) * scenario.method.batch_size / usual
         self._max_links = max(32, SPARE_LINKS + max(map(self.whole.degree, self.names)))
-        self.roles: Population = population_of(
-            scenario, seed, self.names, self.whole, positions or scatter(self.names, seed)
-        )
+        self.roles: Population = population_of(scenario, seed, self.names, self.upkeep.network, self.upkeep.positions)
 
     def data_of(self, peer: int) -> DataSettings:
         """Return a device's data settings, which select its samples of the set."""
@@ -113,12 +107,6 @@ class LivePopulation:
             holdout=settings.holdout,
             samples=Path(SAMPLES),
         )
-
-    def graph_over(self, peers: Iterable[int]) -> Graph[PeerId]:
-        """Return the graph that the daemons of these peers compute, by their names in the simulation."""
-        name = {self.identities[peer].peer_id: self.names[peer] for peer in peers}
-        edges = self._family.build(list(name), self.seed).edges
-        return Graph.from_edges(name.values(), ((name[a], name[b]) for a, b in edges))
 
     def swarm_file(self, num_first: int) -> SwarmFile:
         """Return the swarm file with the scenario's tables. `num_first` daemons begin together."""
@@ -133,7 +121,7 @@ class LivePopulation:
             name=scenario.name,
             seed=self.seed,
             task=swarm_task(scenario.task),
-            topology=scenario.topology.family,
+            topology=scenario.topology.method_graph,
             sampler=scenario.topology.sampler,
             protocol=scenario.protocol,
             method=msgspec.structs.replace(scenario.method, weights=weights),
@@ -151,7 +139,7 @@ class LivePopulation:
             accomplices = tuple(self.identities[other].peer_id for other in bad if other != peer)
             attack = AttackerSettings(attack=self.scenario.attack.attack, accomplices=accomplices)
         return PeerFile(
-            swarm=SwarmSettings(bootstrap=bootstrap),
+            swarm=SwarmSettings(bootstrap=bootstrap, wiring=Path(WIRING)),
             net=msgspec.structs.replace(net, max_links=self._max_links),
             train=TrainSettings(
                 step_s=self._step_s / self.roles.speed[peer],

@@ -27,7 +27,7 @@ from netsim.emulation.backends import (
     ContainerBackend,
 )
 from netsim.emulation.measures import LiveRecorder, StoredModels
-from netsim.emulation.population import SAMPLES, LivePopulation, copy_task_files
+from netsim.emulation.population import SAMPLES, WIRING, LivePopulation, copy_task_files
 from netsim.emulation.stage import EmulatedWorld, LivePeer
 from netsim.local_swarm import SwarmError, ends_all_on_second_interrupt
 from netsim.results.run_folder import (
@@ -39,6 +39,7 @@ from netsim.results.run_folder import (
     RunWriter,
     SoftwareVersions,
 )
+from netsim.scenario.network import is_physical
 from netsim.scenario.reading import recorded, scenario_hash
 from netsim.scenario.scenario_file import Scenario
 from netsim.virtual.cohorts.base import Cohort
@@ -153,7 +154,7 @@ class Emulation:
             stack.callback(self.kill_all)
             stage = self._stage(home, backend)
             stack.callback(stage.close)
-            measures = self._measures(writer)
+            measures = self._measures(stage, writer)
             interrupt = self._run(stage, measures)
             record = self._record(stage, measures, started)
             self._keep_logs(writer.part / LOGS)
@@ -179,7 +180,7 @@ class Emulation:
         self._num_first = self._schedule.plan_arrivals()
         return stage
 
-    def _measures(self, writer: RunWriter) -> LiveRecorder:
+    def _measures(self, stage: EmulatedWorld, writer: RunWriter) -> LiveRecorder:
         """Complete the folders of all daemons, and load the evaluator."""
         population = self.population
         cohort = fill_folders(population, [device.daemon.folder for device in self.devices], self._num_first)
@@ -187,14 +188,16 @@ class Emulation:
         self._peers = peer_records(self._scenario, population.roles, cohort, samples)
         ids = [identity.peer_id for identity in population.identities]
         models = StoredModels(self._scenario, cohort, [device.models for device in self.devices], ids)
-        return LiveRecorder(population, self.devices, models, writer)
+        return LiveRecorder(population, self.devices, stage.live_graph, models, writer)
 
     def _run(self, stage: EmulatedWorld, measures: LiveRecorder) -> KeyboardInterrupt | None:
         """Run until the end and measure the final checkpoints. Return the interrupt, if there was one."""
         interrupt, began = None, 0.0
         with ThreadPoolExecutor(max_workers=min(16, len(self.devices))) as pool:
             self.queue.run(0.0)
+            stage.live_graph.settle()
             held = self._wait_until_begun(stage, pool)
+            stage.live_graph.cut_paths()
             began = time.monotonic()
             self._schedule.plan_events(self._when_round)
             try:
@@ -332,7 +335,7 @@ class Emulation:
             ),
             command=self._replay,
             measured_after=AFTER_MIXING,
-            network="overlay",
+            network="physical" if is_physical(scenario) else "overlay",
             live=LiveRecord(
                 world=self._kind,
                 began=started.isoformat(timespec="seconds"),
@@ -349,7 +352,7 @@ class Emulation:
         for device in self.devices:
             kept = folder / device.daemon.folder.name
             kept.mkdir(parents=True)
-            for name in ("daemon.log", "peer.toml", "swarm.toml", SAMPLES):
+            for name in ("daemon.log", "peer.toml", "swarm.toml", SAMPLES, WIRING):
                 if (path := device.daemon.folder / name).exists():
                     shutil.copy(path, kept / name)
 

@@ -11,16 +11,15 @@ from functools import partial
 from pathlib import Path
 
 from netsim.emulation.backends import Backend
+from netsim.emulation.graphs import LiveGraph
 from netsim.emulation.population import SAMPLES, LivePopulation
 from netsim.local_swarm import LocalDaemon, SwarmError
 from netsim.namespaces.plan import PUBLIC
 from netsim.results.run_folder import EventRecord
 from netsim.virtual.event_queue import EventQueue
 from peer.config.template import peer_toml
-from peer.core.messages import PeerId
 from peer.status.device import Status
 from peer.status.waiting import Wait
-from topology.graph import Graph
 from topology.registry import ComponentSpec
 
 PERIOD_S = 0.2
@@ -182,6 +181,7 @@ class EmulatedWorld:
         self._devices = devices
         self._backend = backend
         self._queue = queue
+        self.live_graph = LiveGraph(population, [device.daemon.folder for device in devices], queue)
         self._cpu_throttle = CpuThrottle(lambda peer: devices[peer].trainer)
 
     def close(self) -> None:
@@ -198,8 +198,11 @@ class EmulatedWorld:
         for device in map(self._devices.__getitem__, peers):
             if not device.is_wanted:
                 self.counters["arrivals"] += 1
+                self.live_graph.start(device.index)
                 has_nats = self._population.roles.has_nats
-                self._write_settings(device, self._public_addresses(device) if has_nats else self._known_addresses())
+                self._write_settings(
+                    device, self._public_addresses(device) if has_nats else self._known_addresses(device)
+                )
                 device.start()
 
     def crash(self, peers: Iterable[int]) -> None:
@@ -208,6 +211,7 @@ class EmulatedWorld:
                 self.counters["crashes"] += 1
                 device.stop()
                 device.kill()
+                self.live_graph.stop(device.index, says_goodbye=False)
 
     def leave(self, peers: Iterable[int]) -> None:
         for device in map(self._devices.__getitem__, peers):
@@ -215,6 +219,7 @@ class EmulatedWorld:
                 self.counters["departures"] += 1
                 device.stop()
                 device.daemon.ask_to_stop()
+                self.live_graph.stop(device.index, says_goodbye=True)
 
     def died(self, device: LivePeer) -> None:
         assert device.daemon.process is not None
@@ -224,16 +229,19 @@ class EmulatedWorld:
             "died", f"the daemon of {self._population.names[device.index]} ended by itself, code {code}", [device.index]
         )
         device.stop()
+        self.live_graph.stop(device.index, says_goodbye=False)
 
     def freeze(self, peers: Iterable[int]) -> None:
         for peer in peers:
             if self._devices[peer].is_wanted:
                 self._devices[peer].freeze()
+                self.live_graph.stop(peer, says_goodbye=False)
 
     def thaw(self, peers: Iterable[int]) -> None:
         for peer in peers:
             if self._devices[peer].is_frozen:
                 self._devices[peer].thaw()
+                self.live_graph.start(peer)
 
     def partition(self, groups: Sequence[Iterable[int]]) -> None:
         sides = [0] * len(self._devices)
@@ -261,14 +269,9 @@ class EmulatedWorld:
             (device.daemon.folder / SAMPLES).write_text("")
             device.signal_trainer(signal.SIGKILL)
 
-    @property
-    def graph(self) -> Graph[PeerId]:
-        """The graph that the online daemons compute once they know each other."""
-        return self._population.graph_over(self.online())
-
     def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         population = self._population
-        graph = population.whole if among is not None else self.graph
+        graph = population.upkeep.network if among is not None else population.upkeep.struck(self.live_graph.graph)
         return population.roles.hit_by(
             who, number, graph, self.online() if among is None else among, seed=population.seed
         )
@@ -282,10 +285,12 @@ class EmulatedWorld:
     def note(self, name: str, text: str, peers: Sequence[int] = ()) -> None:
         self.events.append(EventRecord(at_s=round(self._queue.now, 3), name=name, text=text, peers=list(peers)))
 
-    def _known_addresses(self) -> tuple[str, ...]:
-        """Return addresses of some running daemons. If none listens yet, wait for the first one."""
+    def _known_addresses(self, newcomer: LivePeer) -> tuple[str, ...]:
+        """Return addresses of some running daemons, reachable ones first. If none listens yet, wait for the first."""
+        unreachable = self.live_graph.unreachable(newcomer.index)
+        devices = sorted(self._devices, key=lambda device: device.index in unreachable)
         deadline = time.monotonic() + FIRST_S
-        while running := [device for device in self._devices if device.is_wanted and not device.is_frozen]:
+        while running := [device for device in devices if device.is_wanted and not device.is_frozen]:
             known = [one.status.addresses[0] for one in running if one.status and one.status.addresses]
             if known:
                 return tuple(known[:NUM_BOOTSTRAP])

@@ -31,9 +31,17 @@ from netsim.events.builtin import AreaBlackout
 from netsim.scenario.data_by_node import partition_of
 from netsim.scenario.measured_links import device_speeds, pair_latency
 from netsim.scenario.mixing_matrix import check_matrix
-from netsim.scenario.network import check_network, graph_moves, is_physical
+from netsim.scenario.network import check_network, is_physical
 from netsim.scenario.peers import NodeNames, chosen, names_of, seed_for
-from netsim.scenario.reading import content_hash, graph_file, names_in_trace, nodes_of, warn_about_graph_file, warn_once
+from netsim.scenario.reading import (
+    content_hash,
+    graph_file,
+    graph_moves,
+    names_in_trace,
+    nodes_of,
+    warn_about_graph_file,
+    warn_once,
+)
 from netsim.scenario.scenario_file import Scenario
 from peer.config.components import check_codec, check_profiles
 from peer.config.peer_file import check_attack
@@ -103,6 +111,7 @@ def _checks(scenario: Scenario) -> Iterator[tuple[str, Callable[[], object]]]:
                 yield f"{path}.{key}", built(distributions, spec)
     yield "topology.family", built(families, scenario.topology.family)
     yield "topology.family", lambda: warn_about_graph_file(scenario)
+    yield "topology.overlay", built(families, scenario.topology.method_graph)
     yield "", lambda: partition_of(scenario)
     yield "topology.sampler", built(samplers, scenario.topology.sampler)
     yield "topology.sampler", lambda: check_profiles(scenario.topology.sampler, scenario.protocol, scenario.privacy)
@@ -239,7 +248,7 @@ def _check_area(event: ComponentSpec, scenario: Scenario, first: _FirstSeed) -> 
 
 def _warn_about_unused(scenario: Scenario) -> None:
     if not scenario.variant:  # variants share settings that only some of them use
-        for line in warnings_of_unused(scenario, scenario.topology.family, scenario.topology.sampler):
+        for line in warnings_of_unused(scenario, scenario.topology.method_graph, scenario.topology.sampler):
             warn_once(line)
     if scenario.swarm:
         warn_once(f"{scenario.name}: tickets, pauses by rounds.patience, and versions after the first are not played")
@@ -361,6 +370,8 @@ def _check_graph(scenario: Scenario, first: _FirstSeed) -> None:
                 "--set topology.network=physical accepts that"
             )
     if needs_graph and mixers.is_builtin(scenario.method.mixer.name):
+        if overlay := scenario.topology.overlay:
+            graph = families.build(overlay.name, overlay.params).build(graph.nodes, scenario.seeds[0])
         most = max(graph.degree(name) for name in graph.nodes)
         mixer = scenario.method.mixer
         try:

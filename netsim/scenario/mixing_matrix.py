@@ -36,6 +36,8 @@ def why_no_matrix(scenario: Scenario, file: File | None) -> str:
     """Return why the scenario cannot mix with the weights of its graph file, or "" if it can."""
     if file is None or file.weights is None:
         return "topology.family is not a file with a mixing matrix, whose rows sum to 1"
+    if scenario.topology.overlay is not None:
+        return "topology.overlay gives the neighbours"
     if not traits_of(scenario.protocol.name).mixes_in_rounds or scenario.topology.sampler.name != "static":
         return "they need the protocol 'rounds' and the sampler 'static'"
     try:

@@ -6,9 +6,10 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import NamedTuple
 
-from netsim.scenario.reading import graph_file, warn_once
+from netsim.scenario.reading import HOPS, graph_moves, warn_once
 from netsim.scenario.scenario_file import Scenario, TopologySettings
 from peer.config.protocols import UNDECLARED, traits_of
+from peer.config.recipes import DEFAULT
 from peer.core.messages import PeerId
 from topology.families.base import Family, Place
 from topology.families.contacts import edges_over_time
@@ -24,12 +25,6 @@ class GraphAt(NamedTuple):
     at_s: float
     graph: Graph[PeerId]
     positions: dict[PeerId, Place]
-
-
-def graph_moves(scenario: Scenario) -> bool:
-    """Return whether edges come and go, by a contact trace or by mobility."""
-    file = graph_file(scenario)
-    return bool(scenario.mobility.fastest_per_s or (file and file.contacts))
 
 
 def graphs_over_time(scenario: Scenario, family: Family, names: Sequence[PeerId], seed: int) -> Iterator[GraphAt]:
@@ -70,19 +65,19 @@ def _beyond_graph(scenario: Scenario) -> str:
     traits = traits_of(protocol.name)
     if not traits.all_members_train or traits is UNDECLARED:
         return f"protocol {protocol.name!r}"
+    if scenario.topology.overlay is not None:
+        return f"the overlay {scenario.topology.overlay.name!r}"
     if protocol.params.get("group"):
         return "the final merge"
     return "" if sampler in ("static", "graph-matching") else f"sampler {sampler!r}"
 
 
 def _is_about_graph(scenario: Scenario) -> bool:
-    """Return whether an event chooses its victims by their edges, or a graph file has no other purpose."""
-    events = [entry.event for entry in scenario.timeline]
-    names = {event.params.get("who", {}).get("name", event.name) for event in events}
+    """Return whether an event chooses its victims by their edges, or the graph has no other purpose."""
+    topology = scenario.topology
     has_no_neighbours = not traits_of(scenario.protocol.name).all_members_train
-    return (has_no_neighbours and scenario.topology.family.name == "file") or not names.isdisjoint(
-        ("hub-loss", "hubs", "betweenness")
-    )
+    is_unused = topology.overlay is not None or (has_no_neighbours and topology.family.name == "file")
+    return is_unused or scenario.strikes_hubs
 
 
 def check_network(scenario: Scenario) -> None:
@@ -90,6 +85,11 @@ def check_network(scenario: Scenario) -> None:
     topology = scenario.topology
     if scenario.mobility.fastest_per_s and topology.family.name != "geometric":
         raise ValueError('mobility: it needs a range, such as topology.family = { name = "geometric", radius = 0.2 }')
+    if scenario.recipe == DEFAULT and topology.method_graph.name not in (HOPS.name, "complete"):
+        warn_once(
+            f"recipe {DEFAULT!r} is plain gossip on the graph {topology.method_graph.name!r};"
+            " --set topology.overlay=hops runs hops above it"
+        )
     if graph_moves(scenario):
         if topology.upkeep != "static" or scenario.world.membership != "directory":
             raise ValueError('a graph that moves needs topology.upkeep = "static" and world.membership = "directory"')

@@ -23,7 +23,7 @@ from netsim.scenario.scenario_file import BASELINES, MAX_PEERS, Scenario, Site
 from netsim.scenario.variants import as_baseline, merged, variant_tables
 from peer.config.declarations import Section, settings_by_path, value_at
 from peer.config.reading import read_swarm_file, read_toml, settings_of
-from peer.config.recipes import without_recipe
+from peer.config.recipes import DEFAULT, without_recipe
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import as_tables
 from peer.config.traits import REGISTRIES, plug_ins, with_recorded_traits
@@ -91,6 +91,12 @@ def graph_file(scenario: Scenario) -> File | None:
         return cast("File", families.build(spec.name, spec.params))
     except TopologyError:  # `check_scenario` reports the error with its key
         return None
+
+
+def graph_moves(scenario: Scenario) -> bool:
+    """Return whether edges come and go, by a contact trace or by mobility."""
+    file = graph_file(scenario)
+    return bool(scenario.mobility.fastest_per_s or (file and file.contacts))
 
 
 def is_peer_for_each_node(scenario: Scenario) -> bool:
@@ -187,6 +193,8 @@ Change = Callable[[Path], Path]
 IN_SCENARIOS = {"sampler": "topology.sampler", "topology": "topology.family"}
 """The key paths in a scenario for a recipe's settings outside `method`."""
 
+HOPS = ComponentSpec("hops")
+
 FILE_PARAMETERS = ("file", "path")
 """Parameters of pieces that name a file, relative to the folder of the scenario."""
 
@@ -223,11 +231,19 @@ def _on_swarm(swarm: SwarmFile, folder: Path, given: Mapping[str, Any]) -> dict[
 
 def _completed(given: Mapping[str, Any], folder: Path, source: str) -> Scenario:
     """Return the scenario of a parsed file, with the settings that follow from others."""
-    if isinstance(name := given.get("swarm"), str) and name:
+    own_graph = None
+    if given.get("fitted") is True:
+        swarm = _fitted(given, folder, source)
+        own_graph = swarm.topology
+        given = _on_fitted(swarm, folder, given)
+    elif isinstance(name := given.get("swarm"), str) and name:
         file = folder / Path(name).expanduser()
         file = file / "swarm.toml" if file.is_dir() else file
-        given = _on_swarm(read_swarm_file(file), file.parent, given)
+        swarm = read_swarm_file(file)
+        own_graph = swarm.topology if swarm.topology.name == HOPS.name and "recipe" not in given else None
+        given = _on_swarm(swarm, file.parent, given)
     scenario = _with_files(scenario_of(given, source), lambda file: folder / file.expanduser())
+    scenario = _with_overlay(scenario, own_graph)
     replace, stop = msgspec.structs.replace, scenario.stop
     if "rounds" not in given and (stop.has_budget or stop.version or (scenario.variant and stop.time_s)):
         scenario = replace(scenario, rounds=replace(scenario.rounds, total=0))
@@ -240,6 +256,52 @@ def _completed(given: Mapping[str, Any], folder: Path, source: str) -> Scenario:
     if "how" not in given.get("data", ()):
         scenario = split_as_usual(scenario)
     return scenario if "count" in given.get("peers", ()) else with_peer_for_each_node(scenario)
+
+
+def _fitted(given: Mapping[str, Any], folder: Path, source: str) -> SwarmFile:
+    """Return the swarm that `swarm new` would create for a parsed file."""
+    from netsim.scenario.fitted import fitted_swarm  # late, because it loads the planner
+
+    if given.get("swarm"):
+        raise ConfigError(f"{source}: fitted: `swarm` gives the settings already; leave out one of the two")
+    without_method = {key: given[key] for key in given.keys() - {"fitted", "recipe", "method", "protocol"}}
+    plain = _completed(without_method, folder, source)
+    files = [Path(site.path) for site in plain.peers.sites if site.path]
+    if not files and plain.data.path:
+        path = Path(plain.data.path)
+        files = [path] if path.exists() else entries(path) or [path]
+    try:
+        swarm, notes = fitted_swarm(plain, str(given.get("recipe", "")), files)
+    except (ConfigError, TopologyError) as error:
+        raise ConfigError(f"{source}: fitted: {error}") from error
+    for line in notes:
+        warn_once(line)
+    return swarm
+
+
+def _on_fitted(swarm: SwarmFile, folder: Path, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables `given` on top of a fitted swarm. It runs until its first version, if nothing else ends it."""
+    tables = swarm_tables(swarm, folder)
+    tables["rounds"]["patience"] = 0  # simulated peers never pause
+    if "family" in given.get("topology", ()):  # as in variants that are not fitted
+        del tables["topology"]["upkeep"]
+    if given.get("stop") or "total" in given.get("rounds", ()):
+        del tables["stop"]
+    return merged(tables, {key: value for key, value in given.items() if key not in ("recipe", "task")})
+
+
+def _with_overlay(scenario: Scenario, own_graph: ComponentSpec | None) -> Scenario:
+    """Keep the method's `own_graph`, or that of the recipe hops, if `topology.family` describes a network."""
+    topology = scenario.topology
+    if own_graph is None and scenario.recipe == DEFAULT and not scenario.swarm and topology.family.name != HOPS.name:
+        own_graph = HOPS
+    if topology.overlay is not None or own_graph in (None, topology.family):
+        return scenario
+    if topology.network == "physical" or scenario.strikes_hubs or graph_moves(scenario):
+        return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(topology, overlay=own_graph))
+    if scenario.fitted:
+        warn_once('topology.family replaces the graphs of `swarm new`; network = "physical" in the file keeps them')
+    return scenario
 
 
 def _sites_in(pattern: str, source: str) -> tuple[Site, ...]:
@@ -289,6 +351,8 @@ def swarm_of(scenario: Scenario) -> bytes:
     So scenarios that differ only in a disaster start from the same model and draw the same batches. The number of
     rounds does not count either, so that a shorter run is the beginning of a longer one.
     """
+    if scenario.paired:
+        return hashlib.sha256(b"murmuration/paired swarm/1").digest()
     tables = _hashed_settings(scenario)
     tables["rounds"]["total"] = Scenario(name="x").rounds.total  # scenarios with the default keep their results
     tables["topology"].pop("network", None)
@@ -384,11 +448,13 @@ def with_settings(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
     from the graph file or the task is derived again. If the new end comes before an event, the timeline shrinks with
     the run. Raises `ConfigError` for a path or value that is invalid in a scenario file.
     """
-    if key := next((path for path in settings if _steps(path)[:1] in (["swarm"], ["variants"])), ""):
+    if key := next((path for path in settings if _steps(path)[:1] in (["swarm"], ["variants"], ["fitted"])), ""):
         raise ConfigError(f"--set: {key}: only the scenario's file can set it")
     if "variant" in settings:
         scenario = _variant(scenario, str(settings["variant"]))
     settings = {path: value for path, value in settings.items() if path not in ("variant", "baselines")}
+    if scenario.fitted and (key := next((path for path in ("recipe", "task", "task.name") if path in settings), "")):
+        raise ConfigError(f"--set: {key}: the other settings are fitted to it; write a variant into the file")
     changed = _overridden(scenario, settings)
     return as_baseline(changed) if changed.variant in BASELINES else changed
 
@@ -405,9 +471,14 @@ def _overridden(scenario: Scenario, settings: Mapping[str, Any]) -> Scenario:
         table["measure"]["adaptive"] = False
     if "recipe" in settings:
         table = without_recipe(table, places=IN_SCENARIOS)
+        if scenario.recipe == DEFAULT and scenario.topology.method_graph.name == HOPS.name:
+            table["topology"].pop("overlay", None)
     for path, value in settings.items():
         _set(table, path, copy.deepcopy(value))  # a later path may lead into it
     changed = _with_files(scenario_of(table, "--set"), lambda file: file.expanduser().absolute())
+    graph = scenario.topology.method_graph
+    is_own = scenario.fitted or (scenario.swarm and graph.name == HOPS.name and "recipe" not in settings)
+    changed = _with_overlay(changed, graph if is_own and graph.name != changed.topology.family.name else None)
     changed = _shortened(changed, "at_round", scenario.rounds.total, changed.rounds.total, settings)
     changed = _shortened(changed, "at_s", scenario.stop.time_s, changed.stop.time_s, settings)
     if settings.keys().isdisjoint(("data", "data.how")) and is_split_as_usual(scenario):

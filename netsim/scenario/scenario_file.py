@@ -237,6 +237,15 @@ class TopologySettings(Section, frozen=True, kw_only=True):
     family: Annotated[ComponentSpec, setting("A graph family with its parameters.")] = ComponentSpec(
         "regular", {"degree": 4}
     )
+    overlay: Annotated[
+        ComponentSpec | None,
+        setting(
+            "The method's graph, if `family` is the network below it. It follows the members, as among daemons. "
+            "Not set: the graph of `fitted` or of the recipe hops, if `family` is physical or loses its hubs.",
+            example={"name": "hops"},
+            since="0.6.0",
+        ),
+    ] = None
     upkeep: Annotated[
         Literal["static", "overlay", "repair"],
         setting(
@@ -249,7 +258,8 @@ class TopologySettings(Section, frozen=True, kw_only=True):
         Literal["auto", "overlay", "physical"],
         setting(
             "overlay: any two peers can connect. physical: each message needs a path of online peers in the graph. "
-            "auto: physical if the graph moves, or is static and loses its hubs; for MoDeST also if it is a file.",
+            "auto: physical if the graph moves, or is static and loses its hubs; for MoDeST also if it is a file; "
+            "with `overlay` whenever it is static.",
             since="0.5.0",
         ),
     ] = "auto"
@@ -260,6 +270,16 @@ class TopologySettings(Section, frozen=True, kw_only=True):
         ComponentSpec,
         setting("The partners in each round. `static` takes all neighbours."),
     ] = ComponentSpec("static")
+
+    @property
+    def method_graph(self) -> ComponentSpec:
+        """The family that gives the neighbours."""
+        return self.overlay or self.family
+
+    @property
+    def follows_members(self) -> bool:
+        """Whether that graph is computed again after each join and leave."""
+        return self.overlay is not None or self.upkeep == "overlay"
 
 
 class MobilitySettings(Section, frozen=True, kw_only=True):
@@ -558,6 +578,18 @@ class Scenario(Section, frozen=True, kw_only=True):
     baselines: Annotated[
         bool, setting('Whether the variants "alone" and "one place" are added to `variants`.', since="0.5.0")
     ] = True
+    paired: Annotated[
+        bool,
+        setting(
+            "Whether initial weights and batches depend only on the seed, so that all variants share them. "
+            "On if a variant is `fitted`.",
+            since="0.6.0",
+        ),
+    ] = False
+    fitted: Annotated[
+        bool,
+        setting("Whether `swarm new --method RECIPE` gives the settings that this file leaves out.", since="0.6.0"),
+    ] = False
     task: Annotated[ComponentSpec, setting("The task: model, data and loss.")] = ComponentSpec("digits-mlp")
     protocol: Annotated[
         ComponentSpec,
@@ -587,6 +619,13 @@ class Scenario(Section, frozen=True, kw_only=True):
     timeline: Annotated[tuple[ScheduledEvent, ...], setting("The events and their times.", max_length=1000)] = ()
     stop: StopSettings = StopSettings()
     measure: MeasureSettings = MeasureSettings()
+
+    @property
+    def strikes_hubs(self) -> bool:
+        """Whether an event chooses its victims by their edges."""
+        events = [entry.event for entry in self.timeline]
+        names = [who.get("name") if isinstance(who := one.params.get("who"), dict) else one.name for one in events]
+        return any(name in ("hub-loss", "hubs", "betweenness") for name in names)
 
     def __post_init__(self) -> None:
         if len(set(self.seeds)) < len(self.seeds):

@@ -19,7 +19,7 @@ from topology.registry import ComponentSpec
 
 Table = Mapping[str, Any]
 
-OF_THE_FILE = ("name", "seeds", "variant", "variants", "baselines")
+OF_THE_FILE = ("name", "seeds", "variant", "variants", "baselines", "paired")
 OF_MIXING = ("mixer", "weights", "algorithm", "outer", "codec", "contribution", "gossip_steps", "site_weights")
 NO_EXCHANGE = ComponentSpec("rounds", {"schedule": {"name": "window", "begin": 2**31}})
 USUAL = Scenario(name="usual")
@@ -52,6 +52,8 @@ def variant_tables(given: Table, source: str) -> dict[str, dict[str, Any]]:
     if variants and given.get("baselines", True):
         variants = {**variants, **{name: variants.get(name, {}) for name in BASELINES}}
     base = {key: value for key, value in given.items() if key not in ("variants", "baselines")}
+    if any(one.get("fitted") for one in (base, *variants.values())):
+        base.setdefault("paired", True)
     return {name: merged(base, {**changes, "variant": name}) for name, changes in variants.items()}
 
 
@@ -64,7 +66,7 @@ def as_baseline(scenario: Scenario) -> Scenario:
         recipe="",
         protocol=NO_EXCHANGE,
         method=replace(scenario.method, **{key: getattr(USUAL.method, key) for key in OF_MIXING}),
-        topology=replace(scenario.topology, sampler=USUAL.topology.sampler),
+        topology=replace(scenario.topology, sampler=USUAL.topology.sampler, overlay=None),
         rounds=replace(
             scenario.rounds,
             total=scenario.rounds.total if has_end else USUAL.rounds.total,

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
+from netsim.scenario.upkeep import Upkeep
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.membership import COALESCE_S
@@ -19,8 +20,6 @@ from peer.core.membership.view import (
     ViewChanged,
 )
 from peer.core.messages import Message, PeerId, PeerRecord
-from topology.disruption import within
-from topology.families.base import Family
 from topology.graph import Digraph, Graph
 from topology.samplers import Sampler
 
@@ -59,21 +58,19 @@ class GossipMembership:
         wire: Wire,
         authors: Mapping[PeerId, bytes],
         config: MembershipConfig,
-        family: Family,
+        upkeep: Upkeep,
         sampler: Sampler,
         *,
         seed: int,
-        upkeep: str,
         changed: Callable[[int], None],
     ) -> None:
         self._names: Sequence[PeerId] = tuple(authors)
-        self.whole: Graph[PeerId] = family.build(self._names, seed)
+        self.whole: Graph[PeerId] = upkeep.whole
         self._queue = queue
         self._wire = wire
         self._authors = authors
         self._name_of = {author: name for name, author in authors.items()}
         self._index = {name: i for i, name in enumerate(self._names)}
-        self._family = family
         self._sampler = sampler
         self._seed = seed
         self._upkeep = upkeep
@@ -211,8 +208,7 @@ class GossipMembership:
         if graph is None:
             if len(self._graphs) > 64:
                 self._graphs.clear()
-            is_overlay = self._upkeep == "overlay"
-            graph = self._family.build(view, self._seed) if is_overlay else within(self.whole, view)
+            graph = self._upkeep.graph_over(view)
             self._graphs[view] = graph
         return graph
 

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Protocol, get_args
 
-from netsim.seeded_random import SeededRandom
+from netsim.scenario.upkeep import Upkeep
 from netsim.virtual.event_queue import EventQueue
 from peer.core.membership.swim import RecordsWanted
 from peer.core.messages import Message, PeerId
 from peer.core.reconciliation import ReconciliationMessage
 from peer.core.rounds.exchange import DRIFT_ROUNDS
 from peer.core.wire import SwimMessage
-from topology.disruption import within
-from topology.families.base import Family
 from topology.graph import Digraph, Graph
 from topology.samplers import Sampler
 
@@ -92,28 +90,22 @@ class Directory:
         self,
         queue: EventQueue,
         names: Sequence[PeerId],
-        family: Family,
+        upkeep: Upkeep,
         sampler: Sampler,
         *,
         seed: int,
-        upkeep: str,
-        repair_below: int,
         detection_s: float,
         changed: Callable[[int], None],
     ) -> None:
-        self.whole: Graph[PeerId] = family.build(names, seed)
+        self.whole: Graph[PeerId] = upkeep.whole
         self.graph: Graph[PeerId] = self.whole
-        self._edges = self.whole  # those that exist now
         self.members: set[int] = set()
         self.view_changed: Callable[[int], None] = lambda _: None
         self._queue = queue
         self._names = names
-        self._index = {name: i for i, name in enumerate(names)}
-        self._family = family
         self._sampler = sampler
         self._seed = seed
         self._upkeep = upkeep
-        self._repair_below = repair_below
         self._detection_s = detection_s
         self._changed = changed
         self._lives = [0] * len(names)
@@ -121,8 +113,7 @@ class Directory:
         self._drawn: dict[int, Digraph[PeerId]] = {}
         self._asked = [0] * len(names)  # the round of each peer's last request for partners
         self._neighbours: list[tuple[PeerId, ...]] = [()] * len(names)
-        self._chance = SeededRandom(seed, "repair")
-        self._extra: dict[int, set[int]] = {}
+        self._views: dict[PeerId, Sequence[PeerId]] = {}  # of the members, until they change
 
     @property
     def changes_by_round(self) -> bool:
@@ -131,7 +122,13 @@ class Directory:
     def knows(self, peer: int) -> int:  # noqa: ARG002  all peers share the list
         return len(self.members)
 
-    def view(self, peer: int) -> list[PeerId]:  # noqa: ARG002  ditto
+    def view(self, peer: int) -> Sequence[PeerId]:
+        if not self._views:
+            for part in self._upkeep.parts(self._listed()):
+                self._views |= dict.fromkeys(part, part)
+        return self._views.get(self._names[peer]) or self._listed()
+
+    def _listed(self) -> list[PeerId]:
         return [self._names[i] for i in sorted(self.members)]
 
     def receive(self, peer: int, sender: int, message: Message) -> None:
@@ -158,7 +155,7 @@ class Directory:
             slowest = max(min(self._asked[other] for other in self.members), round - MAX_DRAWN // len(self.members))
             for old in [known for known in self._drawn if known < min(slowest, round - DRIFT_ROUNDS)]:
                 del self._drawn[old]
-            drawn = self._sampler.draw(self.view(peer), seed=self._seed, round=round, graph=self.graph)
+            drawn = self._sampler.draw(self._listed(), seed=self._seed, round=round, graph=self.graph)
             self._drawn[round] = drawn
         return drawn.senders(name), drawn.receivers(name)
 
@@ -188,19 +185,18 @@ class Directory:
 
     def move(self, graph: Graph[PeerId]) -> None:
         """Replace the edges of a static graph."""
-        self._edges = graph
+        self._upkeep.move(graph)
         self._note_change()
 
     def _remove(self, peer: int, life: int) -> None:
         if life == self._lives[peer]:
             self.members.discard(peer)
-            self._extra.pop(peer, None)
-            for others in self._extra.values():
-                others.discard(peer)
+            self._upkeep.forget(self._names[peer])
             self._note_change()
 
     def _note_change(self) -> None:
         self._drawn.clear()
+        self._views.clear()
         if not self._is_stale:
             self._is_stale = True
             self._queue.after(COALESCE_S, self._compute)
@@ -210,35 +206,10 @@ class Directory:
             return
         self._is_stale = False
         self._drawn.clear()  # drawn before the graph was known
-        here = self.view(0)  # all peers have the same view
-        if self._upkeep == "overlay":
-            self.graph = self._family.build(here, self._seed)
-        else:
-            self.graph = self._repaired(within(self._edges, here))
+        self.graph = self._upkeep.graph_over(self._listed())
         for peer, name in enumerate(self._names):
             found = self.graph.neighbours(name) if name in self.graph else ()
             if found != self._neighbours[peer] or (self._sampler.changes and peer in self.members):
                 self._neighbours[peer] = found
                 self._changed(peer)
             self.view_changed(peer)
-
-    def _repaired(self, graph: Graph[PeerId]) -> Graph[PeerId]:
-        """Add random neighbours to peers that have too few. An added edge stays while both peers are members."""
-        if self._upkeep != "repair":
-            return graph
-        here = sorted(self.members)
-        around = {peer: {self._index[name] for name in graph.neighbours(self._names[peer])} for peer in here}
-        for peer, others in self._extra.items():
-            for other in others & self.members:
-                around[peer].add(other)
-                around[other].add(peer)
-        for peer in here:
-            wanted = min(self._repair_below, len(here) - 1)
-            while len(around[peer]) < wanted:
-                other = here[self._chance.below(len(here))]
-                if other != peer and other not in around[peer]:
-                    around[peer].add(other)
-                    around[other].add(peer)
-                    self._extra.setdefault(peer, set()).add(other)
-        names = self._names
-        return Graph({names[peer]: [names[other] for other in around[peer]] for peer in here})

@@ -24,7 +24,7 @@ def build_protocol(spec: ComponentSpec, world: WorldAccess) -> ExchangeProtocol:
     match protocol:
         case Rounds():
             topology = world.scenario.topology
-            hops = hops_of(world.scenario, topology.family, topology.sampler)
+            hops = hops_of(world.scenario, topology.method_graph, topology.sampler)
             return RoundProtocol(world, protocol) if hops is None else HopProtocol(world, protocol, hops)
         case Modest():
             from netsim.virtual.exchanges.modest import ModestProtocol  # late, because it loads the daemon's libraries

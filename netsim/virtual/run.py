@@ -477,7 +477,7 @@ def _why_not_native(scenario: Scenario, cohort: Cohort, method: Method) -> str:
         return "models are encoded, hidden in noise or attacked"
     if scenario.method.site_weights != "off":
         return "sites count by their sizes"
-    if hops_of(scenario, scenario.topology.family, scenario.topology.sampler) is not None:
+    if hops_of(scenario, scenario.topology.method_graph, scenario.topology.sampler) is not None:
         return "models are added up in hops"
     if method.mean_rounds > 1 or squares_every(scenario):
         return "a running mean is kept, or squares are shared"

@@ -19,10 +19,11 @@ from netsim.distributions import draw
 from netsim.distributions import registry as distributions
 from netsim.results.run_folder import EventRecord
 from netsim.scenario.measured_links import pair_latency
-from netsim.scenario.network import GraphAt, graphs_over_time, needs_routes
+from netsim.scenario.network import GraphAt, graphs_over_time, is_physical, needs_routes
 from netsim.scenario.peers import names_of
 from netsim.scenario.reading import swarm_of
 from netsim.scenario.scenario_file import ALONE, ONE_PLACE, Scenario
+from netsim.scenario.upkeep import Upkeep
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.gossip import GossipMembership
 from netsim.virtual.invariants import InvariantChecker
@@ -39,8 +40,6 @@ from peer.config.protocols import mixes_in_step
 from peer.core.membership.view import MembershipConfig
 from peer.core.messages import PeerId
 from peer.core.rounds.early_stopping import IsolationDetector
-from topology.families import registry as families
-from topology.families.base import Family, places_of
 from topology.graph import Graph
 from topology.registry import ComponentSpec
 from topology.samplers import registry as samplers
@@ -140,7 +139,7 @@ class World:
         self.tally = WeightTally(len(self.names))
         self.events: list[EventRecord] = []
         self.stop_reason = ""
-        family = families.build(scenario.topology.family.name, scenario.topology.family.params)
+        self._upkeep = upkeep = Upkeep(scenario.topology, self.names, seed, is_physical=is_physical(scenario))
         self.wire = Wire(
             self.queue,
             len(self.names),
@@ -150,11 +149,9 @@ class World:
             loss=scenario.links.loss,
             silence_s=scenario.links.silence_s,
         )
-        self.directory = self._membership(family)
+        self.directory = self._membership()
         self.frozen = FrozenPeers(self.queue, self.wire)
-        self.population: Population = population_of(
-            scenario, seed, self.names, self.directory.whole, places_of(family, self.names, seed)
-        )
+        self.population: Population = population_of(scenario, seed, self.names, upkeep.network, upkeep.positions)
         self._is_online = [False] * len(self.names)
         self._waiting: set[int] = set()  # online peers that have not started to learn
         self.isolation = IsolationDetector(0.0, expects_others=False)
@@ -175,8 +172,8 @@ class World:
         if measured := pair_latency(scenario.links, self.population.nodes):
             self.wire.use_latencies(measured)
         if needs_routes(scenario):
-            self._route(self.directory.whole)
-        self._moves = graphs_over_time(scenario, family, self.names, seed)
+            self._route(upkeep.network)
+        self._moves = graphs_over_time(scenario, upkeep.family, self.names, seed)
         self._num_watches = 0  # events of `while_running` in the queue
         self._passes = passes_of(scenario)
         self.workload = Workload(scenario, self.queue, lambda: sum(self.wire.bytes_out), self.stop)
@@ -188,7 +185,7 @@ class World:
         self.wire.endpoints = self.protocol.peers
         self._plan()
 
-    def _membership(self, family: Family) -> Membership:
+    def _membership(self) -> Membership:
         topology = self.scenario.topology
         sampler = self.sampler = samplers.build(topology.sampler.name, topology.sampler.params)
         if self.scenario.world.membership == "gossip":
@@ -206,20 +203,17 @@ class World:
                 self.wire,
                 self.authors,
                 config,
-                family,
+                self._upkeep,
                 sampler,
                 seed=self.seed,
-                upkeep=topology.upkeep,
                 changed=self._neighbours_changed,
             )
         return Directory(
             self.queue,
             self.names,
-            family,
+            self._upkeep,
             sampler,
             seed=self.seed,
-            upkeep=topology.upkeep,
-            repair_below=topology.repair_below,
             detection_s=self.scenario.world.detection_s,
             changed=self._neighbours_changed,
         )
@@ -466,7 +460,8 @@ class World:
 
     def choose(self, who: ComponentSpec, number: int, *, among: Sequence[int] | None = None) -> tuple[int, ...]:
         """Return the peers that a target selects for entry `number` of the timeline; by default among online peers."""
-        graph = self.directory.whole if self.queue.now == 0.0 or among is not None else self.directory.graph
+        is_whole = self.queue.now == 0.0 or among is not None
+        graph = self._upkeep.network if is_whole else self._upkeep.struck(self.directory.graph)
         return self.population.hit_by(who, number, graph, self.online() if among is None else among, seed=self.seed)
 
     def split(self, how: str, shares: Sequence[float], number: int) -> list[tuple[int, ...]]:

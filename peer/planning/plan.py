@@ -136,12 +136,13 @@ class SwarmPlan:
 
 def plan_swarm(request: SwarmRequest, *, tries: bool = True) -> SwarmPlan:
     """Return what `swarm new -y` chooses, for a swarm that has no founder yet. Raises `ConfigError`."""
-    plan = draft_plan(request, choose_task(request, _proposal))
+    plan = draft_plan(request, choose_task(request, proposal))
     trial = plan.try_on() if tries and wants_trial(plan.task) else None
     return plan.fitted(trial)
 
 
-def _proposal(question: str, proposed: str, parameter: str = "") -> str:  # noqa: ARG001  the signature of `Ask`
+def proposal(question: str, proposed: str, parameter: str = "") -> str:  # noqa: ARG001  the signature of `Ask`
+    """Answer a question as `swarm new -y` does."""
     return proposed
 
 

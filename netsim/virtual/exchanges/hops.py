@@ -103,7 +103,7 @@ class HopProtocol(RoundProtocol):
     def __init__(self, world: WorldAccess, protocol: Rounds, family: Hops) -> None:
         super().__init__(world, protocol)
         self.family = family
-        self.pace = pace_of(world.scenario, world.scenario.topology.family, world.scenario.topology.sampler)
+        self.pace = pace_of(world.scenario, world.scenario.topology.method_graph, world.scenario.topology.sampler)
         world.watch.in_step = True
         rule = site_rule(world.scenario, world.scenario.topology.sampler)
         self._sites = None if rule is None else SiteSizes(world, rule, self._online)

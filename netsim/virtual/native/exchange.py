@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from netsim.events import registry as happenings
-from netsim.scenario.network import graph_moves
+from netsim.scenario.reading import graph_moves
 from netsim.seeded_random import SeededRandom
 from netsim.virtual.native.plans import Plan, PlanRunner, Replay, library
 from netsim.virtual.population import distribution

@@ -48,9 +48,9 @@ def why_not(world: WorldAccess, protocol: Rounds) -> str:
     reasons = {
         "local steps go on while models travel": protocol.config.overlap > 0,
         "partners are drawn in each round": topology.sampler.name != "static",
-        "models are added up in hops": hops_of(scenario, topology.family, topology.sampler) is not None,
+        "models are added up in hops": hops_of(scenario, topology.method_graph, topology.sampler) is not None,
         "squares are shared": squares_every(scenario) > 0,
-        "the graph changes with its members": topology.upkeep != "static",
+        "the graph changes with its members": topology.upkeep != "static" or topology.follows_members,
         "rounds end with an exchange of all": protocol.config.group,
         "a schedule has no end": not scenario.rounds.total and protocol.config.schedule["name"] != "always",
         "more than models is sent": [(one.name, one.delivery) for one in algorithm.channels] not in MODEL_OR_COPY,

@@ -7,10 +7,12 @@ import pytest
 import safetensors.torch
 import torch
 
+from netsim.emulation.graphs import LiveGraph
 from netsim.emulation.measures import LiveRecorder, StoredModels
 from netsim.emulation.population import LivePopulation
 from netsim.emulation.stage import LivePeer
 from netsim.virtual.cohorts.build import cohort_of
+from netsim.virtual.event_queue import EventQueue
 from peer.store.snapshots import SnapshotHeader
 from peer.train.trainer.checkpoint import MIXED
 from tests.netsim.virtual.test_run import Rows
@@ -34,7 +36,8 @@ class Swarm:
             device.models.mkdir(parents=True)
             device.is_wanted = True
         models = StoredModels(population.scenario, cohort, [one.models for one in self.devices], population.names)
-        self.measures = LiveRecorder(population, self.devices, models, self.rows)
+        graph = LiveGraph(population, [], EventQueue())
+        self.measures = LiveRecorder(population, self.devices, graph, models, self.rows)
 
     def save(self, peer, round, mixed, trained=None):
         self._count += 1

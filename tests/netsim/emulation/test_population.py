@@ -17,7 +17,6 @@ from peer.config.net_settings import NetSettings
 from peer.config.swarm_file import swarm_id
 from peer.planning.checks import check_components
 from tests.netsim.emulation.scenarios import of_a_team, small
-from topology.families import registry as families
 from topology.registry import ComponentSpec
 
 CLASSES = """
@@ -66,14 +65,6 @@ def test_the_files_of_a_task_are_named_by_their_hashes_and_trusted(tmp_path: Pat
     assert swarm.task.params == {"file": "patients.py", "sha256": sha256}
     assert peer.train.trusts == (sha256,)
     assert peer.data.path == tmp_path / "patients.csv"
-
-
-def test_the_daemons_compute_the_graph_that_is_written_down(population: LivePopulation) -> None:
-    ids = [identity.peer_id for identity in population.identities]
-    assert ids == sorted(ids)
-    graph = families.build("regular", {"degree": 1}).build(ids[:2], 5)
-    assert [(population.index_of[a], population.index_of[b]) for a, b in graph.edges] == [(0, 1)]
-    assert population.graph_over([0, 2]).edges == (("peer-0000", "peer-0002"),)
 
 
 def test_what_the_daemons_agree_on_is_what_the_scenario_says(population: LivePopulation) -> None:

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from netsim.emulation.backends import LoopbackBackend, NamespaceBackend, links_of, plan_of
+from netsim.emulation.campaign import progress_of
 from netsim.emulation.population import SAMPLES, LivePopulation
 from netsim.emulation.stage import EmulatedWorld, LivePeer
 from netsim.local_swarm import LocalDaemon, SwarmError
@@ -235,3 +236,14 @@ def test_a_frozen_peer_that_is_killed_leaves_nothing_behind(tmp_path: Path) -> N
     for pipe in (daemon.process.stdin, daemon.process.stdout):
         assert pipe is not None
         pipe.close()
+
+
+def test_the_progress_line_counts_only_running_peers(stage: EmulatedWorld, devices: list[LivePeer]) -> None:
+    assert progress_of(devices) == "0 online"
+    stage.start([0, 1, 2])
+    for device in devices:
+        device.look()
+    stage.crash([0])
+    stage.freeze([1])
+    devices[2].round = 9
+    assert progress_of(devices) == "1 online, rounds 9 to 9"

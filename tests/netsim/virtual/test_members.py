@@ -1,12 +1,15 @@
 """The shared directory: who is a member when, and what becomes of the graph; static, overlay and repair."""
 
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from netsim.scenario.peers import names_of
+from netsim.scenario.scenario_file import TopologySettings
+from netsim.scenario.upkeep import Upkeep
 from netsim.virtual.event_queue import EventQueue
 from netsim.virtual.membership import COALESCE_S, Directory
 from topology.families import registry as families
@@ -31,14 +34,15 @@ class Town:
         self.queue = EventQueue()
         self.names = names_of(count)
         self.changes = []
+        settings = TopologySettings(upkeep=upkeep, repair_below=repair_below)
+        with patch.object(families, "build", return_value=families.build(family) if family else Circle()):
+            kept = Upkeep(settings, self.names, 1, is_physical=False)
         self.directory = Directory(
             self.queue,
             self.names,
-            families.build(family) if family else Circle(),
+            kept,
             samplers.build(sampler),
             seed=1,
-            upkeep=upkeep,
-            repair_below=repair_below,
             detection_s=DETECTION_S,
             changed=lambda peer: self.changes.append((self.queue.now, peer)),
         )
@@ -162,7 +166,7 @@ def test_repaired_links_stay_while_both_ends_are_members_and_no_longer():
     town.queue.run()
     assert all(second[peer] >= first[peer] - {away} for peer in range(20) if peer != away)
     # nobody who had asked for it gets its old link back: all have enough by now
-    assert not any(away in others for others in town.directory._extra.values())
+    assert not any(town.names[away] in edge for edge in town.directory._upkeep._added)
     assert len(town.around(away)) == 3
 
 

@@ -1,0 +1,118 @@
+"""Studies run the methods that users get, also above a physical network."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from aggregation.outer.round_momentum import LAST_MEAN
+from netsim.experiments.campaign import load_scenario
+from netsim.scenario.checks import check_scenario
+from netsim.scenario.reading import read_scenario, warn_once, with_settings
+from netsim.virtual.run import learning_of, live_graph
+from netsim.virtual.world import World
+from peer.errors import ConfigError
+from peer.planning.plan import SwarmRequest, plan_swarm
+from topology.registry import ComponentSpec
+
+RING = """
+name = "ring"
+peers.count = 12
+topology = { family = { name = "ring" }, network = "physical" }
+rounds = { total = 3, quorum = 1.0 }
+"""
+HOPS = 'recipe = "hops"\n'
+HEART = Path(__file__).parents[3] / "examples" / "heart"
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(text):
+        (tmp_path / "study.toml").write_text(text)
+        return read_scenario(tmp_path / "study.toml")
+
+    return read
+
+
+def world_of(scenario):
+    return World(scenario, 1, lambda world: learning_of(world, 1))
+
+
+def has_one_mean(world, peers):
+    means = world.learning.method_state[LAST_MEAN][peers]
+    return torch.allclose(means, means[:1], atol=1e-6) and bool(means.any())
+
+
+def test_hops_give_the_exact_mean_above_a_physical_ring_whose_peers_forward_them(read):
+    scenario = read(HOPS + RING)
+    physical, direct = world_of(scenario), world_of(with_settings(scenario, {"topology.network": "overlay"}))
+    physical.play()
+    direct.play()
+    assert has_one_mean(physical, physical.everybody())
+    assert sum(physical.wire.bytes_out) > 2 * sum(direct.wire.bytes_out)
+
+
+def test_each_part_of_a_broken_network_gets_its_own_mean(read):
+    crash = {"at_round": 1, "event": {"name": "crash", "who": {"name": "listed", "peers": [0, 1, 2]}}}
+    world = world_of(
+        with_settings(read(HOPS + RING), {"timeline": [crash], "world.detection_s": 1.0, "rounds.total": 6})
+    )
+    world.play()
+    parts = world.wire.parts(world.online())
+    assert len(list(live_graph(world).components())) == len(parts) > 1
+    assert all(has_one_mean(world, part) for part in parts if len(part) > 1)
+    assert not has_one_mean(world, world.online())
+
+
+def test_the_overlay_comes_and_goes_with_the_recipe(read):
+    assert with_settings(read(RING), {"recipe": "hops"}).topology.overlay == ComponentSpec("hops")
+    assert with_settings(load_scenario("demo"), {"recipe": "hops"}).topology.overlay == ComponentSpec("hops")
+    assert with_settings(read(HOPS + RING), {"recipe": "d-psgd"}).topology == read(RING).topology
+
+
+def test_a_graph_that_replaces_hops_is_named_in_a_variant_too(read, capsys):
+    warn_once.cache_clear()
+    study = read(f"{RING.replace('physical', 'auto')}[variants.a]\n{HOPS}")
+    check_scenario(with_settings(study, {"variant": "a"}), "study")
+    assert "topology.overlay=hops" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("recipe", ["hops", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao"])
+def test_a_fitted_variant_has_the_settings_of_swarm_new(read, recipe):
+    study = read(f'{RING}[variants.a]\nfitted = true\nrecipe = "{recipe}"')
+    variant, swarm = with_settings(study, {"variant": "a"}), plan_swarm(SwarmRequest(method=recipe)).swarm
+    assert (variant.method, variant.protocol) == (swarm.method, swarm.protocol)
+    assert (variant.topology.family.name, variant.topology.overlay) == ("ring", swarm.topology)
+    assert (variant.rounds.total, variant.rounds.max_wait_s) == (3, swarm.rounds.max_wait_s)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recipe", ["hops", "dadao"])
+def test_a_table_gets_the_model_and_the_trial_of_swarm_new(read, recipe):
+    top = f'name = "heart"\nfitted = true\nrecipe = "{recipe}"\ntask.name = "table"\nrounds.total = 2\n'
+    scenario = read(f'{top}peers.count = 2\ndata = {{ path = "{HEART}/[cz]*.csv", how = "groups" }}')
+    swarm = plan_swarm(SwarmRequest(method=recipe, data=HEART / "cleveland.csv")).swarm
+    assert (scenario.task, scenario.method) == (swarm.task, swarm.method)
+    world_of(scenario).play()
+
+
+@pytest.mark.parametrize(
+    ("top", "is_shared"), [("", False), ("paired = true", True), ("variants.c.fitted = true", True)]
+)
+def test_only_new_studies_share_their_initial_weights(read, top, is_shared):
+    study = read(f'{top}{RING}variants.a.recipe = "hops"\nvariants.b.recipe = "dfedsam"')
+    first, *others = (world_of(with_settings(study, {"variant": name})).learning.models([0]) for name in study.variants)
+    assert {torch.equal(first, other) for other in others} == {is_shared}
+
+
+def test_settings_that_would_spoil_a_fit_are_rejected(read):
+    with pytest.raises(ConfigError, match="recipe: the other settings are fitted"):
+        with_settings(read(f"fitted = true{RING}"), {"recipe": "monna"})
+    with pytest.raises(ConfigError, match="fitted: only the scenario's file"):
+        with_settings(read(RING), {"fitted": True})
+    with pytest.raises(ConfigError, match="leave out one of the two"):
+        read(f'fitted = true\nswarm = "swarm.toml"{RING}')
+    with pytest.raises(ConfigError, match=r"fitted: .*mona"):
+        read(f'fitted = true\nrecipe = "mona"{RING}')
+    with pytest.raises(ConfigError, match=r"data\.path"):
+        read(f'fitted = true\ntask.name = "table"{RING}')
