@@ -25,12 +25,18 @@ MIN_KEPT = 0.01  # of the local squares, so that no message makes a step more th
 
 def rounded(squares: Tensor, octaves: int) -> Tensor:
     """Round to the nearest power of 2^`octaves`. Zeros stay."""
-    exponents = squares.log2().div_(octaves).round_().mul_(octaves)
-    return exponents.clamp_(-MAX_EXPONENT, MAX_EXPONENT).exp2_().masked_fill_(squares <= 0, 0.0)
+    exponents = squares.clamp_min(2.0**-MAX_EXPONENT).log2_()  # the logarithm of 0 is slow
+    exponents.div_(octaves).round_().mul_(octaves).clamp_(-MAX_EXPONENT, MAX_EXPONENT)
+    return exponents.exp2_().mul_(squares.sign().relu_())
 
 
 def coarse(squares_BD: Tensor, space: ParamSpace) -> Tensor:
-    """Return the squares that may leave a site. A withheld one is 0.
+    """Return the squares that may leave a site. A withheld one is 0."""
+    return rounded(disclosed(squares_BD, space), OCTAVES)
+
+
+def disclosed(squares_BD: Tensor, space: ParamSpace) -> Tensor:
+    """Return the `coarse` squares before their rounding.
 
     Rounding does not hide a record of zeros and ones, and at a small site its unit is not small. So each unit below
     the tensor's size gets the mean pattern of all units.
@@ -43,9 +49,9 @@ def coarse(squares_BD: Tensor, space: ParamSpace) -> Tensor:
         size_B11 = unit_BU1.mean(dim=1, keepdim=True)
         usual_BUI = unit_BU1 / size_B11 * squares_BUI.mean(dim=1, keepdim=True)
         kept_BUI = usual_BUI.where(unit_BU1 < size_B11, squares_BUI)
-        is_small_BUI = kept_BUI.minimum(unit_BU1) < SMALL * size_B11
-        kept_BD[:, segment.span] = kept_BUI.masked_fill_(is_small_BUI, 0.0).flatten(1)
-    return rounded(kept_BD.div_(ROUNDING_GAIN), OCTAVES)
+        is_large_BUI = kept_BUI.minimum(unit_BU1).ge_(SMALL * size_B11)
+        kept_BD[:, segment.span] = kept_BUI.mul_(is_large_BUI).flatten(1)
+    return kept_BD.div_(ROUNDING_GAIN)
 
 
 def bounded_mean(squares_BME: Tensor, w_BM: Tensor) -> Tensor:
@@ -71,7 +77,7 @@ def bounded_mean(squares_BME: Tensor, w_BM: Tensor) -> Tensor:
     return mean_BE
 
 
-def usable(shared_BD: Tensor, local_BD: Tensor, coarse_BD: Tensor, space: ParamSpace) -> Tensor:
+def usable(shared_BD: Tensor, local_BD: Tensor, disclosed_BD: Tensor, space: ParamSpace) -> Tensor:
     """Return the squares for a site's next steps: the shared ones, but no less than a share of the local ones.
 
     The share is 1 for squares that the mean lacks: the withheld ones, and those of a site far above `MAX_RATIO`.
@@ -80,4 +86,5 @@ def usable(shared_BD: Tensor, local_BD: Tensor, coarse_BD: Tensor, space: ParamS
     for span in (segment.span for segment in space.segments):
         ratio_B1 = local_BD[:, span].mean(dim=1, keepdim=True) / shared_BD[:, span].mean(dim=1, keepdim=True)
         kept_BD[:, span] = (MIN_KEPT * (ratio_B1 / MAX_RATIO).square()).nan_to_num(1.0).clamp(MIN_KEPT, 1.0)
-    return shared_BD.maximum(kept_BD.masked_fill_(coarse_BD == 0, 1.0) * local_BD)
+    is_withheld_BD = disclosed_BD.clone().le_(0.0)  # as numbers, because torch is slow with masks
+    return shared_BD.maximum(kept_BD.clamp_min_(is_withheld_BD).mul_(local_BD))

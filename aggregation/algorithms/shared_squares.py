@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from aggregation.algorithms.coarse_squares import bounded_mean, coarse, rounded, usable
+from aggregation.algorithms.coarse_squares import bounded_mean, coarse, disclosed, rounded, usable
 from aggregation.algorithms.gossip import Gossip
 from aggregation.lazy_torch import Tensor, torch
 from aggregation.mixers.base import Mixer
@@ -24,6 +24,7 @@ SQUARES, STEPS = "adam.s", "adam.k"
 SHARED = "squares.shared"  # the result of the last mix, which depends only on coarse squares, [B, D]
 ADDED = "squares.added"  # by that mix to Adam's mean of the local squares, [B, D]
 MIXED_AT = "squares.mixed-at"  # Adam's number of steps at that mix, int64 [B]
+STATE = (SQUARES, STEPS, SHARED, ADDED, MIXED_AT)  # all that `outbox` and `mix` use besides the model
 PRECISION = 1e-5  # of a difference between two float32 means
 
 
@@ -56,11 +57,14 @@ class SharedSquares(Gossip):
         )
         return model_channel(), squares
 
+    def is_due(self, round: int) -> bool:
+        """Return whether the messages of `round` contain the squares."""
+        return (round + 1) % self.every == 0 or 0 < self.total_rounds <= round + 1
+
     def outbox(self, st: Store, ctx: Ctx, k_out: Tensor) -> dict[str, Tensor]:
-        is_due = any((t + 1) % self.every == 0 or 0 < self.total_rounds <= t + 1 for t in ctx.t.tolist())
-        if self.beta2 is None or not is_due:
+        if self.beta2 is None or not any(map(self.is_due, ctx.t.tolist())):
             return {"x": st["x"], "s": torch.zeros_like(st["x"])}
-        sent_BD = self._sum_so_far(st, coarse(self.local_squares(st), ctx.space))
+        sent_BD = self._sum_so_far(st, ctx)
         return {"x": st["x"], "s": rounded(sent_BD, octaves=1) if self.as_bytes else sent_BD}
 
     def mix(self, st: Store, inbox: Inbox, mixers: Mapping[str, Mixer], ctx: Ctx) -> None:
@@ -69,15 +73,13 @@ class SharedSquares(Gossip):
         if self.beta2 is None or not has_squares_BK.any():
             return
         local_BD = self.local_squares(st)
-        coarse_BD = coarse(local_BD, ctx.space)
-        shared_BD = self._mean(st, self._sum_so_far(st, coarse_BD), inbox, has_squares_BK, ctx)
-        used_BD = usable(shared_BD, local_BD, coarse_BD, ctx.space)
+        shared_BD = self._mean(st, self._sum_so_far(st, ctx), inbox, has_squares_BK, ctx)
+        used_BD = usable(shared_BD, local_BD, disclosed(local_BD, ctx.space), ctx.space)
         filled_B1 = self._filled(st)
         has_any_B = has_squares_BK.any(dim=1)
-        has_any_B1 = has_any_B[:, None].to(local_BD.device)
-        st[SHARED] = shared_BD.where(has_any_B1, st[SHARED])
-        st[SQUARES] = (used_BD * filled_B1).where(has_any_B1, st[SQUARES])
-        st[ADDED] = ((used_BD - local_BD) * filled_B1).where(has_any_B1, st[ADDED])
+        st[SHARED] = _chosen(has_any_B, shared_BD, st[SHARED])
+        st[SQUARES] = _chosen(has_any_B, used_BD * filled_B1, st[SQUARES])
+        st[ADDED] = _chosen(has_any_B, used_BD.sub_(local_BD).mul_(filled_B1), st[ADDED])
         st[MIXED_AT] = st[STEPS].where(has_any_B.cpu(), st[MIXED_AT])
 
     def local_squares(self, st: Store) -> Tensor:
@@ -87,20 +89,22 @@ class SharedSquares(Gossip):
         local_BD = (all_BD - added_BD).maximum(PRECISION * all_BD)
         return (local_BD / self._filled(st)).nan_to_num_()
 
-    def _sum_so_far(self, st: Store, coarse_BD: Tensor) -> Tensor:
+    def _sum_so_far(self, st: Store, ctx: Ctx) -> Tensor:
         """Return the coarse squares after local steps, and the shared ones between two hops."""
-        has_trained_B1 = (_steps_since_mix(st) > 0)[:, None].to(coarse_BD.device)
-        return coarse_BD.where(has_trained_B1, st.state(SHARED, coarse_BD))
+        shared_BD = st.state(SHARED, st["x"])
+        has_trained_B = _steps_since_mix(st) > 0
+        if not has_trained_B.any():
+            return shared_BD
+        return _chosen(has_trained_B, coarse(self.local_squares(st), ctx.space), shared_BD)
 
     def _mean(self, st: Store, own_BD: Tensor, inbox: Inbox, has_squares_BK: Tensor, ctx: Ctx) -> Tensor:
         """Return the new shared squares. The last ones replace those that a message of another round lacks."""
         w_BK = inbox.meta.w.masked_fill(~inbox.meta.ok, 0.0)
         w_BM = torch.cat([(1.0 - w_BK.sum(dim=1, keepdim=True)).clamp_min(0.0), w_BK], dim=1)
-        has_squares_BK1 = has_squares_BK[:, :, None].to(own_BD.device)
         mean_BD = torch.empty_like(own_BD)
         for span in (segment.span for segment in ctx.space.segments):
             received_BKE = block(inbox.channels["s"], span, own_BD.device).clamp_min_(0.0)
-            received_BKE = received_BKE.where(has_squares_BK1, st[SHARED][:, None, span])
+            received_BKE = _chosen(has_squares_BK, received_BKE, st[SHARED][:, None, span])
             mean_BD[:, span] = bounded_mean(torch.cat([own_BD[:, None, span], received_BKE], dim=1), w_BM)
         return mean_BD
 
@@ -112,6 +116,11 @@ class SharedSquares(Gossip):
     def _filled(self, st: Store) -> Tensor:
         """Return Adam's bias correction 1 − β₂^k, [B, 1]. Sites have done different numbers of steps."""
         return (1.0 - self._left_after(st[STEPS].clamp_min(1))).to(st["x"])
+
+
+def _chosen(is_chosen: Tensor, vectors: Tensor, others: Tensor) -> Tensor:
+    """Return the `vectors` [..., E] where `is_chosen` [...], and the `others` elsewhere. Usually all are chosen."""
+    return vectors if is_chosen.all() else vectors.where(is_chosen[..., None].to(vectors.device), others)
 
 
 def _steps_since_mix(st: Store) -> Tensor:

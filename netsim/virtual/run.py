@@ -7,6 +7,7 @@ import platform
 import resource
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import cast
 
@@ -497,6 +498,7 @@ def _step_counts(world: World, method: Method) -> StepCounts | None:
     if method.step_count is None:
         return None
 
+    @cache
     def rate(round: int) -> float:
         return float(method.step.rate(torch.tensor([round]))[0])
 

@@ -10,9 +10,11 @@ daemons have the same methods.
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from aggregation.sites import Weighting
 from netsim.distributions import draw
@@ -45,10 +47,22 @@ from topology.registry import ComponentSpec
 from topology.samplers import registry as samplers
 
 LOOK_S = 5.0  # between two checks of the batteries
+YOUNG_OBJECTS = 20_000  # between two collections; Python's default is 700
 BAN_S = 600.0
 PROGRESS_EVERY_S = 60.0
 
 MakeLearning = Callable[["World"], RoundModels]
+
+
+@contextlib.contextmanager
+def _rare_collections() -> Iterator[None]:
+    """Keep the garbage collector from scanning the whole world again and again. Messages have no cycles."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(YOUNG_OBJECTS)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 class Batteries:
@@ -223,7 +237,8 @@ class World:
     def play(self) -> None:
         """Run until all peers are done, a stop rule applies, or no event is left."""
         self.check_sums()
-        self.queue.run(self.scenario.stop.time_s or math.inf)
+        with _rare_collections():
+            self.queue.run(self.scenario.stop.time_s or math.inf)
         if not self.stop_reason:
             self.stop_reason = "time" if len(self.queue) else "nothing left to happen"
         self._check_progress()

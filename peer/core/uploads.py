@@ -173,6 +173,9 @@ class UploadSlots:
     def join(self, peer: Hashable, *, is_guest: bool) -> Upload | None:
         """Start or queue an upload. Return None if the queue is full."""
         upload = Upload(peer, is_guest)
+        if not self._waiting and len(self._running) < self._bounds.num_places and self._may_start(upload):
+            self._running.append(upload)
+            return upload
         self._waiting.append(upload)
         self._fill()
         if upload in self._waiting and self._exceeds_queue(upload):
@@ -200,7 +203,7 @@ class UploadSlots:
         )
 
     def _fill(self) -> None:
-        while len(self._running) < self._bounds.num_places:
+        while self._waiting and len(self._running) < self._bounds.num_places:
             found = [upload for upload in self._waiting if self._may_start(upload)]
             if not found:
                 return
@@ -209,9 +212,9 @@ class UploadSlots:
             self._running.append(chosen)
 
     def _may_start(self, upload: Upload) -> bool:
-        num_guests = sum(other.is_guest for other in self._running)
-        has_room = not upload.is_guest or num_guests < self._bounds.num_places_for_guests
-        return has_room and self._num_of(upload.peer) < self._bounds.num_places_per_peer
+        if upload.is_guest and sum(other.is_guest for other in self._running) >= self._bounds.num_places_for_guests:
+            return False
+        return self._num_of(upload.peer) < self._bounds.num_places_per_peer
 
     def _num_of(self, peer: Hashable) -> int:
         return sum(upload.peer == peer for upload in self._running)

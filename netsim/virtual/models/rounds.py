@@ -9,29 +9,32 @@ Shapes: R rows, B peers of a batch, K slots, D entries of a model, W entries of 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from aggregation.algorithms import Algorithm
+from aggregation.algorithms import Algorithm, shared_squares
 from aggregation.algorithms.base import PublicCopies
+from aggregation.algorithms.gossip import Gossip
 from aggregation.attacks.base import Attack, AttackView
 from aggregation.codecs import Codec
 from aggregation.method import Method, ModelCodec, SlotWeights
+from aggregation.mixers.averaging import Linear
 from aggregation.neighbourhood import Ctx, Gathered, Inbox, Meta
 from aggregation.param_space import ParamSpace
 from aggregation.privacy import GaussianMechanism
 from aggregation.seeding import derived_seed, peer_number
 from aggregation.sites import Weighting
 from aggregation.step_counts.base import StepCount
-from aggregation.store import MessageLayout, Store
+from aggregation.store import MessageLayout, Store, model_channel
 from netsim.virtual.cohorts.base import Cohort
 from netsim.virtual.model_interface import UNCOUNTED, ReceivedSlot, Version
-from netsim.virtual.models.work import MIN_WINDOW, DeferredModels, ModelRows, batches
+from netsim.virtual.models.work import MIN_WINDOW, DeferredModels, ModelRows, batches, put_rows
 from netsim.virtual.sites import SiteSizes
 from netsim.virtual.stacked.training import finite_rows
 from netsim.virtual.tally import WeightTally
@@ -44,9 +47,16 @@ MAX_WAITING_BYTES = 1 << 30  # of the models that waiting work will write
 
 def norms(x: Tensor, space: ParamSpace) -> Tensor:
     """Return the norm of the parameters in each row of `x` [R, D], float64 [R], without running statistics."""
-    parts = [torch.linalg.vector_norm(x[:, span], dim=1, dtype=torch.float64) for span in space.parameters]
+    parts = [_norm(x[:, span]) for span in space.parameters]
     size_R: Tensor = parts[0] if len(parts) == 1 else torch.linalg.vector_norm(torch.stack(parts), dim=0)
     return size_R
+
+
+def _norm(x: Tensor) -> Tensor:
+    norm_R: Tensor = torch.linalg.vector_norm(x, dim=1).double()
+    if norm_R.isinf().any():  # float32 is faster, but its squares may overflow
+        norm_R = torch.linalg.vector_norm(x, dim=1, dtype=torch.float64)
+    return norm_R
 
 
 def sizes(rows: Tensor, form: MessageLayout, space: ParamSpace) -> Tensor:
@@ -120,6 +130,7 @@ class _Mixing(NamedTuple):
     catching_up: bool
     sent: int  # row of the public copy as it was sent; -1: there is none
     site: Weighting
+    is_bare: bool  # all its snapshots are
 
 
 class _Crafting(NamedTuple):
@@ -148,6 +159,7 @@ class _Snapshot(NamedTuple):
     row: int
     level: int
     size_bytes: int
+    is_bare: bool = False  # it has only the model, although the algorithm has further channels
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -196,6 +208,12 @@ class PlannedRounds(DeferredModels):
         self._sent: dict[int, Version] = {}  # with attackers: each peer's last honest message
         self._rows = ModelRows(cohort.space.width, 2 * n + 2 * window + min(64, window))
         self._message = MessageLayout(method.algorithm.channels, cohort.space)
+        self._model_only = MessageLayout([model_channel()], cohort.space)
+        self._level = cache(partial(self._message.level, num_exchanges=total_rounds * method.gossip_steps))
+        self._squares = method.algorithm if type(method.algorithm) is shared_squares.SharedSquares else None
+        is_mean = all(type(mixer) is Linear for mixer in method.mixers.values()) and method.ledger is None
+        is_gossip = self._squares is not None or type(method.algorithm) is Gossip
+        self._is_plain = is_mean and is_gossip and not (self._codec and self._codec.sends_part)
         self._has_own_rows = not self._message.is_model
         self._sent_rows = ModelRows(self._message.width, 2 * n) if self._has_own_rows else self._rows
         self._row_of = [self._rows.take() for _ in range(n)]
@@ -282,7 +300,7 @@ class PlannedRounds(DeferredModels):
         if algorithm.adapts and isinstance(self._format, MultiChannelFormat):
             lengths = algorithm.lengths(self._mixed_state(peer), round // self._method.gossip_steps, self._cohort.space)
             size_bytes = self._format.size_with(self._level(round), lengths)
-        version = self._new_snapshot(peer, *self._written(peer, round), size_bytes)
+        version = self._new_snapshot(peer, *self._written(peer, round), size_bytes, is_bare=self._is_bare(round))
         if not self._attackers:
             return version
         if peer in self._sent:
@@ -293,8 +311,15 @@ class PlannedRounds(DeferredModels):
         self.hold(version)
         return version
 
-    def _level(self, exchange: int) -> int:
-        return self._message.level(exchange, self._total_rounds * self._method.gossip_steps)
+    def _is_bare(self, round: int) -> bool:
+        """Return whether the honest messages of `round` leave out the shared squares."""
+        return self._squares is not None and not self._squares.is_due(round)
+
+    def _used_state(self, *, is_bare: bool) -> Collection[str] | None:
+        """Return the state that a message or a hop needs besides the model, or None for all. Copying it is slow."""
+        if not self._is_plain:
+            return None
+        return () if is_bare or self._squares is None else shared_squares.STATE
 
     def _size(self, exchange: int) -> int:
         return self._sizes_bytes[self._level(exchange)]
@@ -319,9 +344,9 @@ class PlannedRounds(DeferredModels):
         self._note_outstanding()
         return into, level
 
-    def _new_snapshot(self, peer: int, row: int, level: int, size_bytes: int) -> Version:
+    def _new_snapshot(self, peer: int, row: int, level: int, size_bytes: int, *, is_bare: bool = False) -> Version:
         version = self._new_version()
-        self._snapshots[version] = _Snapshot(peer, row, level, size_bytes)
+        self._snapshots[version] = _Snapshot(peer, row, level, size_bytes, is_bare)
         return version
 
     def _craft(self, peer: int, round: int) -> Version:
@@ -361,8 +386,10 @@ class PlannedRounds(DeferredModels):
         self, peer: int, round: int, degree: int, received: Sequence[ReceivedSlot], *, last: bool, catching_up: bool
     ) -> None:
         slots, level = [], self._ready[peer]
+        is_bare = True
         for slot in received:
             snapshot = self._snapshots[slot.version]
+            is_bare &= snapshot.is_bare
             level = max(level, snapshot.level)
             self._sent_rows.hold(snapshot.row)
             slots.append((snapshot.row, slot))
@@ -370,7 +397,9 @@ class PlannedRounds(DeferredModels):
         level = self._next_level(level)
         sent = self._moved.pop(peer, -1)
         site = self._site_of(peer)
-        mixing = _Mixing(peer, round, degree, self._row_of[peer], into, tuple(slots), last, catching_up, sent, site)
+        mixing = _Mixing(
+            peer, round, degree, self._row_of[peer], into, tuple(slots), last, catching_up, sent, site, is_bare
+        )
         self._add_work(level, _Mixing, mixing)
         self._last_mix[peer] = level
         self._ready[peer] = level
@@ -415,7 +444,7 @@ class PlannedRounds(DeferredModels):
             self._train(trainings)
         for crafting in level.get(_Crafting, ()):
             self._do_craft(crafting)
-        for encodings in batches(level.get(_Encoding, ()), lambda _: 0):
+        for encodings in batches(level.get(_Encoding, ()), lambda one: self._is_bare(one.round)):
             self._encode(encodings)
         for mixings in batches(level.get(_Mixing, ()), _kind_of):
             self._mix(mixings)
@@ -493,7 +522,7 @@ class PlannedRounds(DeferredModels):
     def _encode(self, work: Sequence[_Encoding]) -> None:
         """Write the messages as receivers decode them. NaN marks entries that the codec does not send."""
         peers = [one.peer for one in work]
-        sub, _ = self._take(peers, [one.row for one in work])
+        sub, _ = self._take(peers, [one.row for one in work], self._used_state(is_bare=self._is_bare(work[0].round)))
         ctx = self._round_ctx(peers, [one.round for one in work], [0] * len(work))
         if self._public is not None:
             self._public.send(sub, ctx)
@@ -510,32 +539,35 @@ class PlannedRounds(DeferredModels):
             values, sent = self._codec.decode(self._codec.encode(sub, sub["x"], ctx))
             if sent is not None:
                 values.masked_fill_(~sent, torch.nan)
-        self._sent_rows.matrix.index_copy_(0, torch.tensor([one.into for one in work]), values)
+        put_rows(self._sent_rows.matrix, torch.tensor([one.into for one in work]), values)
         for one in work:
             self._rows.release(one.row)
 
     def _mix(self, work: Sequence[_Mixing]) -> None:
         peers, rounds = [one.peer for one in work], [one.round for one in work]
-        sub, _ = self._take(peers, [one.row for one in work])
+        first = work[0]
+        is_hop = _has_shares(first) and not first.last and not first.catching_up
+        used = self._used_state(is_bare=first.is_bare) if is_hop else None
+        sub, _ = self._take(peers, [one.row for one in work], used)
         ctx = self._round_ctx(peers, rounds, [one.degree for one in work])
         ctx = replace(ctx, sites=[one.site for one in work])
         if self._noise is None:
             ctx = replace(ctx, eval=self._cohort.evaluator(peers, ctx.rng))
         most = max(len(one.slots) for one in work)
-        ids, meta = self._slots(work, most)
+        ids, meta = self._slots(work, most, sub["x"])
         self._check_view(sub, work, ctx)
         too_few_B = ~self._method.has_enough_models(meta)
         if num_held_back := int(too_few_B.sum()):
             self._counters["mixings_refused"] += num_held_back
         inbox = Inbox(meta, self._message.unpack(Gathered(self._sent_rows.matrix, ids)), self._arrived(ids))
-        if _has_shares(work[0]):
+        if _has_shares(first):
             shares = [[header.share for _, header in one.slots] + [0.0] * (most - len(one.slots)) for one in work]
             inbox = replace(inbox, shares=torch.tensor(shares, dtype=torch.float64))
         if self._codec is not None:
             self._codec.note_sent(sub, sub["x"], ctx)
         if self._public is not None:
             self._move(self._public, sub, torch.tensor([one.sent for one in work]))
-        weights = self._method.mix(sub, inbox, ctx, last=work[0].last, catching_up=work[0].catching_up)
+        weights = self._method.mix(sub, inbox, ctx, last=first.last, catching_up=first.catching_up)
         self._count_weights(work, weights, meta.ok, too_few_B)
         self._put(peers, torch.tensor([one.into for one in work]), sub)
         if self.probe is not None:
@@ -567,22 +599,20 @@ class PlannedRounds(DeferredModels):
             arrived[:, slot] = ~self._rows.matrix[ids[:, slot]].isnan()
         return {"x": arrived}
 
-    def _slots(self, work: Sequence[_Mixing], most: int) -> tuple[Tensor, Meta]:
+    def _slots(self, work: Sequence[_Mixing], most: int, x_BD: Tensor) -> tuple[Tensor, Meta]:
         """Return the rows [B, K] of the received snapshots and their metadata. Rejected snapshots are masked."""
-        b = len(work)
-        table = np.zeros((7, b, most), dtype=np.int64)
-        ok = np.zeros((b, most), dtype=bool)
-        for place, one in enumerate(work):
-            for slot, (row, header) in enumerate(one.slots):
-                ok[place, slot] = True
-                table[:, place, slot] = (
-                    row, self._numbers[header.author], header.age_rounds, header.steps, header.degree, header.samples,
-                    header.seq,
-                )  # fmt: skip
+        present = torch.arange(most) < torch.tensor([[len(one.slots)] for one in work])
+        fields = [
+            (row, self._numbers[slot.author], slot.age_rounds, slot.steps, slot.degree, slot.samples, slot.seq)
+            for one in work
+            for row, slot in one.slots
+        ]
+        table = np.zeros((7, len(work), most), dtype=np.int64)
+        table[:, present.numpy()] = np.array(fields, dtype=np.int64).reshape(-1, 7).T
         ids, index, age, steps, degree, samples, seq = (torch.from_numpy(part) for part in table)
-        present = torch.from_numpy(ok)
+        form = self._model_only if work[0].is_bare else self._message
         meta = Meta.of(
-            present & self._admitted(ids, present, torch.tensor([one.row for one in work])),
+            present & self._admitted(ids, present, x_BD, form),
             ids=index,
             age=age.double(),
             steps=steps,
@@ -592,20 +622,20 @@ class PlannedRounds(DeferredModels):
         )
         return ids, meta
 
-    def _admitted(self, ids: Tensor, present: Tensor, own: Tensor) -> Tensor:
+    def _admitted(self, ids: Tensor, present: Tensor, x_BD: Tensor, form: MessageLayout) -> Tensor:
         """Return which snapshots are finite and not too large, as the trainer checks them, [B, K] bool."""
         rows, place = torch.unique(ids[present], return_inverse=True)
         fine = torch.zeros(ids.shape, dtype=torch.bool)
         if not len(rows):
             return fine
-        messages = self._sent_rows.matrix[rows]
+        messages = self._sent_rows.matrix[:, : form.width].index_select(0, rows)
         if self._codec is not None and self._codec.sends_part:
             messages = messages.masked_fill(messages.isnan(), 0.0)
-        messages, space = self._message.filled(messages), self._cohort.space
-        received = sizes(messages, self._message, space)[place]
-        cap = self._norm_cap * norms(self._rows.matrix[own], space).clamp_min(1)
+        messages, space = form.filled(messages), self._cohort.space
+        received = sizes(messages, form, space)[place]
+        cap = self._norm_cap * norms(x_BD, space).clamp_min(1)
         is_small = received.isfinite() & (received <= cap[:, None].expand(ids.shape)[present])
-        fine[present] = is_small & are_valid(messages, self._message, space)[place]
+        fine[present] = is_small & are_valid(messages, form, space)[place]
         self.num_refused += int(len(place) - fine.sum())
         return fine
 
@@ -627,22 +657,26 @@ class PlannedRounds(DeferredModels):
             algorithm.on_view(part, ctx.rows(changed))
             sub.put(changed, part)
 
-    def _take(self, peers: Sequence[int], rows: Sequence[int]) -> tuple[Store, Tensor]:
+    def _take(
+        self, peers: Sequence[int], rows: Sequence[int], names: Collection[str] | None = None
+    ) -> tuple[Store, Tensor]:
         index = torch.tensor(rows)
         ids = torch.tensor(peers)
-        sub = Store({name: tensor.index_select(0, ids) for name, tensor in self._state.items()})
+        sub = Store(
+            {name: self._state[name].index_select(0, ids) for name in self._state if names is None or name in names}
+        )
         sub["x"] = self._rows.matrix.index_select(0, index)
         return sub, index
 
     def _put(self, peers: Sequence[int], rows: Tensor, sub: Store) -> None:
-        self._rows.matrix.index_copy_(0, rows, sub["x"])
+        put_rows(self._rows.matrix, rows, sub["x"])
         ids = torch.tensor(peers)
         for name, tensor in sub.items():
             if name == "x":
                 continue
             if name not in self._state:
                 self._state[name] = tensor.new_zeros((len(self._names), *tensor.shape[1:]))
-            self._state[name].index_copy_(0, ids, tensor)
+            put_rows(self._state[name], ids, tensor)
 
     def _round_ctx(self, peers: Sequence[int], rounds: Sequence[int], degrees: Sequence[int]) -> Ctx:
         now = torch.zeros(len(peers), dtype=torch.float64)
@@ -665,6 +699,7 @@ def _has_shares(one: _Mixing) -> bool:
     return bool(one.slots) and one.slots[0][1].share is not None
 
 
-def _kind_of(one: _Mixing) -> tuple[bool, bool, bool, int]:
+def _kind_of(one: _Mixing) -> tuple[bool, bool, bool, bool, int]:
     """Return the key of mixes that fit into one call: the same flags, and a similar number of slots."""
-    return one.last, one.catching_up, _has_shares(one), max(0, len(one.slots) - 1).bit_length() if one.slots else -1
+    size_class = (len(one.slots) - 1).bit_length() if one.slots else -1
+    return one.last, one.catching_up, one.is_bare, _has_shares(one), size_class

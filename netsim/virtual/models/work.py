@@ -81,10 +81,16 @@ class ModelRows:
 
     def _grow(self) -> None:
         old = len(self._holders)
-        more = max(min(64, old), old // 2)
-        self.matrix = torch.cat([self.matrix, torch.empty(more, self.matrix.shape[1])])
-        self._holders += [0] * more
-        self._free = list(range(old + more - 1, old - 1, -1))
+        larger = torch.empty(2 * old, self.matrix.shape[1])
+        larger[:old] = self.matrix
+        self.matrix = larger
+        self._holders += [0] * old
+        self._free = list(range(2 * old - 1, old - 1, -1))
+
+
+def put_rows(whole: Tensor, rows: Tensor, values: Tensor) -> None:
+    """Write `values` to the `rows` of `whole`. numpy copies whole rows, and torch single entries."""
+    whole.numpy()[rows.numpy()] = values.numpy()
 
 
 class Evaluation(ABC):
