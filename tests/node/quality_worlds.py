@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from peer.admission.keyring import MembershipCard, write_card
 from peer.cli.swarm.new import new
-from peer.config.peer_file import DataSettings, PeerFile, StoreSettings
+from peer.config.peer_file import DataSettings, PeerFile, StoreSettings, TrainSettings
 from peer.config.reading import read_swarm_file
 from peer.train.stored.model import GivenSnapshot, evaluate_set, load_model
 from tests.doubles.memory_transport import MemoryNetwork
@@ -40,6 +40,7 @@ from tests.node.version_worlds import VersionedDevice, identity_of
 
 METHODS = ("hops", "d-psgd", "dfedsam-mgs", "modest", "vc-average", "monna", "dadao")
 CLASSES = "abcdef"
+DISTANCE = 2.5  # the mean of the column of a row's class; all other means are 0
 FRESH_ROWS = 1000
 CLEARLY = 0.08  # of accuracy
 MAX_BEHIND = 0.02
@@ -52,10 +53,20 @@ def add_rows(path, classes, count, seed):
     rng = random.Random(f"{path.name}/{seed}")
     lines = [] if path.exists() else [",".join([*CLASSES, "kind"])]
     for kind in rng.choices(classes, k=count):
-        lines.append(",".join([*(f"{rng.gauss(2.5 * (kind == one), 1):.3f}" for one in CLASSES), kind]))
+        lines.append(",".join([*(f"{rng.gauss(DISTANCE * (kind == one), 1):.3f}" for one in CLASSES), kind]))
     with path.open("a") as file:
         print(*lines, sep="\n", file=file)
     return path
+
+
+def bayes_accuracy(path, classes):
+    """Return the accuracy of the best possible classifier on rows of `add_rows`."""
+
+    def is_right(*cells):
+        odds = {one: classes.count(one) * math.exp(DISTANCE * float(cells[CLASSES.index(one)])) for one in classes}
+        return max(odds, key=odds.get) == cells[-1]
+
+    return statistics.fmean(is_right(*row.split(",")) for row in path.read_text().splitlines()[1:])
 
 
 class Site(NamedTuple):
@@ -101,6 +112,8 @@ class World:
         self.devices = [
             VersionedDevice(i, folder / str(i), plan, self.network, identity_of(setting.seed, i)) for i, _ in sites
         ]
+        for device in self.devices:
+            device.train = TrainSettings()
         founder, *others = self.devices
         founder.folder.mkdir()
         write_card(founder.peer.swarm.card, MembershipCard(door_key=b"d" * 32))

@@ -5,20 +5,24 @@
 
 A seed draws the sites and two of `ACTS`. A random device is killed during each act. Each act checks its own result.
 After each, the members have one log and one default version, whose stated figure fits fresh rows. In the end, that
-version is within five points of a new swarm on the present members' present data.
+version is within five points of a new swarm on the present members' present data. That swarm is not played if the
+version is within five points of the Bayes classifier, which no swarm beats. No device computes its gain for `status`.
 """
 
 import contextlib
 import random
 import shutil
+import statistics
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import AsyncMock, patch
 
 import trio
 
 from peer.cli.device import backup
 from peer.errors import MurmurationError
+from peer.learning.gain import SiteGain
 from peer.train.data.saved_split import SavedSplit
 from tests.node import quality_worlds, worlds
 from tests.node.quality_worlds import CLASSES, Setting, Site, World, check_figure
@@ -275,6 +279,14 @@ def accuracy_of_new_swarm(world):
         return new.play(lambda new: acted(new, []))
 
 
+def best_accuracy(world):
+    """Return the accuracy on the members' fresh rows of a classifier that knows each site's distribution."""
+    sites = {world.fresh[one.index]: world.setting.sites[one.index] for one in world.members}
+    accuracies = [quality_worlds.bayes_accuracy(path, site.classes) for path, site in sites.items()]
+    return statistics.fmean(accuracies, [site.rows for site in sites.values()])
+
+
+@patch.object(SiteGain, "run", AsyncMock())
 def play_seed(seed):
     """Play the world of a seed. A broken invariant raises `AssertionError`."""
     with tempfile.TemporaryDirectory() as folder:
@@ -282,7 +294,10 @@ def play_seed(seed):
         acts = world.rng.sample(ACTS, 2)
         print(seed, world.setting.method, *(act.__name__ for act in acts), flush=True)  # noqa: T201
         found = world.play(lambda world: acted(world, acts, with_kills=True))
-        possible = accuracy_of_new_swarm(world)
+        possible = best_accuracy(world)
+        if found < possible - FLOOR:
+            possible = accuracy_of_new_swarm(world)
+    print(f"{found:.1%} of {possible:.1%}", flush=True)  # noqa: T201
     assert found >= possible - FLOOR, f"the version has {found:.1%}, and a new swarm has {possible:.1%}"
 
 

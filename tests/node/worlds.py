@@ -200,7 +200,7 @@ class Worker(InlineExecutor):
             self._trainer = None
             raise TrainerError("killed by signal 9")
         if isinstance(request, Mix):
-            self.has_more_hops = request.next_round == request.round
+            self.has_more_hops = request.has_more_hops
             self.mixes.append({peer: weighed.got for peer, weighed in answer.weights.items()})
         return answer
 
@@ -246,6 +246,7 @@ class Device:
     """What the device reported as saved before it was killed."""
     num_lives: int = 0
     attack: AttackerSettings = field(default_factory=AttackerSettings)
+    train: TrainSettings = field(default_factory=partial(TrainSettings, checkpoint_every_s=0.0))
     store_limits: StoreSettings = field(default_factory=StoreSettings)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
@@ -273,7 +274,7 @@ class Device:
             control=ControlSettings(socket=self.folder.with_suffix(".sock")),
             store=replace(self.store_limits, folder=self.state),
             data=self.plan.data[self.index],
-            train=TrainSettings(checkpoint_every_s=0.0),
+            train=self.train,
             attack=self.attack,
         )
 
