@@ -377,7 +377,11 @@ class ExchangeCore:
     def report_work(self) -> None:
         """Ask the linked peers to wait for this device. Call it when a round begins, and every `report_every_s`."""
         if self.reports_work and self.phase is not _DONE:
-            self._queue += [(peer, Working(self.round)) for peer in sorted(self._linked)]
+            report = Working(self.round)
+            self._queue += [(peer, report) for peer in sorted(self._reported_to())]
+
+    def _reported_to(self) -> set[PeerId]:
+        return self._linked
 
     def publish(self, manifest: Manifest, now: float, *, is_alone: bool = False) -> None:
         """Offer the result of this round's training and start gathering. The phase must be TRAINING.

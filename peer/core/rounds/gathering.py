@@ -11,7 +11,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
-from typing import NamedTuple
+
+import msgspec
 
 from peer.core.messages import PeerId, SumOffer, SumRequest
 from peer.core.rounds.feeds import FeedState, SnapshotFeeds
@@ -22,7 +23,7 @@ from topology.families.hops import HopPlan, Part
 DIAL_S = 3.0  # a hop waits this long for the link to a new neighbour
 
 
-class _Report(NamedTuple):
+class _Report(msgspec.Struct, frozen=True):
     """The round in which a peer works."""
 
     round: int
@@ -262,4 +263,6 @@ class Gathering:
             if (source := self._asked.get(part)) is not None and source not in self.offers:
                 self._sources.request(source, SumRequest(self.round, number), now)
         self._num_repeats += 1
-        self._repeats_at = now + self._config.offer_retry.delay(self._num_repeats, self._sources.rng)
+        pause_s = self._config.offer_retry.delay(self._num_repeats, self._sources.rng)
+        most_s = max(self._config.report_every_s, self._config.offer_retry.base_s)  # before the source's report expires
+        self._repeats_at = now + min(pause_s, most_s)

@@ -87,6 +87,7 @@ class HopCore(ExchangeCore):
         self._site = site
         self._meter = meter
         self._passed_over: PeerId | None = None
+        self._informed: set[PeerId] = set()  # the linked peers that get reports of work
         self._sums = LocalSums()
         self._sources = Sources(config, self._feeds, self._inbox, self._linked, self._request, rows, rng)
         self._gathering = Gathering(self._sources, self.plan, first_round, 0.0, 0.0)
@@ -127,6 +128,12 @@ class HopCore(ExchangeCore):
             self._gathering = Gathering(self._sources, self.plan, self.round, self._gathering.weight, now)
             self._close_round_if_ready(now)
 
+    def _reported_to(self) -> set[PeerId]:
+        """Leave out spare links. A peer that got one report gets all, because an old one would look like a lag."""
+        partners = (*self.neighbours, *self._next_plan.neighbours, *self._sources.reports)
+        self._informed |= self._linked.intersection(partners) if self.has_hops else self._linked
+        return self._informed
+
     def _follow_plan(self, now: float) -> None:
         self.plan = self._next_plan
         neighbours = self.plan.neighbours
@@ -145,6 +152,7 @@ class HopCore(ExchangeCore):
 
     def link_down(self, peer: PeerId, now: float) -> None:
         self._sums.waiting.pop(peer, None)
+        self._informed.discard(peer)
         self._sources.link_down(peer)
         super().link_down(peer, now)
 
@@ -182,10 +190,13 @@ class HopCore(ExchangeCore):
         round = self.round
         super().mixed()
         self.hop = self.hop + 1 if self.round == round else 0
-        self._answer_requests()
+        if not self.hop:  # within a round, only `publish` changes an answer
+            self._answer_requests()
 
     def receive_message(self, message: Message, sender: PeerId, now: float) -> None:
-        if isinstance(message, SumRequest):
+        if isinstance(message, Working):
+            self._receive_report(message, sender, now)
+        elif isinstance(message, SumRequest):
             self._note_request(message, sender)
         elif isinstance(message, SumOffer):
             self._receive_sum(message, sender, now)
@@ -201,14 +212,16 @@ class HopCore(ExchangeCore):
             self._receive_file(message, sender, now)
         else:
             super().receive_message(message, sender, now)
-            if isinstance(message, Working):
-                self._sources.note_round(sender, message.round, now)
-                if self.has_hops and not 0 <= message.round - self.round <= bool(self.hop):
-                    self._close_round_if_ready(now)
-            elif isinstance(message, Offer) and self.has_hops:  # its author knows fewer members, and expects an offer
+            if isinstance(message, Offer) and self.has_hops:  # its author knows fewer members, and expects an offer
                 request = SumRequest(message.manifest.round, 0)
                 is_outdated = isinstance(self._answer(request, sender), NoSum)
                 self._note_request(SumRequest(self.round, 0) if is_outdated else request, sender)
+
+    def _receive_report(self, report: Working, sender: PeerId, now: float) -> None:
+        super().receive_message(report, sender, now)
+        self._sources.note_round(sender, report.round, now)
+        if self.has_hops and not 0 <= report.round - self.round <= bool(self.hop):
+            self._close_round_if_ready(now)
 
     def round_of(self, peer: PeerId) -> int:
         report = self._sources.reports.get(peer) if self.has_hops else None  # a sum arrives only after a request
@@ -226,6 +239,8 @@ class HopCore(ExchangeCore):
 
     def _note_request(self, request: SumRequest, sender: PeerId) -> None:
         self._sums.waiting.pop(sender, None)
+        if sender in self._linked:
+            self._informed.add(sender)
         if (answer := self._answer(request, sender)) is not None:
             self._queue.append((sender, answer))
             self._counts.offers_sent += isinstance(answer, SumOffer)
