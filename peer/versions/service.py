@@ -30,9 +30,10 @@ from peer.versions.member_log import MemberLog
 from peer.versions.merging import MemberParts
 from peer.versions.posts import ORDER, ROLLBACK, VOTER_ORDER, PostBoard
 from peer.versions.provisional import ProvisionalVersions
+from peer.versions.retries import Retries
 from peer.versions.reunion import note_reunions
 from peer.versions.review import VersionReview
-from peer.versions.training import VersionedTraining, repeat
+from peer.versions.training import VersionedTraining
 from peer.versions.voting import LogVoter
 
 MAX_MISSING = 8  # names in the status
@@ -54,7 +55,7 @@ class VersionService:
         is_attacker = device.peer.attack.attack is not None
         self._parts = MemberParts(device.identity, self._board, self._files, self._voter.planner, review, is_attacker)
         self._notices = device.notices
-        self._rng = device.rng
+        self._retries = Retries(device.notices, device.rng)
         self._learning: LearningLoop | None = None
         self._training: VersionedTraining | None = None
         self._kept_current: object = None  # the states of the log for which the models are stored
@@ -84,7 +85,7 @@ class VersionService:
                 self._note_members,
                 self._show_notices,
             ):
-                nursery.start_soon(repeat, step, self._board.changed, self._rng)
+                nursery.start_soon(self._retries.repeat, step, self._board.changed)
 
     async def train(self, learning: LearningLoop, swarm: SwarmFile) -> None:
         """Run `learning` with the settings `swarm`. Return if it must be replaced by a new loop."""
@@ -92,7 +93,7 @@ class VersionService:
         if not swarm.rounds.versions:
             await learning.run()
             return
-        self._training = VersionedTraining(self._parts, learning, swarm, self._rng)
+        self._training = VersionedTraining(self._parts, learning, swarm, self._retries)
         try:
             await self._training.run()
         finally:

@@ -9,7 +9,6 @@ model from before a rollback is left in an exchange.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
@@ -20,9 +19,8 @@ import trio
 from peer.config.components import SCRIPT_TASK
 from peer.config.swarm_file import SwarmFile
 from peer.core.sources import Source
-from peer.core.timers import Backoff, UniformSource
 from peer.core.versions.log import Version
-from peer.errors import NetError, StateError, StoreError, TrainerError
+from peer.errors import StoreError
 from peer.learning.shell import LearningLoop
 from peer.status.waiting import Wait
 from peer.train.client.requests import RestoreModel
@@ -32,40 +30,19 @@ from peer.versions.files import HISTORY
 from peer.versions.ledger import CATCH_UP_ROUNDS
 from peer.versions.merging import MemberParts, VersionMerge
 from peer.versions.posts import CURVE
+from peer.versions.retries import Retries
 from peer.versions.site import SiteReporter
 
 ROUND_LOOK_S = 0.1
 CATCH_UP_S = 30.0  # the longest wait for missed entries before the first round
-RETRY = Backoff(base_s=0.5, cap_s=60.0)
 
 log = structlog.get_logger()
-
-
-async def repeat(
-    step: Callable[[], Awaitable[object]], pause: Callable[[], Awaitable[None]], rng: UniformSource
-) -> None:
-    """Call `step` until cancelled. It is followed by `pause` unless it returns true, and by a backoff if it fails."""
-    failures = 0
-    while True:
-        try:
-            has_more = await step()
-        except (NetError, StateError, StoreError, TrainerError) as error:
-            if failures & (failures - 1) == 0:  # ever more rarely
-                log.info("version_step_failed", error=str(error))
-            await trio.sleep(RETRY.delay(failures, rng))
-            failures += 1
-            continue
-        failures = 0
-        if has_more:
-            await trio.lowlevel.checkpoint()
-        else:
-            await pause()
 
 
 class VersionedTraining:
     """The loop `learning` with the settings `swarm`."""
 
-    def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, rng: UniformSource) -> None:
+    def __init__(self, parts: MemberParts, learning: LearningLoop, swarm: SwarmFile, retries: Retries) -> None:
         self._evaluator = ModelEvaluator(parts.identity, parts.board.swarm_id, parts.files, learning.supervisor)
         self._best = BestModel(learning, swarm, parts.files, self._evaluator)
         self.merge = VersionMerge(parts, learning, swarm, self._best, self._evaluator)
@@ -75,7 +52,7 @@ class VersionedTraining:
         self._files = parts.files
         self._learning = learning
         self._swarm = swarm
-        self._rng = rng
+        self._repeat = retries.repeat
 
     @property
     def is_checking(self) -> bool:
@@ -111,7 +88,7 @@ class VersionedTraining:
                 await supervisor.aclose()  # otherwise the loop does that
                 raise
             self._site.training_era = self._board.log.era
-            nursery.start_soon(repeat, self._watch_rounds, partial(trio.sleep, ROUND_LOOK_S), self._rng)
+            nursery.start_soon(self._repeat, self._watch_rounds, partial(trio.sleep, ROUND_LOOK_S))
             nursery.start_soon(self._end_at_version, nursery.cancel_scope)
             await self._learning.run()  # in this task, which outlives the loop and so can keep the trainer's lock
 
@@ -127,10 +104,10 @@ class VersionedTraining:
         """Return when the trainer has the current version, and there is something to learn."""
         opened = await self._learning.supervisor.open()
         self._note_round(opened.round)
-        nursery.start_soon(repeat, self._take_part, self._board.changed, self._rng)
+        nursery.start_soon(self._repeat, self._take_part, self._board.changed)
         await self._catch_up()
         async with trio.open_nursery() as resting:
-            resting.start_soon(repeat, self._follow_version, self._board.changed, self._rng)
+            resting.start_soon(self._repeat, self._follow_version, self._board.changed)
             ends_script = self._swarm.task.name == SCRIPT_TASK
             while (version := self._version_to_restore()) or self._board.survey().is_resting:
                 self._show_waiting(version)

@@ -3,14 +3,17 @@
 import gc
 import math
 import re
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from peer.config.peer_file import StoreSettings
+from peer.errors import StoreError
 from peer.learning.protocols.rounds import RoundLearning
 from peer.state.documents import MAX_DOCUMENT_BYTES, document_bytes
 from peer.train.trainer.rounds import Trainer
+from peer.versions.best import BestModel
 from tests.node import team_worlds, worlds
 from tests.node.quality_worlds import CLASSES, Setting, Site, played
 from tests.node.team_worlds import acted, order
@@ -61,6 +64,24 @@ def test_contributors_in_hops_are_the_sites_that_have_taught_although_not_all_ca
         assert mentions(" ".join(first.saved().notes(version)), f"not learned from {broken.name}")
 
     played(Setting(1, "hops", [SMALL] * 10, 3, LINEAR), story)
+
+
+def test_status_names_a_store_that_has_no_room_for_a_version():
+    async def no_room(*_):
+        raise StoreError("no room; raise `store.content_bytes`")
+
+    async def story(world):
+        founder, _ = world.devices
+        world.start(*world.devices)
+        await world.until_round(2)
+        with patch.object(BestModel, "write_newest", no_room):
+            await order(founder, lambda daemon: daemon.versions.finish())
+            await trio.sleep(15.0)
+            assert "store.content_bytes" in str(founder.daemon.notices.all())
+        await world.until_rest()
+        assert "store.content_bytes" not in str(founder.daemon.notices.all())
+
+    played(Setting(1, "hops", [SMALL] * 2, 3, LINEAR), story)
 
 
 @pytest.mark.slow
