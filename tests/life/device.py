@@ -1,43 +1,39 @@
-"""Devices of a private swarm in virtual time: admission, documents, settings, links and membership as in the daemon.
+"""Daemons of a private swarm over a long virtual time, on a memory network.
 
-Learning is a figure that grows slowly, and is looked at as rounds look at it. Devices find each other by the addresses
-that they know, over a memory network.
+Their trainers never start. Learning is a figure that grows slowly, and is looked at as rounds look at it.
 """
 
 from __future__ import annotations
 
 import random
 from collections import Counter
-from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import trio
+from msgspec.structs import replace
 
 from peer.admission.keyring import MembershipCard, card_of, read_card, write_card
 from peer.admission.settings import RoundPace
 from peer.admission.tickets import InvitationTerms
-from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile, swarm_id
+from peer.config.net_settings import NetSettings
+from peer.config.swarm_file import MembershipSettings, RoundSettings, SwarmFile
 from peer.core.admission.ticket import read_ticket
-from peer.core.membership.view import MembershipConfig
 from peer.core.rounds.early_stopping import PlateauBackoff
-from peer.identity import Identity, peer_id_of
+from peer.daemon import Daemon
+from peer.identity import Identity
+from peer.learning.trainer_setup import train_config
 from peer.net.admission.joining import ask_to_join
-from peer.net.link import LinkSettings
-from peer.net.links import Links
 from peer.net.transport import inline
-from peer.node.access_control import AccessControl
-from peer.node.node import new_membership
-from peer.state.member_report import MemberReport, publish_report
-from peer.state.shared_state import SharedState, WallClock
-from peer.store.content import ContentStore
+from peer.state.shared_state import WallClock
+from tests.doubles.inline_executor import InlineExecutor
 from tests.doubles.memory_transport import MemoryNetwork
-from tests.node.in_memory import new_node
+from tests.node.worlds import peer_file
 from topology.registry import ComponentSpec
 
 START_MS = 1_750_000_000_000
 ROUND_S = 3.0
 GAIN = 0.0005  # of accuracy, in a round
-LINKS = LinkSettings(keepalive_s=60.0)
 
 
 def person(name: str) -> Identity:
@@ -55,6 +51,13 @@ SWARM = SwarmFile(
 )
 
 
+class NoTrainer(InlineExecutor):
+    """Takes forever to load its data."""
+
+    async def open(self):
+        await trio.sleep_forever()
+
+
 class Device:
     """One start of a device; made again in the same folder it is the same one.
 
@@ -62,41 +65,25 @@ class Device:
     """
 
     def __init__(
-        self, name: str, folder: Path, network: MemoryNetwork, version: str, incarnation: int, learned: Counter[str]
+        self, name: str, folder: Path, network: MemoryNetwork, version: str, known: list[str], learned: Counter[str]
     ) -> None:
         self.name, self.version, self.identity = name, version, person(name)
         self.rests: list[float] = []
         self._learned = learned
-        transport = self._transport = network.transport(name, self.identity.peer_id)
-        rng = self._rng = random.Random(f"{name}/{incarnation}")
-        self.access_control = AccessControl(SWARM, self.identity, folder / "membership.json", folder, folder / "state")
-        self.links = Links(transport, self.access_control.greeting(f"murmuration/{version}"), rng, LINKS)
-        knobs = SWARM.membership
-        self.membership = new_membership(
-            self.identity,
-            MembershipConfig(
-                swarm_id(SWARM), probe_interval_s=knobs.probe_interval_s, probe_timeout_s=knobs.probe_timeout_s
-            ),
-            incarnation,
-            rng,
-            grants=self.access_control.grants,
-        )
-        self._store = ContentStore(folder / "state" / "content", max_bytes=1 << 20)
-        self.node = new_node(transport, self.links, self.membership, self._store)
-        self.state = self.node.state = SharedState(
-            swarm_id(SWARM),
-            self.identity,
-            folder / "state" / "state.sqlite",
-            rng=rng,
-            send=self.links.send,
-            is_member=lambda author: peer_id_of(author) in self.membership.known(),
-            on_misbehaviour=self.node.punish,
-            offload=inline,
-            wall_clock=WallClock(lambda: START_MS + int(trio.current_time() * 1000), lambda: True),
-        )
-        self.desk = self.access_control.guard(self.node, transport, self.state, lambda _: None)
+        self._transport = network.transport(name, self.identity.peer_id)
+        self._rng = random.Random(f"{name}/{learned[name]}")
+        peer = replace(peer_file(name, folder, known), net=NetSettings(keepalive_s=60.0))
+        trainer = NoTrainer(train_config(peer, SWARM, self.identity))
+        clock = WallClock(lambda: START_MS + int(trio.current_time() * 1000), lambda: True)
+        with patch("peer.daemon.AGENT", f"murmuration/{version}"):
+            daemon = Daemon(peer, SWARM, self.identity, self._transport, trainer, offload=inline, wall_clock=clock)
+        self._daemon = daemon
+        self.node, self.state, self.desk = daemon.node, daemon.state, daemon.admission
+        self.links, self.membership = daemon.node.links, daemon.node.membership
+        self.access_control = daemon._access_control
         if version == "0.1.0":
-            self.access_control._keyring.set_fingerprints = lambda marks, now_s: None  # type: ignore[method-assign,union-attr]
+            self.access_control._keyring.set_fingerprints = lambda marks, now_s: None
+            daemon.current.look = lambda: None
         self.resting = self._resting()
         self.gets_better = True
         self._scope, self.is_over = trio.CancelScope(), trio.Event()
@@ -121,30 +108,10 @@ class Device:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    await nursery.start(self._transport.run)
-                    self.membership.update_own(addresses=tuple(self._transport.addresses()))
-                    await nursery.start(self.links.run)
-                    await nursery.start(self.state.run)
-                    await nursery.start(self.node.run)
-                    nursery.start_soon(self.access_control.follow, self.desk, self.node, self.state)
-                    nursery.start_soon(self.access_control.tidy, self.desk)
-                    nursery.start_soon(
-                        self.access_control.ask_for_keys, self.desk, self.node, self._transport, lambda: None
-                    )
-                    nursery.start_soon(
-                        partial(
-                            publish_report,
-                            self.state,
-                            name=self.name,
-                            report=lambda: MemberReport(self.round, 0.9, 0.1, "cpu"),
-                            num_members=lambda: len(self.membership.members()),
-                            rng=self._rng,
-                        )
-                    )
+                    await nursery.start(self._daemon.run)
                     nursery.start_soon(self._learn)
                     task_status.started()
         finally:
-            self._store.close()
             self.is_over.set()
 
     async def stop(self) -> None:
@@ -171,7 +138,7 @@ class Swarm:
         self.versions: dict[str, str] = {}
         self._network = MemoryNetwork()
         self._nursery = nursery
-        self._num_starts = 0
+        self._num_visits = 0
         self._learned: Counter[str] = Counter()
 
     def found(self) -> None:
@@ -181,12 +148,10 @@ class Swarm:
 
     async def start(self, *names: str) -> None:
         for name in names:
-            self._num_starts += 1
             version = self.versions.get(name, "0.2.0")
-            device = Device(name, self.folder / name, self._network, version, self._num_starts, self._learned)
+            known = [other.address for other in self.running.values()][:2]
+            device = Device(name, self.folder / name, self._network, version, known, self._learned)
             await self._nursery.start(device.run)
-            if others := [other.address for other in self.running.values()]:
-                device.links.add_bootstrap(others[:2])
             self.running[name] = device
 
     async def stop(self, *names: str) -> None:
@@ -202,9 +167,9 @@ class Swarm:
         await self.start(name)
 
     async def is_admitted(self, name: str, ticket: str) -> None:
-        self._num_starts += 1
+        self._num_visits += 1
         identity = person(name)
-        transport = self._network.transport(f"visit {self._num_starts}", identity.peer_id)
+        transport = self._network.transport(f"visit {self._num_visits}", identity.peer_id)
         async with trio.open_nursery() as nursery:
             await nursery.start(transport.run)
             welcome, _ = await ask_to_join(transport, identity, read_ticket(ticket), lambda _: None)

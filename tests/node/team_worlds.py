@@ -6,7 +6,8 @@
 A seed draws the sites and two of `ACTS`. A random device is killed during each act. Each act checks its own result.
 After each, the members have one log and one default version, whose stated figure fits fresh rows. In the end, that
 version is within five points of a new swarm on the present members' present data. That swarm is not played if the
-version is within five points of the Bayes classifier, which no swarm beats. No device computes its gain for `status`.
+version is within five points of the Bayes classifier, which a swarm beats only by chance. To save more time, no device
+computes its gain for `status`.
 """
 
 import contextlib

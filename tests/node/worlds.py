@@ -218,6 +218,17 @@ class InlineThread:
         pass
 
 
+def peer_file(name: str, folder: Path, known: Sequence[str]) -> PeerFile:
+    """Return the settings of a device that finds others only at the `known` addresses."""
+    return PeerFile(
+        identity=IdentitySettings(name=name, key=folder / "identity.key"),
+        swarm=SwarmSettings(file=folder / "swarm.toml", card=folder / "membership.json", bootstrap=known),
+        discovery=DiscoverySettings(mdns="off", dht=False, rendezvous=False),
+        control=ControlSettings(socket=folder.with_suffix(".sock")),
+        store=StoreSettings(folder=folder / "state"),
+    )
+
+
 @dataclass
 class Device:
     """One device over all its lives; its folder is what stays."""
@@ -265,13 +276,8 @@ class Device:
     @property
     def peer(self) -> PeerFile:
         others = [f"/memory/device-{index}" for index in range(len(self.plan.speeds)) if index != self.index]
-        return PeerFile(
-            identity=IdentitySettings(name=self.name, key=self.folder / "identity.key"),
-            swarm=SwarmSettings(
-                file=self.folder / "swarm.toml", card=self.folder / "membership.json", bootstrap=others
-            ),
-            discovery=DiscoverySettings(mdns="off", dht=False, rendezvous=False),
-            control=ControlSettings(socket=self.folder.with_suffix(".sock")),
+        return replace(
+            peer_file(self.name, self.folder, others),
             store=replace(self.store_limits, folder=self.state),
             data=self.plan.data[self.index],
             train=self.train,
