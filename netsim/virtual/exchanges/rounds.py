@@ -382,6 +382,8 @@ class RoundPeer(Peer[ExchangeCore]):
 
     def _arrived(self, core: ExchangeCore, check: CheckModel, now: float) -> None:
         """Check a received snapshot, or queue it until the local steps end."""
+        if any(one.manifest == check.manifest for one in self._unchecked):
+            return  # its author has become a neighbour again, and one check answers both requests
         version = version_of(check.manifest.sha256)
         self.world.learning.hold(version)
         self._held.add(version)

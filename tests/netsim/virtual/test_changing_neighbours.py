@@ -2,6 +2,9 @@
 
 import pytest
 
+from netsim.scenario.reading import scenario_of
+from netsim.virtual.run import learning_of
+from netsim.virtual.world import World
 from peer.core.messages import FileRequest
 from peer.core.rounds.exchange import ExchangeCore
 from tests.netsim.virtual.worlds import event, world
@@ -54,3 +57,19 @@ def test_a_download_that_breaks_with_its_link_holds_nobody_up_until_the_deadline
     played.play()
     assert played.stop_reason == "rounds"
     assert played.queue.now < DEADLINE_S / 10
+
+
+def test_a_snapshot_may_arrive_twice_during_local_steps_while_the_overlay_changes():
+    session, absence = ({"name": "exponential", "mean": mean_s} for mean_s in (10.0, 2.0))
+    tables = {
+        "name": "twice",
+        "task": {"name": "digits-mlp", "hidden": 4},
+        "peers": {"count": 12, "goodbyes": 1.0},
+        "topology": {"upkeep": "overlay"},
+        "world": {"step_s": {"name": "constant", "value": 1.0}, "spread": 0.5},
+        "churn": {"name": "renewal", "session": session, "absence": absence},
+        "stop": {"time_s": 120.0},
+    }
+    world = World(scenario_of(tables, "test"), 1, lambda world: learning_of(world, 1))
+    world.play()
+    assert world.stop_reason == "time"
