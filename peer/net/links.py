@@ -73,6 +73,7 @@ UNNEEDED = "unneeded"
 DUPLICATE = "duplicate_link"
 LEAVING = "leaving"
 
+KNOWN_STAYS = 3  # times `stay_s` before a known member evicts a stranger; newcomers dial again within the difference
 MAX_MOVES = 5  # attempts to move one link; a path on which all of them fail is no better than the old one
 
 
@@ -87,6 +88,9 @@ class LinkSlots:
     So a bootstrap peer serves any number of newcomers, one after the other. Strangers from one public subnet (/24,
     /48) may fill only a share of the table. Beyond it they evict each other, so an attacker with rented addresses
     cannot take over the table. All relayed strangers count as one subnet.
+
+    All members want a link to a relay, and dial again at once when they lose it. They wait longer than newcomers, or
+    they would take each slot that becomes free.
     """
 
     def __init__(
@@ -103,10 +107,10 @@ class LinkSlots:
         self._settings = settings
         self._ip_of = ip_of
 
-    def link_to_evict(self, peer: PeerId) -> Link | None:
+    def link_to_evict(self, peer: PeerId, *, is_known: bool) -> Link | None:
         """Return the link to evict for a new link to `peer`, or None if no link may be evicted."""
         if not self._dialer.is_wanted(peer):
-            return next(iter(self.expired_links(self._strangers())), None)
+            return next(iter(self.expired_links(self._strangers(), KNOWN_STAYS if is_known else 1)), None)
         spare = [link for link in self._links.values() if not self._dialer.is_wanted(link.peer)]
         if not spare and self._dialer.is_needed(peer):
             spare = [link for link in self._links.values() if not self._dialer.is_needed(link.peer)]
@@ -121,9 +125,9 @@ class LinkSlots:
     def _is_stranger(self, link: Link) -> bool:
         return not link.initiated and not self._dialer.is_wanted(link.peer)
 
-    def expired_links(self, links: list[Link]) -> list[Link]:
-        """Return the links that have been up for at least `stay_s`."""
-        return [link for link in links if trio.current_time() - link.up_since >= self._settings.stay_s]
+    def expired_links(self, links: list[Link], stays: int = 1) -> list[Link]:
+        """Return the links that have been up for at least `stays` times `stay_s`."""
+        return [link for link in links if trio.current_time() - link.up_since >= stays * self._settings.stay_s]
 
     def full_subnet(self, peer: PeerId, initiated: bool) -> list[Link] | None:
         """If `peer` is a stranger and its subnet has used up its share, return that subnet's links, oldest first."""
@@ -317,6 +321,9 @@ class Links:
     def is_linked(self, peer: PeerId) -> bool:
         return peer in self._links
 
+    def is_relayed(self, peer: PeerId) -> bool:
+        return self._transport.path(peer) == "relayed"
+
     def is_known(self, peer: PeerId) -> bool:
         """Return whether the owner knows `peer` as a member."""
         return self.knows(peer)
@@ -476,7 +483,10 @@ class Links:
         crowd = self._slots.full_subnet(peer, initiated)
         if crowd is not None:
             return "" if self._slots.expired_links(crowd) else FULL
-        return "" if len(self._links) < self.settings.max_links or self._slots.link_to_evict(peer) is not None else FULL
+        return "" if len(self._links) < self.settings.max_links or self._link_to_evict(peer) is not None else FULL
+
+    def _link_to_evict(self, peer: PeerId) -> Link | None:
+        return self._slots.link_to_evict(peer, is_known=self.knows(peer))
 
     def _goes_first(self, peer: PeerId) -> bool:
         return self._transport.peer_id < peer
@@ -510,10 +520,7 @@ class Links:
             crowd = self._slots.full_subnet(link.peer, link.initiated)
             if crowd is not None:
                 self._slots.expired_links(crowd)[0].say_goodbye(FULL)
-            elif (
-                len(self._links) >= self.settings.max_links
-                and (last := self._slots.link_to_evict(link.peer)) is not None
-            ):
+            elif len(self._links) >= self.settings.max_links and (last := self._link_to_evict(link.peer)) is not None:
                 last.say_goodbye(FULL)
         elif rival.initiated == link.initiated or is_other_instance(link.hello, rival.hello):
             link.predecessor = rival

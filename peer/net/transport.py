@@ -95,7 +95,7 @@ class Limits:
     """An inbound connection without streams is closed after this time."""
 
     outdone_s: float = 10.0
-    """A connection without streams is closed after this time if another connection has a better path.
+    """A connection without streams is closed after this time if it is relayed, or if another one has a better path.
 
     A large value keeps a fallback in case the better path fails. A small value frees the relay's circuits sooner.
     """

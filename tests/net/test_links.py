@@ -100,6 +100,17 @@ async def test_a_message_that_is_too_long_for_the_wire_costs_nobody_the_link(aut
         await b.until(lambda: b.received == [OfferAck(1)])
 
 
+async def test_members_that_want_a_full_relay_leave_room_for_newcomers(autojump_clock, network):
+    relay, *others = members(network, 60)
+    relay.links.knows = lambda peer: any(one.story for one in others if one.peer_id == peer)
+    async with AsyncExitStack() as stack:
+        await run_all(stack, relay, *others)
+        for other in others:
+            other.links.set_wanted({}, {relay.peer_id: [relay.address]})
+        await trio.sleep(60)
+        assert all(one.story for one in others)
+
+
 async def test_both_want_each_other_and_get_one_link(autojump_clock, network):
     a, b = members(network, 2)
     async with a.running(), b.running():

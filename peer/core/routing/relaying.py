@@ -32,8 +32,8 @@ class RelayLimits:
     reservations_per_ip: int = 8
     reservations_per_subnet: int = 16  # per /24 or /48, and must stay below a subnet's limit on inbound connections
     reservation_ttl_s: float = 3600.0  # a shorter time frees the reservations of dead peers sooner
-    circuits: int = 64  # each takes two streams and two buffers of 64 KiB
-    circuits_per_peer: int = 16  # as source or target
+    circuits: int = 1024  # hops among 64 members, with spare links and probes; each takes two buffers of 64 KiB
+    circuits_per_peer: int = 48  # as source or target: 32 links, and probes
     data_bytes: int = 1 << 30  # per circuit and direction, or 0 for unlimited
     duration_s: float = 3600.0  # of a circuit, or 0 for unlimited
     bytes_per_s: float = 4e6  # over all circuits and both directions, or 0 for unlimited

@@ -170,7 +170,7 @@ class BoundedSwarm(Swarm):
 
     def _allowed_quiet_s(self, connection: Connection) -> float:
         peer_id = connection.muxed_conn.peer_id
-        if is_better(self.path(peer_id), connection.path):
+        if connection.path == "relayed" or is_better(self.path(peer_id), connection.path):
             return self.limits.outdone_s
         if not connection.is_inbound or self._is_kept(peer_id):
             return float("inf")
