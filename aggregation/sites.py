@@ -33,7 +33,6 @@ from typing import Literal, NamedTuple
 import msgspec
 
 MIN_STEPS = 10  # a small site never shortens its round below this
-MIN_TIMED_STEPS = 2  # nor does a slow device below this
 MAX_STEPS = 1000  # another site's size causes no more steps than this, because a member can claim any size
 
 Way = Literal["mix", "progress", "gradient", "equal"]
@@ -67,7 +66,7 @@ class Weighting(msgspec.Struct, frozen=True, kw_only=True):
     def shortened(self, steps: int) -> tuple[int, float]:
         """Return the number of steps that replace `steps`, and the factor of their learning rate."""
         fewer = max(min(steps, MIN_STEPS), math.ceil(steps / self.stretch))
-        fewer = min(fewer, max(self.affordable, MIN_TIMED_STEPS, math.ceil(steps / self.slowness)))
+        fewer = min(fewer, max(self.affordable, math.ceil(steps / self.slowness)))
         return fewer, steps / fewer if fewer else 1.0
 
     def counted(self, rows: int) -> float:

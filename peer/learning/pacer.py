@@ -8,7 +8,7 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.core.messages import PeerId
-from peer.core.rounds.pace import Pace, SpeedMeter, Tempo
+from peer.core.rounds.pace import Pace, SpeedMeter, Tempo, is_mostly_relayed
 from peer.identity import public_key_of
 from peer.node.node import Node
 from peer.state.member_report import publish_speeds, speeds_in
@@ -25,7 +25,11 @@ class Pacer:
 
     def publish(self, round: int) -> None:
         if self._node.state is not None:
-            publish_speeds(self._node.state, self.meter.speeds(round))
+            publish_speeds(self._node.state, self.meter.speeds(round, is_relayed=self._is_relayed()))
+
+    def _is_relayed(self) -> bool:
+        """Judge by the neighbours in the graph, because they stay the same when this device becomes a leaf."""
+        return is_mostly_relayed([self._node.links.is_relayed(peer) for peer in self._node.linked_neighbours()])
 
     def tempo(self, round: int) -> Tempo:
         state, members = self._node.state, self._node.membership.learners()

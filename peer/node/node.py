@@ -129,6 +129,7 @@ class Node:
         self._shell: ProtocolShell | None = None
         self._neighbours: tuple[PeerId, ...] = ()
         self._expected: tuple[PeerId, ...] = ()  # see `expect`
+        self._needs_all_expected = False
         self._family = family
         self._seed = seed
         self._on_incarnation_behind = on_incarnation_behind
@@ -291,11 +292,15 @@ class Node:
         near = graph.neighbours(own_id) if own_id in graph else ()
         return [peer for peer in near if self.links.is_linked(peer)]
 
-    def expect(self, partners: Iterable[PeerId]) -> None:
-        """Also keep links to these members, because exchanges with them are due soon."""
+    def expect(self, partners: Iterable[PeerId], *, needs_all: bool = False) -> None:
+        """Also keep links to these members, because exchanges with them are due soon.
+
+        They get the links that the graph's neighbours leave. With `needs_all`, it is the other way round.
+        """
         expected = tuple(dict.fromkeys(partners))
-        if expected != self._expected:
+        if (expected, needs_all) != (self._expected, self._needs_all_expected):
             self._expected = expected
+            self._needs_all_expected = needs_all
             self._want_links()
 
     def _recompute_neighbours(self) -> None:
@@ -322,8 +327,10 @@ class Node:
         """Choose the links to keep: neighbours, upcoming partners, lost members, and a few spare members."""
         members = self.membership.members()
         most = self.links.settings.max_links // 2
-        expected = [peer for peer in self._expected if peer in members and peer not in self._neighbours]
-        partners = [*self._neighbours, *expected[: max(0, most - len(self._neighbours))]]
+        neighbours = [peer for peer in self._neighbours if peer in members]
+        expected = [peer for peer in self._expected if peer in members]
+        needed = expected if self._needs_all_expected else neighbours
+        partners = list(dict.fromkeys([*needed, *neighbours, *expected]))[: max(most, len(needed))]
         lost = islice(self.membership.lost().items(), MAX_LOST_DIALED)
         wanted = {peer: members[peer].addresses for peer in partners}
         wanted |= {peer: record.addresses for peer, record in lost}

@@ -15,7 +15,7 @@ from topology.registry import ComponentSpec
 
 SQUARES_EVERY = 4  # rounds; a shorter period costs more bytes than it saves rounds
 TABLE_MOMENTUM = 0.5
-MAX_GROWTH = 1.0  # only slow devices change their steps, because longer rounds cost the version over a point
+MAX_GROWTH = 2.0  # a factor of 6 would save more time, but cost the version over a point
 HALF_BYTES = 100_000  # from this size of a model, half precision saves noticeable time
 HALF_RATE, HALF_WEIGHT = 5e-4, 8.0  # below this rate, or above this weight, rounding could undo the steps of a round
 LINE_BYTES_PER_S = 2.5e6

@@ -90,6 +90,7 @@ APART = ("bench", "apart")  # present while the member's model differs from the 
 GRADIENT_SCALE = ("bench", "gradient-scale")  # the root of the member's mean squared gradient, a power of 2
 NAN_STEPS = ("bench", "nan-steps")  # present while the member's local steps give NaN
 STEP_S, TRANSFER_S = ("bench", "step-s"), ("bench", "transfer-s")  # see `Speeds`
+RELAYED = ("bench", "relayed")
 MAX_SAMPLES = 2**53
 MAX_JUDGED = 24  # scores that a member publishes; each takes 100 bytes on every device
 MAX_ALONE = 4  # models that a member measures for the gain of their authors
@@ -167,13 +168,15 @@ def speeds_in(entries: Entries) -> Speeds:
     """Return the speeds that the author of a document publishes. An impossible time counts as unknown."""
     found = (read(*key, entries[key]) if key in entries else MetricValue(0, 0.0) for key in (STEP_S, TRANSFER_S))
     step, transfer = (one if MIN_STEP_S / 2 < one.value < 2 * MAX_TRANSFER_S else MetricValue(0, 0.0) for one in found)
-    return Speeds(step.value, transfer.value, transfer.round)
+    return Speeds(step.value, transfer.value, transfer.round, RELAYED in entries)
 
 
 def publish_speeds(state: SharedState, speeds: Speeds) -> None:
     """Publish the times that are known and have changed."""
     figures = {STEP_S: MetricValue(0, speeds.step_s), TRANSFER_S: MetricValue(speeds.from_round, speeds.transfer_s)}
-    known = {key: as_text(figure) for key, figure in figures.items() if figure.value}
+    known: dict[tuple[str, str], str | None] = {key: as_text(figure) for key, figure in figures.items() if figure.value}
+    if speeds.transfer_s:
+        known[RELAYED] = as_text(MetricValue(0, 1.0)) if speeds.is_relayed else None
     if changes := {key: text for key, text in known.items() if state.own_entries.get(key) != text}:
         state.put(changes)
 
@@ -206,7 +209,8 @@ def _current_report(state: SharedState, report: MemberReport) -> Changes:
             )
         )
         changes.update({("bench", key): as_text(figure) for key, figure in alone.items()})
-        num_used = len(alone) + sum(map(bool, health.values())) + len({STEP_S, TRANSFER_S} & state.own_entries.keys())
+        speeds = {STEP_S, TRANSFER_S, RELAYED} & state.own_entries.keys()
+        num_used = len(alone) + sum(map(bool, health.values())) + len(speeds)
         room = min(MAX_JUDGED, MAX_KEYS["bench"] - OTHER_METRICS - num_used)
         changes.update(_changed_scores(state, report.round, report.standings, room))
         changes.update(shared_sums(report.held_out, report.round, state.own_entries))

@@ -72,7 +72,7 @@ def test_half_precision_needs_a_large_model_whose_steps_survive_the_rounding(cha
     "chosen", [{"method.local_steps": 7}, {"method.local_epochs": 2}, {"method.step_count.most": 9}]
 )
 def test_steps_that_the_founder_has_chosen_do_not_follow_the_speeds(chosen):
-    assert NEW.method.max_growth == 1
+    assert NEW.method.max_growth == 2
     assert with_own_settings(NEW, chosen).method.max_growth == 0
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import cycle
 from statistics import median_high
 from typing import Annotated, ClassVar, Generic
 
@@ -15,6 +16,7 @@ from topology.parameters import Parameters
 
 MAX_GROUP = 4  # three models in one hop cost little more than two models in two hops
 MIN_SAVED_S, MIN_SAVED = 0.5, 0.25  # of an exchange, for leaves to be worth their two further hops
+MAX_LEAVES = 3  # of one host, which links to as many more as a standby
 NEARLY = 1.1  # fewer leaves are better if the exchange is at most this many times as long
 
 
@@ -98,22 +100,33 @@ class Hops:
             return HopPlan()
         return self._with_leaves(order, own, hosts) if hosts else self._plan(order, order.index(own))
 
-    def hosts(self, num_members: int, lines_s: Mapping[Node, float]) -> dict[Node, Node]:
-        """Choose the leaves, and return a different host for each. The slowest leaf gets the fastest host.
+    def hosts(
+        self, num_members: int, lines_s: Mapping[Node, float], relayed: Collection[Node] = ()
+    ) -> dict[Node, Node]:
+        """Choose the leaves, and return the host of each. The slowest leaf gets the fastest host.
 
-        `lines_s` has the time of one transfer for each member that has measured it.
+        `lines_s` has the time of one transfer for each member that has measured it. The `relayed` members are leaves
+        too, if the others can host them all.
         """
         by_speed = sorted(lines_s, key=lambda node: (lines_s[node], node))
-        median_s = median_high(lines_s.values() or [0.0])
-        most = sum(line_s > median_s for line_s in lines_s.values())
-        times_s = [
-            self._exchange_s(num_members, count, lines_s[by_speed[-1 - count]], lines_s[by_speed[-1]])
-            for count in range(most + 1 if most else 0)
-        ]
-        if not most or times_s[0] - min(times_s) < max(MIN_SAVED_S, MIN_SAVED * times_s[0]):
-            return {}
-        count = next(count for count, time_s in enumerate(times_s) if time_s <= NEARLY * min(times_s))
-        return dict(zip(by_speed[: -1 - count : -1], by_speed, strict=False))
+        num_slow = self._num_slow(num_members, [lines_s[node] for node in by_speed])
+        fast = by_speed[: len(by_speed) - num_slow]
+        direct = [node for node in fast if node not in relayed]
+        has_room = len(direct) > 1 and len(by_speed) - len(direct) <= MAX_LEAVES * len(direct)
+        inner = dict.fromkeys(direct if has_room else fast)
+        leaves = [node for node in reversed(by_speed) if node not in inner]
+        return dict(zip(leaves, cycle(inner)))
+
+    def _num_slow(self, num_members: int, lines_s: Sequence[float]) -> int:
+        """Return how many members are leaves because of their lines. `lines_s` is in rising order."""
+        median_s = median_high(lines_s or [0.0])
+        most = sum(line_s > median_s for line_s in lines_s)
+        if not most:
+            return 0
+        times_s = [self._exchange_s(num_members, count, lines_s[-1 - count], lines_s[-1]) for count in range(most + 1)]
+        if times_s[0] - min(times_s) < max(MIN_SAVED_S, MIN_SAVED * times_s[0]):
+            return 0
+        return next(count for count, time_s in enumerate(times_s) if time_s <= NEARLY * min(times_s))
 
     def exchange_s(self, num_members: int, lines_s: Mapping[Node, float], leaves: Collection[Node]) -> float:
         """Estimate the time of all transfers of a round."""

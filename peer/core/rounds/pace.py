@@ -32,6 +32,7 @@ SHORT_S = 1.0  # local steps of this length are not worth shortening
 SHORT_EXCHANGE_S = 0.5  # an exchange of this length is not worth more steps
 PATIENCE = 2.0  # a device may train this many times as long as the median one
 MAX_STRIDE = 16.0  # usual steps that one step of a slow device replaces
+MAX_PULL = 2.0  # such a step moves the swarm's model at most as far as this many steps of all sites together
 
 
 class Speeds(msgspec.Struct, frozen=True):
@@ -39,7 +40,8 @@ class Speeds(msgspec.Struct, frozen=True):
 
     step_s: Annotated[float, Source.SPEED] = 0.0  # of a local step
     transfer_s: Annotated[float, Source.SPEED] = 0.0  # of one model, alone on the member's line
-    from_round: Annotated[int, Source.PUBLIC] = 0  # the first one in which `transfer_s` applies
+    from_round: Annotated[int, Source.PUBLIC] = 0  # the first one in which `transfer_s` and `is_relayed` apply
+    is_relayed: Annotated[bool, Source.SPEED] = False
 
 
 class SpeedMeter:
@@ -62,14 +64,20 @@ class SpeedMeter:
     def note_transfer(self, took_s: float, *, is_upload: bool) -> None:
         (self._uploads_s if is_upload else self._downloads_s).append(max(MIN_TRANSFER_S, took_s))
 
-    def speeds(self, round: int) -> Speeds:
+    def speeds(self, round: int, *, is_relayed: bool = False) -> Speeds:
         """Return the speeds to publish in `round`. They seldom change."""
         old = self._published
         measured_s = max(min(self._uploads_s, default=0.0), min(self._downloads_s, default=0.0))
         transfer_s = _coarse(measured_s, old.transfer_s)
-        from_round = old.from_round if transfer_s == old.transfer_s else round + NOTICE_ROUNDS
-        self._published = Speeds(_coarse(self.step_s, old.step_s), transfer_s, from_round)
+        has_same_line = (transfer_s, is_relayed) == (old.transfer_s, old.is_relayed)
+        from_round = old.from_round if has_same_line else round + NOTICE_ROUNDS
+        self._published = Speeds(_coarse(self.step_s, old.step_s), transfer_s, from_round, is_relayed)
         return self._published
+
+
+def is_mostly_relayed(links: Sequence[bool]) -> bool:
+    """Return whether a member counts as relayed. `links` is true for each neighbour that it reaches through a relay."""
+    return 2 * sum(links) >= len(links) > 0
 
 
 def _coarse(measured_s: float, published_s: float) -> float:
@@ -84,6 +92,7 @@ class Tempo(NamedTuple):
 
     hosts: Mapping[PeerId, PeerId]  # of each leaf
     step_s: float  # of the median member
+    slowest_step_s: float
     exchange_s: float
 
 
@@ -119,25 +128,26 @@ class Pace:
         steps_s = [speeds[-1].step_s for speeds in known.values() if speeds[-1].step_s]
         due = {member: [one for one in speeds if one.from_round <= round] for member, speeds in known.items()}
         lines_s = {member: speeds[-1].transfer_s for member, speeds in due.items() if speeds and speeds[-1].transfer_s}
-        hosts = self._family.hosts(len(members), lines_s) if self._has_leaves else {}
+        relayed = {member for member in lines_s if due[member][-1].is_relayed}
+        hosts = self._family.hosts(len(members), lines_s, relayed) if self._has_leaves else {}
         exchange_s = self._family.exchange_s(len(members), lines_s, hosts)
-        return Tempo(hosts, median_high(steps_s or [0.0]), exchange_s)
+        return Tempo(hosts, median_high(steps_s or [0.0]), max(steps_s, default=0.0), exchange_s)
 
     def paced(
         self, site: Weighting, tempo: Tempo, step_s: float, rows: Callable[[], Mapping[PeerId, int]]
     ) -> Weighting:
         """Return `site` with the steps of a device whose step takes `step_s`. `rows()` has the sizes of all sites.
 
-        No step of a slow site moves the swarm's model farther than one step of all sites together.
+        The steps do not grow if one step of any device outlasts the exchange, because all would wait for that device.
         """
         if not self._max_growth or not tempo.step_s or not site.rows:
             return site
-        if tempo.exchange_s > SHORT_EXCHANGE_S:
+        if tempo.exchange_s > max(SHORT_EXCHANGE_S, tempo.slowest_step_s):
             filling = math.ceil(tempo.exchange_s / tempo.step_s)
             site = msgspec.structs.replace(site, filling=filling, growth=self._max_growth)
         if step_s <= PATIENCE * tempo.step_s:
             return site
         smallness = sum(map(site.counted, rows().values())) / site.counted(site.rows)
-        slowness = max(1.0, min(step_s / (PATIENCE * tempo.step_s), smallness, MAX_STRIDE))
+        slowness = max(1.0, min(step_s / (PATIENCE * tempo.step_s), MAX_PULL * smallness, MAX_STRIDE))
         affordable = int(max(SHORT_S, tempo.exchange_s) / step_s)
         return msgspec.structs.replace(site, slowness=slowness, affordable=affordable)

@@ -421,7 +421,7 @@ class HopExchange(RoundExchange):
             self._hosts = self._pacer.tempo(self.core.round).hosts
         plan = self._plan(self._hosts)
         self.core.set_plan(plan, now)
-        self._node.expect(plan.neighbours if self._hosts else ())
+        self._node.expect(plan.neighbours if self._hosts else (), needs_all=bool(self._hosts))
 
     def _follow_speeds(self) -> None:
         if self._pacer is not None and not self.core.hop:

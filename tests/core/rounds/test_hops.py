@@ -204,6 +204,19 @@ def test_a_crashed_host_or_leaf_costs_no_time_and_no_other_model(count, gone):
     assert swarm.now == 0
 
 
+@pytest.mark.parametrize("gone", [[], ["m000"]])
+@pytest.mark.parametrize("num_hosts", [2, 3, 10])
+def test_hosts_with_three_leaves_each_get_the_exact_mean_although_one_crashes(num_hosts, gone):
+    hosts = {f"m{number:03}": f"m{number % num_hosts:03}" for number in range(num_hosts, 4 * num_hosts)}
+    swarm = Swarm(4 * num_hosts, hosts=hosts)
+    for dead in gone:
+        swarm.names.remove(dead)
+        for name in swarm.names:
+            swarm.cores[name].link_down(dead, 0.0)
+    mean = swarm.mean(swarm.names)
+    assert swarm.play_round(swarm.names) == pytest.approx([mean] * len(swarm.names))
+
+
 def test_a_silent_host_costs_its_leaf_one_round():
     swarm = Swarm(12, hosts=HOSTS)
     swarm.cores["m000"].report_work()

@@ -66,8 +66,16 @@ def test_sites_count_by_their_rows_while_steps_follow_unequal_speeds(tmp_path, s
     tables = {"peers": peers, "world": {"step_s": constant(0.05)}, "links": {"up_bytes_s": constant(80.0)}}
     world = estimating(tmp_path, {"max_growth": 3.0, "max_stretch": 8.0, "batch_size": 40}, **tables)
     large, *small = map(world.learning.num_steps, world.everybody())
-    assert large > 30  # an epoch has 15
+    assert large == (20 if slow == "peer-0000" else 45)  # an epoch has 15
     assert min(small) == (10 if slow == "peer-0000" else 3)
+    assert world.learning.merged_accuracy(world.everybody()) == pytest.approx(MEAN, abs=0.02)
+
+
+def test_a_slow_site_with_one_long_step_counts_by_its_rows(tmp_path):
+    slow = {"name": "slow", "who": {"name": "listed", "peers": ["peer-0001"]}, "speed": 0.02}
+    tables = {"peers": {"count": 4, "classes": [slow]}, "world": {"step_s": constant(0.05)}}
+    world = estimating(tmp_path, {"max_growth": 2.0, "max_stretch": 8.0, "batch_size": 40}, **tables)
+    assert list(map(world.learning.num_steps, world.everybody())) == [15, 1, 10, 10]
     assert world.learning.merged_accuracy(world.everybody()) == pytest.approx(MEAN, abs=0.02)
 
 

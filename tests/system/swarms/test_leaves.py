@@ -1,5 +1,8 @@
-"""Whole devices measure their lines, and the one with a slow line becomes a leaf. They send half precision."""
+"""Whole devices measure their lines, and slow or relayed ones become leaves. They send half precision."""
 
+from itertools import combinations
+
+import pytest
 import torch
 import trio
 from msgspec.structs import replace
@@ -21,12 +24,31 @@ async def until_round(round, device):
         await trio.sleep(0.1)
 
 
-async def play(plan, folder):
+def devices_of(plan, folder, network):
+    return [worlds.Device(i, folder / str(i), plan, network, Identity(bytes([i]) * 32)) for i in range(COUNT)]
+
+
+async def relayed_members_become_leaves(plan, folder):
+    network = MemoryNetwork(lambda *ends: 0.01)
+    devices = devices_of(plan, folder, network)
+    for one, other in combinations(devices[:3], 2):
+        network.relay(one.name, other.name)
+    async with trio.open_nursery() as nursery:
+        for device in devices:
+            nursery.start_soon(device.run)
+        await until_round(TOTAL, devices[0])
+        await trio.sleep(10)
+        direct = {device.identity.peer_id for device in devices[3:]}
+        assert [set(one.learning.exchange.core.plan.hosts) for one in devices] == [direct] * 3 + [set()] * 2
+        first, *others = map(hop_worlds.last_mean, devices)
+        for mean in others:
+            torch.testing.assert_close(mean, first, rtol=0, atol=1e-3)
+        nursery.cancel_scope.cancel()
+
+
+async def a_slow_member_becomes_a_leaf_and_outlasts_its_host(plan, folder):
     network = MemoryNetwork(lambda *ends: 1.0 if "device-0" in ends else 0.01)
-    leaf, *others = devices = [
-        worlds.Device(index, folder / str(index), plan, network, Identity(bytes([index]) * 32))
-        for index in range(COUNT)
-    ]
+    leaf, *others = devices = devices_of(plan, folder, network)
     async with trio.open_nursery() as nursery:
         for device in devices:
             nursery.start_soon(device.run)
@@ -54,7 +76,8 @@ async def play(plan, folder):
         nursery.cancel_scope.cancel()
 
 
-def test_a_slow_member_becomes_a_leaf_and_outlasts_its_host():
+@pytest.mark.parametrize("play", [a_slow_member_becomes_a_leaf_and_outlasts_its_host, relayed_members_become_leaves])
+def test_leaves(play):
     rounds = RoundSettings(total=TOTAL, deadline_s=5.0, quorum=1.0, max_wait_s=60.0, start_members=COUNT, leaves=True)
     swarm = replace(hop_worlds.drawn(1).swarm, method=METHOD, rounds=rounds)
     data = [DataSettings(how="iid", of=30, index=index) for index in range(COUNT)]
