@@ -18,7 +18,7 @@ from peer.config.sites import pace_of, site_rule
 from peer.core.messages import PeerId
 from peer.core.rounds.exchange import ExchangeCore, Phase
 from peer.core.rounds.hops import HopCore
-from peer.core.rounds.pace import Pace, SpeedMeter, Tempo
+from peer.core.rounds.pace import Pace, SpeedMeter, Tempo, is_mostly_relayed
 from peer.core.rounds.snapshots import ExchangeConfig, RoundReady
 from topology.families.hops import Hops
 
@@ -26,13 +26,16 @@ from topology.families.hops import Hops
 class HopPeer(RoundPeer):
     """The shell of one peer."""
 
-    __slots__ = ("_hosts", "_meter")
+    __slots__ = ("_hosts", "_is_relayed", "_meter")
     protocol: HopProtocol
 
     def __init__(self, protocol: HopProtocol, index: int, config: ExchangeConfig, interval_s: float) -> None:
         super().__init__(protocol, index, config, interval_s)
         self._hosts: Mapping[PeerId, PeerId] = {}  # of the leaves in the newest plan
         self._meter = SpeedMeter()  # outlasts a crash, as a daemon's published speeds do
+        population = self.world.population
+        others = (other for other in range(len(population.names)) if other != index) if population.has_nats else ()
+        self._is_relayed = is_mostly_relayed([population.needs_relay(index, other) for other in others])
 
     def make_core(self) -> HopCore:
         protocol = self.protocol
@@ -62,7 +65,7 @@ class HopPeer(RoundPeer):
 
     def _follow_speeds(self, core: HopCore, pace: Pace) -> Tempo:
         """Publish the local speeds, and follow a change of the leaves."""
-        pace.note(self.name, self._meter.speeds(core.round))
+        pace.note(self.name, self._meter.speeds(core.round, is_relayed=self._is_relayed))
         tempo = pace.tempo(self.world.directory.view(self.index), core.round)
         if tempo.hosts != self._hosts:
             self._set_plan(core)
@@ -85,7 +88,7 @@ class HopPeer(RoundPeer):
 
     def _mix(self, core: ExchangeCore, ready: RoundReady, now: float) -> None:
         if self.protocol.pace is not None:
-            self.protocol.pace.note(self.name, self._meter.speeds(core.round))
+            self.protocol.pace.note(self.name, self._meter.speeds(core.round, is_relayed=self._is_relayed))
         super()._mix(core, ready, now)
 
     def _count(self, core: ExchangeCore, ready: RoundReady) -> None:
