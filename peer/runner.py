@@ -33,6 +33,7 @@ from peer.monitoring.notice_texts import end_column_notices, note_graph
 from peer.node.device_parts import DeviceParts
 from peer.node.net_options import membership_config
 from peer.state.shared_state import SharedState
+from peer.status.waiting import Wait
 from peer.train.client.requests import Executor
 from peer.versions.service import VersionService
 from topology.errors import ComponentError
@@ -169,7 +170,9 @@ class CurrentLearning:
 
     @property
     def _is_stuck(self) -> bool:
-        return self.learning is not None and self.learning.progress.num_failures > 0
+        if self.learning is None:
+            return False
+        return self.learning.progress.num_failures > 0 or self.learning.progress.wait.reason is Wait.APP_NODES
 
     def _note_new_data(self) -> None:
         end_column_notices(self._parts.notices)

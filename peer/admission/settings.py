@@ -19,6 +19,7 @@ from peer.admission.earlier_defaults import completions
 from peer.admission.statements import Changes, announce_revision, delete_revisions
 from peer.config.changes import can_change, change_of, changed, differing, effective_settings, needs_new_file
 from peer.config.column_map import command_to_add
+from peer.config.components import has_flower_app
 from peer.config.swarm_file import SwarmFile, canonical, read_canonical, swarm_id
 from peer.config.toml_text import toml_value
 from peer.config.traits import traits_in
@@ -91,6 +92,13 @@ class LiveSettings:
             raise ConfigError(
                 "task.classes cannot change in a swarm that runs, because the model has one output for each class. "
                 f"Continue in a new swarm, which keeps the model: `{command_to_add(['CLASS'])}`"
+            )
+        if "task.run_config" in changes and has_flower_app(self.genesis):
+            option = shlex.quote(str(changes["task.run_config"]))
+            raise ConfigError(
+                "another run config needs a new run of the app. It keeps the model, and members need no ticket: "
+                f"`murmuration swarm new NEW_DIR --from DIR --run-config {option} --run`, then "
+                "`murmuration swarm move DIR NEW_DIR`"
             )
         changes = self._completed(changes)
         if self._checked(changes) == self.coming():

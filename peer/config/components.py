@@ -264,6 +264,13 @@ def has_flower_app(swarm: SwarmFile) -> bool:
     return swarm.task.name == SCRIPT_TASK and bool(swarm.task.params.get("flower"))
 
 
+def shares_app_metrics(swarm: SwarmFile) -> bool:
+    """Return whether the ServerApp of each site gets the metrics of all ClientApps."""
+    is_chosen = has_flower_app(swarm) and bool(swarm.task.params.get("shares_metrics"))
+    has_rounds = traits_of(swarm.protocol.name).mixes_in_rounds
+    return is_chosen and has_rounds and Disclosure.for_swarm(swarm).allows(Source.APP_METRICS)
+
+
 def end_of_join(swarm: SwarmFile) -> str:
     """Return an example of the words with which a new member names its script or app, or ""."""
     if has_flower_app(swarm):

@@ -10,7 +10,7 @@ from functools import partial
 import msgspec
 import trio
 
-from peer.config.components import SCRIPT_TASK, codec_name
+from peer.config.components import SCRIPT_TASK, codec_name, has_flower_app
 from peer.config.disclosure import Disclosure
 from peer.config.protocols import Modest, Pairs, Pushes, Rounds, mixes_in_step, protocols, traits_of
 from peer.config.sites import counts_rows, has_one_mean, hops_of, pace_of, site_rule
@@ -35,6 +35,7 @@ from peer.errors import ConfigError
 from peer.identity import is_authentic, peer_id_of, signed
 from peer.learning.pacer import Pacer
 from peer.learning.protocols.events import MIN_EXCHANGES, EventSettings, PairRecord, PushRecord
+from peer.learning.protocols.flower_app import AppServer
 from peer.learning.protocols.merge import GroupMergeShell
 from peer.learning.protocols.modest import ModestLearning
 from peer.learning.protocols.pairs import GraphFit, PairLearning
@@ -88,6 +89,7 @@ class LearningFactory:
         on_round: Callable[[], None],
     ) -> None:
         self._peer = peer = parts.peer
+        self._parts = parts
         self._identity = parts.identity
         self._node = parts.node
         self._content = parts.content
@@ -261,6 +263,7 @@ class LearningFactory:
             newest=self._content.newest if self._peer.swarm.start_from == "newest" else None,
             make_merge=partial(self._merge, protocol) if config.group else None,
             on_adopted=partial(note_secret_mean, self._peer.store.folder, swarm) if config.secret else None,
+            make_app=partial(AppServer, self._parts, swarm) if has_flower_app(swarm) else None,
         )
         options = RoundOptions(
             rounds=swarm.rounds,
@@ -406,7 +409,7 @@ class LearningFactory:
             seq=self._incarnation.number * SEQ_PER_INCARNATION + self._num_published,
             round=round,
             steps=trained.steps,
-            samples=samples,
+            samples=samples if trained.samples is None else trained.samples,
             degree=degree,
             size_bytes=trained.size_bytes,
             sha256=trained.sha256,

@@ -72,6 +72,14 @@ class Sites:
             self.newest = self.rule.weighting(samples, self.rule.sizes(self.rows().values()), is_complete=is_complete)
         return self.newest
 
+    def in_round(self, samples: int, others: Mapping[PeerId, int]) -> Weighting:
+        """Return how this site counts in a round whose models have these examples, as Flower's clients report them."""
+        if self.rule is not None:
+            rows = {**self.rows(), **others, self._node.membership.own_id: samples}
+            is_complete = self._has_one_mean or self._node.graph.is_complete()
+            self.newest = self.rule.weighting(samples, self.rule.sizes(rows.values()), is_complete=is_complete)
+        return self.newest
+
     def in_sample(self, samples: int, order: Iterable[PeerId], size: int) -> Weighting:
         """Return how this site counts in a round in which the first `size` online members of `order` train."""
         weighting, rows = self.weighting(samples), self.rows()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import asdict, replace
 
-from peer.config.components import check_site_privacy
+from peer.config.components import check_site_privacy, has_flower_app
 from peer.config.disclosure import Disclosure
 from peer.config.peer_file import PeerFile
 from peer.config.sites import squares_every
@@ -38,7 +38,8 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
     policy = Disclosure.for_swarm(swarm)
     if policy.why_hidden or (swarm.rounds.versions and train.statistics == "auto"):  # one hash, one model
         train = replace(train, statistics="shared")
-    if swarm.privacy.is_on:  # a round that is repeated after another mix costs privacy again (`PrivateRounds`)
+    # A round that is repeated after another mix costs privacy again (`PrivateRounds`), or one of an app's few rounds.
+    if swarm.privacy.is_on or has_flower_app(swarm):
         train = replace(train, checkpoint_every_s=0.0)
     return TrainConfig(
         **asdict(replace(swarm.method, squares_every=squares_every(swarm))),

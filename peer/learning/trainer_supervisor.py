@@ -234,7 +234,14 @@ class TrainerSupervisor:
         before = self._heartbeat
         self._heartbeat = getattr(self._executor, "progress", object())  # only `ProcessExecutor` has heartbeats
         is_busy = self.progress.state in ("training", "mixing")
-        return is_busy and self._is_open and not self.progress.num_failures and self._heartbeat is not before
+        is_silent = self.progress.opened is not None and not self.progress.opened.has_heartbeats
+        shows_progress = is_silent or self._heartbeat is not before
+        return is_busy and self._is_open and not self.progress.num_failures and shows_progress
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the trainer runs, and has not crashed since its start."""
+        return self._is_open and not self._is_closed
 
     @property
     def is_free(self) -> bool:

@@ -20,7 +20,7 @@ from peer.monitoring.diagnostics import doubts_about
 from peer.status.notices import Notices
 from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
-from peer.train.client.settings import UNLIKE
+from peer.train.client.settings import MISSED, UNLIKE
 from topology.errors import ComponentError
 
 LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
@@ -116,7 +116,11 @@ def note_doubtful_matches(notices: Notices, data: DataSettings) -> None:
 
 
 def note_report(notices: Notices, event: str, detail: str) -> None:
-    """Log a trainer's report. If a column differs from that of other members, show a notice."""
+    """Log a trainer's report. Show a notice if a client has failed, or if a column differs from the others'."""
+    if event == MISSED:
+        do = "The swarm has continued without it. This notice ends at the next start."
+        notices.say("Flower client", f"This site has missed {detail}.", do)
+        return
     if event != UNLIKE:
         log.warning(event, detail=detail)
         return

@@ -28,6 +28,7 @@ from peer.errors import TrainerError
 from peer.store.tensor_file import FileLayout, TensorData, TensorFile, TensorShape, snapshot_size
 from peer.train.hardware.devices import CPU
 from peer.train.models.layout import unwrapped
+from peer.train.models.statistics import BoundedSpace
 
 PIECE_BYTES = 64 << 20
 
@@ -201,6 +202,9 @@ def check_model(model: Tensor | Values, space: ParamSpace) -> tuple[str, float]:
     size = _norm_of(models, space.parameters)
     if not (math.isfinite(size) and math.isfinite(_norm_of(models, space.spans("buffer")))):
         return "not_finite", size
+    bounds = space.bounds if isinstance(space, BoundedSpace) else ()
+    if any(float(models.slot(0, span, CPU).abs().max()) > bound for span, bound in bounds):
+        return "norm_too_large", size
     is_negative = any(bool((models.slot(0, span, CPU) < 0).any()) for span in space.variances)
     return "negative_variance" if is_negative else "", size
 

@@ -11,8 +11,9 @@ import click
 import msgspec
 
 from peer.cli.init import relative_path
+from peer.cli.model.source import ModelSource, device_in, running_user_code
 from peer.cli.terminal import PEER_FILE
-from peer.config.components import SCRIPT_TASK, has_flower_app
+from peer.config.components import SCRIPT_TASK, has_flower_app, shares_app_metrics
 from peer.config.peer_file import FlowerConfig, FlowerSettings
 from peer.config.swarm_file import SwarmFile
 from peer.config.template import change_setting
@@ -64,12 +65,36 @@ def given_app(folder: Path | None, python: Path | None, node_config: tuple[str, 
     )
 
 
+def inherited_app(origin: Path, given: FlowerSettings | None) -> FlowerSettings | None:
+    """Return the app of a device that continues the swarm in `origin`. Options that are not given stay."""
+    old = device_in(origin, only_weights=True)
+    before = old.peer.flower
+    if not has_flower_app(old.swarm):
+        if given is not None:
+            raise ConfigError("--from: that swarm trains without a Flower app; leave out --from or --flower")
+        return None
+    if given is None:
+        if before.app is None:
+            raise ConfigError("--from: that swarm trains with a Flower app; name your copy with --flower APP_FOLDER")
+        return before
+    python = given.python or (before.python if given.app == before.app else None)
+    return msgspec.structs.replace(given, python=python, node_config=given.node_config or before.node_config)
+
+
 def choose_app(
-    app: FlowerSettings, overrides: tuple[str, ...], request: SwarmRequest
+    app: FlowerSettings, overrides: tuple[str, ...], request: SwarmRequest, old: ModelSource | None = None
 ) -> tuple[SwarmRequest, ChosenTask]:
-    """Try the founder's app. Return the request with the number of sites, and the task. Raises `ConfigError`."""
-    run_config = read_project(app).run_config(parse_config(overrides, "--run-config"))
+    """Try the founder's app. Return the request with the number of sites, and the task. Raises `ConfigError`.
+
+    The app continues with the model and the run config of the device `old`.
+    """
+    project = read_project(app)
+    before = {} if old is None else run_config_of(old.swarm)
+    kept = {key: value for key, value in before.items() if key in project.config}
+    run_config = project.run_config(kept | parse_config(overrides, "--run-config"))
     strategy, start = _try(app, run_config, probes=True)
+    if old is not None:
+        start = _trained_start(old, start)
     partitions = (app.node_config or {}).get("num-partitions")
     members = request.start_members or max(strategy.min_nodes, partitions if isinstance(partitions, int) else 1)
     click.echo(f"  members     training begins with {members} (--start-members); all get the run config")
@@ -77,8 +102,35 @@ def choose_app(
         click.echo(
             f"note    Flower would train {100 * strategy.fraction:g} % of the nodes in a round. Here all sites train."
         )
-    task = ChosenTask(ComponentSpec(SCRIPT_TASK, {"flower": strategy.name, "run_config": config_text(run_config)}))
+    shares_metrics = old is None or shares_app_metrics(old.swarm)  # `move` asks no member about a new disclosure
+    params = {"flower": strategy.name, "run_config": config_text(run_config)}
+    task = ChosenTask(ComponentSpec(SCRIPT_TASK, {**params, "shares_metrics": True} if shares_metrics else params))
     return replace(request, task=SCRIPT_TASK, start_members=members), with_start(task, Source(START_FILE, start))
+
+
+def _trained_start(old: ModelSource, initial: bytes) -> bytes:
+    """Return the model of `old` in the form of the app's `initial` arrays."""
+    with running_user_code():
+        from peer.train.flower.trial import read_start, start_file
+        from peer.train.script.flower import ClientModel
+
+        stored = old.load()
+    arrays = read_start(initial)
+    trained = [tensor.numpy() for tensor in stored.model.state_dict().values()]
+    if [array.shape for array in arrays] != [array.shape for array in trained]:
+        raise ConfigError("--from: the app's arrays now have other shapes than that swarm's model; leave out --from")
+    model = ClientModel(arrays)
+    model.load(trained)
+    click.echo(f"begins  with the model of {old.swarm.name!r}, round {stored.round}", err=True)
+    return start_file(model.arrays())
+
+
+def show_shared_metrics(swarm: SwarmFile) -> None:
+    """Print whether the metrics of this site's ClientApp leave it."""
+    if shares_app_metrics(swarm):
+        click.echo("shares  All members get the metrics that this site's ClientApp reports in each round.", err=True)
+    elif has_flower_app(swarm):
+        click.echo("note    Each ServerApp sees only the metrics of its own site.", err=True)
 
 
 def check_app(given: FlowerSettings | None, present: FlowerSettings, swarm: SwarmFile) -> bytes:

@@ -29,7 +29,7 @@ from peer.cli.swarm.columns import (
     columns_given,
     map_columns,
 )
-from peer.cli.swarm.flower import check_app, flower_options, given_app, save_app
+from peer.cli.swarm.flower import check_app, flower_options, given_app, save_app, show_shared_metrics
 from peer.cli.swarm.guarantee import checked_epsilon, settle_budget, show_guarantee
 from peer.cli.swarm.member import (
     addresses_to_listen_on,
@@ -181,6 +181,7 @@ def join(
             if script and not needs_script(present, offered):
                 raise ConfigError(f"this swarm trains without a script; leave out `-- {script[0]}` and the rest")
             own_start = check_app(app, present.flower, offered)
+            show_shared_metrics(offered)
             check_site_privacy(present, offered)
             show_guarantee(offered, present.train.max_epsilon)
             own = _choose_data(offered, folder, data, present.data.path, columns, yes=yes)

@@ -27,7 +27,7 @@ from peer.cli.model.source import device_in
 from peer.cli.passphrases import passphrase_for
 from peer.cli.scripts import SetupWithScript, with_program_found
 from peer.cli.swarm.chosen_task import agree_to_copies, parameters, show_data
-from peer.cli.swarm.flower import choose_app, flower_options, given_app
+from peer.cli.swarm.flower import choose_app, flower_options, given_app, inherited_app, show_shared_metrics
 from peer.cli.swarm.founder import (
     DeviceOptions,
     choose_device,
@@ -194,6 +194,8 @@ def new(**options: Any) -> None:
     options["settings"] = settings_in(options["settings"])
     request = SwarmRequest(**options, params=parameters(call.param))
     folder = call.folder
+    if call.origins and not (call.script or request.start or request.epsilon):
+        call = call._replace(flower=inherited_app(call.origins[0], call.flower))
     _check_options(call, request, trains=not device.no_train)
     if call.template is not None:
         _write_template(folder / f"{call.template}.py")
@@ -237,7 +239,10 @@ def _check_options(call: Invocation, request: SwarmRequest, *, trains: bool) -> 
         "--start and --from name two models; leave one out": request.start and call.origins,
         f"{no_script} --task {request.task}": has_code and request.task not in (None, SCRIPT_TASK),
         f"{no_script} --data": has_code and call.data,
-        f"{no_script} --from and --start": has_code and has_model,
+        f"{no_script} --from and --start": call.script and has_model,
+        "a Flower app continues from one device; leave out --start, --keep-optimizer and a second --from": (
+            call.flower and (request.start or call.keep_optimizer or len(call.origins) > 1)
+        ),
         f"{no_script} --no-train": has_code and not trains,
         "--template only writes a file; leave out --run": call.runs and call.template,
         "--run needs the script's command at the end, such as: -- python train.py": (
@@ -296,13 +301,17 @@ def _ask_for_task(call: Invocation, request: SwarmRequest, *, trains: bool) -> S
 
 
 def _draft_successor(call: Invocation, request: SwarmRequest) -> tuple[SwarmRequest, SwarmPlan]:
-    devices = [device_in(origin) for origin in call.origins]
+    devices = [device_in(origin, only_weights=bool(call.flower)) for origin in call.origins]
     if call.data:
         request = replace(request, data=data_given(call.data, example=""))
     temporary = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="murmuration-")))
     ask = partial(_ask_about_data, takes_default=call.yes)
-    task = successor_task(devices, request, ask, temporary, keeps_optimizer=call.keep_optimizer)
     old = settings_now(devices[0].peer) or devices[0].swarm
+    if call.flower:
+        request = replace(request, start_members=request.start_members or old.rounds.start_members)
+        request, task = choose_app(call.flower, call.run_config, request, devices[0])
+    else:
+        task = successor_task(devices, request, ask, temporary, keeps_optimizer=call.keep_optimizer)
     request = replace(
         request,
         admission=request.admission or old.membership.admission,
@@ -323,6 +332,7 @@ def _ask_for_consent(call: Invocation, plan: SwarmPlan) -> None:
 def _show_notes(call: Invocation, request: SwarmRequest, plan: SwarmPlan) -> None:
     swarm = plan.swarm
     _show_privacy(swarm, peer_file_in(call.folder).train.max_epsilon)
+    show_shared_metrics(swarm)
     if (least := min_members(swarm.method)) > 1:
         click.echo(f"note    mixer {swarm.method.mixer.name!r} needs at least {least} members to mix models")
     for note in (*plan.notes, *limits_of(swarm)):

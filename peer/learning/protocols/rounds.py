@@ -46,6 +46,7 @@ from peer.core.timers import Backoff, UniformSource
 from peer.errors import StoreError, TrainerError
 from peer.learning.pacer import Pacer
 from peer.learning.protocols.events import SLICE_S
+from peer.learning.protocols.flower_app import AppServer
 from peer.learning.protocols.merge import AgreedModels, MergeShell
 from peer.learning.protocols.round_exchange import HopExchange, PlanHops, RoundExchange, RoundPartners, StreamExchange
 from peer.learning.protocols.script_end import ScriptEnd
@@ -185,6 +186,8 @@ class RoundHooks:
     """Builds the merge of all members, if the rounds end with one."""
     on_adopted: Callable[[int], None] | None = None
     """Is called in a thread with the round of a saved model that has replaced the local one."""
+    make_app: Callable[[TrainerSupervisor], AppServer] | None = None
+    """Is set if the members train with an app of Flower."""
 
 
 class RoundLearning:
@@ -224,6 +227,7 @@ class RoundLearning:
         self._partners = partners
         self._time = RoundTime()  # of the current round
         self._pause = RoundPause(node, self.supervisor, options.rounds.interval_s, self.monitor)
+        self._app = None if hooks.make_app is None else hooks.make_app(self.supervisor)
         self._script_end = ScriptEnd(
             self.supervisor, needs_last_round=hooks.make_merge is not None, has_partners=partners is not None
         )
@@ -286,6 +290,8 @@ class RoundLearning:
         if not is_secret or has_mean:
             final = await self._write_snapshot(requests.WriteSnapshot(), core.round)
             exchange.publish_final(self._hooks.sign_snapshot(final, core.round, len(core.neighbours)))
+        if self._hooks.make_merge is None and self._app is not None:
+            await self._app.advance(core)
         if self._hooks.make_merge is None or has_mean:
             return
         await wait_before_merge(self._node, self._options.rounds.start_members, started_at, self.progress)
@@ -359,7 +365,10 @@ class RoundLearning:
         progress = self.progress
         core = exchange.core
         if core.has_local_steps:
-            if not await self._script_end.wait(exchange):
+            if self._app is not None:
+                await self._app.advance(core)
+            is_final = self._app is not None and self._app.needs_no_more_mixing
+            if not await self._script_end.wait(exchange, is_final=is_final):
                 await self._pause.wait(exchange)
             progress.round_began = trio.current_time()
         progress.enter("training")
@@ -424,6 +433,10 @@ class RoundLearning:
         trained = await self._write_snapshot(requests.Train(core.round, site), core.round)
         self._time = RoundTime(training_s=trio.current_time() - began)
         exchange.note_steps(0 if before is None else trained.steps - before.steps, self._time.training_s)
+        if trained.samples is not None:
+            self.sites.in_round(trained.samples, {})
+        if trained.samples and self.progress.opened is not None and not self.progress.samples:  # it had failed so far
+            self.progress.opened = msgspec.structs.replace(self.progress.opened, samples=trained.samples)
         return trained
 
     async def _gather_and_mix(self, exchange: RoundExchange, degree: int) -> tuple[RoundReady, Mixed]:
@@ -490,7 +503,10 @@ class RoundLearning:
 
     def _note_mixed(self, ready: RoundReady, mixed: Mixed) -> None:
         progress = self.progress
-        if ready.next_round == ready.round + 1:  # a device that catches up discards its local steps
+        if self._app is not None:
+            self._app.note_round(ready)
+        has_failed = progress.trained is not None and progress.trained.samples == 0
+        if ready.next_round == ready.round + 1 and not has_failed:  # a device that catches up discards its local steps
             progress.has_contributed = True
         progress.ready = ready
         progress.note_mixed(mixed)
@@ -592,6 +608,8 @@ class RoundLearning:
             Slot(exchange.received_file(s.manifest), s.manifest, s.age_rounds, s.summand) for s in ready.slots
         )
         site = exchange.paced(self._weighting(exchange.core))
+        if (trained := self.progress.trained) is not None and trained.samples is not None:
+            site = self.sites.in_round(trained.samples, {slot.peer: slot.manifest.samples for slot in ready.slots})
         mix = requests.Mix(ready.round, ready.next_round, degree, slots, site, ready.has_more_hops)
         mixed = await self.supervisor.attempt(mix)
         if mixed is not None:

@@ -51,16 +51,23 @@ class ScriptEnd:
         self._num_quiet = 0  # consecutive such exchanges in which no neighbour trained
         self._is_done = False
 
-    async def wait(self, exchange: RoundExchange) -> bool:
-        """Return False if the device still trains. Otherwise return True when its next round is due."""
+    async def wait(self, exchange: RoundExchange, *, is_final: bool = False) -> bool:
+        """Return False if the device still trains. Otherwise return True when its next round is due.
+
+        `is_final`: all scripts end in the same round, and with the same model.
+        """
         core = exchange.core
         self._note_neighbours(core)
         if not self._supervisor.has_script_ended:
             return False
         if core.skips_exchange:
             return True
-        if self._last_round is not None:  # the first round starts at once, and shows that this device has stopped
+        if self._last_round is not None:
             self._note_agreement(core)
+        elif is_final and not self._needs_last_round:
+            self._note_done(core, is_done=True)
+            self._last_round = core.round - 1
+        if self._last_round is not None:  # otherwise a round starts at once, and shows that this device has stopped
             async with trio.open_nursery() as nursery:
                 if self._is_done:
                     self._supervisor.progress.enter("done")
@@ -99,6 +106,10 @@ class ScriptEnd:
         self._num_quiet = self._num_quiet + 1 if is_quiet else 0
         agrees = is_quiet and progress.mixed is not None and progress.mixed.disagreement < CONSENSUS_DISTANCE
         is_done = (agrees or self._num_quiet >= MAX_QUIET_ROUNDS) and not self._needs_last_round
+        self._note_done(core, is_done=is_done)
+
+    def _note_done(self, core: ExchangeCore, *, is_done: bool) -> None:
+        progress = self._supervisor.progress
         if is_done and not self._is_done:
             log.info("learning_done", round=core.method_round, accuracy=progress.accuracy, metric=progress.metric)
         self._is_done = is_done

@@ -7,6 +7,7 @@
     public copies    Follow                                       in rounds that send differences
     gain             Measure                                      a model that a member trained alone
                      CompareWithAlone                             for tables
+    Flower apps      AdvanceApp                                   between two rounds
     new data         Reload                                       between any two requests
     versions         WriteModel ─▶ AdmitModel ─▶ MergeModels ─▶ EvaluateModel ─▶ RestoreModel
     secret merge     Mask ─▶ (all members get all masked models) ─▶ Unmask
@@ -42,6 +43,7 @@ from peer.core.rounds.snapshots import Summand
 from peer.evaluation.metrics import EvaluationResult, Sums
 from peer.status.device import DataStatus, GainStatus, PrivacyStatus
 from peer.status.site_figures import SiteFigures
+from peer.train.flower.reports import Report, Turn
 from topology.registry import ComponentSpec
 
 A = TypeVar("A")
@@ -103,6 +105,7 @@ class SnapshotWritten(msgspec.Struct, frozen=True):
     is_alone: bool = False  # the model has learned only from this device's data, and other members can `Measure` it
     learning_rate: float | None = None  # of the last local steps; None: unknown
     gradients: GradientHealth = GradientHealth()
+    samples: int | None = None  # the weight of a Flower client's model in this round; 0 if the client has failed
 
 
 class SnapshotVerdict(msgspec.Struct, frozen=True):
@@ -213,6 +216,19 @@ class AverageModels(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
 
 class WriteSnapshot(TrainerRequest[SnapshotWritten], frozen=True, tag=True):
     """Write a snapshot of the current model without training. `loss` is that of the last local steps."""
+
+
+class AppState(msgspec.Struct, frozen=True):
+    """The result of `AdvanceApp`. The ServerApp waits for the sites' reports of `turn`, or else for the next round."""
+
+    turn: Turn | None = None
+    report: Report = ""  # of this site
+    min_nodes: int = 0  # for the next round
+    has_ended: bool = False
+
+
+class AdvanceApp(TrainerRequest[AppState], frozen=True, tag=True):
+    """Give a Flower app's ServerApp the results of all finished rounds."""
 
 
 class SnapshotScore(msgspec.Struct, frozen=True):
@@ -545,6 +561,7 @@ class TrainerOpened(msgspec.Struct, frozen=True):
     metric: str = "accuracy"  # name of the metric in all `accuracy` fields
     data: DataStatus | None = None
     layout: ModelLayout | None = None  # to compare with that of a member
+    has_heartbeats: bool = True  # during the local steps; False: they are one call of a Flower client
 
 
 class Executor(Protocol):

@@ -80,3 +80,6 @@ def can_reconfigure(before: TrainConfig, after: TrainConfig) -> bool:
 
 UNLIKE: Final = "column_unlike_others"
 """Log event for a column that is far from the swarm's mean, probably because it has another unit."""
+
+MISSED: Final = "client_failed"
+"""Event for a call of a Flower client that has failed. It becomes a notice."""

@@ -11,7 +11,7 @@ from typing import Any
 
 import peer
 from peer.config.peer_file import FlowerConfig, FlowerSettings
-from peer.errors import ConfigError
+from peer.errors import ConfigError, TrainerError
 from peer.train.flower import wire
 from peer.train.flower.project import python_of, read_project
 
@@ -35,7 +35,10 @@ main(parent=int(sys.argv.pop()), descriptor=int(sys.argv.pop()))
 
 
 class AppProcess:
-    """A running app. `instruction` is the one that its ServerApp waits for. Failures raise `ConfigError`."""
+    """A running app. `instruction` is the one that its ServerApp waits for.
+
+    A crash raises `TrainerError`. An app that a swarm cannot run raises `ConfigError`.
+    """
 
     def __init__(
         self, settings: FlowerSettings, run_config: FlowerConfig, *, node_id: int = 2, is_quiet: bool = False
@@ -67,9 +70,9 @@ class AppProcess:
         result: wire.ClientResult = self._call(request)
         return result
 
-    def proceed(self, mixed: wire.Arrays, *, is_probe: bool = False) -> None:
+    def proceed(self, answer: wire.Proceed) -> None:
         """Answer the ServerApp, and wait for its next instruction."""
-        self.instruction = self._call(wire.Proceed(mixed, is_probe))
+        self.instruction = self._call(answer)
 
     def close(self) -> None:
         self._process.kill()
@@ -85,7 +88,8 @@ class AppProcess:
             return answer
         reason = self._why_ended() if answer is None else answer.reason
         self.close()
-        raise ConfigError(f"{self._folder}: {reason}")
+        kind = ConfigError if answer is not None and answer.is_lasting else TrainerError
+        raise kind(f"{self._folder}: {reason}")
 
     def _why_ended(self) -> str:
         if (code := self._process.wait()) != NO_FLOWER:

@@ -5,6 +5,7 @@ FedAvgM's server computes, from the model x and the weighted mean y of the train
     m ← β m + (x − y)        x ← x − η m
 
 Both steps are linear. So each site takes them with its own y and m, and the mix of the results is the server's model.
+That needs constant weights. Sites that share their metrics take m from the last two models instead, which does not.
 
 Source: [Hsu et al. 2019, Measuring the Effects of Non-Identical Data Distribution for Federated Visual Classification].
 """
@@ -18,8 +19,13 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
+from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
+from peer.train.flower.reports import FOLDER
+from peer.train.flower.trial import read_start, start_file
 from peer.train.flower.wire import Arrays, StrategyFacts
+
+PAST_BYTES = 256 * 1024**2
 
 
 class SiteState(NamedTuple):
@@ -74,3 +80,28 @@ class SiteStates:
 
     def _newest_until(self, round: int) -> int:
         return max((number for number in self._states if number <= round), default=0)
+
+
+class _SavedModel(msgspec.Struct, array_like=True):
+    arrays: bytes
+
+
+class PastModels:
+    """The mixed models of the newest rounds, so that a restarted ServerApp gets them again. Raises `StoreError`."""
+
+    def __init__(self, state_folder: Path) -> None:
+        self._folder = state_folder / FOLDER
+
+    def read(self, round: int) -> Arrays | None:
+        saved = read_record(self._folder / f"model-{round}", _SavedModel)
+        return None if saved is None else read_start(saved.arrays)
+
+    def write(self, round: int, arrays: Arrays) -> None:
+        num_kept = PAST_BYTES // sum(array.nbytes for array in arrays)
+        with as_store_errors(self._folder):
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            for path in self._folder.glob("model-*[0-9]"):
+                if int(path.name.removeprefix("model-")) <= round - num_kept:
+                    path.unlink()
+        if num_kept:
+            write_record(self._folder / f"model-{round}", _SavedModel(start_file(arrays)))

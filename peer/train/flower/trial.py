@@ -10,7 +10,7 @@ import numpy as np
 import safetensors.numpy
 
 from peer.config.peer_file import FlowerConfig, FlowerSettings
-from peer.errors import ConfigError
+from peer.errors import ConfigError, TrainerError
 from peer.train.flower import wire
 from peer.train.flower.process import AppProcess
 
@@ -27,17 +27,31 @@ def try_app(settings: FlowerSettings, run_config: FlowerConfig, *, probes: bool)
 
     With `probes`, an app with a strategy of its own trains once, and must then compute the weighted mean.
     """
-    with closing(AppProcess(settings, run_config, is_quiet=True)) as app:
-        _, strategy, initial = app.instruction
-        if odd := [array.dtype for array in initial if array.dtype.kind not in "fiub"]:
-            raise ConfigError(f"{settings.app}: an array has the type {odd[0]}; only real numbers can be averaged")
-        if probes and strategy.is_custom:
-            trained = app.run_client(wire.RunClient(wire.TRAIN, initial, b""))
-            app.proceed(list(trained.arrays.values()), is_probe=True)
-            if app.instruction.kind == wire.END:
-                raise ConfigError(f"{settings.app}: the strategy {strategy.name} can only be checked with two rounds")
-    arrays = {str(place): np.array(array, order="C") for place, array in enumerate(initial)}
-    return AppTrial(strategy, safetensors.numpy.save(arrays))
+    try:
+        with closing(AppProcess(settings, run_config, is_quiet=True)) as app:
+            _, strategy, initial = app.instruction
+            if odd := [array.dtype for array in initial if array.dtype.kind not in "fiub"]:
+                raise ConfigError(f"{settings.app}: an array has the type {odd[0]}; only real numbers can be averaged")
+            if probes and strategy.is_custom:
+                _probe(app, settings)
+    except TrainerError as error:
+        raise ConfigError(str(error)) from None
+    return AppTrial(strategy, start_file(initial))
+
+
+def _probe(app: AppProcess, settings: FlowerSettings) -> None:
+    _, strategy, initial = app.instruction
+    trained = app.run_client(wire.RunClient(wire.TRAIN, initial, b""))
+    if trained.error:
+        raise ConfigError(f"{settings.app}: the ClientApp cannot train: {trained.error}")
+    app.proceed(wire.Proceed(list(trained.arrays.values()), is_probe=True))
+    if app.instruction.kind == wire.END:
+        raise ConfigError(f"{settings.app}: the strategy {strategy.name} can only be checked with two rounds")
+
+
+def start_file(arrays: wire.Arrays) -> bytes:
+    """Return the content for `read_start`."""
+    return safetensors.numpy.save({str(place): np.array(array, order="C") for place, array in enumerate(arrays)})
 
 
 def read_start(content: bytes) -> wire.Arrays:

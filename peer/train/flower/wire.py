@@ -62,25 +62,29 @@ class RunClient(NamedTuple):
 
 
 class ClientResult(NamedTuple):
-    """The ClientApp's reply, and its `context.state` afterwards. `examples` is 0 if it cannot evaluate."""
+    """The ClientApp's reply, and its `context.state` afterwards. After a failure, `examples` is 0."""
 
     arrays: NamedArrays
     examples: int
     metrics: dict[str, float]
     state: bytes
+    report: str = ""  # see `host/reports.py`
+    error: str = ""
 
 
 class Proceed(NamedTuple):
-    """Answers the ServerApp with the client's last reply. A reply to TRAIN gets the `mixed` arrays."""
+    """Answers the ServerApp with the sites' `reports`, or else with the client's last reply. TRAIN gets `mixed`."""
 
     mixed: Arrays
     is_probe: bool = False  # the nodes' replies differ, and only their weighted mean is `mixed`
+    reports: tuple[str, ...] = ()
 
 
 class Failure(NamedTuple):
     """The reason why the app cannot run, in one line."""
 
     reason: str
+    is_lasting: bool  # another start would not help
 
 
 class _Pickler(pickle.Pickler):

@@ -8,7 +8,7 @@ is used if the swarm then starts from the same parameters.
 from __future__ import annotations
 
 import math
-import warnings
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from numbers import Integral, Real
 from typing import Any, NamedTuple, Protocol, runtime_checkable
@@ -21,7 +21,10 @@ from torch import nn
 from peer.errors import TrainerError
 from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult, Sums
 from peer.train.evaluation.measuring import DEFAULT_METRICS
+from peer.train.failures import describe_error
+from peer.train.models.statistics import bounds_in_arrays
 from peer.train.script.session import LeaderSession, ScriptSession, join_swarm
+from peer.train.script.trainers import FlowerClient
 
 Arrays = list[NDArray[Any]]
 ClientConfig = Mapping[str, Any] | Callable[[int], Mapping[str, Any]]
@@ -63,6 +66,11 @@ class ClientModel(nn.Module):
         pairs = zip(values, self._types, strict=True)
         return [np.array(value if kind.kind == "f" else value.round(), dtype=kind) for value, kind in pairs]
 
+    def bounds(self, arrays: Mapping[str, NDArray[Any]]) -> dict[str, float]:
+        """Return the bound of each parameter that is a counter or a statistic among the client's `arrays`."""
+        found = bounds_in_arrays(arrays)
+        return {name: found[place] for place, (name, _) in enumerate(self.named_parameters()) if place in found}
+
     def load(self, arrays: Arrays) -> None:
         """Copy `arrays` into the parameters. Raises `TrainerError` if their shapes differ."""
         wanted, found = [tuple(one.shape) for one in self.parameters()], [one.shape for one in arrays]
@@ -85,14 +93,13 @@ class FlowerScript:
         """Train until `rounds` rounds are done or the swarm ends, and return the final arrays."""
         initial = self._model.arrays()
         first = self._fit(1)
-        examples = first.examples
-        with join_swarm(self._model, examples, None, measure=self._measure) as swarm:
+        bounds = self._model.bounds({str(place): array for place, array in enumerate(first.arrays)})
+        with join_swarm(self._model, first.examples, None, client=FlowerClient(self._measure, bounds)) as swarm:
             is_at_start = all(map(np.array_equal, initial, self._model.arrays()))
             while (done := _rounds_done(swarm)) < _last_round(swarm, rounds):
-                fitted = first if is_at_start and not done else self._fit(done + 1)
+                fitted = first if is_at_start and not done else self._fit_or_miss(swarm, done + 1)
                 is_at_start = False
-                if fitted.examples != examples:
-                    warnings.warn(f"this site counts as {examples} examples, as in its first fit", stacklevel=3)
+                swarm.count_as(fitted.examples)
                 self._model.load(fitted.arrays)
                 self._round = done + 1
                 swarm.step(fitted.loss)
@@ -101,6 +108,16 @@ class FlowerScript:
     def _config_of(self, round: int) -> dict[str, Any]:
         given = self._config(round) if callable(self._config) else self._config
         return {"server_round": round, "current_round": round, **given}
+
+    def _fit_or_miss(self, swarm: ScriptSession, round: int) -> FitResult:
+        try:
+            return self._fit(round)
+        except Exception as error:  # the client may raise anything
+            if not isinstance(swarm, LeaderSession):
+                raise
+            traceback.print_exc()
+            swarm.note_missed(f"round {round}", describe_error(error))
+            return FitResult(self._model.arrays(), 0, math.nan)
 
     def _fit(self, round: int) -> FitResult:
         result = self._client.fit(self._model.arrays(), self._config_of(round))

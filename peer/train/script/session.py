@@ -38,17 +38,17 @@ from peer.errors import ConfigError, StoreError, TrainerError
 from peer.evaluation.metrics import name_of
 from peer.train.client import protocol
 from peer.train.client.process import SOCKET_VARIABLE
-from peer.train.client.requests import TrainerOpened
-from peer.train.client.settings import TrainConfig
+from peer.train.client.requests import AppState, TrainerOpened
+from peer.train.client.settings import MISSED, TrainConfig
 from peer.train.failures import describe_error
 from peer.train.models.master_weights import MasterWeights
 from peer.train.models.watch import OverwriteMonitor
-from peer.train.script.files import ArrayTypes, ScriptEndRecord, ScriptFiles, script_hash
+from peer.train.script.files import ScriptEndRecord, ScriptFiles, script_hash
 from peer.train.script.ranks import FollowerRank, LeaderRank
 from peer.train.script.trainers import (
     Evaluate,
+    FlowerClient,
     LoopState,
-    Measure,
     RankCommand,
     Script,
     ScriptProcess,
@@ -88,6 +88,12 @@ class ScriptSession:
     def finish(self) -> None:
         """End the loop, and return when the model is final. The end of a `with` block calls this."""
 
+    def count_as(self, examples: int) -> None:
+        """For Flower: set the weight of this round's model."""
+
+    def note_missed(self, what: str, error: str) -> None:
+        """For Flower: show in `status` that a client has failed."""
+
     def __enter__(self) -> Self:
         return self
 
@@ -107,7 +113,7 @@ class LeaderSession(ScriptSession):
     def __init__(self, script: Script, site: ScriptProcess, connection: socket.socket) -> None:
         super().__init__(site.state)
         self._site = site
-        self._has_ranks, self._is_client = is_distributed(), script.measure is not None
+        self._has_ranks, self._is_client = is_distributed(), script.client is not None
         model = script.model if script.original is None else script.original
         self._masters, self._mixes = MasterWeights(model), OverwriteMonitor(model)
         self._channel = DaemonChannel(connection)
@@ -150,6 +156,21 @@ class LeaderSession(ScriptSession):
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> bool:
         self._has_failed |= isinstance(error, SystemExit) and bool(error.code)
         return super().__exit__(kind, error, at)
+
+    def count_as(self, examples: int) -> None:
+        self._trainer.count_as(examples)
+
+    def note_missed(self, what: str, error: str) -> None:
+        self._channel.notice(MISSED, f"{what}: {error}")
+
+    def _advance_app(self, client: FlowerClient) -> AppState:
+        assert client.advance is not None, "only the daemon of an app sends this request"
+        self._trainer.show()
+        state = client.advance(self, self._trainer.round)
+        if state.has_ended:
+            self._skip_steps()
+            self._checkpoint()
+        return state
 
     def _count(self, command: protocol.Command, loss: Tensor | float) -> None:
         trainer = self._trainer
@@ -328,6 +349,8 @@ class LeaderSession(ScriptSession):
         channel = self._channel
         trainer = new_script_trainer(config, script, on_progress=channel.progress, on_notice=channel.notice)
         trainer.is_hurried, trainer.on_checkpoint = channel.is_hurried, self._save
+        if script.client is not None:
+            trainer.advance_app = partial(self._advance_app, script.client)
         return trainer
 
 
@@ -365,10 +388,9 @@ def join_swarm(
     *,
     by_epochs: bool | None = None,
     unfreezes: bool | None = None,
-    measure: Measure | None = None,
-    arrays: ArrayTypes = (),
+    client: FlowerClient | None = None,
 ) -> ScriptSession:
-    """Implement `murmuration.join`. `measure` and `arrays` are as in `Script`."""
+    """Implement `murmuration.join`."""
     if not isinstance(keep, list | tuple) or not all(isinstance(part, Stateful) for part in keep):
         raise TrainerError("murmuration.join: `keep` is a list of objects with a state_dict, such as [optimizer]")
     state = LoopState(keep)
@@ -390,7 +412,7 @@ def join_swarm(
     evaluated = None if evaluate is None else site.evaluated(evaluate)
     original = model if is_distributed() else None
     script = Script(site.model, samples, evaluated, name_of(evaluate), bool(keep), by_epochs, unfreezes, original)
-    return LeaderSession(script._replace(measure=measure, arrays=arrays), site, connection)
+    return LeaderSession(script._replace(client=client), site, connection)
 
 
 def _has_leader_daemon(has_daemon: bool) -> bool:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import io
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from enum import IntEnum
@@ -23,12 +23,13 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, Unpack, runtime_checkable
 
+import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from aggregation.neighbourhood import Ctx
+from aggregation.neighbourhood import Ctx, VectorValues, block
 from aggregation.param_space import ParamSpace
 from aggregation.sites import UNWEIGHTED, Weighting
 from aggregation.steps.gradient_step import Direction, Oracle
@@ -40,8 +41,11 @@ from peer.errors import ConfigError, TrainerError
 from peer.evaluation.metrics import ACCURACY, HELD_OUT, EvaluationResult
 from peer.identity import peer_id_of
 from peer.train.client.requests import (
+    AdvanceApp,
     AnyRequest,
+    AppState,
     ContinueSteps,
+    Handlers,
     Mix,
     Mixed,
     SavedCheckpoint,
@@ -54,6 +58,7 @@ from peer.train.client.requests import (
 from peer.train.client.settings import TrainConfig
 from peer.train.models.layout import space_of, unfreezable_parameters
 from peer.train.models.local_state import LocalState
+from peer.train.models.statistics import MAX_STATISTIC, BoundedSpace, bounds_in_module
 from peer.train.models.watch import FrozenMonitor, named
 from peer.train.oracles.base import Accuracy, Count, GradientOracle, NoticeHook, ProgressHook, ignore
 from peer.train.script.early_end import NeighbourSteps, apply_bounds, set_bounds
@@ -185,6 +190,15 @@ UNFREEZES = "pass unfreezes=True to murmuration.join or its callback, at all sit
 APART = 0.7  # ||v - x|| / ||x|| is 1.4 for two random models, and below 0.3 after a typical round from a common start
 
 
+class FlowerClient(NamedTuple):
+    """The further parts of a script that drives Flower. Its round is one step."""
+
+    measure: Measure  # replaces `evaluate`
+    bounds: Mapping[str, float]  # of the parameters that are counters or statistics
+    arrays: ArrayTypes = ()  # only for an app, whose sites have a common start
+    advance: Callable[[Any, int], AppState] | None = None  # answers `AdvanceApp`, for the session and the round
+
+
 class Script(NamedTuple):
     """The arguments of `murmuration.join`. `metric` is the name of the value that `evaluate` returns."""
 
@@ -196,8 +210,7 @@ class Script(NamedTuple):
     by_epochs: bool | None = None  # its loop ends after a number of epochs, not of steps; None: unknown
     unfreezes: bool | None = None
     original: nn.Module | None = None  # the script's model, if `model` is its twin
-    measure: Measure | None = None  # only for a client of Flower, whose round is one step; replaces `evaluate`
-    arrays: ArrayTypes = ()  # only for an app of Flower, whose sites have a common start
+    client: FlowerClient | None = None
 
 
 class ScriptLoop(GradientOracle):
@@ -207,7 +220,8 @@ class ScriptLoop(GradientOracle):
         super().__init__(script.model, space, on_progress)
         self.num_samples, self.batch_size = script.samples, batch_size
         self.num_steps, self.sum_of_losses = 0, torch.zeros(())  # in the current round
-        self._evaluate, self._metric, self._measure = script.evaluate, script.metric, script.measure
+        self._evaluate, self._metric = script.evaluate, script.metric
+        self._measure = None if script.client is None else script.client.measure
         self.stretch = 1.0  # the factor of this round's progress
         self.progress: Tensor | None = None  # of the last round with steps, bfloat16 [D]
         self.has_exited = False  # the script's last lines may have changed its model and released its data
@@ -298,7 +312,9 @@ class ScriptTrainer(Trainer):
 
     def __init__(self, config: TrainConfig, script: Script, **options: Unpack[TrainerOptions]) -> None:
         self.on_checkpoint: Callable[[], None] = lambda: None
+        self.advance_app: Callable[[], AppState] = AppState
         self.has_loop_ended = False
+        self._examples: tuple[int, int] | None = None  # a round, and the weight of a client's model in it
         self._script = script
         self._neighbours = NeighbourSteps()
         self._has_ended_early = False  # a neighbour has trained in a round in which this script has not
@@ -306,7 +322,9 @@ class ScriptTrainer(Trainer):
         self._had_steps = True  # in the newest round
         self._before: TrainerState | None = None  # a copy of the state before the script's steps of this round
         super().__init__(config, **options)
-        is_new_client = script.measure is not None and not script.arrays and not self._state.round
+        bounds = bounds_in_module(self._model, self._space) if script.client is None else script.client.bounds
+        self._judged = BoundedSpace(self._space, bounds)
+        is_new_client = script.client is not None and not script.client.arrays and not self._state.round
         self._start = RandomStart(self._x, self._space) if is_new_client else None
 
     @property
@@ -318,7 +336,31 @@ class ScriptTrainer(Trainer):
     def layout(self) -> ScriptLayout:
         space = self._space
         tensors = tuple((one.shared_name, one.shape, one.kind) for one in space.segments)
-        return ScriptLayout(tensors, space.base, self._script.arrays)
+        client = self._script.client
+        return ScriptLayout(tensors, space.base, () if client is None else client.arrays)
+
+    def handlers(self) -> Handlers:
+        return super().handlers() | {AdvanceApp: self.advance_app}
+
+    def count_as(self, examples: int) -> None:
+        """Set the weight of this round's model. The site's size stays that of its first round with examples."""
+        self._examples = self.round, examples
+        self._loop.num_samples = self._loop.num_samples or examples
+
+    def train(self, round: int, site: Weighting = UNWEIGHTED) -> SnapshotWritten:
+        trained = super().train(round, site)
+        if self._examples is None or self._examples[0] != self.round:
+            return trained
+        return msgspec.structs.replace(trained, samples=self._examples[1])
+
+    def _opened(self, *, resumed: bool) -> TrainerOpened:
+        opened = super()._opened(resumed=resumed)
+        return msgspec.structs.replace(opened, has_heartbeats=self._script.client is None)
+
+    @property
+    def _norm_cap(self) -> float:
+        """A client may start at zero, which is no measure for trained models."""
+        return MAX_STATISTIC if self._script.client is not None and not self._own_norm else super()._norm_cap
 
     @property
     def _loop(self) -> ScriptLoop:
@@ -327,7 +369,7 @@ class ScriptTrainer(Trainer):
 
     @property
     def _common_steps(self) -> int:
-        if self._script.measure is not None:
+        if self._script.client is not None:
             return 1
         config, rule = self._config, self._method.step_count
         own = config.local_epochs * -(-self._script.samples // config.batch_size)
@@ -340,7 +382,7 @@ class ScriptTrainer(Trainer):
         config = self._config
         follows_rows = self._script.by_epochs
         if follows_rows is None:
-            is_fixed = config.local_steps or config.site_weights == "equal" or self._script.measure is not None
+            is_fixed = config.local_steps or config.site_weights == "equal" or self._script.client is not None
             follows_rows = not (is_fixed or self._neighbours.some_have_ended or isinstance(self, EventTrainer))
         return self._site.share_of(self._common_steps, self._script.samples) if follows_rows else self._common_steps
 
@@ -475,13 +517,18 @@ class ScriptTrainer(Trainer):
         """Whether this is a client of Flower that may trust one neighbour's model, as it would trust a server."""
         is_trusting = {Trait.TRUSTING, Trait.WEIGHTED} <= traits_in(self._config, "mixer") and self._privacy is None
         is_whole = self._format.is_whole and not isinstance(self._format, PublicCopyFormat)
-        return self._script.measure is not None and is_trusting and is_whole
+        return self._script.client is not None and is_trusting and is_whole
 
     def _mix(
         self, round: int, degree: int, slots: Sequence[Slot], received: ReceivedMessages, *, catching_up: bool
     ) -> dict[PeerId, ModelWeight]:
         chosen = self._chosen_start(slots) if _is_first(round, slots) and self._may_choose_start else None
+        medians: list[tuple[slice, Tensor]] = []
+        if slots and self._judges_distances:
+            received, medians = self._without_statistics(received, catching_up=catching_up)
         weights = super()._mix(round, degree, slots, received, catching_up=catching_up)
+        for span, median in medians if weights else ():
+            self._x[span] = median
         if not self._has_more_hops:
             self._start = None
         if chosen is not None:
@@ -489,6 +536,24 @@ class ScriptTrainer(Trainer):
             self._init_state(round)
             self._on_notice("start_chosen", "the sites began with different random weights")
         return weights
+
+    @property
+    def _judges_distances(self) -> bool:
+        """Whether the mixing rule would take unusual counters and statistics for an attack."""
+        traits = traits_in(self._config, "mixer")
+        is_plain = Trait.PLAIN in traits_in(self._config, "algorithm") and self._message.is_model
+        return is_plain and Trait.TRUSTING not in traits and bool(self._judged.spans("buffer"))
+
+    def _without_statistics(
+        self, received: ReceivedMessages, *, catching_up: bool
+    ) -> tuple[ReceivedMessages, list[tuple[slice, Tensor]]]:
+        """Return copies of the models with the local counters and statistics, and the medians of the real ones."""
+        models_MD = torch.cat([self._x[None], block(received.models, slice(0, len(self._x)), self._x.device)[0]])
+        medians = []
+        for span in self._judged.spans("buffer"):
+            medians.append((span, models_MD[int(catching_up) :, span].median(dim=0).values))
+            models_MD[:, span] = self._x[span]
+        return received._replace(models=VectorValues(list(models_MD[1:]), len(self._x))), medians
 
     def _chosen_start(self, slots: Sequence[Slot]) -> Tensor | None:
         """Return the model [D] of the site with the lowest id, or None if all sites have the same random start."""

@@ -7,7 +7,7 @@ from collections import Counter
 import numpy as np
 
 from aggregation.algorithms import registry as algorithms
-from peer.config.components import SCRIPT_TASK
+from peer.config.components import SCRIPT_TASK, shares_app_metrics
 from peer.config.disclosure import MIN_GROUP, MIN_SUMMED, RULES, Disclosure
 from peer.config.sites import pace_of, squares_every
 from peer.config.swarm_file import SwarmFile
@@ -60,6 +60,7 @@ def _unused(task: object, swarm: SwarmFile) -> set[Source]:
         Source.HELD_OUT_HISTOGRAMS: table is None or bool(table.classes),
         Source.SQUARES: squares_every(swarm) > 0 or Trait.SENDS_SQUARES in traits_in(swarm.method, "algorithm"),
         Source.SPEED: pace_of(swarm, swarm.topology, swarm.sampler) is not None,
+        Source.APP_METRICS: shares_app_metrics(swarm),
         Source.MAIN_CLASSES: swarm.sampler.name == "affinity",
         Source.SCHEMA: table is not None,
     }

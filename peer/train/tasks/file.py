@@ -208,12 +208,14 @@ class ScriptTask:
         """The strategy of the Flower app that all members run."""
         run_config: str = ""
         """The app's run config, as for `--run-config`."""
+        shares_metrics: bool = False
+        """Whether the ServerApp of each site gets the metrics of all sites."""
         start: str = ""
         """File beside swarm.toml with the app's initial arrays."""
         start_sha256: FileHash = ""
 
         def __post_init__(self) -> None:
-            if bool(self.flower) != bool(self.start) or (self.run_config and not self.flower):
+            if bool(self.flower) != bool(self.start) or ((self.run_config or self.shares_metrics) and not self.flower):
                 raise ValueError("a script brings its own model and settings; only `swarm new --flower` sets these")
 
     def __init__(self, config: Config) -> None:  # noqa: ARG002  the interface of tasks

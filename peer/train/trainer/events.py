@@ -238,7 +238,7 @@ class PairTrainer(EventTrainer):
         vectors = [vector[0] for vector in message.values()]
         if not all(math.isfinite(norm(vector)) for vector in vectors):
             return SnapshotVerdict("not_finite")
-        largest = max(norm(vector, self._space.parameters) for vector in vectors)
+        largest = max(norm(vector, self._judged.parameters) for vector in vectors)
         return SnapshotVerdict("norm_too_large" if largest > self._norm_cap else "")
 
     def _freeze(self, name: str, at: float) -> OutgoingFile:
@@ -317,7 +317,7 @@ class PushTrainer(EventTrainer):
 
     def _check_message(self, message: Mapping[str, Tensor]) -> SnapshotVerdict:
         """Check a received share: its weight, and the norm of the model that it represents."""
-        mass, weight = norm(message["z"][0], self._space.parameters), float(message["pw"])
+        mass, weight = norm(message["z"][0], self._judged.parameters), float(message["pw"])
         if not (math.isfinite(norm(message["z"][0])) and math.isfinite(weight)):
             return SnapshotVerdict("not_finite")
         if not 0 < weight <= self._config.max_members:

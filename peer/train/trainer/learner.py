@@ -106,6 +106,7 @@ class Learner:
         self._attacker = setup.attacker
         self._model = setup.model
         self._space = setup.space
+        self._judged = setup.space  # its parameters count in the norm of a model
         self._check_channels(setup.method.algorithm)
         self._warn_of_untrained_tensors()
 

@@ -296,7 +296,7 @@ class Trainer(Learner):
             return self._check_snapshot(path)
 
     def _check_snapshot(self, path: Path) -> SnapshotVerdict:
-        reason, received = self._format.look(path, self._space)
+        reason, received = self._format.look(path, self._judged)
         if not reason and received > self._norm_cap:
             reason = "norm_too_large"
         return SnapshotVerdict(reason)
@@ -311,7 +311,7 @@ class Trainer(Learner):
         """The norm of the model's parameters, cached until they change."""
         x = self._state.store["x"]
         if self._cached_norm is None or self._cached_norm.of() is not x or self._cached_norm.version != x._version:
-            self._cached_norm = _Norm(weakref.ref(x), x._version, norm(self._x, self._space.parameters))
+            self._cached_norm = _Norm(weakref.ref(x), x._version, norm(self._x, self._judged.parameters))
         return self._cached_norm.value
 
     def mix(
@@ -360,7 +360,7 @@ class Trainer(Learner):
         if not self._message.has_model:
             return 0.0
         with heartbeats(self._heartbeat, "comparing models"):
-            distance = _mean_distance(self._x, received, self._space.parameters)
+            distance = _mean_distance(self._x, received, self._judged.parameters)
         return distance / max(self._own_norm, torch.finfo(self._x.dtype).tiny)
 
     def _finish_mix(self, slots: Sequence[Slot], disagreement: float = 0.0, *, heard_enough: bool = True) -> Mixed:
@@ -434,7 +434,7 @@ class Trainer(Learner):
         mixed = self._x if state.mixed is None else state.mixed[0]
         files = VersionFiles(
             folder=self._config.folder,
-            space=self._space,
+            space=self._judged,
             heartbeat=self._heartbeat,
             mixed=mixed,
             read_snapshot=lambda path: self._mean([path]),
@@ -576,7 +576,7 @@ class Trainer(Learner):
         try:
             state.loss, num_steps = self._steps_of(round)
             state.steps += num_steps
-            if not (math.isfinite(self._own_norm) and math.isfinite(norm(self._x, self._space.spans("buffer")))):
+            if not (math.isfinite(self._own_norm) and math.isfinite(norm(self._x, self._judged.spans("buffer")))):
                 # Neighbours would reject this model, and it would never recover. The next mix may help.
                 wrong = [one.name for one in self._space.segments if not self._x[one.span].isfinite().all()]
                 detail = f"round {round}: the model is not finite; its steps are undone ({named(wrong)})"

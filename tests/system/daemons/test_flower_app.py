@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
@@ -10,12 +11,82 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
+from peer.config.template import change_setting
+from peer.evaluation.exports import PROVENANCE_FILE
+from peer.status.device import Status
+from peer.train.flower.project import config_text
 from tests.processes.devices import LISTEN, TICKET, Devices
-from tests.train.flower.central import APP, ROUNDS, ROWS, central_result
+from tests.train.flower.central import APP, ROUNDS, ROWS, assert_same_files, central_files, central_result
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 
+def start_sites(devices: Devices, sites: dict[str, dict[str, object]], run_config: str) -> None:
+    """Start a swarm whose founder is `a`. Each app runs in its device's folder."""
+    for name, config in sites.items():
+        options = [name, "-y", *LISTEN, "--flower", str(APP), "--node-config", config_text(config)]
+        if name == "a":
+            made = devices.does(
+                "swarm", "new", *options, "--start-members", str(len(sites)), "--run-config", run_config
+            )
+        else:
+            made = devices.does("join", devices.does("swarm", "ticket", "a").stdout.strip(), *options, "--no-run")
+        assert "All members get the metrics" in made.stderr
+        change_setting(devices.folder / name / "peer.toml", "flower", "working_folder", ".")
+        devices.starts(name, "run", name)
+        devices.printed(name, "(daemon_started)")
+
+
+def final_status(devices: Devices, name: str) -> Status:
+    devices.until(lambda: (status := devices.status(name)) and status.version and status.version.state == "ready")
+    return devices.status(name)
+
+
+def test_sites_that_miss_rounds_stop_early_as_in_flower(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+    sites = {"a": {"rows": 10, "round-3": "empty"}, "b": {"rows": 80, "round-1": "error"}}
+    expected = central_files("Stopping", list(sites.values()), 6)
+    start_sites(devices, sites, "strategy=Stopping rounds=6")
+    for name, words in (("a", "missed round 3: it has reported no examples"), ("b", "missed round 1: OSError")):
+        status = final_status(devices, name)
+        assert (status.round, status.version.current.round, status.version.current.rows) == (4, 4, 90)
+        assert any(words in notice.says for notice in status.notices)
+        assert_same_files(devices.folder / name, expected)
+
+
+@pytest.mark.slow
+def test_an_app_waits_for_its_nodes_and_runs_again(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+    sites = {"a": {"rows": 10}, "b": {"rows": 80, "round-2": "slow"}}
+    expected = central_files("FedAvg", [{"rows": 10}, {"rows": 80}], 3)
+    start_sites(devices, sites, "rounds=12")
+    devices.until((devices.folder / "b" / "round-4.npy").exists)
+    lost = devices.processes.pop("b")
+    lost.kill()
+    lost.wait()
+    devices.until(lambda: (status := devices.status("a")) and status.wait_reason == "app_nodes")
+    devices.starts("b", "run", "b")
+    for name in sites:
+        assert final_status(devices, name).round == 12
+        np.testing.assert_allclose(np.load(devices.folder / name / "round-3.npy"), expected["round-3"], atol=1e-5)
+    assert len({(devices.folder / name / "metrics.npy").read_bytes() for name in sites}) == 1
+    assert devices.does("export", "a", "-o", "model").returncode == 0
+    assert json.loads((devices.folder / "model" / PROVENANCE_FILE).read_text())["round"] == 12
+
+    assert "--from DIR --run-config rounds=1" in devices.does("swarm", "set", "task.run_config", "rounds=1", "a").stderr
+    devices.starts("a2", "swarm", "new", "a2", "--from", "a", "--run-config", "rounds=1", "--run", "-y", *LISTEN)
+    devices.printed("a2", TICKET)
+    assert devices.does("swarm", "move", "a", "a2").returncode == 0
+    devices.printed("b", "(A new swarm replaces)")
+    assert devices.does("move", "b", "--to", "b2", "--no-run").returncode == 0
+    devices.starts("b2", "run", "b2")
+    assert (final_status(devices, "b2").round, final_status(devices, "a2").version.current.rows) == (1, 90)
+    assert devices.does("export", "b2", "-o", "next").returncode == 0
+    old, new = (safetensors.numpy.load_file(devices.folder / name / "model.safetensors") for name in ("model", "next"))
+    assert new["seen"] == old["seen"] + 1
+
+
+@pytest.mark.slow
 def test_an_app_in_its_own_environment_gives_flowers_result(devices: Devices, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
     expected = central_result("FedAvgM")

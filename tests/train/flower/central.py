@@ -17,18 +17,34 @@ ROUNDS = 4
 
 
 def central_result(strategy: str, rows: tuple[int, ...] = ROWS) -> np.ndarray:
+    return central_files(strategy, [{"rows": size} for size in rows])[f"round-{ROUNDS}"]
+
+
+def saved_files(folder: Path) -> dict[str, np.ndarray]:
+    return {path.stem: np.load(path) for path in folder.glob("*.npy")}
+
+
+def assert_same_files(folder: Path, expected: dict[str, np.ndarray]) -> None:
+    """The ServerApp in `folder` has saved Flower's models and metrics."""
+    found = saved_files(folder)
+    assert found.keys() == expected.keys()
+    for name, values in expected.items():
+        np.testing.assert_allclose(found[name], values, atol=1e-5, rtol=1e-5, err_msg=name)
+
+
+def central_files(strategy: str, sites: list[dict[str, object]], rounds: int = ROUNDS) -> dict[str, np.ndarray]:
     from flwr.app import Context, Error, Message, RecordDict
     from flwr.supercore.task_identity import TaskIdentity
 
     TaskIdentity.run_id = TaskIdentity.node_id = TaskIdentity.task_id = 1
     client, server = (runpy.run_path(str(APP / "sites" / name))["app"] for name in ("client.py", "server.py"))
-    config = {"strategy": strategy, "rounds": ROUNDS, "train.scale": 1.0}
-    nodes = {size: Context(1, size, {"rows": size}, RecordDict(), config) for size in rows}
+    config = {"strategy": strategy, "rounds": rounds, "train.scale": 1.0}
+    nodes = {node: Context(1, node, site, RecordDict(), config) for node, site in enumerate(sites, 2)}
 
     def reply_to(message: Message) -> Message:
         try:
             return client(copy.deepcopy(message), nodes[message.metadata.dst_node_id])
-        except ValueError as error:  # it has no evaluation
+        except (ValueError, OSError) as error:  # it has no evaluation, or fails
             return Message(Error(0, str(error)), reply_to=message)
 
     grid = SimpleNamespace(
@@ -38,4 +54,4 @@ def central_result(strategy: str, rows: tuple[int, ...] = ROWS) -> np.ndarray:
     )
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         server(grid, Context(1, 1, {}, RecordDict(), config))
-        return np.load(f"round-{ROUNDS}.npy")
+        return saved_files(Path())

@@ -9,11 +9,15 @@ import traceback
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from peer.train.flower.host.failures import describe, setup_advice
 from peer.train.flower.host.records import ArrayOrder, metrics_in
+from peer.train.flower.host.reports import report_of
 from peer.train.flower.host.support import UnsupportedError
 from peer.train.flower.wire import TRAIN, ClientResult, Launch, RunClient
 
 RUN_ID = 1
+NO_EXAMPLES = "it has reported no examples"
+NO_EVALUATION = "No evaluate function"  # in an error of Flower
 
 
 class LocalClient:
@@ -31,10 +35,9 @@ class LocalClient:
         return self._app(message, self._context(self._first_state))
 
     def run(self, request: RunClient, order: ArrayOrder, weight_key: str) -> ClientResult:
-        """Train or evaluate. As in Flower, training continues after an evaluation that fails."""
-        nothing = ClientResult({}, 0, {}, request.state)
+        """Train or evaluate. As in Flower, a failure changes neither the arrays nor `context.state`."""
         if request.kind not in self.messages:
-            return nothing
+            return ClientResult({}, 0, {}, request.state)
         message = copy.copy(self.messages[request.kind])
         types = [array.dtype for array in order.read(message.content).values()]
         arrays = [array.astype(kind) for array, kind in zip(request.arrays, types, strict=True)]
@@ -42,28 +45,38 @@ class LocalClient:
         saved = pickle.loads(request.state) if request.state else copy.deepcopy(self._first_state)  # noqa: S301  ours
         context = self._context(saved)
         reply = self._reply_to(message, context, request)
+        if not isinstance(reply, Error) and metrics_in(reply).get(weight_key) == 0:
+            return self._failed(request._replace(state=pickle.dumps(context.state)), order, NO_EXAMPLES)
+        if isinstance(reply, Error):
+            return self._failed(request, order, reply.reason or f"error {reply.code}")
         if request.is_reply:
             self.replies[request.kind] = reply
-        if isinstance(reply, Error):
-            if request.kind == TRAIN:
-                raise UnsupportedError(f"the ClientApp cannot train: {reply.reason}")
-            return nothing
         metrics = metrics_in(reply)
         examples = metrics.pop(weight_key, 0.0)
         if request.kind == TRAIN and not (examples >= 1 and examples.is_integer()):
-            raise UnsupportedError(f"the ClientApp must report {weight_key!r} as a whole number above 0")
+            raise UnsupportedError(f"the ClientApp must report {weight_key!r} as a whole number")
         trained = order.read(reply) if request.kind == TRAIN else {}
-        return ClientResult(trained, int(examples), metrics, pickle.dumps(context.state))
+        report = report_of(reply, self._launch.node_id)
+        return ClientResult(trained, int(examples), metrics, pickle.dumps(context.state), report)
+
+    def _failed(self, request: RunClient, order: ArrayOrder, reason: str) -> ClientResult:
+        if request.kind == TRAIN:
+            self.replies.setdefault(TRAIN, Error(0, reason))  # an earlier reply can carry the swarm's arrays
+            return ClientResult(order.read(self.messages[TRAIN].content), 0, {}, request.state, error=reason)
+        if request.is_reply:
+            self.replies[request.kind] = Error(0, reason)
+        is_intended = reason == NO_EXAMPLES or NO_EVALUATION in reason
+        return ClientResult({}, 0, {}, request.state, error="" if is_intended else reason)
 
     def _reply_to(self, message: Message, context: Context, request: RunClient) -> RecordDict | Error:
         try:
             reply = self._app(message, context)
-        except Exception as error:
-            if request.kind == TRAIN:
+        except (Exception, SystemExit) as error:
+            if request.kind == TRAIN and setup_advice(error, self._launch.folder):
                 raise
-            if request.is_reply and "No evaluate function" not in str(error):
+            if request.is_reply and NO_EVALUATION not in str(error):
                 traceback.print_exc()
-            return Error(0, str(error))
+            return Error(0, describe(error, self._launch.folder))
         return reply.error if reply.has_error() else reply.content
 
     def _context(self, state: RecordDict) -> Context:

@@ -3,17 +3,15 @@
 Each site runs the ServerApp, which supplies rounds and configs, and saves the result. The grid shows as many nodes as
 the strategy waits for. Their common instruction goes to the trainer once. All replies then have the swarm's mixed
 arrays, so the strategy's mean is the swarm's model. The next instruction proves that the strategy has kept that model.
+If the sites share their metrics, the strategy gets one reply for each site in place of those of the nodes.
 """
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import os
-import sys
 import threading
-import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import IO, Any, NoReturn
 
@@ -23,7 +21,9 @@ from flwr.serverapp import Grid
 
 from peer.train.flower import wire
 from peer.train.flower.host.client import RUN_ID, LocalClient
+from peer.train.flower.host.failures import fail, reporting
 from peer.train.flower.host.records import ArrayOrder, are_close, unlike_replies
+from peer.train.flower.host.reports import replies_from
 from peer.train.flower.host.support import ADVICE, AppStrategy, UnsupportedError, running_driver
 from peer.train.flower.wire import END, EVALUATE, TRAIN
 
@@ -77,7 +77,14 @@ class SwarmGrid(Grid):  # type: ignore[misc]  # Flower is not type-checked
             strategy = self._find_strategy()
             if strategy is None:
                 raise UnsupportedError(OWN_LOOP)
-            return [self._reply_to(message, strategy) for message in messages]
+            replies = [self._reply_to(message, strategy) for message in messages]
+            if strategy.is_legacy or not (replies and strategy.site_replies):
+                return replies
+            asked = replies[0].metadata
+            return [
+                Message(reply, reply_to=self.create_message(RecordDict(), asked.message_type, node, asked.group_id))
+                for node, reply in strategy.site_replies.items()
+            ]
 
     def serve_after_end(self) -> None:
         """Report the end of the ServerApp. Then evaluate for the trainer, until that ends."""
@@ -125,10 +132,15 @@ class SwarmGrid(Grid):  # type: ignore[misc]  # Flower is not type-checked
         self._client.messages[kind] = copy.deepcopy(message)
         proceed = self._serve(wire.Instruction(kind, strategy.facts(), [] if self._mixed else arrays))
         reply = self._client.replies[kind]
+        record = None
         if kind == TRAIN:
-            types = [array.dtype if array.dtype.kind == "f" else np.float64 for array in order.read(reply).values()]
-            self._mixed = [array.astype(dtype) for array, dtype in zip(proceed.mixed, types, strict=True)]
-            reply = order.replaced(reply, self._mixed)
+            mixed = _with_mean(message.content if isinstance(reply, Error) else reply, proceed.mixed, order)
+            (record,) = mixed.array_records.values()
+            reply = reply if isinstance(reply, Error) else mixed
+        strategy.site_replies = replies_from(proceed.reports, reply, record, strategy.weight_key)
+        reply = next(iter(strategy.site_replies.values()), reply)
+        if kind == TRAIN:
+            self._mixed = arrays if isinstance(reply, Error) else list(order.read(reply).values())
         count = len(self._nodes)
         replies = unlike_replies(reply, order, strategy.weight_key, count) if proceed.is_probe else [reply] * count
         self._unsent = dict(zip(self._nodes, replies, strict=True))
@@ -144,34 +156,11 @@ class SwarmGrid(Grid):  # type: ignore[misc]  # Flower is not type-checked
         return request
 
 
+def _with_mean(content: RecordDict, mean: wire.Arrays, order: ArrayOrder) -> RecordDict:
+    """Return a copy of `content` with the swarm's arrays, in the types that Flower's mean would have."""
+    types = [array.dtype if array.dtype.kind == "f" else np.float64 for array in order.read(content).values()]
+    return order.replaced(content, [array.astype(dtype) for array, dtype in zip(mean, types, strict=True)])
+
+
 def _configs_of(message: Message) -> dict[str, dict[str, Any]]:
     return {name: dict(record) for name, record in message.content.config_records.items()}
-
-
-@contextlib.contextmanager
-def reporting(stream: IO[bytes], folder: str) -> Iterator[None]:
-    """End the process if the block fails. Flower would take an exception for one node's failure, and continue."""
-    try:
-        yield
-    except UnsupportedError as error:
-        fail(stream, str(error))
-    except Exception as error:
-        frames = traceback.extract_tb(error.__traceback__)
-        own = [one for one in frames if one.filename.startswith(folder) and "site-packages" not in one.filename]
-        reason = f"{type(error).__name__}: {error}".splitlines()[0]
-        if own:
-            reason += f" ({os.path.relpath(own[-1].filename, folder)}, line {own[-1].lineno})"
-        if isinstance(error, ModuleNotFoundError):
-            reason += f"; install the app's packages: {sys.executable} -m pip install {folder}"
-        elif isinstance(error, KeyError) and "node_config" in (frames[-1].line or ""):
-            reason += "; add it to flower.node_config in peer.toml, or give --node-config"
-        else:  # `status` would show a traceback in place of the advice
-            traceback.print_exc()
-        fail(stream, reason)
-
-
-def fail(stream: IO[bytes], reason: str) -> NoReturn:
-    """Report a failure to the trainer, and end the process from any thread."""
-    with contextlib.suppress(OSError):
-        wire.send(stream, wire.Failure(reason))
-    os._exit(1)

@@ -17,7 +17,8 @@ from flwr.common.logger import update_console_handler
 
 from peer.train.flower import wire
 from peer.train.flower.host.client import RUN_ID, LocalClient
-from peer.train.flower.host.grid import SwarmGrid, reporting
+from peer.train.flower.host.failures import reporting
+from peer.train.flower.host.grid import SwarmGrid
 from peer.train.flower.host.support import check_mods
 
 SERVER_NODE = 1

@@ -6,14 +6,18 @@ the callers of the grid.
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import hashlib
 import inspect
 import sys
 import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
+from flwr.app import RecordDict
 from flwr.server import LegacyContext, Server
 from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp.strategy import Strategy
@@ -48,7 +52,7 @@ class AppStrategy:
         classes = dict.fromkeys([*type(strategy).__mro__, *type(driver).__mro__])
         own = [one for one in classes if not _is_of_flower(one) and one.__module__ not in sys.stdlib_module_names]
         replaced = [value for name, value in vars(strategy).items() if callable(getattr(type(strategy), name, None))]
-        self._code = "".join(map(inspect.getsource, [*own, *replaced]))
+        self._code = "".join(inspect.getsource(one) for one in (*own, *replaced) if not isinstance(one, partial))
         self.weight_key: str = "num_examples" if self.is_legacy else strategy.weighted_by_key
         self.min_nodes: int = max(
             value
@@ -62,6 +66,15 @@ class AppStrategy:
         self.has_optimizer: bool = base == "FedAvgM" and strategy.server_opt
         if self.has_optimizer:
             strategy.server_opt = False
+        self.site_replies: dict[int, RecordDict] = {}  # to the newest instruction, by node
+        if self.is_legacy:  # its server takes exactly one reply from each node
+            strategy.aggregate_fit = partial(self._aggregate_sites, strategy.aggregate_fit)
+            strategy.aggregate_evaluate = partial(self._aggregate_sites, strategy.aggregate_evaluate)
+
+    def _aggregate_sites(self, aggregate: Callable[..., Any], round: int, results: list[Any], failures: Any) -> Any:
+        if results and self.site_replies:
+            results = [_legacy_result(results[0], node, reply) for node, reply in self.site_replies.items()]
+        return aggregate(round, results, failures)
 
     def facts(self) -> StrategyFacts:
         strategy = self._strategy
@@ -76,6 +89,16 @@ class AppStrategy:
             learning_rate=float(strategy.server_learning_rate) if self.has_optimizer else 1.0,
             momentum=float(strategy.server_momentum) if self.has_optimizer else 0.0,
         )
+
+
+def _legacy_result(like: tuple[Any, Any], node: int, reply: RecordDict) -> tuple[Any, Any]:
+    """Return a copy of a proxy and its `FitRes` or `EvaluateRes`, with the figures of another site."""
+    proxy = copy.copy(like[0])
+    proxy.node_id = node
+    proxy.cid = str(node)
+    figures = {key: value for record in reply.metric_records.values() for key, value in record.items()}
+    metrics = next(record for name, record in reply.config_records.items() if name.endswith("res.metrics"))
+    return proxy, dataclasses.replace(like[1], metrics=dict(metrics), **figures)
 
 
 def running_driver() -> Any:

@@ -1,4 +1,5 @@
 import os
+import time
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -25,6 +26,13 @@ def count(context):
 
 def fit(start, context, round, mu):
     assert isinstance(context.run_config["train.scale"], float)
+    mishap = context.node_config.get(f"round-{round}")
+    if mishap == "error":
+        raise OSError("the file server did not answer")
+    if mishap == "empty":
+        return start, 0
+    if mishap == "slow":
+        time.sleep(30)  # three deadlines
     x, y = data(context)
     rate = 0.3 * context.run_config["train.scale"] / (count(context) + round)
     weight = start.copy()

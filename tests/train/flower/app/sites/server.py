@@ -1,7 +1,7 @@
 import os
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, Message, RecordDict
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.common import ndarrays_to_parameters
 from flwr.server import LegacyContext, ServerAppComponents, ServerConfig
 from flwr.server import strategy as legacy
@@ -9,6 +9,7 @@ from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.serverapp import ServerApp, strategy
 
 VARIANT = os.environ.get("VARIANT", "")
+GOOD_LOSS = 5.0
 OPTIONS = {"FedProx": {"proximal_mu": 2.0}, "FedAvgM": {"server_momentum": 0.5, "server_learning_rate": 0.8}}
 
 
@@ -30,6 +31,28 @@ class Choosy(strategy.FedAvg):
         return super().configure_train(*arguments)[:1]
 
 
+class Stopping(strategy.FedAvgM):
+    """Trains no more once the worst site is good enough."""
+
+    def __init__(self):
+        super().__init__(**OPTIONS["FedAvgM"], evaluate_metrics_aggr_fn=self.worst)
+        self.loss = np.inf
+
+    def worst(self, replies, _):
+        self.loss = max(reply["metrics"]["eval_loss"] for reply in replies)
+        return MetricRecord({"worst": self.loss, "sites": len(replies)})
+
+    def configure_train(self, round, *arguments):
+        return [] if self.loss < GOOD_LOSS else super().configure_train(round, *arguments)
+
+
+class Counting(legacy.FedAvg):
+    def aggregate_evaluate(self, round, results, failures):
+        loss, metrics = super().aggregate_evaluate(round, results, failures)
+        np.save("metrics.npy", [loss, *sorted(result.num_examples for _, result in results)])
+        return loss, metrics
+
+
 def main(grid, context):
     name = context.run_config["strategy"]
     if name == "loop":
@@ -41,12 +64,13 @@ def main(grid, context):
     def save(round, arrays):
         np.save(f"round-{round}.npy", arrays["line.weight"].numpy())
 
-    chosen.start(grid, initial, context.run_config["rounds"], evaluate_fn=save)
+    result = chosen.start(grid, initial, context.run_config["rounds"], evaluate_fn=save)
+    np.save("metrics.npy", [list(one.values()) for one in result.evaluate_metrics_clientapp.values()])
 
 
 def components(context):
     name = context.run_config["strategy"]
-    chosen = getattr(legacy, name, legacy.FedAvg)(
+    chosen = (globals().get(name) or getattr(legacy, name, legacy.FedAvg))(
         initial_parameters=ndarrays_to_parameters([np.ones(3)]) if name == "FedAvgM" else None,
         on_fit_config_fn=lambda round: {"round": round},
         evaluate_fn=lambda round, arrays, _: np.save(f"round-{round}.npy", arrays[0]),

@@ -1,0 +1,48 @@
+"""The metrics on which the sites of a Flower app have agreed. The daemon saves them, and the trainer reads them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from peer.core.messages import Count
+from peer.store.content_folder import as_store_errors
+from peer.store.record import read_record, write_record
+
+FOLDER = "flower-rounds"  # inside the state folder
+MAX_REPORT = 1 << 17  # characters
+
+Report = Annotated[str, msgspec.Meta(max_length=MAX_REPORT)]
+"""A ClientApp's reply without its arrays (`host/reports.py`). It is empty if the site has none."""
+
+
+class Turn(NamedTuple):
+    """An instruction of the ServerApp. Number 0 is the training of a round, and its evaluations follow."""
+
+    round: Count
+    number: Count
+
+
+class _Saved(msgspec.Struct, array_like=True):
+    reports: dict[str, str]
+
+
+class SavedReports:
+    """The reports of each turn, by member. Methods raise `StoreError`."""
+
+    def __init__(self, state_folder: Path) -> None:
+        self._folder = state_folder / FOLDER
+
+    def read(self, turn: Turn) -> dict[str, str] | None:
+        saved = read_record(self._path(turn), _Saved)
+        return None if saved is None else saved.reports
+
+    def write(self, turn: Turn, reports: dict[str, str]) -> None:
+        with as_store_errors(self._folder):
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+        write_record(self._path(turn), _Saved(dict(sorted(reports.items()))))
+
+    def _path(self, turn: Turn) -> Path:
+        return self._folder / f"metrics-{turn.round}-{turn.number}"
