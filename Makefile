@@ -123,7 +123,7 @@ pretrained: dev ## A pretrained model learns folders of images, of which each de
 	$(PYTEST) -m slow tests/acceptance/test_own_data.py -k images
 
 slow: setup-all  ## The papers' experiments (hours); writes what they measured to runs/claims.md
-	$(BIN)/pip install --quiet --constraint constraints.txt --group slow
+	$(BIN)/python deploy/install.py $(ALL_EXTRAS) --group slow
 	$(BIN)/pip install --quiet --no-deps dp-accounting==0.6.0 absl-py dm-tree wrapt  # it would downgrade attrs
 	$(BIN)/pytest -m slow tests/acceptance --figures runs/claims.md
 	$(BIN)/pytest -m slow tests --ignore tests/acceptance

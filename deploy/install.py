@@ -5,18 +5,20 @@ Murmuration never imports. pip has no option to leave a requirement out, so this
 
 PyPI's torch for Linux brings gigabytes of CUDA. So a machine without a GPU gets the CPU build from the index in the
 variable TORCH_INDEX, by default PyTorch's. An empty value leaves the choice to pip.
+
+An installed torch stays if `pyproject.toml` admits it. A source that lacks the pinned one supplies an admitted one.
 """
 
 from __future__ import annotations
 
 import importlib.metadata
-import importlib.util
 import itertools
 import os
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import tomllib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -26,12 +28,15 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["
 UNUSED = ("coincurve", "fastecdsa")  # the first cannot be built for Python 3.14; the second needs a compiler and GMP
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
+PINS = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+PINNED_TORCH = next(line.removeprefix("torch==") for line in PINS if line.startswith("torch=="))
+ONE_TRY = ("--retries", "0", "--timeout", "5")
 LARGE_BYTES = 10**7  # a log shows only downloads of this size
 
 
 def name_of(requirement: str) -> str:
     """Return the package that a requirement names."""
-    return re.split(r"[^\w.-]", requirement)[0]
+    return re.split(r"[^\w.-]", requirement)[0].lower().replace("_", "-")
 
 
 def of_extras(extras: Iterable[str]) -> Iterator[str]:
@@ -46,8 +51,7 @@ def of_extras(extras: Iterable[str]) -> Iterator[str]:
 
 def requirements(extras: Iterable[str]) -> list[str]:
     """Return all that the project and the installed libp2p need, but neither libp2p itself nor `UNUSED`."""
-    of_libp2p = [line for line in importlib.metadata.requires("libp2p") or [] if "extra ==" not in line]
-    wanted = {*PROJECT["dependencies"], *of_extras(extras), *of_libp2p}
+    wanted = {*PROJECT["dependencies"], *of_extras(extras), *needs_of("libp2p")}
     return sorted(line for line in wanted if name_of(line) not in ("libp2p", *UNUSED))
 
 
@@ -69,14 +73,87 @@ def torch_index() -> str:
     return "" if sys.platform != "linux" or has_gpu() or has_own_sources() else CPU_INDEX
 
 
-def install_torch(*pip_options: str) -> None:
-    """Try once to install torch alone from `torch_index`. If that fails, it comes with the other packages."""
-    index = torch_index()
-    if not index:
-        return
-    show("Installing torch from its own index")
-    if pip_install("--no-deps", "--index-url", index, "--retries", "0", "--timeout", "5", "torch", *pip_options):
+def numbers(version: str) -> tuple[int, ...]:
+    """Return a version such as 2.9.1+rocm6.4 for comparisons."""
+    return tuple(map(int, re.findall(r"\d+", version.partition("+")[0])[:3]))
+
+
+def least_torch(extras: Iterable[str]) -> str:
+    """Return the lowest torch that these extras admit, or "" if they need none."""
+    bounds = [line.removeprefix("torch>=") for line in of_extras(extras) if name_of(line) == "torch"]
+    return max(bounds, key=numbers, default="")
+
+
+def installed_torch() -> str:
+    """Return the version of the installed torch, or ""."""
+    importlib.invalidate_caches()
+    return next((one.version for one in importlib.metadata.distributions(name="torch")), "")
+
+
+def needs_of(package: str) -> list[str]:
+    """Return the requirements of an installed package, without those of its extras."""
+    return [line for line in importlib.metadata.requires(package) or [] if "extra ==" not in line]
+
+
+def offered_torch(*source: str) -> str:
+    """Return the admitted version for this machine that is nearest to the pinned one, or ""."""
+    command = [*PIP, "index", "versions", "torch", *source]
+    listed = subprocess.run(command, capture_output=True, text=True, check=False).stdout  # noqa: S603  pip
+    newest_first = "".join(re.findall(r"Available versions: (.*)", listed)).split(", ")
+    admitted = [one for one in newest_first if numbers(one) >= numbers(least_torch(["train"]))]
+    older = [one for one in admitted if numbers(one) <= numbers(PINNED_TORCH)]
+    return next(iter(older or reversed(admitted)), "")
+
+
+def install_torch(*pip_options: str) -> str:
+    """Install torch alone, from `torch_index` or else from pip's usual source. Return that index if it was used."""
+    if index := torch_index():
+        show("Installing torch from its own index")
+        source = ("--index-url", index, *ONE_TRY)
+        version = offered_torch(*source)
+        if version and not pip_install("--no-deps", *source, f"torch=={version}", *pip_options, pins=()):
+            return index
         show("That failed, so torch comes from pip's usual source. With CUDA, this can be about 3 GB.")
+    if not (version := offered_torch()):
+        sys.exit(
+            f"pip finds no torch {least_torch(['train'])} or newer for this machine and Python (Intel Macs have none);"
+            " `make setup EXTRAS=` installs a device that only connects and relays"
+        )
+    if complaints := pip_install("--no-deps", f"torch=={version}", *pip_options, pins=()):
+        sys.exit(complaints)
+    return ""
+
+
+def provide_torch() -> None:
+    """Keep the installed torch, or install one with the packages that only its index has."""
+    present, least = installed_torch(), least_torch(["train"])
+    if numbers(present) >= numbers(least):
+        show(f"Keeping the installed torch {present}")
+        return
+    if present.partition("+")[2] not in ("", "cpu"):
+        sys.exit(f"torch {present} is too old; install {least} or newer for your GPU, or uninstall it, and try again")
+    index = install_torch()
+    show(f"Installed torch {installed_torch()}" + (f" in place of {present}, which is too old" if present else ""))
+    pinned = set(map(name_of, PINS))
+    for line in needs_of("torch") if index else ():
+        if name_of(line) not in pinned:  # if this fails, pip's usual source may have the package
+            pip_install("--index-url", index, *ONE_TRY, line, pins=())
+
+
+def pins_for(torch: str) -> list[str]:
+    """Return the pins that keep the installed `torch`. Another release of it chooses its own requirements."""
+    freed = {"torch"} if numbers(torch) == numbers(PINNED_TORCH) else {"torch", *map(name_of, needs_of("torch"))}
+    return [*(line for line in PINS if name_of(line) not in freed), f"torch=={torch}"]
+
+
+def extras_for(torch: str, extras: Iterable[str]) -> Iterator[str]:
+    """Yield the extras that admit the installed `torch`, and name the others."""
+    for extra in extras:
+        if numbers(least := least_torch([extra])) <= numbers(torch):
+            yield extra
+        else:
+            show(f"Leaving out the extra {extra}, which needs torch {least} or newer")
+            yield "train"
 
 
 def show(text: str, *, stays: bool = True) -> None:
@@ -109,10 +186,16 @@ def show_progress(lines: Iterable[str]) -> None:
                 show(f"  unpacking {len(names)} package{'s' * (len(names) > 1)}")
 
 
-def pip_install(*arguments: str) -> str:
+def pip_install(*arguments: str, pins: Iterable[str] = PINS) -> str:
     """Run pip, and show its progress. Return its complaints if it fails, and otherwise ""."""
-    options = ["--progress-bar", "raw", "--no-compile", "--no-warn-conflicts", "--constraint", "constraints.txt"]
-    command = [*PIP, "install", "--no-input", *options, *arguments]
+    options = ["--no-input", "--progress-bar", "raw", "--no-compile", "--no-warn-conflicts"]
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt") as constraints:
+        print(*pins, sep="\n", file=constraints, flush=True)
+        return run_pip([*PIP, "install", *options, "--constraint", constraints.name, *arguments])
+
+
+def run_pip(command: list[str]) -> str:
+    """Implement `pip_install`."""
     with subprocess.Popen(  # noqa: S603  our own arguments
         command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
     ) as pip:
@@ -130,11 +213,13 @@ def main(extras: str, *pip_options: str) -> None:
     # `requires-python` excludes 3.14 only because of coincurve.
     if complaints := pip_install("--no-deps", "--ignore-requires-python", "libp2p", "--editable", "."):
         sys.exit(complaints)
-    importlib.invalidate_caches()
-    wanted = requirements(chosen)
-    if "torch" in map(name_of, wanted) and importlib.util.find_spec("torch") is None:
-        install_torch()
-    if complaints := pip_install(*wanted, *pip_options):
+    if least_torch(chosen):
+        provide_torch()
+    pins = PINS
+    if torch := installed_torch():
+        chosen = list(extras_for(torch, chosen))
+        pins = pins_for(torch)
+    if complaints := pip_install(*requirements(chosen), *pip_options, pins=pins):
         sys.exit(complaints)
 
 

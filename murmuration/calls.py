@@ -13,7 +13,7 @@ from peer.system.atomic import atomic_write
 
 FILE = "python-call"  # in the state folder
 COPIED = ("--task", "--test", "--start")  # the swarm has a copy of these files, so their content counts
-PLACES = ("--data", "--from", "--flower")
+PLACES = ("--data", "--from", "--flower", "--model")
 
 
 class SetupCall:

@@ -274,7 +274,10 @@ class Device:
 
         The result's `attrs["version"]` has the number of the version that was used.
         """
-        with as_file(data, "data", _task_of(self.folder)) as path, self._model_source(version) as source:
+        with (
+            as_file(data, "data", _task_of(self.folder), keeps_rows=True) as path,
+            self._model_source(version) as source,
+        ):
             from peer.train.stored.predictions import answers_to
 
             stored = source.load_fitted().moved_to(source.peer.train.device)

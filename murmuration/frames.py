@@ -9,7 +9,8 @@ import importlib.util
 import os
 import re
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeGuard
 
@@ -20,6 +21,8 @@ from peer.errors import ConfigError, need
 from peer.evaluation.tables import Cells
 from peer.system.atomic import atomic_write
 from peer.train.readers.formats.declared import Declared, as_metadata, by_name
+from peer.train.readers.formats.layout import CsvLayout
+from peer.train.readers.formats.other_rows import only_samples
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
@@ -34,6 +37,8 @@ class ArrowStream(Protocol):
 
 TYPED_TASKS = ("table", "text")
 """These tasks get a data frame as Parquet. Others get CSV, because a team's code opens the file itself."""
+
+SEARCHED_CELLS = 1 << 21  # at a time, for rows that are no samples
 
 Data: TypeAlias = "DataFrame | ArrowStream | str | os.PathLike[str]"
 
@@ -76,20 +81,23 @@ def _is_named_in_settings(path: Path) -> bool:
 
 
 @contextlib.contextmanager
-def as_file(data: Data | None, stem: str, task: str) -> Iterator[str | None]:
+def as_file(data: Data | None, stem: str, task: str, *, keeps_rows: bool = False) -> Iterator[str | None]:
     """Yield the path of `data`. A data frame gets a temporary file whose name begins with `stem`."""
     if data is None or is_path(data):
         yield None if data is None else os.fspath(data)
         return
     with tempfile.TemporaryDirectory(prefix="murmuration-") as folder:
-        content, suffix = _content_of(data, task)
+        content, suffix = _content_of(data, task, keeps_rows=keeps_rows)
         path = Path(folder, stem + suffix)
         path.write_bytes(content)
         yield str(path)
 
 
-def _content_of(frame: Any, task: str) -> tuple[bytes, str]:
-    """Return a data frame without its index as a file for `task`, and the ending of the file's name."""
+def _content_of(frame: Any, task: str, *, keeps_rows: bool = False) -> tuple[bytes, str]:
+    """Return a data frame without its index as a file for `task`, and the ending of the file's name.
+
+    Rows such as totals are left out, unless it `keeps_rows`.
+    """
     is_pandas = hasattr(frame, "convert_dtypes") and frame.ndim == 2
     if not (is_pandas or (hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "columns"))):
         raise TypeError(f"data is a path, or a table of pandas, polars or Arrow, not {type(frame).__name__}")
@@ -103,9 +111,14 @@ def _content_of(frame: Any, task: str) -> tuple[bytes, str]:
 
     if is_pandas:
         table = pyarrow.table([_arrow_column(cells) for _, cells in frame.items()], names=list(map(str, frame.columns)))
+    elif hasattr(frame, "get_columns"):
+        table = pyarrow.table(list(map(_polars_column, frame.get_columns())), names=frame.columns)
     else:
         table = frame.to_arrow() if hasattr(frame, "to_arrow") else pyarrow.table(frame)
     write, suffix = (parquet.write_table, ".parquet") if task in TYPED_TASKS else (csv.write_csv, ".csv")
+    table = pyarrow.table([_writable(column, write) for column in table.columns], names=table.column_names)
+    if task in TYPED_TASKS and not keeps_rows:
+        table = _only_samples(table)
     content = pyarrow.BufferOutputStream()
     try:
         write(_with_facts(table), content)
@@ -114,18 +127,82 @@ def _content_of(frame: Any, task: str) -> tuple[bytes, str]:
     return content.getvalue().to_pybytes(), suffix
 
 
+def _writable(column: Any, write: Callable[[Any, Any], None]) -> Any:
+    """Return a column, or its texts if the file has no such type."""
+    import pyarrow
+
+    try:
+        write(pyarrow.table({"cells": column}), pyarrow.MockOutputStream())
+    except pyarrow.ArrowException:
+        with contextlib.suppress(OverflowError):  # a time beyond all calendars
+            return _texts(column.to_pylist())
+        return pyarrow.nulls(len(column))
+    return column
+
+
+def _texts(cells: Iterable[object]) -> Any:
+    import pyarrow
+
+    texts = [None if cell is None else str(cell).encode(errors="replace") for cell in cells]
+    return pyarrow.array(texts, pyarrow.string())
+
+
+def _only_samples(table: Any) -> Any:
+    """Leave out the rows that a CSV file would lose. An empty cell stands for the index, which may say "Total"."""
+    import pyarrow
+    import pyarrow.compute as pc
+
+    names = [*table.column_names, ""]
+    layout = CsvLayout(",", names, 0, ",".join(names))
+    num_pieces = max(1, table.num_rows * table.num_columns // SEARCHED_CELLS)
+    size = table.num_rows // num_pieces + 1
+    is_kept: list[bool] = []
+    for start in range(0, table.num_rows, size):
+        cells = map(_csv_cells, table.slice(start, size).columns)
+        text = "\n".join(pc.binary_join_element_wise(*cells, "", ",", null_handling="replace").to_pylist())
+        is_last = start + size >= table.num_rows
+        kept = only_samples(text, layout, Path("data frame"), start + 1, is_first=not start, is_last=is_last)
+        is_kept += map(bool, kept.split("\n"))
+    if all(is_kept):
+        return table
+    gaps = [-1, *(place for place, kept in enumerate(is_kept) if not kept), table.num_rows]
+    return pyarrow.concat_tables(table[before + 1 : after] for before, after in pairwise(gaps))  # not all types filter
+
+
+def _csv_cells(column: Any) -> Any:
+    """Return texts without separators, and numbers without exponents, which would count as words."""
+    import pyarrow
+    import pyarrow.compute as pc
+
+    try:
+        if pyarrow.types.is_floating(column.type):
+            digits = column.cast(pyarrow.decimal128(38, 6), safe=False).cast(pyarrow.string())
+            return pc.if_else(pc.is_nan(column), "", pc.utf8_rtrim(pc.utf8_rtrim(digits, "0"), "."))
+        return pc.replace_substring_regex(column.cast(pyarrow.string()), r'[,"\r\n]', " ")
+    except pyarrow.ArrowException:
+        return pyarrow.nulls(len(column), pyarrow.string())
+
+
+def _polars_column(series: Any) -> Any:
+    import pyarrow
+
+    with contextlib.suppress(pyarrow.ArrowException):
+        if str(series.dtype) != "Object":  # Arrow would get the objects' addresses
+            return series.to_arrow()
+    return _texts(series.to_list())
+
+
 def _arrow_column(series: Any) -> Any:
     """Convert a column of pandas. Intervals, periods, mixed cells and times of several zones become their texts."""
     import pyarrow
 
-    with contextlib.suppress(pyarrow.ArrowException, TypeError, OverflowError):
+    with contextlib.suppress(pyarrow.ArrowException, TypeError, ValueError, OverflowError):
         column = pyarrow.array(series, from_pandas=True)
         kind = column.type.value_type if pyarrow.types.is_dictionary(column.type) else column.type
         may_mix_zones = series.dtype == object and pyarrow.types.is_timestamp(kind)
         if not (may_mix_zones or isinstance(kind, pyarrow.BaseExtensionType)):
             return column
-    cells = series.astype(object).where(series.notna(), None)
-    return pyarrow.array([None if cell is None else str(cell) for cell in cells], pyarrow.string())
+    return _texts(cell if is_there else None for cell, is_there in zip(series, series.notna(), strict=True))
 
 
 def _with_facts(table: Any) -> Any:

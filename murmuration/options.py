@@ -54,6 +54,7 @@ class JoinOptions(DeviceOptions, total=False):
 
     column: Mapping[str, str | None]
     value: Mapping[str, str | None]
+    model: Folder
     trust: str
     new_key: bool
 

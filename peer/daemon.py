@@ -74,6 +74,7 @@ from peer.monitoring.notice_texts import (
     note_doubtful_matches,
     note_key_in_use,
     note_move,
+    note_newer_settings,
     note_refusals,
     note_report,
 )
@@ -530,6 +531,7 @@ class Daemon:
 
     def _apply_founder_changes(self) -> None:
         """Apply the founders' latest decisions: new settings, new keys, or a move to another swarm."""
+        note_newer_settings(self.notices, self.settings.unknown())
         self.current.look()
         self._addresses.update_discovery_names()
         note_move(self.notices, self._peer.swarm.file.parent, has_moved=bool(self.admission.successor()))

@@ -2,6 +2,7 @@
 
     MurmurationError
     ├── ConfigError          a setting or a file of the operator is wrong; exit code 2
+    │   ├── UnknownSettingError  a name or a choice is misspelt, or of a newer release
     │   ├── IdentityError    the key file cannot be used
     │   └── UnavailableError a port, disk or folder is not available now
     │       └── LockedError  another daemon holds a lock
@@ -28,6 +29,9 @@ import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+NEEDS_UPDATE = "the swarm has settings of a newer release; update Murmuration on this device"
+MAY_NEED_UPDATE = "If a newer release has written this, update Murmuration on this device"
+
 
 class MurmurationError(Exception):
     """Base of all errors that Murmuration raises on purpose."""
@@ -35,6 +39,10 @@ class MurmurationError(Exception):
 
 class ConfigError(MurmurationError):
     """A setting or a file of the operator cannot be used. The message is one line that includes the remedy."""
+
+
+class UnknownSettingError(ConfigError):
+    """This release does not know a setting, a choice, a component or a parameter."""
 
 
 class IdentityError(ConfigError):

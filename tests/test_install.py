@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
 import shutil
 import subprocess
 import sys
 import threading
+import venv
 import zipfile
 from collections.abc import Iterator
 from functools import partial
@@ -18,6 +20,15 @@ import pytest
 
 from deploy import install
 from tests.manual import ROOT, text_of
+
+PROJECT = """
+build-system = { requires = [], build-backend = "backend", backend-path = ["."] }
+[project]
+name = "empty"
+version = "1"
+dependencies = []
+optional-dependencies = { train = ["torch>=2.6"], onnx = ["torch>=2.7"] }
+"""
 
 
 def test_all_requirements_but_the_unused_ones_are_installed() -> None:
@@ -63,7 +74,10 @@ def test_failing_index_is_asked_once(
     index: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SimpleHTTPRequestHandler, "do_GET", lambda handler: handler.send_error(503))
-    install.install_torch("--target", str(index / "installed"))
+    monkeypatch.setenv("TORCH_INDEX", install.CPU_INDEX)
+    monkeypatch.setenv("PIP_INDEX_URL", index.as_uri())
+    with pytest.raises(SystemExit, match="finds no torch"):
+        install.install_torch("--target", str(index / "installed"))
     printed = capsys.readouterr()
     assert "usual source" in printed.out
     assert printed.err.count("GET /torch/") == 1
@@ -80,6 +94,72 @@ def test_gpu_keeps_the_usual_torch_unless_an_index_is_named(index: Path, monkeyp
     assert install.torch_index() == ""
     monkeypatch.setenv("TORCH_INDEX", index.as_uri())
     assert install.torch_index() == index.as_uri()
+
+
+class Checkout:
+    """The real installer and pins, in an empty project with its own Python. Its indexes are folders."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        (folder / "deploy").mkdir()
+        for name in ("deploy/install.py", "constraints.txt"):
+            shutil.copy(ROOT / name, folder / name)
+        (folder / "pyproject.toml").write_text(PROJECT)
+        built = self.offer("built", "empty", "1")
+        copy = f"os.path.basename(shutil.copy({str(built)!r}, folder))"
+        (folder / "backend.py").write_text(f"import os, shutil\nbuild_editable = lambda folder, *_, **__: {copy}")
+        self.offer("usual", "libp2p", re.search(r"^libp2p==(.*)", text_of("constraints.txt"), re.MULTILINE)[1])
+        venv.create(folder / "env", symlinks=True)
+        (self.packages,) = folder.glob("env/lib/*/site-packages")
+        (self.packages / "pip").symlink_to(Path(importlib.util.find_spec("pip").origin).parent)
+
+    def offer(self, index: str, name: str, version: str, *needs: str, platform: str = "any") -> Path:
+        path = self.folder / index / name / f"{name}-{version}-py3-none-{platform}.whl"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        about = f"{name}-{version}.dist-info"
+        lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
+        with zipfile.ZipFile(path, "w") as wheel:
+            wheel.writestr(f"{about}/METADATA", "\n".join([*lines, *(f"Requires-Dist: {one}" for one in needs)]))
+            wheel.writestr(f"{about}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true")
+            wheel.writestr(f"{about}/RECORD", "")
+        links = (f'<a href="{one.name}">wheel</a>' for one in path.parent.glob("*.whl"))
+        path.with_name("index.html").write_text("".join(links))
+        return path
+
+    def setup(self, **variables: str) -> subprocess.CompletedProcess[str]:
+        pip = {
+            "PIP_CONFIG_FILE": os.devnull,
+            "PIP_NO_CACHE_DIR": "1",
+            "PIP_INDEX_URL": (self.folder / "usual").as_uri(),
+        }
+        command = [self.folder / "env/bin/python", self.folder / "deploy/install.py", "train,onnx"]
+        return subprocess.run(command, env=pip | variables, capture_output=True, text=True, check=False)
+
+    def installed(self) -> set[str]:
+        return {path.stem for path in self.packages.glob("[st]*.dist-info")}
+
+
+def test_a_gpu_build_stays_with_its_own_requirements(tmp_path: Path) -> None:
+    checkout = Checkout(tmp_path)
+    checkout.offer("usual", "torch", install.PINNED_TORCH)
+    checkout.offer("usual", "sympy", "1.13.1")
+    checkout.offer("amd", "torch", "2.6.0+rocm6.2", "triton==3.2", "sympy==1.13.1")
+    checkout.offer("amd", "triton", "3.2")
+    for variables in ({"TORCH_INDEX": (tmp_path / "amd").as_uri()}, {}):
+        done = checkout.setup(**variables)
+        assert checkout.installed() == {"torch-2.6.0+rocm6.2", "triton-3.2", "sympy-1.13.1"}, done.stderr
+        assert (done.returncode, "Leaving out the extra onnx" in done.stdout) == (0, True)
+
+
+def test_a_platform_without_the_pinned_torch_gets_an_admitted_one_or_one_line(tmp_path: Path) -> None:
+    checkout = Checkout(tmp_path)
+    checkout.offer("usual", "torch", install.PINNED_TORCH, platform="other_system")
+    checkout.offer("usual", "torch", "2.2.2")
+    (line,) = checkout.setup().stderr.splitlines()
+    assert "no torch 2.6 or newer" in line
+    for version in ("2.9.1", "2.11.0"):
+        checkout.offer("usual", "torch", version)
+    assert (checkout.setup().returncode, checkout.installed()) == (0, {"torch-2.11.0"})
 
 
 def test_unknown_extra_is_named() -> None:

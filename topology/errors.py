@@ -31,6 +31,10 @@ class BadParameterError(ComponentError):
     """A parameter is unknown, missing, of the wrong type or out of range."""
 
 
+class UnknownParameterError(BadParameterError):
+    """The component has no parameter of this name."""
+
+
 class DuplicateComponentError(ComponentError):
     """Two components claim the same name."""
 

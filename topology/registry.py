@@ -23,7 +23,13 @@ from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
-from topology.errors import BadParameterError, BrokenComponentError, DuplicateComponentError, UnknownComponentError
+from topology.errors import (
+    BadParameterError,
+    BrokenComponentError,
+    DuplicateComponentError,
+    UnknownComponentError,
+    UnknownParameterError,
+)
 
 T = TypeVar("T")
 C = TypeVar("C", bound=type)
@@ -120,7 +126,7 @@ class Registry(Generic[T]):
         for key in given:
             if key not in fields:
                 valid = _listing("parameters", fields) if fields else "it takes no parameters"
-                raise BadParameterError(
+                raise UnknownParameterError(
                     f"{self.kind} {name!r} has no parameter {key!r}{_nearest(key, fields)} ({valid})"
                 )
         for key, value in given.items():

@@ -25,7 +25,7 @@ from peer.config.toml_text import toml_value
 from peer.config.traits import traits_in
 from peer.core.admission.revisions import DatedRevision, Revision, in_force, superseded
 from peer.core.messages import PeerId, PublicKey
-from peer.errors import ConfigError
+from peer.errors import ConfigError, UnknownSettingError
 from peer.planning.checks import check_components
 from peer.state.schema import Entries, read
 from peer.system.atomic import atomic_write
@@ -96,9 +96,8 @@ class LiveSettings:
         if "task.run_config" in changes and has_flower_app(self.genesis):
             option = shlex.quote(str(changes["task.run_config"]))
             raise ConfigError(
-                "another run config needs a new run of the app. It keeps the model, and members need no ticket: "
-                f"`murmuration swarm new NEW_DIR --from DIR --run-config {option} --run`, then "
-                "`murmuration swarm move DIR NEW_DIR`"
+                "another run config needs a new run of the app. It keeps the model, and members follow without a "
+                f"ticket: `murmuration swarm new NEW_DIR --from DIR --run-config {option} --run`"
             )
         changes = self._completed(changes)
         if self._checked(changes) == self.coming():
@@ -144,6 +143,17 @@ class LiveSettings:
     def coming(self) -> SwarmFile:
         """Return the settings after all scheduled revisions have taken effect."""
         return effective_settings(self.genesis, self._documents.revisions(), 2**53)
+
+    def unknown(self) -> list[str]:
+        """Return the settings whose newest change this release cannot follow."""
+        standing = in_force(self._documents.revisions(), 2**53)
+        newest = {path: value for one in standing for path, value in one.revision.set.items()}
+        found = [path for path in newest if not can_change(path) or _is_unknown(self.genesis, {path: newest[path]})]
+        if found or not newest:
+            return found
+        coming = self.coming()
+        components = [path for path, (_, value) in differing(self.genesis, coming).items() if isinstance(value, dict)]
+        return components if _lacks_component(coming) and not _lacks_component(self.genesis) else []
 
     def history(self) -> list[tuple[DatedRevision, bool]]:
         """Return all changes, the oldest first, each with whether it is still in force."""
@@ -205,6 +215,22 @@ class LiveSettings:
             )
         if not self._is_founder():
             raise ConfigError("only founders can change settings; `murmuration swarm founders` shows who they are")
+
+
+def _is_unknown(swarm: SwarmFile, changes: Mapping[str, Any]) -> bool:
+    try:
+        changed(swarm, changes)
+    except ConfigError as error:
+        return isinstance(error, UnknownSettingError)
+    return False
+
+
+def _lacks_component(swarm: SwarmFile) -> bool:
+    try:
+        check_components(swarm, Path())
+    except ConfigError as error:
+        return isinstance(error, UnknownSettingError)
+    return False
 
 
 def _from_round(pace: RoundPace) -> int:

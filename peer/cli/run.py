@@ -39,7 +39,16 @@ from peer.cli.tickets import invitation_lines, may_make_tickets, warning_about
 from peer.control.calls import PAUSE, TICKET, PauseRequest, TicketMade
 from peer.control.client import NoDaemonError
 from peer.core.admission.ticket import read_ticket
-from peer.errors import LockedError, MurmurationError, UnavailableError, first_error, need_to_train
+from peer.errors import (
+    MAY_NEED_UPDATE,
+    ConfigError,
+    LockedError,
+    MurmurationError,
+    UnavailableError,
+    UnknownSettingError,
+    first_error,
+    need_to_train,
+)
 from peer.quoting import escape_unprintable
 from peer.status.device import Status
 from peer.system.imports import long_lived_objects
@@ -85,6 +94,15 @@ def run(script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invi
         raise MurmurationError(str(error)) from None
 
 
+@contextlib.contextmanager
+def _advising_update() -> Iterator[None]:
+    """Name an update as a remedy for an unknown setting, choice or component."""
+    try:
+        yield
+    except UnknownSettingError as error:
+        raise ConfigError(f"{error}{'' if str(error).endswith('?') else '.'} {MAY_NEED_UPDATE}") from None
+
+
 def _run_device(
     script: tuple[str, ...], folder: Path, trust: str, shows_log: bool, invites: int, background: bool
 ) -> None:
@@ -96,11 +114,12 @@ def _run_device(
     from peer.train.flower.project import trainer_command
     from peer.train.team.task_files import check_local_data, consent_needed
 
-    peer = peer_file_in(folder)
-    swarm = read_swarm_file(peer.swarm.file)
-    if peer.train.enabled and not script:
-        need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
-    check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
+    with _advising_update():
+        peer = peer_file_in(folder)
+        swarm = read_swarm_file(peer.swarm.file)
+        if peer.train.enabled and not script:
+            need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
+        check_components(swarm, peer.swarm.file, trains=peer.train.enabled)
     check_site_privacy(peer, swarm)
     check_attacker(peer.attack, folder / PEER_FILE)
     peer = with_consent(peer, swarm, folder, trust)

@@ -110,6 +110,7 @@ class Meaning(NamedTuple):
     labels: Mapping[str, str] = {}  # by code
     unit: str = ""
     zone: str = ""
+    quantiles: Sequence[float] = ()
 
 
 class SwarmColumn(NamedTuple):

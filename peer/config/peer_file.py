@@ -75,6 +75,14 @@ class TrainSettings(Section, frozen=True, kw_only=True):
             pattern=DEVICES,
         ),
     ] = "auto"
+    model: Annotated[
+        Path | None,
+        setting(
+            "This device's copy of the swarm's pretrained model, a folder. Not set: as in swarm.toml.",
+            example="models/base",
+            since="0.6.0",
+        ),
+    ] = None
     threads: Annotated[
         int,
         setting(

@@ -23,7 +23,7 @@ from peer.config.peer_file import PeerFile
 from peer.config.recipes import Places, with_recipe
 from peer.config.swarm_file import SwarmFile
 from peer.config.toml_text import short_toml, toml_key
-from peer.errors import ConfigError, UnavailableError
+from peer.errors import ConfigError, UnavailableError, UnknownSettingError
 from topology.nesting import TooDeepError, parse_toml
 from topology.text import NotTextError, text_of
 
@@ -80,9 +80,10 @@ def settings_of(given: Mapping[str, Any], whole: type[S], name: str, *, places: 
             given = with_copies(with_recipe(given, places=places))
         return msgspec.convert(_checked_table(given, whole, "", whole), whole, dec_hook=_path_of)
     except ConfigError as error:
-        raise ConfigError(f"{name}: {error}") from None
+        raise type(error)(f"{name}: {error}") from None
     except msgspec.ValidationError as error:
-        raise ConfigError(f"{name}: {explain(error, given, whole)}") from None
+        kind = UnknownSettingError if str(error).startswith("Invalid enum value") else ConfigError
+        raise kind(f"{name}: {explain(error, given, whole)}") from None
 
 
 def unknown_key(key: str, path: str, section: type[Section], whole: type[Section]) -> str:
@@ -266,7 +267,7 @@ def _checked_table(
     for key, value in given.items():
         setting = known.get(key)
         if setting is None:
-            raise ConfigError(unknown_key(key, prefix, section, whole))
+            raise UnknownSettingError(unknown_key(key, prefix, section, whole))
         if setting.is_component:
             checked[key] = _checked_component(value, f"{prefix}{key}", setting)
         elif setting.section is not None and isinstance(value, Mapping):

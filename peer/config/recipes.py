@@ -13,8 +13,8 @@ from aggregation.recipes import RECIPES, recipe
 from peer.config.declarations import Section
 from peer.config.protocols import protocol_for
 from peer.config.swarm_file import MethodSettings, RoundSettings, SwarmFile
-from peer.errors import ConfigError
-from topology.errors import ComponentError
+from peer.errors import ConfigError, UnknownSettingError
+from topology.errors import ComponentError, UnknownComponentError
 from topology.registry import ComponentSpec
 
 PLAIN = "d-psgd"
@@ -46,7 +46,8 @@ def with_recipe(given: Mapping[str, Any], *, places: Places | None = None) -> di
             raise ConfigError(f"recipe = {name!r} depends on the problem: set method.{', method.'.join(missing)}")
         protocol = _changed(_protocol(chosen.protocol, whole.get("algorithm")), given.get("protocol"))
     except ComponentError as error:
-        raise ConfigError(f"recipe: {error}") from error
+        kind = UnknownSettingError if isinstance(error, UnknownComponentError) else ConfigError
+        raise kind(f"recipe: {error}") from error
     table = {**given, "method": whole, "protocol": protocol}
     if places is not None:
         for path, value in chosen.further.items():

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections import Counter
+from collections.abc import Iterable, Sequence
 
 from peer.config.column_map import ColumnMap, category_key, key
 from peer.config.units import Conversion, conversion, split_unit
@@ -31,6 +33,16 @@ def spelling_key(value: str) -> str:
     text = re.sub(rf"(?<={_LETTER})\.(?={_LETTER}| )", " ", text)
     tokens = re.findall(rf"{_LETTER}+|[\d.,]*\d|[^\s_]", text)
     return "".join(token if len(token) > 1 and token.isalpha() else f" {token} " for token in tokens) or text
+
+
+def respelled(cells: Iterable[str], words: Sequence[str]) -> dict[str, str]:
+    """Return the word for each cell that is a spelling of exactly one of `words`."""
+    counts = Counter(map(spelling_key, words))
+    shared = Counter(map(category_key, words))
+    unique = {
+        spelling_key(word): word for word in words if counts[spelling_key(word)] == shared[category_key(word)] == 1
+    }
+    return {cell: unique[spelling_key(cell)] for cell in cells if spelling_key(cell) in unique}
 
 
 def is_same(name: str, other: str) -> bool:

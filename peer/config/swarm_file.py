@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from peer.config.declarations import Section, setting
-from peer.errors import ConfigError
+from peer.errors import NEEDS_UPDATE, ConfigError
 from topology.registry import ComponentSpec
 
 MIB = 1024**2
@@ -724,7 +724,7 @@ def read_canonical(data: bytes) -> SwarmFile:
     try:
         return msgspec.structs.replace(msgspec.json.decode(data, type=SwarmFile), recipe="")
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ConfigError(f"the swarm's settings are of another version of Murmuration: {error}") from None
+        raise ConfigError(f"{NEEDS_UPDATE} ({error})") from None
 
 
 def example_swarm() -> SwarmFile:

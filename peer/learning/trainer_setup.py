@@ -47,7 +47,7 @@ def train_config(peer: PeerFile, swarm: SwarmFile, identity: Identity) -> TrainC
         swarm=swarm_id(swarm),
         seed=swarm.seed,
         node=identity.peer_id,
-        task=with_absolute_paths(swarm.task, peer.swarm.file.parent),
+        task=with_absolute_paths(swarm.task, peer.swarm.file.parent, peer.train.model),
         protocol=swarm.protocol.name,
         total_rounds=swarm.rounds.total,
         data=peer.data,

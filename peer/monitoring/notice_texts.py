@@ -17,6 +17,8 @@ from peer.core.admission.rejections import EQUIVOCATED, explain_rejection
 from peer.core.membership.duplicate_key import OtherDevice
 from peer.core.messages import PeerId
 from peer.monitoring.diagnostics import doubts_about
+from peer.quoting import escape_unprintable, listed
+from peer.release import VERSION
 from peer.status.notices import Notices
 from peer.store.content_objects import INDEX
 from peer.train.client.requests import LabelSuspects
@@ -24,6 +26,7 @@ from peer.train.client.settings import MISSED, UNLIKE
 from topology.errors import ComponentError
 
 LEAVE_OUT = "Training goes on. If this site lacks the values, mark them as missing in peer.toml, under [data]"
+RECODE = "The model may misread this column"
 CONVERT = "Ignore this if all sites use one unit. If this site has another, convert it in peer.toml, under [data]"
 
 log = structlog.get_logger()
@@ -58,6 +61,15 @@ def note_move(notices: Notices, folder: Path, *, has_moved: bool) -> None:
         notices.say("moved", "A new swarm replaces this one.", do)
     else:
         notices.end("moved")
+
+
+def note_newer_settings(notices: Notices, paths: Sequence[str]) -> None:
+    """Show a notice while a founder has set something that this release does not know."""
+    if paths:
+        says = f"This device needs an update, because version {VERSION} cannot follow the change of {listed(paths)}."
+        notices.say("update", escape_unprintable(says), "Update Murmuration and its plug-ins here, and start it again.")
+    else:
+        notices.end("update")
 
 
 def note_graph(notices: Notices, error: ComponentError | None) -> None:
@@ -128,11 +140,14 @@ def note_report(notices: Notices, event: str, detail: str) -> None:
     do = f'{CONVERT}: columns = {{ {toml_key(column)} = "NAME * FACTOR" }}.'
     if says.startswith("always "):
         do = f'{LEAVE_OUT}: columns = {{ {toml_key(column)} = "" }}.'
+    elif "`--value " in says:
+        says, _, advice = says.partition("; ")
+        do = f"{RECODE}: {advice}."
     notices.say(column, says, do)
 
 
 def end_column_notices(notices: Notices) -> None:
     """End the notices about columns, because the trainer compares new data again."""
     for notice in notices.all():
-        if notice.do.startswith((CONVERT, LEAVE_OUT)):
+        if notice.do.startswith((CONVERT, LEAVE_OUT, RECODE)):
             notices.end(notice.topic)

@@ -46,10 +46,10 @@ from peer.config.protocols import (
 )
 from peer.config.swarm_file import MethodSettings, PrivacySettings, SwarmFile
 from peer.config.traits import traits_in
-from peer.errors import ConfigError, need, not_installed
+from peer.errors import ConfigError, UnknownSettingError, need, not_installed
 from peer.train.local_task import LocalTask
 from peer.train.task import task_traits, tasks
-from topology.errors import BadParameterError, ComponentError
+from topology.errors import BadParameterError, ComponentError, UnknownComponentError, UnknownParameterError
 from topology.families import registry as families
 from topology.registry import ComponentSpec, Registry
 from topology.samplers import registry as samplers
@@ -66,7 +66,8 @@ def check_components(swarm: SwarmFile, path: Path, *, trains: bool = True) -> No
             check()
         except (ComponentError, ConditionError) as error:
             cause = f" (see recipe {swarm.recipe!r})" if swarm.recipe and setting.startswith("method.") else ""
-            raise ConfigError(f"{path}: {setting}: {error}{cause}") from error
+            is_unknown = isinstance(error, UnknownComponentError | UnknownParameterError)
+            raise (UnknownSettingError if is_unknown else ConfigError)(f"{path}: {setting}: {error}{cause}") from error
 
 
 def _checks(swarm: SwarmFile, *, trains: bool) -> Iterator[tuple[str, Callable[[], object]]]:

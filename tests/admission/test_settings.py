@@ -281,3 +281,25 @@ def test_an_edited_swarm_file_is_named_with_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r'theirs\. Put back method.contribution = { name = "fedce" }$'):
         check_unchanged(tmp_path / "scored", swarm, path)
     check_unchanged(tmp_path, changed(swarm, {"name": "others"}), path)  # `claim` has more to say on that
+
+
+@pytest.mark.parametrize(
+    ("changes", "paths"),
+    [
+        ({"rounds.novelty": 1, LR: 0.5}, ["rounds.novelty"]),
+        ({"method.site_weights": "novel"}, ["method.site_weights"]),
+        ({"method.mixer": {"name": "novel"}}, ["method.mixer"]),
+        ({"method.step.novelty": 1}, ["method.step"]),
+        ({"seed": 2}, ["seed"]),
+        ({LR: 0.5}, []),
+    ],
+)
+async def test_a_change_of_a_newer_release_is_named_until_it_is_undone(changes: dict, paths: list[str]) -> None:
+    house = await house_of_two_founders()
+    founder, member = (house.table.desks[one.public_key] for one in (FOUNDER, BOB))
+    await founder.say(announce_revision(Revision(changes), founder.timestamp()))
+    house.table.everybody_reads()
+    assert member.settings.unknown() == paths
+    await founder.settings.undo(ALONE)
+    house.table.everybody_reads()
+    assert member.settings.unknown() == []

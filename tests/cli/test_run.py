@@ -466,3 +466,15 @@ esac
         assert python in plistlib.loads(loaded.read_bytes())["ProgramArguments"]
     assert exit_code_of(["service", "remove", str(service_device)]) == 0
     assert not loaded.exists()
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["novelty = 1", 'method.layout = "novel"', 'method.step = { name = "sgd", novelty = 1 }', 'recipe = "novel"'],
+)
+def test_settings_of_a_newer_release_need_an_update(
+    device: Path, capsys: pytest.CaptureFixture[str], line: str
+) -> None:
+    (device / "swarm.toml").write_text(f'name = "a"\ntask = {{ name = "digits-mlp" }}\n{line}')
+    assert exit_code_of(["run", str(device)]) == 2
+    assert "update Murmuration" in capsys.readouterr().err

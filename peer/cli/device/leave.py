@@ -181,9 +181,9 @@ def _carry_settings(old: Path, new: Path, ticket: Ticket) -> None:
     kept = {name: getattr(before, name) for name in before.__struct_fields__ if name not in OF_THE_OLD_SWARM}
     if before.data.path is not None:
         kept["data"] = msgspec.structs.replace(before.data, path=(old.absolute() / before.data.path.expanduser()))
-    kept["flower"] = peer_file_in(old).flower
-    net = peer_file_in(old).net  # with absolute paths
-    kept["net"] = net
+    absolute = peer_file_in(old)
+    net = absolute.net
+    kept |= {"net": net, "flower": absolute.flower, "train": absolute.train}
     places = tuple(f"{way}/p2p/{peer_id_of(place.member)}" for place in ticket.places for way in place.addresses)
     settings = PeerFile(
         identity=IdentitySettings(name=before.identity.name),

@@ -12,10 +12,12 @@ import click
 
 from peer.cli.terminal import is_terminal
 from peer.config.column_map import ColumnMap, SwarmColumn, command_to_add
+from peer.config.spelling import respelled
 from peer.errors import ConfigError, need_to_train
 from peer.quoting import escape_unprintable, excerpt
 from peer.train.failures import describe_error
 from peer.train.local_task import LocalTask, note
+from peer.train.readers.codes import as_codes, mapping_advice
 from peer.train.readers.meaning import OtherLabelsError, value_options
 from peer.train.task import tasks
 from peer.train.tasks.pretrained.tasks import PretrainedTask
@@ -79,6 +81,7 @@ def map_columns(task: ComponentSpec, data: Path, given: ColumnMap, *, yes: bool 
             built.data(str(data))
         if isinstance(built, TableTask):
             built.own_columns = _with_factors(built, data, asks=asks)
+            built.own_columns = _with_codes(built, data, asks=asks)
             note(built.described(str(data)))
     except ModuleNotFoundError as error:
         click.echo(f"note    {data} is not checked: {_missing_packages(task, error)}", err=True)
@@ -105,7 +108,14 @@ def _complete_map(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMa
         )
     values = {name: dict(words) for name, words in found.map.values.items()}
     for name, words in found.strange.items():
-        values.setdefault(name, {}).update(_ask_classes(name, words, wanted[name].words or (), data, asks=asks))
+        codes = found.recoded.get(name, ())
+        values.setdefault(name, {}).update(_ask_classes(name, words, codes, wanted[name].words or (), data, asks=asks))
+    for name, words in found.uncoded.items():
+        agreed = list(map(str, as_codes(wanted[name].meaning.quantiles)))
+        if not asks:
+            problem = f"{data}: column {name!r} has {' and '.join(map(repr, words))}, but the swarm has numbers"
+            raise ConfigError(escape_unprintable(f"{problem}; {mapping_advice(name, words, agreed)}"))
+        values.setdefault(name, {}).update({word: _ask_number(name, word, agreed) for word in words})
     for name, words in found.unlisted.items():
         if asks and len(words) <= MAX_ASKED and (answers := _ask_categories(name, words, wanted[name].words or ())):
             values.setdefault(name, {}).update(answers)
@@ -128,7 +138,7 @@ def _with_whole_words(given: ColumnMap, wanted: Mapping[str, SwarmColumn]) -> Co
 
 def _match_with_labels(wanted: Mapping[str, SwarmColumn], data: Path, given: ColumnMap, *, asks: bool) -> Match:
     """Match the table, and settle each column that has the swarm's codes with other labels."""
-    from peer.train.tasks.table.matching import match, respelled
+    from peer.train.tasks.table.matching import match
 
     while True:
         try:
@@ -181,6 +191,30 @@ def _with_factors(task: TableTask, data: Path, *, asks: bool) -> ColumnMap:
     return ColumnMap(columns, task.own_columns.values)
 
 
+def _with_codes(task: TableTask, data: Path, *, asks: bool) -> ColumnMap:
+    """Return the task's map with the swarm's value for each code that may be misread. Raises `ConfigError`."""
+    values = dict(task.own_columns.values)
+    for misfit in task.misfits[str(data)]:
+        if misfit.recoding is None:
+            continue
+        if not asks:
+            raise ConfigError(escape_unprintable(str(misfit)))
+        codes, agreed = misfit.recoding
+        name = misfit.column.meaning.name
+        answers = {}
+        for code in codes:
+            question = escape_unprintable(f"Which value of {name} is your {code} in the swarm: {', '.join(agreed)}?")
+            answers[code] = click.prompt(question, type=click.Choice([*agreed, code]), show_choices=False)
+        values[name] = {**values.get(name, {}), **answers}
+    return ColumnMap(task.own_columns.columns, values)
+
+
+def _ask_number(name: str, word: str, agreed: Sequence[str]) -> str:
+    shown = f"it shows {', '.join(agreed)}" if agreed else "the founder knows"
+    question = escape_unprintable(f"Which number of {name} is {word!r} in the swarm? ({shown})")
+    return f"{click.prompt(question, type=float):g}"
+
+
 def _ask_column(name: str, likely: list[str], found: Match, data: Path) -> str:
     """Ask for the local name of the swarm's column `name`. Returns "" if the table lacks it."""
     from peer.train.tasks.table.matching import formula_for
@@ -199,9 +233,12 @@ def _ask_column(name: str, likely: list[str], found: Match, data: Path) -> str:
 
 
 def _ask_classes(
-    name: str, unknown: Sequence[str], classes: Sequence[str], data: Path, *, asks: bool
+    name: str, unknown: Sequence[str], codes: Sequence[str], classes: Sequence[str], data: Path, *, asks: bool
 ) -> dict[str, str]:
-    """Ask which of the swarm's `classes` each `unknown` class in column `name` means. With "", its rows are skipped."""
+    """Ask which of the swarm's `classes` each `unknown` class in column `name` means. With "", its rows are skipped.
+
+    If the column may number its classes differently, `codes` has all its values, and each needs an answer.
+    """
     if len(longest := max(unknown, key=len)) > MAX_CLASS:
         raise ConfigError(f"{data}: column {name!r} has {excerpt(longest)}, which is too long for a class; correct it")
     named, known = unknown[:MAX_NAMED], escape_unprintable(", ".join(classes))
@@ -213,18 +250,16 @@ def _ask_classes(
     ]
     click.echo("\n".join(map(escape_unprintable, lines)), err=True)
     if not asks:
-        skipped = value_options(name, dict.fromkeys(named, ""))
-        same = shlex.quote(f"{name}:{named[0]}={classes[0]}")
-        raise ConfigError(
-            escape_unprintable(
-                f"{data}: column {name!r} has {named[0]!r}, and the swarm has {known[:200]}; to skip such rows, add"
-                f" `{skipped}`; if it is another name for a class, add for example `--value {same}`"
-            )
-        )
+        skipping = f"to skip rows of further classes, add `{value_options(name, dict.fromkeys(named, ''))}`"
+        whole = mapping_advice(name, codes, classes) if codes else mapping_advice(name, named, ())
+        matching = f"if the swarm has these classes too, {whole}"
+        advice = f"{matching}; {skipping}" if codes else f"{skipping}; {matching}"
+        problem = f"{data}: column {name!r} has {named[0]!r}, and the swarm has {known[:200]}"
+        raise ConfigError(escape_unprintable(f"{problem}; {advice}"))
     skip = _other_than(classes)
     choice = click.Choice([*classes, skip])
     found: dict[str, str] = {}
-    for word in unknown:
+    for word in codes or unknown:
         question = f"Which class is {word!r} in the swarm: {known}? ({skip} skips its rows)"
         answer: str = click.prompt(question, type=choice, show_choices=False)
         found[word] = "" if answer == skip else answer

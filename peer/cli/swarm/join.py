@@ -57,17 +57,21 @@ from peer.config.template import change_setting, swarm_toml
 from peer.core.admission.grants import own_chain_rejection
 from peer.core.admission.ticket import Ticket
 from peer.core.routing.addresses import is_circuit, is_websocket
-from peer.errors import ConfigError, MurmurationError, NetError
+from peer.errors import NEEDS_UPDATE, ConfigError, MurmurationError, NetError
 from peer.identity import Identity, verify
 from peer.quoting import escape_unprintable
 from peer.train.client.prewarming import PrewarmedTrainer
 from peer.train.task import tasks
 from peer.train.team.task_files import (
+    MODEL,
     check_local_data,
     consent_needed,
     reads_local_data,
     task_files,
+    why_model_is_missing,
+    with_absolute_paths,
 )
+from topology.errors import BadParameterError
 
 if TYPE_CHECKING:
     from peer.net.admission.joining import Admitted
@@ -95,6 +99,12 @@ if TYPE_CHECKING:
     callback=checked_epsilon,
     help="Demand differential privacy with at most this ε for your records. It may be below the swarm's.",
 )
+@click.option(
+    "--model",
+    type=click.Path(path_type=Path, exists=True, file_okay=False, resolve_path=True),
+    metavar="FOLDER",
+    help="Your copy of the swarm's pretrained model, if it has another path than the founder's.",
+)
 @flower_options
 @trust_option
 @click.option("--listen", multiple=True, metavar="ADDR", help="Address to listen on; default: all interfaces.")
@@ -112,6 +122,7 @@ def join(
     column: tuple[str, ...],
     value: tuple[str, ...],
     epsilon: float | None,
+    model: Path | None,
     flower: Path | None,
     flower_python: Path | None,
     node_config: tuple[str, ...],
@@ -160,6 +171,8 @@ def join(
     present = peer_file_in(folder) if (folder / PEER_FILE).exists() else PeerFile()
     if epsilon is not None:
         present = msgspec.structs.replace(present, train=msgspec.structs.replace(present.train, max_epsilon=epsilon))
+    if model is not None:
+        present = msgspec.structs.replace(present, train=msgspec.structs.replace(present.train, model=model))
     columns = columns_given(present.data.column_map, column, value)
     trains = present.train.enabled and not no_train
     if script and not trains:
@@ -180,11 +193,12 @@ def join(
             click.echo(f"reached {escape_unprintable(offered.name)}; checking this device's data", err=True)
             if script and not needs_script(present, offered):
                 raise ConfigError(f"this swarm trains without a script; leave out `-- {script[0]}` and the rest")
+            _check_task(offered, present.train.model, runs=not no_run)
             own_start = check_app(app, present.flower, offered)
             show_shared_metrics(offered)
             check_site_privacy(present, offered)
             show_guarantee(offered, present.train.max_epsilon)
-            own = _choose_data(offered, folder, data, present.data.path, columns, yes=yes)
+            own = _choose_data(offered, folder, data, present, columns, yes=yes)
         if not (folder / PEER_FILE).exists() or (new_key and "@" in name):  # a copy has the original's FOLDER@HOST
             name = chosen_name(proposed_name(folder), takes_default=yes)
         (welcome, files), swarm = admitted()
@@ -195,7 +209,7 @@ def join(
             raise
         click.echo(f"joined before; {error}", err=True)
         if trains and own is None:
-            own = _choose_data(read_swarm_file(folder / SWARM_FILE), folder, data, present.data.path, columns, yes=yes)
+            own = _choose_data(read_swarm_file(folder / SWARM_FILE), folder, data, present, columns, yes=yes)
     else:
         check_task_files(folder, swarm)
         write_settings(folder, ticket, welcome, swarm, listen, trains=not no_train, name=name, is_copy=new_key)
@@ -213,6 +227,8 @@ def join(
     save_discovery(folder, discovery)
     if torch_device is not None:
         change_setting(folder / PEER_FILE, "train", "device", torch_device)
+    if model is not None:
+        change_setting(folder / PEER_FILE, "train", "model", str(model))
     if app is not None:
         save_app(folder, app)
     if own is not None:
@@ -294,8 +310,25 @@ def _print_once(line: str) -> None:
     click.echo(line, err=True)
 
 
+def _check_task(swarm: SwarmFile, own_model: Path | None, *, runs: bool) -> None:
+    """Raise `ConfigError` if the task is of a newer release, or if a device that `runs` lacks its pretrained model."""
+    task = swarm.task
+    if own_model is not None and MODEL not in task.params:
+        raise ConfigError("this swarm has no pretrained model; leave out --model")
+    if not tasks.is_builtin(task.name):
+        return
+    try:
+        tasks.check(task.name, task.params)
+    except BadParameterError as error:
+        raise ConfigError(escape_unprintable(f"{NEEDS_UPDATE} ({error})")) from None
+    if problem := why_model_is_missing(str(own_model or task.params.get(MODEL, ""))):
+        if runs:
+            raise ConfigError(problem)
+        click.echo(f"warning {problem}", err=True)
+
+
 def _choose_data(
-    swarm: SwarmFile, folder: Path, given: str, present: Path | None, columns: ColumnMap, *, yes: bool
+    swarm: SwarmFile, folder: Path, given: str, present: PeerFile, columns: ColumnMap, *, yes: bool
 ) -> tuple[Path, ColumnMap] | None:
     """Return the path and the column map of this device's data, or None if the task reads no local data.
 
@@ -303,10 +336,10 @@ def _choose_data(
     """
     if not reads_local_data(swarm.task):
         return None
-    path = present
+    path = present.data.path
     if given or path is None:
         path = data_given(given, example=f"murmuration join TICKET {quoted(folder)} --data FILE")
-    return path, map_columns(swarm.task, path, columns, yes=yes)
+    return path, map_columns(with_absolute_paths(swarm.task, folder, present.train.model), path, columns, yes=yes)
 
 
 def _try_data(

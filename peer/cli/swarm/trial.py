@@ -74,7 +74,7 @@ def try_here(swarm: SwarmFile, peer: PeerFile) -> None:
     need_to_train(swarm.task.name, with_noise=swarm.privacy.is_on)
     train = TrainSettings(device=peer.train.device, precision=peer.train.precision, micro_batch=peer.train.micro_batch)
     _announce(swarm.task, peer.data.path)
-    trial = try_task(swarm, with_absolute_paths(swarm.task, peer.swarm.file.parent), peer.data, train)
+    trial = try_task(swarm, with_absolute_paths(swarm.task, peer.swarm.file.parent, peer.train.model), peer.data, train)
     _show(swarm, trial)
 
 

@@ -35,8 +35,8 @@ from peer.net.transport import UNSUPPORTED_PROTOCOL, Stream
 from peer.node.device_parts import DeviceParts
 from peer.quoting import listed, short_id
 from peer.status.waiting import Wait
+from peer.store.app_reports import Report, SavedReports, Turn
 from peer.train.client.requests import AdvanceApp
-from peer.train.flower.reports import Report, SavedReports, Turn
 
 APP_PROTOCOL: Final = "/murmuration/flower/1"
 ANSWER_S = 10.0

@@ -43,7 +43,7 @@ from peer.core.rounds.snapshots import Summand
 from peer.evaluation.metrics import EvaluationResult, Sums
 from peer.status.device import DataStatus, GainStatus, PrivacyStatus
 from peer.status.site_figures import SiteFigures
-from peer.train.flower.reports import Report, Turn
+from peer.store.app_reports import Report, Turn
 from topology.registry import ComponentSpec
 
 A = TypeVar("A")

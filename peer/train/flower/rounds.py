@@ -25,10 +25,10 @@ from peer.core.sources import Source
 from peer.errors import ConfigError, StoreError, TrainerError
 from peer.evaluation.metrics import EvaluationResult
 from peer.identity import public_key_in
+from peer.store.app_reports import MAX_REPORT, SavedReports, Turn
 from peer.train.client.requests import AppState
 from peer.train.flower.process import AppProcess
 from peer.train.flower.project import run_config_of
-from peer.train.flower.reports import MAX_REPORT, SavedReports, Turn
 from peer.train.flower.state import PastModels, SiteState, SiteStates, server_step
 from peer.train.flower.trial import check_strategy, read_start
 from peer.train.flower.wire import END, EVALUATE, TRAIN, Arrays, ClientResult, Proceed, RunClient

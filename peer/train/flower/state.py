@@ -19,9 +19,9 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
+from peer.store.app_reports import FOLDER
 from peer.store.content_folder import as_store_errors
 from peer.store.record import read_record, write_record
-from peer.train.flower.reports import FOLDER
 from peer.train.flower.trial import read_start, start_file
 from peer.train.flower.wire import Arrays, StrategyFacts
 

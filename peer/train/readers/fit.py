@@ -1,4 +1,4 @@
-"""Finds the columns of a file that do not fit the swarm: empty ones, other categories, or another scale."""
+"""Finds the columns of a file that do not fit the swarm: empty ones, other categories or codes, or another scale."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from peer.config.column_map import ABSENT, UNKNOWN, OwnColumn, code_of, hashed_c
 from peer.config.units import FRACTION, SECONDS, Conversion, conversion, quantity_of, split_unit
 from peer.errors import ConfigError
 from peer.quoting import excerpt
-from peer.train.readers.meaning import factor_advice
+from peer.train.readers.codes import NumberTally, are_other_codes, as_codes, mapping_advice
+from peer.train.readers.meaning import factor_advice, value_options
 
 MIN_EMPTY, MIN_WORDS, MIN_NUMBERS = 2, 5, 20  # rows that show each kind of misfit
 MIN_KNOWN = 0.2  # the share of known categories below which a column is named
@@ -20,6 +21,10 @@ MANY_LISTED = 200  # so long a list has only the most common categories, so it m
 OTHER_SCALE = 1.6  # the least ratio of two medians that suggests another unit; kilograms and pounds have 2.2
 OTHER_MAGNITUDE = 20.0  # days and hours have 24
 SHIFTED = 2.5  # numbers around zero may be this much larger, because a small shift multiplies their size
+MIN_DRIFT, MAX_DRIFT = 1.25, 5.0  # ratios of medians that another population can explain
+MIN_DRIFTING = 2  # columns that fit and yet differ by such a ratio show another population
+POPULATION = "population"  # the kind of a misfit that is no mistake
+TWO_CODES = 1.5  # three times the largest spread of two neighbouring codes
 SAMPLED = 128  # numbers of each piece of a column
 MAX_COUNTED = 10_000  # unknown categories of a column that are counted by name
 
@@ -52,13 +57,21 @@ def usual_by_scale(mean: float, spread: float) -> Usual | None:
 
 
 class Misfit(NamedTuple):
-    """A column that does not fit. `needs_factor`: its unit seems to be another one, and is not converted."""
+    """A column that does not fit. `needs_factor`: its unit seems to be another one, and is not converted.
+
+    `recoding` has the local codes and the swarm's values, if a code may mean something else here.
+    """
 
     file: Path
     column: OwnColumn
     kind: str
     says: str
     needs_factor: bool = False
+    recoding: tuple[Sequence[str], Sequence[str]] | None = None
+
+    @property
+    def line(self) -> str:
+        return f"note    {self}" if self.kind == POPULATION else f"warning {self}"
 
     def __str__(self) -> str:
         return f"{self.file}: column {self.column.name!r} {self.says}"
@@ -68,7 +81,8 @@ class ColumnFit:
     """Collects the values of one column of one file, and judges them. `unknown` counts its unlisted categories."""
 
     def __init__(self, file: Path, own: OwnColumn, usual: Usual | None) -> None:
-        self._file = file
+        self._tally = NumberTally(own)
+        self.file = file
         self._own = own
         self._usual = usual
         self._known = numbered(own.meaning.words or ())
@@ -83,6 +97,7 @@ class ColumnFit:
         self._num_rows += num_rows
         self._num_filled += len(filled)
         self._unit = self._unit or unit
+        self._tally.add(filled)
         if self._usual is not None and len(self._sizes) < 100 * SAMPLED:
             self._sizes += map(math.fabs, filled[:: 1 + len(filled) // SAMPLED])
 
@@ -106,11 +121,74 @@ class ColumnFit:
         if not self._own.name:
             return None
         if self._num_filled:
-            return self._other_categories() or self._other_unit() or self._other_scale()
+            found = self._other_unit() or self._other_codes() or self._other_categories()
+            return found or self._missing_codes() or self._other_scale()
         says = "has only empty cells; if they are formulas, open the workbook and save it with their values"
-        if self._file.suffix.lower()[:4] not in (".xls", ".ods"):
+        if self.file.suffix.lower()[:4] not in (".xls", ".ods"):
             says = says.partition(";")[0]
-        return Misfit(self._file, self._own, "empty", says) if self._num_rows >= MIN_EMPTY else None
+        return Misfit(self.file, self._own, "empty", says) if self._num_rows >= MIN_EMPTY else None
+
+    def _codes(self) -> tuple[list[int], dict[int, str]]:
+        """Return the local codes, and the swarm's value for each of its codes. Both are empty for other columns."""
+        meaning = self._own.meaning
+        if meaning.words is None:
+            return self._tally.codes(), {code: str(code) for code in as_codes(meaning.quantiles)}
+        words = meaning.labels or {word: word for word in meaning.words}
+        if not as_codes(words):
+            return [], {}
+        seen = [code for code, word in words.items() if code_of(word, self._known) in self.seen]
+        return as_codes([*seen, *self.unknown]), dict(sorted((int(float(code)), word) for code, word in words.items()))
+
+    def _other_codes(self) -> Misfit | None:
+        own = self._own
+        codes, agreed = self._codes()
+        is_settled = own.has_formula or any(own.values.values())
+        if is_settled or self._num_filled < MIN_NUMBERS:
+            return None
+        if not are_other_codes(codes, list(agreed)):
+            return self._beside_the_mean(codes)
+        here, there = list(map(str, codes)), list(agreed.values())
+        advice = mapping_advice(own.meaning.name, here, there)
+        same = value_options(own.meaning.name, next({str(code): str(code)} for code in codes if code not in agreed))
+        says = f"has the codes {', '.join(here)}, but the swarm shows {', '.join(map(str, agreed))}"
+        may_be_names = own.meaning.words is not None and len(codes) > 2  # such as the numbers of wards
+        is_misread = len(codes) == len(agreed) and not agreed.keys().isdisjoint(codes) and not may_be_names
+        recoding = (here, there) if is_misread else None
+        return Misfit(self.file, own, "codes", f"{says}; {advice}; `{same}` keeps all as they are", recoding=recoding)
+
+    def _beside_the_mean(self, codes: Sequence[int]) -> Misfit | None:
+        """Compare two codes with a swarm that shows only a mean and a spread, which suit two other codes."""
+        usual = self._usual
+        if usual is None or not usual.counts_zeros or len(codes) != 2 or usual.middle - usual.low > TWO_CODES:
+            return None
+        if not 0 < max(codes[0] - usual.middle, usual.middle - codes[1]) < 1:
+            return None
+        advice = mapping_advice(self._own.meaning.name, list(map(str, codes)), ())
+        says = f"has the codes {codes[0]} and {codes[1]}, but the swarm's mean is not between them; {advice}"
+        return Misfit(self.file, self._own, "codes", says)
+
+    def _missing_codes(self) -> Misfit | None:
+        own = self._own
+        codes = [str(code) for code in self._tally.missing_codes(own.meaning.quantiles) if not own.replaces(str(code))]
+        if not codes or (self._num_filled < MIN_NUMBERS and not own.meaning.quantiles):
+            return None
+        options = value_options(own.meaning.name, dict.fromkeys(codes, ""))
+        says = (
+            f"has {' and '.join(codes)}, far from its other numbers; if that means a missing value, empty these cells,"
+            f" or join with `{options}` (data.values in peer.toml)"
+        )
+        return Misfit(self.file, own, "codes", says)
+
+    def drifts(self) -> bool:
+        """Return whether the numbers differ from the swarm's, but overlap them as those of another population do."""
+        usual = self._usual
+        sizes = sorted(filter(None, self._sizes))
+        if usual is None or len(sizes) < MIN_NUMBERS or not self._tally.has_many_values:
+            return False
+        ratio = sizes[len(sizes) // 2] / usual.middle
+        outer = len(sizes) // 20
+        overlaps = sizes[outer] <= usual.high and sizes[-1 - outer] >= usual.low
+        return overlaps and MIN_DRIFT <= max(ratio, 1 / ratio) <= MAX_DRIFT
 
     def _other_categories(self) -> Misfit | None:
         words = self._own.meaning.words
@@ -124,7 +202,7 @@ class ColumnFit:
             f"has a known category in only {num_known:,} of {self._num_filled:,} rows: it has {here}, and the swarm has"
             f" {', '.join(map(excerpt, words[:3]))}; `join --value` or data.values in peer.toml matches them"
         )
-        return Misfit(self._file, self._own, "categories", says)
+        return Misfit(self.file, self._own, "categories", says)
 
     def _units(self) -> tuple[str, str]:
         """Return the units that the swarm and the file state, if need be by the column's name."""
@@ -140,7 +218,7 @@ class ColumnFit:
         if conversion(stated, agreed) == Conversion():
             return None
         says = f"is in {stated}, but the swarm's is in {agreed}; {factor_advice(own)}"
-        return Misfit(self._file, own, "scale", says, needs_factor=True)
+        return Misfit(self.file, own, "scale", says, needs_factor=True)
 
     def _other_scale(self) -> Misfit | None:
         usual, own = self._usual, self._own
@@ -164,7 +242,7 @@ class ColumnFit:
         says = f"has another scale: about {median:.3g} here, and {in_swarm} in the swarm"
         if needs_factor:
             says += f"; {factor_advice(own)}; the factor 1 confirms the numbers"
-        found = Misfit(self._file, own, "scale", says if needs_factor else f"{says}; check its unit", needs_factor)
+        found = Misfit(self.file, own, "scale", says if needs_factor else f"{says}; check its unit", needs_factor)
         if needs_factor and ratio >= OTHER_MAGNITUDE and quantity_of(own.meaning.unit) in ("share", "time"):
             raise ConfigError(str(found))  # programs store these as 0.55 or 55, and as days or seconds
         return found
@@ -173,7 +251,16 @@ class ColumnFit:
 def misfits_of(fits: Iterable[ColumnFit]) -> list[Misfit]:
     """Return the first misfit of each column and kind. Raises `ConfigError` as `ColumnFit.misfit` does."""
     found: dict[tuple[str, str], Misfit] = {}
-    for fit in fits:
-        if (one := fit.misfit()) is not None:
-            found.setdefault((one.column.name, one.kind), one)
+    judged = [(fit, fit.misfit()) for fit in fits]
+    drifting = Counter(fit.file for fit, one in judged if one is None and fit.drifts())
+    for fit, one in judged:
+        if one is not None:
+            is_drift = one.kind == "scale" and not one.needs_factor and drifting[one.file] >= MIN_DRIFTING
+            misfit = _as_population(one) if is_drift and fit.drifts() else one
+            found.setdefault((misfit.column.name, misfit.kind), misfit)
     return list(found.values())
+
+
+def _as_population(scale: Misfit) -> Misfit:
+    sizes = scale.says.partition(": ")[2].partition("; ")[0]
+    return scale._replace(kind=POPULATION, says=f"is {sizes}; several columns differ, as in another population")

@@ -37,6 +37,7 @@ class Inputs(NamedTuple):
     units: Mapping[str, str] = {}
     time_zones: Mapping[str, str] = {}
     factors: Mapping[str, float] = {}
+    quantiles: Mapping[str, Sequence[float]] = {}
 
     def meaning(self, name: str, classes: Sequence[str] = ()) -> Meaning:
         """Return the meaning of an input, or of a target with these `classes`."""
@@ -47,6 +48,7 @@ class Inputs(NamedTuple):
             labels=self.labels.get(name, {}),
             unit=self.units.get(name, ""),
             zone=self.time_zones.get(name, ""),
+            quantiles=self.quantiles.get(name, ()),
         )
 
     def own_columns(self, own: ColumnMap) -> list[OwnColumn]:

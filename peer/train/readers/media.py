@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import struct
 import warnings
 import zipfile
 import zlib
@@ -100,7 +101,19 @@ UNREAD = {
 DICOM_MARK = slice(128, 132)  # such files often have no suffix
 MAX_ASPECT = 500  # models scale the shorter side, so the longer side of a thin image would exhaust the memory
 FLAT = 16  # an image with a smaller range of values has almost no contrast
-_DAMAGE = (OSError, SyntaxError, ValueError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error)
+NAMES_IN_LINE = 8
+JPEG_END = b"\xff\xd9"
+_DAMAGE = (
+    IndexError,
+    struct.error,
+    OSError,
+    SyntaxError,
+    ValueError,
+    EOFError,
+    RuntimeError,
+    zipfile.BadZipFile,
+    zlib.error,
+)
 
 
 class ImageStats(NamedTuple):
@@ -144,12 +157,26 @@ class ImageFile(NamedTuple):
         return ImageStats(image.size, stored, (int(seen.min()), int(seen.max())), has_pages)
 
     def is_sound(self) -> bool:
-        """Return whether the file has a valid image header. Raises `ConfigError` if the image is too large."""
+        """Return whether the file has a whole image. Raises `ConfigError` if the image is too large."""
         try:
-            with self._image():
-                return True
+            with warnings.catch_warnings(action="ignore", category=UserWarning):  # Pillow's, about the same damage
+                if not self._looks_whole():
+                    with self._image() as image:
+                        image.load()
         except _DAMAGE:
             return False
+        return True
+
+    def _looks_whole(self) -> bool:
+        """Check the end of a JPEG or the checksums of a PNG, which is much faster than decoding them."""
+        with contextlib.suppress(*_DAMAGE), self._image() as image:
+            if image.format == "PNG":
+                image.verify()
+                return True
+            with self._opened() as file:
+                file.seek(-len(JPEG_END), os.SEEK_END)
+                return image.format in ("JPEG", "MPO") and file.read() == JPEG_END
+        return False
 
     def marks(self) -> tuple[int, int]:
         """Return hashes of the content and of the name, for `sketches.of_files`."""
@@ -213,9 +240,10 @@ class ImageListing(NamedTuple):
     unread: list[ImageFile]
 
     def left_out(self) -> Iterator[str]:
-        """Yield a sentence for each kind of file that is left out."""
-        if self.damaged:
-            yield f"{len(self.damaged):,} damaged images are left out: {self.damaged[0].shown}"
+        """Yield lines about the files that are left out. They name all damaged ones."""
+        for start in range(0, len(self.damaged), NAMES_IN_LINE):
+            names = ", ".join(file.shown for file in self.damaged[start : start + NAMES_IN_LINE])
+            yield f"also damaged: {names}" if start else f"{len(self.damaged):,} damaged images are left out: {names}"
         if self.unread:
             counts = Counter(file.format for file in self.unread).most_common(5)
             formats = ", ".join(f"{name} {count:,}" for name, count in counts)

@@ -96,7 +96,7 @@ def encoded_rows(
         rows += _encoded(table, columns, inputs, fits)
         all_fits += fits
     for misfit in misfits_of(all_fits):
-        note(f"warning {misfit}")
+        note(misfit.line)
     return rows
 
 
@@ -123,7 +123,7 @@ def _tables(data: Any, columns: Sequence[OwnColumn], inputs: Inputs) -> list[Cel
         uses = Uses(amounts, [column.name for column in columns if column.meaning.words is not None])
         tables = [_table_in(file, str(data), wanted, uses) for file in table_files(str(data))]
     else:
-        tables = [_table_of(data)]
+        tables = [_table_of(_only(data, wanted))]
     return [table for table in tables if any(table.columns)]
 
 
@@ -177,6 +177,18 @@ def _split(text: str, delimiter: str, width: int, file: Path, line: int) -> Iter
         elif "".join(cells).strip(" "):
             where = f"{file}:{line + reader.line_num - 1}"
             raise ConfigError(other_width(where, delimiter.join(cells), len(cells), width))
+
+
+def _only(data: Any, wanted: Sequence[str]) -> Any:
+    """Return a data frame without its unused columns, whose types may have no Python values."""
+    names = list(map(str, getattr(data, "column_names", getattr(data, "columns", ()))))
+    is_wanted = chooser(wanted)
+    places = [place for place, name in enumerate(names) if is_wanted(name)]
+    if not places or len(places) < len(set(wanted)):  # the error lists all columns
+        return data
+    if hasattr(data, "iloc"):
+        return data.iloc[:, places]
+    return data.select(places) if hasattr(data, "column_names") else data[:, places]
 
 
 def _table_of(data: Any) -> CellTable:

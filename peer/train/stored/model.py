@@ -137,7 +137,7 @@ def load_model(peer: PeerFile, swarm: SwarmFile, given: GivenSnapshot | None = N
         model = weights.model()
         round = _WeightLoader(peer, swarm, weights, model, weights.space).load(given)
         return StoredModel(weights, model, weights.space, round, version=given.version if given else None)
-    spec = with_absolute_paths(swarm.task, peer.swarm.file.parent)
+    spec = with_absolute_paths(swarm.task, peer.swarm.file.parent, peer.train.model)
     task = as_local(tasks.build(spec.name, spec.params), spec.name)
     task.own_columns = peer.data.column_map
     with torch_seeded(derived_seed(swarm.seed, swarm_id(swarm), "", 0, "model")):  # as on every device

@@ -11,6 +11,7 @@ import ast
 import hashlib
 import importlib.metadata
 import importlib.util
+import os
 import re
 import shlex
 import sys
@@ -94,13 +95,26 @@ def code_of_task(task: ComponentSpec) -> TaskFile | None:
     return None if file is None else file._replace(sha256=code_hash(file.sha256, modules_of(task)))
 
 
-def with_absolute_paths(task: ComponentSpec, folder: Path) -> ComponentSpec:
-    """Return `task` with absolute paths for its files and a local pretrained model. `folder` has the swarm file."""
+def with_absolute_paths(task: ComponentSpec, folder: Path, own_model: Path | None = None) -> ComponentSpec:
+    """Return `task` with absolute paths for its files and a local pretrained model. `folder` has the swarm file.
+
+    `own_model` is the setting `train.model`.
+    """
     paths = {file.parameter: str(file.path_in(folder)) for file in task_files(task) if file.parameter != MODULES}
-    model = folder / Path(str(task.params.get(MODEL, ""))).expanduser()
-    if MODEL in task.params and model.is_dir():
+    model = own_model or folder / Path(str(task.params.get(MODEL, ""))).expanduser()
+    if MODEL in task.params and (own_model or os.path.isdir(model)):  # noqa: PTH112  `Path` raises without permission
         paths[MODEL] = str(model.absolute())
     return ComponentSpec(task.name, {**task.params, **paths}) if paths else task
+
+
+def why_model_is_missing(name: str) -> str:
+    """Return the problem if a pretrained model is a folder that this device lacks, or else ""."""
+    if not Path(name).is_absolute() or os.path.isdir(name):  # noqa: PTH112  `Path` raises without permission
+        return ""
+    return (
+        f"the pretrained model {name!r} is no folder on this device; copy the founder's, and name your copy with"
+        " `join --model FOLDER` (train.model in peer.toml)"
+    )
 
 
 def content_to_send(task: ComponentSpec, folder: Path) -> tuple[bytes, ...]:

@@ -40,7 +40,7 @@ def test_clear_spellings_are_matched_and_printed(tmp_path: Path, capsys: pytest.
         (
             "age,weight,ill",
             "maybe",
-            r"'ill' has 'maybe'.* no, yes; .* `--value ill:maybe=`; .* `--value ill:maybe=no`",
+            r"'ill' has 'maybe'.* no, yes; .* `--value ill:maybe=`; .* `--value ill:maybe=VALUE`",
         ),
         pytest.param("age,weight,ill", "x" * 9999, r"'ill' has 'x{60}'…, which is too long", id="long cell"),
         ("age,weight,ill", "yes\nold,70,no", "b.csv:4: column 'age': 'old'"),

@@ -73,7 +73,7 @@ def test_an_app_waits_for_its_nodes_and_runs_again(devices: Devices, monkeypatch
     assert devices.does("export", "a", "-o", "model").returncode == 0
     assert json.loads((devices.folder / "model" / PROVENANCE_FILE).read_text())["round"] == 12
 
-    assert "--from DIR --run-config rounds=1" in devices.does("swarm", "set", "task.run_config", "rounds=1", "a").stderr
+    assert "--from a --run-config rounds=1" in devices.does("swarm", "set", "task.run_config", "rounds=1", "a").stderr
     devices.starts("a2", "swarm", "new", "a2", "--from", "a", "--run-config", "rounds=1", "--run", "-y", *LISTEN)
     devices.printed("a2", TICKET)
     assert devices.does("swarm", "move", "a", "a2").returncode == 0

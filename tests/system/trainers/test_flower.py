@@ -85,6 +85,16 @@ async def test_only_different_random_starts_are_not_averaged(
             await device.aclose()
 
 
+async def test_a_failed_fit_costs_one_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FAILS", "2")
+    with trio.fail_after(OTHERS_GUARD_S):
+        device = site(tmp_path, monkeypatch, 0)
+        await device.open()
+        assert [trained.samples for trained in await device.rounds(0, 3)] == [10, 0, 10]
+        await device.aclose()
+    assert [(event, detail[:7]) for event, detail in device.notices] == [("client_failed", "round 2")]
+
+
 def client(initial: object, fitted: object) -> object:
     return SimpleNamespace(get_parameters=lambda _: initial, fit=lambda *_: fitted, evaluate=lambda *_: (0.0, 0, {}))
 

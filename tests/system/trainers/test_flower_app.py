@@ -11,9 +11,10 @@ import trio
 
 from aggregation.sites import Weighting
 from peer.cli.main import exit_code_of
-from peer.train.client.requests import Adopt, Mix, Train, WriteSnapshot
+from peer.store.app_reports import SavedReports
+from peer.train.client.requests import Adopt, AdvanceApp, Mix, Train, WriteSnapshot
 from tests.system.trainers.test_script import Device, _fork  # noqa: F401  a fixture
-from tests.train.flower.central import APP, ROUNDS, central_result
+from tests.train.flower.central import APP, ROUNDS, assert_same_files, central_files, central_result
 from tests.train.samples import slot_of, values
 from tests.waiting import OTHERS_GUARD_S, until
 
@@ -80,6 +81,42 @@ async def test_unequal_sites_get_flowers_result_though_one_restarts(
                 await device.do(Mix(round, round + 1, 1, (other,), Weighting(rows=rows, cap=1000)))
         for rows, device in devices.items():
             np.testing.assert_allclose(await final_weight(device, tmp_path / str(rows)), expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("variant", ["legacy", slow("workflow")])
+async def test_an_older_strategy_gets_the_metrics_of_each_site(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variant: str
+) -> None:
+    monkeypatch.setenv("VARIANT", variant)
+    expected = central_files("Counting", [{"rows": rows} for rows in SIZES])
+    devices = {rows: site(tmp_path / str(rows), "Counting", rows) for rows in SIZES}
+    with trio.fail_after(OTHERS_GUARD_S):
+        opened = {rows: await device.open() for rows, device in devices.items()}
+        for round in range(ROUNDS):
+            slots = [slot_of(opened[rows], await device.do(Train(round)), round) for rows, device in devices.items()]
+            for (rows, device), other in zip(devices.items(), reversed(slots), strict=True):
+                await device.do(Mix(round, round + 1, 1, (other,), Weighting(rows=rows, cap=1000)))
+            while (states := [await device.do(AdvanceApp()) for device in devices.values()])[0].turn:
+                reports = {"a": states[0].report, "b": states[1].report, "c": "[1, 2]"}
+                for rows in SIZES:
+                    SavedReports(tmp_path / str(rows) / "device" / "state").write(states[0].turn, reports)
+        for rows, device in devices.items():
+            await device.aclose()
+            assert_same_files(tmp_path / str(rows), expected)
+
+
+@pytest.mark.parametrize(("rows", "is_old"), [(4, False), slow(10, True)])
+async def test_tiny_sites_and_older_swarms_keep_their_metrics(tmp_path: Path, rows: int, is_old: bool) -> None:
+    device = site(tmp_path, "FedAvg", rows)
+    if is_old:
+        settings = tmp_path / "device" / "swarm.toml"
+        settings.write_text(settings.read_text().replace("shares_metrics = true,", ""))
+    with trio.fail_after(OTHERS_GUARD_S):
+        await device.open()
+        await device.rounds(0, 1)
+        state = await device.do(AdvanceApp())
+        await device.aclose()
+    assert (state.turn is None, state.report) == (is_old, "")
 
 
 @pytest.mark.slow

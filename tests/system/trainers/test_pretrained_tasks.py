@@ -21,6 +21,7 @@ from peer.errors import ConfigError, TrainerError
 from peer.train.local_task import LocalTask
 from peer.train.task import tasks
 from peer.train.tasks.pretrained import tasks as pretrained
+from peer.train.team.task_files import with_absolute_paths
 from peer.train.trainer.rounds import Trainer
 from tests.train.pretrained import KINDS, image_model, language_model, text_model, write_digits, write_sentences
 from tests.train.sites import accuracies, site
@@ -235,8 +236,8 @@ def test_images_are_known_by_their_folder(images: Path, tmp_path: Path, capsys: 
         learned.data(str(place))
     whole = (place / "DOG" / "c.PNG").read_bytes()
     (place / "DOG" / "c.PNG").write_bytes(whole[:-30])
-    with pytest.raises(ConfigError, match=r"c\.PNG: damaged image"):
-        learned.unlabelled(str(place / "DOG"))[1]
+    assert len(learned.unlabelled(str(place / "DOG"))) == 1
+    assert "c.PNG" in capsys.readouterr().err
 
 
 def test_bright_images_of_16_bits_are_scaled_and_turned_ones_stand_upright(images: Path, tmp_path: Path) -> None:
@@ -434,3 +435,10 @@ def test_code_of_a_model_does_not_run(folder: Path) -> None:
     (folder / "code.py").write_text("raise SystemExit('this code ran')")
     with pytest.raises(TrainerError, match="cannot be loaded"):
         task("language", folder, train="all").model()
+
+
+def test_a_site_keeps_the_founders_model_under_another_path(images: Path, tmp_path: Path) -> None:
+    agreed = ComponentSpec("images", {"classes": ["cat", "dog"], "model": str(tmp_path / "of-the-founder")})
+    with pytest.raises(TrainerError, match="join --model FOLDER"):
+        tasks.build("images", with_absolute_paths(agreed, tmp_path).params).model()
+    assert tasks.build("images", with_absolute_paths(agreed, tmp_path, images).params).model().num_labels == 2

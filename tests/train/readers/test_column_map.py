@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.config.column_map import SAME, ColumnMap, OwnColumn, SwarmColumn
+from peer.config.column_map import SAME, ColumnMap, Meaning, OwnColumn, SwarmColumn
 from peer.config.peer_file import DataSettings
 from peer.train.tasks.table.matching import alike, is_same, match
 from peer.train.tasks.table.rows import read_columns
@@ -69,7 +69,7 @@ def test_names_that_may_mean_the_same_are_guesses() -> None:
 
 WANTED = {
     "age": SwarmColumn(()),
-    "smoker": SwarmColumn(()),
+    "smoker": SwarmColumn((), meaning=Meaning(quantiles=(0, 1))),
     "sex": SwarmColumn(("f", "m")),
     "town": SwarmColumn(("Rome", "Sankt Pölten")),
     "height": SwarmColumn(()),

@@ -207,3 +207,28 @@ def test_an_archive_is_opened_once_and_again_when_it_changes(tmp_path: Path, mon
     assert len(opened) == 1
     pack("dog/1.png")
     assert [file.folders for file in image_files(str(tmp_path / "a.zip")).sound] == [("dog",)]
+
+
+@pytest.mark.parametrize("is_zipped", [False, True])
+def test_cut_images_are_left_out_and_all_are_named(tmp_path: Path, is_zipped: bool) -> None:
+    folder = tmp_path / "photos"
+    folder.mkdir()
+    image = Image.fromarray(np.random.default_rng(0).integers(0, 256, (64, 64, 3), dtype=np.uint8))
+    for suffix in ("jpg", "png", "gif", "bmp", "tiff", "webp"):
+        image.save(folder / f"whole.{suffix}")
+        content = (folder / f"whole.{suffix}").read_bytes()
+        (folder / f"whole-with-trailer.{suffix}").write_bytes(content + b"of a camera")
+        for size in (0, 20, len(content) // 2, len(content) - 100):
+            (folder / f"cut-{size}.{suffix}").write_bytes(content[:size])
+    found = image_files(shutil.make_archive(str(folder), "zip", folder) if is_zipped else str(folder))
+    assert ["whole" in (file.entry or file.path.name) for file in found.sound] == [True] * 12
+    assert all(path.name in " ".join(found.left_out()) for path in folder.glob("cut*"))
+
+
+def test_a_folder_gets_the_only_class_that_it_spells() -> None:
+    classes = ["Ankle boot", "T-shirt/top", "sea lion", "sea_lion", "A+"]
+    folders = [("ankle_boot",), ("AnkleBoot",), ("t_shirt_top",), ("sea_lion",), ("ankle_boot", "A+")]
+    assert labelled([ImageFile(Path("a"), one) for one in folders], classes).labels == [0, 0, 1, 3, 4]
+    for name in ("Sea-Lion", "A-"):
+        with pytest.raises(ConfigError, match="not in a folder named after a class"):
+            labelled([ImageFile(Path("a"), (name,))], classes)

@@ -16,6 +16,8 @@ class Client:
         return [start, np.array(0)]
 
     def fit(self, parameters, config):
+        if os.environ.get("FAILS") == str(config["server_round"]):
+            raise OSError("no answer")
         assert [array.dtype for array in parameters] == [np.float64, np.int64]
         print("fit", config["server_round"], config["rate"])
         return [parameters[0] + SEED / 10, parameters[1] + 1], 10, {"loss": 0.5}

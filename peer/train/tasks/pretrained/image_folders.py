@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from peer.config.column_map import category_key, command_to_add
+from peer.config.spelling import respelled
 from peer.errors import ConfigError
 from peer.quoting import excerpt
 from peer.train.local_task import Ask
@@ -33,6 +34,9 @@ def labelled(images: Sequence[ImageFile], classes: Sequence[str]) -> Labelled:
     files = [one.file for one in kept]
     numbers = {category_key(name): number for number, name in enumerate(classes)}
     labels = [_label_of(file, numbers) for file in files]
+    spelled = _other_spellings([file for file, label in zip(files, labels, strict=True) if label < 0], classes)
+    numbers = {category_key(name): number for name, number in spelled.items()}
+    labels = [_label_of(file, numbers) if label < 0 else label for file, label in zip(files, labels, strict=True)]
     if unknown := [file for file, label in zip(files, labels, strict=True) if label < 0]:
         names = list(dict.fromkeys(file.folders[-1] for file in unknown if file.folders))[:MAX_NAMED]
         adding = f", or ask the founder to add the class: {command_to_add(names)}" if names else ""
@@ -42,6 +46,13 @@ def labelled(images: Sequence[ImageFile], classes: Sequence[str]) -> Labelled:
         )
     marks = [one.part == "val" for one in kept]
     return Labelled(files, labels, marks if any(marks) else None, len(images) - len(kept))
+
+
+def _other_spellings(files: Sequence[ImageFile], classes: Sequence[str]) -> dict[str, int]:
+    """Return the class of each folder that is a spelling of exactly one."""
+    names = [name.replace("/", " ") for name in classes]  # a folder's name cannot have a slash
+    found = respelled({folder for file in files for folder in file.folders}, names)
+    return {folder: names.index(name) for folder, name in found.items()}
 
 
 def _label_of(file: ImageFile, numbers: Mapping[str, int]) -> int:

@@ -27,6 +27,7 @@ from peer.train.readers.hub import prefer_cache
 from peer.train.readers.sketches import Sketches
 from peer.train.readers.spill import memory_bytes
 from peer.train.tasks.pretrained import frozen_base
+from peer.train.team.task_files import why_model_is_missing
 
 CAUSAL = "AutoModelForCausalLM"
 TASK_TYPES = {CAUSAL: "CAUSAL_LM", "AutoModelForSequenceClassification": "SEQ_CLS"}
@@ -147,6 +148,8 @@ def load_processor(kind: str, name: str, revision: str, **settings: Any) -> Any:
 @contextlib.contextmanager
 def loading(name: str) -> Iterator[None]:
     """Silence transformers while it loads the model `name`, and turn its errors into `TrainerError`."""
+    if problem := why_model_is_missing(name):
+        raise TrainerError(problem)
     if not Path(name).is_dir():
         prefer_cache()
     log: Any = transformers.logging

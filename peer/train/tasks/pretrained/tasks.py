@@ -398,8 +398,8 @@ class TextTask(PretrainedTask):
     @classmethod
     def propose(cls, path: str, ask: Ask, test: str = "") -> dict[str, Any]:
         """Prompt for the text column, the label column, the classes and the model."""
-        from peer.train.readers.languages import are_foreign
         from peer.train.readers.profile import counts_in, profiles
+        from peer.train.tasks.pretrained.languages import are_foreign
         from peer.train.tasks.pretrained.text_reports import texts_in
         from peer.train.tasks.table.proposal import ask_classes_of, usual_target
 

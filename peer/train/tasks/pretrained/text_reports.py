@@ -8,8 +8,8 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from peer.errors import ConfigError, TrainerError
-from peer.train.readers.languages import are_foreign, unknown_share
 from peer.train.readers.media import documents
+from peer.train.tasks.pretrained.languages import are_foreign, unknown_share
 from peer.train.tasks.prompts import class_sizes
 
 if TYPE_CHECKING:

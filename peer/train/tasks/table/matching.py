@@ -12,9 +12,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from peer.config.column_map import UNKNOWN, ColumnMap, OwnColumn, SwarmColumn, category_key, code_of, key, numbered
-from peer.config.spelling import is_same, spelling_key, stem
+from peer.config.spelling import is_same, respelled, stem
 from peer.config.units import Conversion, conversion, split_unit
 from peer.train.readers.cells import categories
+from peer.train.readers.codes import as_codes
 from peer.train.readers.profile import MAX_DIFFERENT, ColumnProfile, profiles
 from peer.train.tasks.table.rows import read_columns
 
@@ -35,6 +36,8 @@ class Match(NamedTuple):
     strange: dict[str, list[str]]  # swarm column that takes no other values -> unknown values in the table
     names: list[str]  # all columns of the table
     unlisted: dict[str, list[str]]  # other swarm column -> unknown values that may be other words for listed ones
+    uncoded: dict[str, list[str]]  # numeric swarm column -> words such as yes and no, whose numbers are unknown
+    recoded: dict[str, list[str]]  # column of `strange` -> all its codes, if the known ones may mean other classes too
 
 
 def match(path: str, wanted: Mapping[str, SwarmColumn], given: ColumnMap) -> Match:
@@ -50,21 +53,27 @@ def match(path: str, wanted: Mapping[str, SwarmColumn], given: ColumnMap) -> Mat
         if profile is not None and column.words is not None and (column.words or profile.content == "categories"):
             worded.append(own)
     values = dict(given.values)
-    strange, unlisted = {}, {}
+    strange, unlisted, uncoded, recoded = {}, {}, {}, {}
     for own, cells in zip(worded, _values_in(path, worded), strict=True):
-        name, words = own.meaning.name, own.meaning.words or ("0", "1")
+        name = own.meaning.name
+        words = own.meaning.words or (("0", "1") if tuple(own.meaning.quantiles) == (0, 1) else ())
         replaced, unknown = _words(cells, words, given.values.get(name, {}))
         twins = _twins(found[key(own.name)], own)
         replaced |= {twin: twin for twin in twins if twin in words}
         apart = [twin for twin in twins if twin not in words]
+        may_be_recoded = unknown and name not in given.values and _lacks_word(cells, words)
+        codes = list(map(str, as_codes(found[key(own.name)].counts()))) if may_be_recoded else []
         if wanted[name].takes_others:
             replaced |= {twin: f"{twin} #{number}" for number, twin in enumerate(apart, 2)}
-            unlisted[name] = _worth_asking(unknown, [*cells, *replaced.values()], own.meaning.words or ())
+            unlisted[name] = codes or _worth_asking(unknown, [*cells, *replaced.values()], own.meaning.words or ())
         elif own.meaning.words and (unknown or apart):
             strange[name] = unknown + apart
+            recoded[name] = codes
+        if not own.meaning.words and not as_codes(unknown) and any(_sides(unknown, pairs) for pairs in NOTATIONS):
+            uncoded[name] = sorted(unknown)
         if replaced:
             values[name] = {**values.get(name, {}), **replaced}
-    return Match(ColumnMap(columns, values), missing, strange, names, unlisted)
+    return Match(ColumnMap(columns, values), missing, strange, names, unlisted, uncoded, recoded)
 
 
 def _columns(
@@ -129,16 +138,6 @@ def _words(cells: Sequence[str], words: Sequence[str], given: Mapping[str, str])
     return found, [cell for cell in strange if cell not in found]
 
 
-def respelled(cells: Iterable[str], words: Sequence[str]) -> dict[str, str]:
-    """Return the word for each cell that is a spelling of exactly one of `words`."""
-    counts = Counter(map(spelling_key, words))
-    shared = Counter(map(category_key, words))
-    unique = {
-        spelling_key(word): word for word in words if counts[spelling_key(word)] == shared[category_key(word)] == 1
-    }
-    return {cell: unique[spelling_key(cell)] for cell in cells if spelling_key(cell) in unique}
-
-
 def _other_notation(cells: Sequence[str], words: Sequence[str]) -> dict[str, str]:
     """Match two notations of one pair, such as true and false with yes and no. A third value prevents that."""
     for notations in NOTATIONS:
@@ -166,7 +165,11 @@ def _twins(profile: ColumnProfile, own: OwnColumn) -> list[str]:
 
 def _worth_asking(unknown: Sequence[str], cells: Iterable[str], words: Sequence[str]) -> list[str]:
     """Return the unknown categories if the table lacks a listed one, and otherwise those that resemble a listed one."""
-    known = numbered(words)
-    lacks_word = bool(set(known.values()) - {code_of(cell, known) for cell in cells})
+    lacks_word = _lacks_word(cells, words)
     stems = set(map(stem, words))
     return [cell for cell in unknown if lacks_word or stem(cell) in stems]
+
+
+def _lacks_word(cells: Iterable[str], words: Sequence[str]) -> bool:
+    known = numbered(words)
+    return bool(set(known.values()) - {code_of(cell, known) for cell in cells})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import shlex
 import zoneinfo
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -15,8 +16,11 @@ import numpy as np
 from pyarrow import Array
 
 from peer.config.column_map import SAME, code_of, numbered
+from peer.config.toml_text import toml_value
 from peer.train.local_task import note
 from peer.train.readers.cells import Cells, as_text, is_text, written_offsets
+from peer.train.readers.codes import NumberTally
+from peer.train.readers.fit import MIN_NUMBERS
 from peer.train.readers.meaning import LOCAL_TIME, offset_days, zone_named
 from peer.train.tasks.table.config import TableTaskConfig
 from peer.train.tasks.table.rows import read_columns
@@ -51,6 +55,7 @@ def recorded_meanings(params: Mapping[str, Any], path: str) -> dict[str, Any]:
         for name, listed in words.items():
             recorder.add_labels(name, listed, cells)
     recorder.show()
+    recorder.show_missing_codes(params.get("missing", {}))
     found = {
         "labels": recorder.labels,
         "units": recorder.units,
@@ -103,11 +108,13 @@ class _Recorder:
         self._zones: dict[str, str] = {}
         self._offsets: defaultdict[str, set[tuple[float, float]]] = defaultdict(set)  # time in UTC and offset, in days
         self._sizes: defaultdict[str, float] = defaultdict(float)
+        self._tallies: dict[str, NumberTally] = {}
 
     def add_amounts(self, name: str, column: Array, cells: Cells) -> None:
         parsed = cells.parsed_numbers(column, name)
         if parsed.unit:
             self.units.setdefault(name, parsed.unit)
+        self._tallies.setdefault(name, NumberTally(SAME.own(name))).add(parsed.values[~np.isnan(parsed.values)])
         sizes = np.sort(np.abs(parsed.values[np.abs(parsed.values) > 0]))
         if len(sizes):
             self._sizes[name] = max(self._sizes[name], sizes[(len(sizes) - 1) * 49 // 50])  # without wrong cells
@@ -133,6 +140,16 @@ class _Recorder:
         if not size or SMALLEST <= size <= LARGEST:
             return 1.0
         return float(f"1e{min(300, 6 - math.floor(math.log10(size)))}")
+
+    def show_missing_codes(self, known: Mapping[str, Sequence[str]]) -> None:
+        missing = dict(known)
+        for name, tally in self._tallies.items():
+            if tally.size >= MIN_NUMBERS and (codes := list(map(str, tally.missing_codes()))):
+                note(f"warning {name!r} has {' and '.join(codes)}, far from its other numbers")
+                missing[name] = [*known.get(name, ()), *codes]
+        if missing != known:
+            option = shlex.quote(f"missing={toml_value(missing)}")
+            note(f"        If that means a missing value, create the swarm with --param {option}")
 
     def show(self) -> None:
         for name, unit in self.units.items():

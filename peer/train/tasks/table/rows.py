@@ -140,10 +140,10 @@ class TableRows:
             yield f"{self._path}: {self._num_without_target} rows without {self._schema.target!r} are left out"
         if self._person and not self._has_persons:
             yield f"{self._path}: has no values in {self._person!r}, so a person's rows are not held out together"
-        yield from (f"warning {misfit}" for misfit in self.misfits[:MAX_WARNINGS])
+        yield from (misfit.line for misfit in self.misfits[:MAX_WARNINGS])
         if len(self.misfits) > MAX_WARNINGS:
             yield f"warning {self._path}: {len(self.misfits) - MAX_WARNINGS:,} more columns do not fit"
-        named = {misfit.column.name for misfit in self.misfits if misfit.kind == "categories"}
+        named = {misfit.column.name for misfit in self.misfits if misfit.kind in ("categories", "codes")}
         for own, *fits in zip(self._columns, *self._fits.values(), strict=False):
             others: Counter[str] = Counter()
             unseen = set(range(len(own.meaning.words or ())))

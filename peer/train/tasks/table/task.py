@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from peer.config.column_map import SwarmColumn
 from peer.evaluation.metrics import Sums
-from peer.train.local_task import Ask, LocalStatistics, LocalTask, PersonBatches, Score, TaskTraits, default_loss, note
-from peer.train.readers.fit import Misfit, usual_by_scale
+from peer.train.local_task import (
+    Ask,
+    LocalStatistics,
+    LocalTask,
+    PersonBatches,
+    Score,
+    TaskTraits,
+    WithGiven,
+    default_loss,
+    note,
+)
+from peer.train.readers.fit import POPULATION, Misfit, usual_by_scale
 from peer.train.tasks.table.config import TableTaskConfig
 from topology.registry import ComponentSpec
 
@@ -94,6 +107,9 @@ class TableTask(LocalTask):
         from peer.train.tasks.table.recording import recorded_meanings
 
         params = proposed(path, ask, test)
+        given = {"missing": ask.left["missing"]} if isinstance(ask, WithGiven) and "missing" in ask.left else {}
+        with contextlib.suppress(msgspec.ValidationError):  # the check of the swarm file explains it
+            params |= msgspec.convert(given, dict[str, dict[str, list[str]]])
         return params | recorded_meanings(params, path)
 
     @classmethod
@@ -111,12 +127,8 @@ class TableTask(LocalTask):
 
     def columns(self) -> Mapping[str, SwarmColumn]:
         config, inputs = self.config, self.config.inputs
-        flags = {name for name in config.numbers if set(config.quantiles.get(name, ())) <= {0, 1}}  # yes may be 1
         return {
-            **{
-                name: SwarmColumn(() if name in flags else None, meaning=inputs.meaning(name))
-                for name in config.numbers
-            },
+            **{name: SwarmColumn((), meaning=inputs.meaning(name)) for name in config.numbers},
             **{name: SwarmColumn() for name in config.dates},
             **{
                 name: SwarmColumn(words or None, meaning=inputs.meaning(name))
@@ -291,7 +303,13 @@ class TableTask(LocalTask):
         return super().has_own(name) and not (name == "metric" and self.classes)
 
     def unlike(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[str]:
-        """Report the numeric columns whose mean is far from the swarm's."""
+        """Report the columns with other codes, and the numeric ones whose mean is far from the swarm's."""
+        misfits = {one.column.meaning.name: one for found in self.misfits.values() for one in found}
+        explained = tuple(f"{name}: " for name, one in misfits.items() if one.kind in ("codes", POPULATION))
+        codes = [f"{name}: {one.says}" for name, one in misfits.items() if one.kind == "codes"]
+        return [*codes, *(line for line in self._far_means(model, batches) if not line.startswith(explained))]
+
+    def _far_means(self, model: nn.Module, batches: Iterable[Any]) -> Iterable[str]:
         import torch
 
         names, learned = self.config.numbers, _learned_scales(model)

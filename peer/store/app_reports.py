@@ -15,7 +15,7 @@ FOLDER = "flower-rounds"  # inside the state folder
 MAX_REPORT = 1 << 17  # characters
 
 Report = Annotated[str, msgspec.Meta(max_length=MAX_REPORT)]
-"""A ClientApp's reply without its arrays (`host/reports.py`). It is empty if the site has none."""
+"""A ClientApp's reply without its arrays (`peer.train.flower.host.reports`). It is empty if the site has none."""
 
 
 class Turn(NamedTuple):
