@@ -200,7 +200,7 @@ class Worker(InlineExecutor):
             self._trainer = None
             raise TrainerError("killed by signal 9")
         if isinstance(request, Mix):
-            self.has_more_hops = request.next_round == request.round
+            self.has_more_hops = request.has_more_hops
             self.mixes.append({peer: weighed.got for peer, weighed in answer.weights.items()})
         return answer
 
@@ -216,6 +216,17 @@ class InlineThread:
 
     def join(self) -> None:
         pass
+
+
+def peer_file(name: str, folder: Path, known: Sequence[str]) -> PeerFile:
+    """Return the settings of a device that finds others only at the `known` addresses."""
+    return PeerFile(
+        identity=IdentitySettings(name=name, key=folder / "identity.key"),
+        swarm=SwarmSettings(file=folder / "swarm.toml", card=folder / "membership.json", bootstrap=known),
+        discovery=DiscoverySettings(mdns="off", dht=False, rendezvous=False),
+        control=ControlSettings(socket=folder.with_suffix(".sock")),
+        store=StoreSettings(folder=folder / "state"),
+    )
 
 
 @dataclass
@@ -246,6 +257,7 @@ class Device:
     """What the device reported as saved before it was killed."""
     num_lives: int = 0
     attack: AttackerSettings = field(default_factory=AttackerSettings)
+    train: TrainSettings = field(default_factory=partial(TrainSettings, checkpoint_every_s=0.0))
     store_limits: StoreSettings = field(default_factory=StoreSettings)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
@@ -264,16 +276,11 @@ class Device:
     @property
     def peer(self) -> PeerFile:
         others = [f"/memory/device-{index}" for index in range(len(self.plan.speeds)) if index != self.index]
-        return PeerFile(
-            identity=IdentitySettings(name=self.name, key=self.folder / "identity.key"),
-            swarm=SwarmSettings(
-                file=self.folder / "swarm.toml", card=self.folder / "membership.json", bootstrap=others
-            ),
-            discovery=DiscoverySettings(mdns="off", dht=False, rendezvous=False),
-            control=ControlSettings(socket=self.folder.with_suffix(".sock")),
+        return replace(
+            peer_file(self.name, self.folder, others),
             store=replace(self.store_limits, folder=self.state),
             data=self.plan.data[self.index],
-            train=TrainSettings(checkpoint_every_s=0.0),
+            train=self.train,
             attack=self.attack,
         )
 
